@@ -24,6 +24,7 @@ PACKAGES = {
     ),
     "transformers": (*TORCH, "transformers==5.27.1"),
     "peft": (*TORCH, "transformers==5.27.1", "peft==0.22.0"),
+    "opacus": (*TORCH, "opacus==1.6.0"),
     "decent_dp": (*TORCH, "decent-dp==0.2.3"),
     "torchft": (
         *TORCH,

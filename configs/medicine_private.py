@@ -1,7 +1,7 @@
 """Sixteen hospitals learn to diagnose breast cancer by federated averaging with differential privacy.
 
     jaxdist train configs/medicine_private.py
-    pip install dp-accounting && python configs/medicine_private.py
+    pip install '.[privacy]' && python configs/medicine_private.py
 
 A logistic regression on scikit-learn's breast cancer data: 379 patients for training, 190 for testing. The
 model delta of a hospital is clipped, and noise is added to the mean. The second command prints the epsilon

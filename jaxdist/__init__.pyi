@@ -79,6 +79,7 @@ from .features.ema import averaged as averaged
 from .features.eval_params import with_eval_params as with_eval_params
 from .features.faulty import faulty as faulty
 from .features.timed import timed as timed
+from .dp_sgd.settings import DPSGD as DPSGD
 from .joint.settings import Joint as Joint
 from .mixing import mix as mix
 from .plan import targets as targets

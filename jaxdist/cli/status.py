@@ -13,7 +13,7 @@ from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.lifecycle import goodput, heartbeats
-from jaxdist.run.reports import progress
+from jaxdist.run.reports import privacy_status, progress
 from jaxdist.supervise import health, server, status, trace_request
 
 
@@ -53,6 +53,7 @@ def run(
         jobs = trainings([workdir])
         is_run = not jobs or jobs[0]["folder"] != str(workdir)
         seen = progress.read_status(workdir, now=time.time()) if is_run else {}
+        seen |= privacy_status.read(workdir) if is_run else {}
         if json:
             terminal.print_line(
                 dumps(seen | ({"jobs": jobs[0]} if jobs else {}), allow_nan=False), sys.stdout
@@ -103,6 +104,8 @@ def rows(seen: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "phase", seen["phase"]
     if seen["step"] is not None:
         yield "step", f"{seen['step']} of {seen['steps']}" if seen["steps"] else f"{seen['step']}"
+    if privacy := seen.get(privacy_status.PRIVACY):
+        yield "privacy", privacy_status.describe(privacy)
     if processes := seen.get("processes"):
         alive = sum(not process["dead"] for process in processes)
         most = seen.get("most_processes")

@@ -20,6 +20,7 @@ from jaxdist.execution.loss.after_update import teachers
 from jaxdist.execution.loss.mixed_precision import MixedPrecision
 from jaxdist.execution.loss.step_argument import at_step, warn_of_default
 from jaxdist.execution.loss.traced_loss import TracedLoss
+from jaxdist.execution.private_gradient import private_gradient
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution, StepSpec
@@ -180,11 +181,13 @@ def run_with(
     untrained: Untrained = NOTHING,
     first: int = 0,
     by_process: bool = False,
+    clipping: tuple[float, int] | None = None,
 ) -> Trainer:
     """`execute` with its options in one `Execution`, as `jd.Experiment` stores them.
 
     `first` is the index of worker 0 among the workers of all sites that train one model. `by_process` is
-    for the default mesh; see `device_order.ordered_mesh`.
+    for the default mesh; see `device_order.ordered_mesh`. `clipping` turns on DP-SGD, with a clipping norm
+    and the size of an average batch.
     """
     checks.check_algorithm(algorithm)
     script.warn_if_alone()
@@ -215,7 +218,18 @@ def run_with(
         jax.config.update("jax_traceback_in_locations_limit", 0)
     axes = WorkerAxes.of_mesh(mesh)
     traced = TracedLoss(loss_fn, axes)
-    local = loss_for(traced, execution, untrained)
+    private = None
+    if clipping is not None:
+        # The size of a sample varies, so the private gradient has its own loop over microbatches.
+        private = partial(
+            private_gradient,
+            norm=clipping[0],
+            microbatch=clipping[1] // execution.accumulate,
+            platform=mesh.devices.flat[0].platform,
+            axes=axes,
+        )
+        execution = execution._replace(accumulate=1)
+    local = loss_for(traced, execution, untrained, private)
     alone = workers == mesh.shape[worker.AXIS]
     spec = StepSpec(
         algorithm, local, workers, alone, seed, execution, axes, traced, untrained, first
@@ -224,7 +238,10 @@ def run_with(
 
 
 def loss_for(
-    loss: Callable[..., Any], execution: Execution, untrained: Untrained = NOTHING
+    loss: Callable[..., Any],
+    execution: Execution,
+    untrained: Untrained = NOTHING,
+    private: Callable[..., Any] | None = None,
 ) -> LocalLoss:
     """The loss and gradient of one worker with these options, from a function like `TracedLoss`."""
     examples = partial(axes_of_batch.examples, execution.batch_axes)
@@ -237,4 +254,5 @@ def loss_for(
         examples=examples,
         keep_dtype=as_tuple("keep", keep),
         teachers=partial(teachers, None if dtype is None else untrained.after_update),
+        private=private,
     )

@@ -39,6 +39,7 @@ class LocalLoss(NamedTuple):
         their examples, and of their losses and aux.
       cast: `cast(weights, inputs)` -> both in the dtype in which the loss gets them.
       unmapped_gradient: `gradient`, for a trace outside the map over workers.
+      is_private: whether `gradient` is that of DP-SGD. The algorithm must then see nothing else of the batch.
     """
 
     value: Callable[[Weights, Inputs, jax.Array], jax.Array]
@@ -50,6 +51,7 @@ class LocalLoss(NamedTuple):
     ]
     cast: Callable[[Weights, Inputs], tuple[Weights, Inputs]]
     unmapped_gradient: Callable[[Weights, Inputs, jax.Array], Any]
+    is_private: bool = False
 
 
 def local_loss(
@@ -60,6 +62,7 @@ def local_loss(
     examples: Callable[[PyTree], list[bool]],
     keep_dtype: tuple[Any, ...] = (),
     teachers: Callable[[Weights, Inputs], Collection[int]] = lambda *_: (),
+    private: Callable[..., Any] | None = None,
 ) -> LocalLoss:
     """The loss and gradient of one worker, over the whole batch or accumulated over microbatches.
 
@@ -71,6 +74,7 @@ def local_loss(
         passed whole to every microbatch.
       keep_dtype: the selectors of the parameters that are not cast.
       teachers: returns the indices of the mutable arrays that are cast like parameters.
+      private: `private(loss, weights, inputs, key)` replaces the gradient; see `private_gradient`.
     """
 
     def held(inputs: Inputs) -> list[bool]:
@@ -104,7 +108,7 @@ def local_loss(
         of_part = partial(_value_and_grad(microbatch_loss), weights)
         return _mean_of_microbatches(of_part, inputs, key, held(inputs), count=parts)
 
-    of_one = isolated(gradient)
+    of_one = isolated(partial(private, microbatch_loss) if private else gradient)
 
     def value(weights: Weights, inputs: Inputs, key: jax.Array) -> jax.Array:
         if parts == 1 and not worker.is_reproducible():
@@ -132,7 +136,8 @@ def local_loss(
         (_, each), grads = of_parts(partial(_value_and_grad(of_workers), weights), inputs, keys)
         return each, grads
 
-    return LocalLoss(value, of_one, _mean_gradient(of_one, gradient_of_workers), cast, gradient)
+    of_device = _mean_gradient(of_one, gradient_of_workers)
+    return LocalLoss(value, of_one, of_device, cast, gradient, private is not None)
 
 
 def _to_average(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from jax import lax
 from jaxdist import keys, reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
+from jaxdist.dp_sgd.sampling import PoissonBatch
+from jaxdist.errors import Refused
 from jaxdist.execution import gradient_report
 from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.loss import after_update, batch_axes, counters, legacy_keys
@@ -197,7 +199,7 @@ def worker_step(
         reduced.grads,
         state,
         key=jax.random.fold_in(key, UPDATE),
-        value=gradient.loss,
+        value=_withheld(gradient.loss) if spec.loss.is_private else gradient.loss,
         objective=_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
     )
@@ -214,11 +216,16 @@ def worker_step(
     return State(new.step, new.shared, worker.vary(new.local)), (worker.vary(outputs), report)
 
 
+def _withheld(loss: jax.Array) -> jax.Array:
+    """Under DP-SGD the loss has no noise, so an algorithm that uses it has to fail."""
+    return jnp.full_like(loss, jnp.nan)
+
+
 def _shares_gradient(spec: StepSpec) -> bool:
     """Whether the workers of a device compute one gradient of all their examples."""
     # That gradient sums the examples in an order that depends on the layout.
     is_mean = isinstance(spec.algorithm.update, MeanUpdate)
-    return is_mean and not spec.alone and not spec.execution.reproducible
+    return is_mean and not (spec.alone or spec.execution.reproducible or spec.loss.is_private)
 
 
 def _gradient(
@@ -259,6 +266,8 @@ def _finite(spec: StepSpec, new: State, gradient: Gradient, reduced: Reduced, gi
     if _shares_gradient(spec):
         common = gradient.grads if reduced.is_shard else reduced.grads
         finite = gradient_report.finite_of_each(gradient.loss, common, spec.loss.gradient, *given)
+    elif spec.loss.is_private:  # One record must not be able to end the run.
+        finite = gradient_report.finite(jnp.zeros_like(gradient.loss), gradient.grads)
     else:
         finite = gradient_report.finite(gradient.loss, gradient.grads)
     if spec.execution.finite == "or skipped":
@@ -299,6 +308,9 @@ def _with_model_state(
 
 def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
     """The shapes with which the loss gets the batch of one worker."""
+    if spec.loss.is_private:
+        examples = rows.examples if isinstance(rows, PoissonBatch) else rows
+        return jax.tree.map(lambda x: jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype), examples)
     if (parts := spec.execution.accumulate) == 1:
         return rows
     held = batch_axes.examples(spec.execution.batch_axes, rows)
@@ -322,6 +334,11 @@ def _objective(spec: StepSpec, *given: Any) -> jax.tree_util.Partial:
     """The loss of one worker as a function of the trained parameters; `given` are arrays that it reads."""
 
     def value(frozen: PyTree, inputs: Inputs, key: jax.Array, params: Params) -> jax.Array:
+        if spec.loss.is_private:
+            raise Refused(
+                "differential privacy cannot be combined with an algorithm that evaluates the loss itself; "
+                "use an optimizer that needs only gradients"
+            )
         return spec.loss.value(Weights(params, frozen), inputs, key)
 
     return jax.tree_util.Partial(value, *given)

@@ -64,14 +64,14 @@ class Transport:
         if paths.is_remote(self._shared.root):
             self._shared.write_plain(f"{RETURNING}/keep", b"")
 
-    def run(self, procedure: requests.Procedure[None]) -> None:
+    def run(self, procedure: requests.Procedure[requests.Result]) -> requests.Result:
         """Carries out a procedure that uses only the store."""
         answer = None
         while True:
             try:
                 request = procedure.send(answer)
-            except StopIteration:
-                return
+            except StopIteration as end:
+                return end.value
             answer = self.answer(request)
 
     def answer(self, request: Any) -> Any:

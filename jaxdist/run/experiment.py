@@ -15,6 +15,7 @@ from jaxdist.arguments import check_count, check_period, check_seed
 from jaxdist.checkpoint.retention import Keep, check_keep
 from jaxdist.data import ProcessLocal
 from jaxdist.deprecated import keep_arguments
+from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import warn_of_numbers
 from jaxdist.execution.execute import run_with
@@ -26,6 +27,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.joint.settings import Joint
 from jaxdist.run.callback import Callback, check_callbacks
 from jaxdist.run.checks.evaluations import check_evaluations, directions
+from jaxdist.run.checks.privacy import check_privacy, records_of
 from jaxdist.run.checks.task import check_task
 from jaxdist.run.early_stopping import Stop
 from jaxdist.run.metrics.schedules import check_schedules
@@ -76,6 +78,7 @@ class Experiment:
       peak_flops: the FLOP/s of one device, of which `mfu` is a share. None means the bfloat16 peak of a TPU
         or a common GPU; on other devices no `mfu` is recorded then.
       callbacks: functions to call with the model every n steps: `[jd.Callback(function, every=100)]`.
+      privacy: differential privacy for each example: `jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1)`.
 
     Raises:
       Refused: a number is not positive, the stream has another number of workers, or a field has the wrong
@@ -107,6 +110,7 @@ class Experiment:
     joint: Joint | None = None
     peak_flops: float | None = None
     callbacks: Sequence[Callback] = ()
+    privacy: DPSGD | None = None
 
     def __post_init__(self) -> None:
         for name in ("steps", "workers", "evaluate_every", "save_every"):
@@ -150,6 +154,8 @@ class Experiment:
             _check_resident(self.task.stream)
         self._set("keep", check_keep(self.keep))
         _check_watched(self)
+        if self.privacy is not None:
+            check_privacy(self)
 
     def _set(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)  # the dataclass is frozen
@@ -201,6 +207,7 @@ def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
     Args:
       mesh: the devices. None takes the largest number of devices that divides the number of workers.
     """
+    privacy = experiment.privacy
     return run_with(
         experiment.algorithm,
         experiment.task.loss_fn,
@@ -216,6 +223,7 @@ def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
         untrained=experiment.task.untrained,
         first=first_worker(experiment),
         by_process=isinstance(experiment.task.stream, ProcessLocal),
+        clipping=privacy and (privacy.clip_norm, records_of(experiment.task.stream).batch_size),
     )
 
 

@@ -190,6 +190,8 @@ class Task(NamedTuple):
       data_digest: `data_digest()` -> a hash of the training data, by which a resumed run notices a change.
       worker_weights: at a site of `jd.Joint`, the weight of each of its workers in the mean, such as the
         number of its examples. Their sum is the weight of the site. Other runs reject it.
+      not_private: why `jd.DPSGD` would not protect the records of this task, for example because its
+        vocabulary comes from them. If it is not empty, `privacy=` is rejected with this text.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -230,6 +232,7 @@ class Task(NamedTuple):
     preview: Callable[[PyTree], str] | None = None
     data_digest: Callable[[], str] | None = None
     worker_weights: Sequence[float] = ()
+    not_private: str = ""
 
     @property
     def untrained(self) -> Untrained:

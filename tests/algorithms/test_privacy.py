@@ -1,6 +1,5 @@
 """Private federated averaging: what one client can change is bounded, and the noise is as large as stated."""
 
-import importlib.util
 import runpy
 
 import cases
@@ -176,10 +175,7 @@ def test_numbers_that_are_not_positive_are_rejected():
         jd.privacy.gaussian_noise(norm=1.0, multiplier=-1, clients=3, seed=0)
 
 
-@pytest.mark.interop
-@pytest.mark.skipif(
-    importlib.util.find_spec("dp_accounting") is None, reason="needs the extra privacy"
-)
+@pytest.mark.medium
 def test_the_epsilon_of_the_config_is_that_of_gaussian_noise():
     epsilon = runpy.run_path(str(CONFIGS / "medicine_private.py"))["epsilon"]
     spent = epsilon(noise_multiplier=4.0, rounds=10, delta=1e-3)

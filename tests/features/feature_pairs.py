@@ -14,7 +14,7 @@ FEATURES = {
     "personal": "`personal=`",
     "ema": "EMA",
     "pruning": "pruning",
-    "privacy": "differential privacy",
+    "privacy": "`jd.privacy`",
     "robust": "robust aggregator",
     "compressor": "compressor",
     "faults": "dropped workers",

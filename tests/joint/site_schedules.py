@@ -48,7 +48,7 @@ def strike(world, kind, site):
     yield 0.0
 
 
-def schedule(seed):
+def schedule(seed, kind=None):
     """A world with random settings and faults, which has not run yet."""
     draw, mode = random.Random(seed), MODES[seed % len(MODES)]
     sites = 64 if seed % 167 == 0 else draw.choice([2, 2, 2, 3, 3, 3, 4, 4, 5, 8])
@@ -81,7 +81,7 @@ def schedule(seed):
             has_statistics=draw.random() < 0.2,
             has_votes=False,
         )
-    world = World(rules, seed, stop_at=draw.uniform(0, 2 * rules.steps))
+    world = World(rules, seed, stop_at=draw.uniform(0, 2 * rules.steps), kind=kind)
     has_weights, every = draw.random() < 0.5, draw.choice([(), (), (PERIOD,), (10,)])
     for site in world.sites:
         weight = has_weights * draw.choice([1.0, 10.0, 900.0])

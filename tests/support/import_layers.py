@@ -35,19 +35,20 @@ PACKAGES: dict[str, str] = {
     "audit": "errors jaxprs text_tables",
     "models": "errors any_mesh storage compat lazy_names worker",
     "data": "errors compat keys lazy_names arguments storage",
+    "dp_sgd": "errors storage data",
     "lifecycle": "errors compat terminal storage",
     "supervise": "errors terminal storage lifecycle",
     "processes": "errors compat keys lazy_names terminal lifecycle",
     "checkpoint": "errors compat keys any_mesh arguments storage lifecycle processes",
     "joint": "errors arguments compress topology algorithms storage processes checkpoint",
     "execution": "errors compat any_mesh keys adapter arguments topology worker simulation reduction "
-    "jaxprs algorithms features audit data processes",
+    "dp_sgd jaxprs algorithms features audit data processes",
     "testing": "errors compat keys any_mesh text_tables arguments topology worker compress reduction "
     "algorithms audit processes checkpoint execution",
     "plan": "errors jaxprs text_tables topology simulation compress algorithms audit",
     "tasks": "errors lazy_names arguments adapter execution",
     "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "
-    "jaxprs adapter reduction algorithms features "
+    "dp_sgd jaxprs adapter reduction algorithms features "
     "execution audit plan data tasks storage terminal lifecycle supervise processes checkpoint joint",
     "fields": "errors terminal text_tables arguments storage readers algorithms models data processes "
     "execution tasks",
@@ -67,7 +68,8 @@ PARTS: dict[str, dict[str, str]] = {
         "run": "run.writers run.record",
         "run.loop": "run run.writers run.record run.reports",
         "run.joint": "run run.record run.reports run.loop",
-        "run.entry": "run run.record run.loop run.joint",
+        "run.privacy": "run run.reports run.loop run.joint",
+        "run.entry": "run run.privacy run.reports run.record run.loop run.joint",
         "run.sweeps": "run run.writers run.record run.reports run.loop run.entry",
     },
     "fields": {

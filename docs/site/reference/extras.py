@@ -17,7 +17,7 @@ PURPOSES = {
     "wandb": "Logging to Weights & Biases.",
     "mlflow": "Logging to MLflow.",
     "pretrained": "Loading and saving pretrained models and their tokenizers.",
-    "privacy": "Computing the epsilon of differential privacy.",
+    "privacy": "Differential privacy for each record, with `jd.DPSGD`.",
     "prepare": "Preparing most TensorFlow Datasets, and reading their audio and TFRecord files. A data set "
     "that is already prepared as ArrayRecord does not need it.",
     "table": "Reading Excel and LibreOffice workbooks, and writing predictions as a workbook.",

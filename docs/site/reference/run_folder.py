@@ -31,6 +31,7 @@ FILES = {
     "error.json": "The error that ended the last attempt of a run with several processes. The next attempt "
     "removes it.",
     "errors/": "The newest twenty tracebacks of unexpected errors.",
+    "privacy.json": "With `jd.DPSGD`: the epsilon spent and the noise, for `jaxdist status`.",
     "joint.json": "With `jd.Joint`: the cross-site training that this run belongs to.",
     "joint_folder.txt": "With `jd.Joint`: the folder that the sites share, for `jaxdist status`.",
     "joint_key_file.txt": "With `jd.Joint(key_file=...)`: the path of that file, for `jaxdist status`. "
@@ -65,6 +66,7 @@ METRICS = {
         EVALUATION,
         "How far the parameters of the workers are from each other.",
     ),
+    "epsilon": (f"{EVALUATION}, with `jd.DPSGD`", "The epsilon that this training has spent."),
     "simulated_seconds": (CLOCK, "The simulated time so far."),
     "waiting_seconds": (
         CLOCK,

@@ -332,8 +332,8 @@ def _outer_step(
         if bounds(state.local.inner, state.shared.outer):
             raise Refused(
                 "joint and jd.privacy cannot be combined: while a site is missing, each remaining client has "
-                "a larger weight in the mean than the noise is calibrated for; leave out joint or "
-                "jd.privacy"
+                "a larger weight in the mean than the noise is calibrated for; to protect each record, write "
+                "jd.Experiment(privacy=jd.DPSGD(...))"
             )
         return clients.clipped(model_delta(state.shared.params, state.local.params))
 

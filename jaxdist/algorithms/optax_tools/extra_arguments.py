@@ -34,6 +34,7 @@ def update(
     Raises:
       Refused: the optimizer needs an argument that the algorithm does not have.
     """
+    _refuse_per_example(state)
     known: dict[str, Any] = {"grad": grads} if value is None else {"grad": grads, "value": value}
     others: dict[str, Any] = {}  # passed only on demand, as most optimizers reject them
     if objective is not None:
@@ -68,6 +69,20 @@ def update(
                 ) from error
             else:
                 raise
+
+
+def _refuse_per_example(state: PyTree) -> None:
+    """Such an optimizer would take the rows of each array for examples, and might not even fail."""
+
+    def clips_examples(x: Any) -> bool:
+        return isinstance(x, optax.contrib.DifferentiallyPrivateAggregateState)
+
+    if any(map(clips_examples, jax.tree.leaves(state, is_leaf=clips_examples))):
+        raise Refused(
+            "optax.contrib.dpsgd and differentially_private_aggregate expect one gradient for each example, "
+            "and would get their mean; use a plain optimizer with jd.Experiment(..., "
+            "privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1))"
+        )
 
 
 def refuse_restored_params(state: PyTree) -> None:

@@ -135,9 +135,9 @@ def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: 
     trained, _, batch = (len(jax.tree.leaves(x)) for x in (*weights, inputs.batch))
     if any(needed[:trained]) or any(needed[len(jax.tree.leaves(weights)) :][:batch]):
         raise Refused(
-            f"jd.privacy cannot be combined with model state that {name} computes from the examples, such as "
-            "the statistics of a BatchNorm: it would reach the readout without clipping or noise; use "
-            "LayerNorm or GroupNorm, or freeze the statistics"
+            f"differential privacy cannot be combined with model state that {name} computes from the "
+            "examples, such as the statistics of a BatchNorm: it would reach the readout without clipping or "
+            "noise; use LayerNorm or GroupNorm, or freeze the statistics"
         )
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 
@@ -28,6 +29,8 @@ def examples(axes: PyTree, batch: PyTree) -> list[bool]:
     >>> examples({"stats": None}, {"image": 1.0, "label": 2.0, "stats": {"mean": 3.0, "var": 4.0}})
     [True, True, False, False]
     """
+    if isinstance(batch, PoissonBatch):
+        axes = PoissonBatch(axes, None, None, None, None)
     # One level of the batch, in the order of JAX: a dict by its sorted keys, an OrderedDict as it is.
     parts = jax.tree_util.tree_leaves_with_path(batch, is_leaf=lambda x: x is not batch)
     held = [(_name(path[0]), part) for path, part in parts if path]

@@ -56,7 +56,7 @@ def check(
     is_private: bool,
 ) -> None:
     """Rejects an invalid loss; the arguments are those of `loss_trace` and of `check_loss`."""
-    how = spec.execution
+    how, is_private = spec.execution, is_private or spec.loss.is_private
 
     def aux_of(batch: PyTree) -> dict[str, Any]:
         # A loss may use the axes over which its worker is spread, as in the step.

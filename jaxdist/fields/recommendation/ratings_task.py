@@ -98,6 +98,7 @@ def ratings(
         evaluations={"test": ranking(predict, test)},
         predict=predict,
         example={"user": test["user"][:1], "item": test["item"][:1]},
+        not_private="its lists of users and items come from the records",
     )
 
 

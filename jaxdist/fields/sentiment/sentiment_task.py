@@ -144,6 +144,7 @@ def sentiment(
         },
         frozen=model.body if layers == "last" else (),
         read=texts.read,
+        not_private="its vocabulary and its classes come from the records",
     )
 
 

@@ -151,4 +151,5 @@ def binary_classifier(
         check=partial(data.check_batch, classes=2),
         predict=predict,
         example=table.train_features[:1],
+        not_private="its inputs are scaled by statistics of the records; write jd.tasks.table(schema=...)",
     )

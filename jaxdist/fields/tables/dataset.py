@@ -100,11 +100,7 @@ def load(
       exchange: gathers a value from all processes that have files of their own.
       known: the inputs and the label of a trained model. None fits them to the data.
     """
-    sheets = files.read(source, [label], encoding=options.encoding, sheet=options.sheet)
-    for_training = len(sheets)
-    if test is not None:
-        sheets += files.read(test, [label], encoding=options.encoding, sheet=options.sheet)
-    sheets = [without_totals(sheet, finder(sheet.columns)(label) or "") for sheet in sheets]
+    sheets, for_training = sheets_of(source, test, label, options)
     branches = None
     if by is not None:
         sheets, branches = without_branches(sheets, by)
@@ -159,6 +155,15 @@ def load(
     lines = summary.lines(sheets, joined, predicted, targets, columns.described, of_columns)
     features = columns.encode(inputs)
     return Dataset(columns, predicted, features, targets, mine, sites, notes, [*lines])
+
+
+def sheets_of(source: Any, test: Any, label: str, options: Options) -> tuple[list[Sheet], int]:
+    """The tables without their totals, and how many of them, from the first on, are for training."""
+    sheets = files.read(source, [label], encoding=options.encoding, sheet=options.sheet)
+    for_training = len(sheets)
+    if test is not None:
+        sheets += files.read(test, [label], encoding=options.encoding, sheet=options.sheet)
+    return [without_totals(x, finder(x.columns)(label) or "") for x in sheets], for_training
 
 
 def _as_known(

@@ -1,7 +1,6 @@
 """Your own table: predicts a column from the others, with a worker for each branch that has rows."""
 
 import dataclasses
-import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -15,17 +14,16 @@ import optax
 from jaxdist import data
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
-from jaxdist.fields.tables import dataset
+from jaxdist.fields.tables import dataset, declared
 from jaxdist.fields.tables import sites as among_sites
-from jaxdist.fields.tables.binary_classifier import Model, binary_losses, model, weighted_stream
+from jaxdist.fields.tables.binary_classifier import Model, model, weighted_stream
 from jaxdist.fields.tables.columns import Columns
 from jaxdist.fields.tables.dataset import Dataset, Options
+from jaxdist.fields.tables.goals import Goal, goal_of
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.report import report
 from jaxdist.processes import coordinator
-from jaxdist.tasks import evaluation
-from jaxdist.tasks.base import Evaluation, Site, Task
-from jaxdist.tasks.named_means import named_means
+from jaxdist.tasks.base import Site, Task
 from jaxdist.type_aliases import Params
 
 
@@ -52,6 +50,7 @@ def table(
     trained: Any = None,
     class_weights: bool = False,
     sites: int = 1,
+    schema: Any = None,
 ) -> Task:
     """Predicts a column of a table from the others: classes, or a number.
 
@@ -113,6 +112,10 @@ def table(
         those of a world in which all classes are equally frequent.
       sites: the number of sites of `jd.Joint`, if each has its own files. `workers` or `by` then describe one
         site, and every site needs as many workers. `task.stream.workers` counts those of all sites.
+      schema: declares the label and the inputs, so that nothing is fitted to the rows or exchanged, as
+        `jd.DPSGD` requires. It is a file of TOML or JSON, or a dict: `{"ill": ["no", "yes"], "age": {"min":
+        0, "max": 100}}`. A range may be of dates, or have a `"unit"`. With `"missing": True`, next to a range
+        or to `"categories"`, a further input marks missing values.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -137,18 +140,20 @@ def table(
             f"sites={sites} needs batches, files that all processes of a site read, and for personal heads "
             "no workers; leave out files_of_process and workers, and write batch_size=32"
         )
-    read = partial(
-        dataset.load,
-        files,
-        label,
-        test=test,
-        by=by,
-        workers=1 if workers is None else check_count("workers", workers),
-        seed=seed,
-        options=Options(drop, categories, missing, decimal, day_first, encoding, sheet),
-        known=None if trained is None else _known(trained),
-    )
+    reading = {
+        "test": test,
+        "workers": 1 if workers is None else check_count("workers", workers),
+        "seed": seed,
+        "options": Options(drop, categories, missing, decimal, day_first, encoding, sheet),
+    }
     how = _Training(by, batch_size, hidden, penalty, seed, personal, trained, class_weights)
+    if schema is not None:
+        _check_declared(
+            how._asdict() | {"categories": categories, "files_of_process": files_of_process}
+        )
+        return _of_schema(declared.load(files, label, schema, **reading), how, sites)
+    known = None if trained is None else _known(trained)
+    read = partial(dataset.load, files, label, by=by, known=known, **reading)
     if files_of_process and coordinator.rank_and_size()[1] > 1:
         return _of_process(read, how)
     exchange = dataset.alone if sites == 1 else among_sites.before_exchange
@@ -172,6 +177,29 @@ class _Training(NamedTuple):
     personal: bool
     trained: Any
     class_weights: bool
+
+
+def _check_declared(options: Mapping[str, Any]) -> None:
+    for name in ("by", "class_weights", "personal", "trained", "categories", "files_of_process"):
+        if options[name]:
+            raise Refused(
+                f"a schema cannot be combined with {name}, because nothing may be taken from the rows; "
+                f"leave out {name}"
+            )
+
+
+def _of_schema(loaded: Dataset, how: _Training, sites: int) -> Task:
+    """The task of a table with a schema. A site stands in for the workers of the others with its own rows."""
+    task = _task(loaded, how, dataset.alone if sites == 1 else among_sites.before_exchange)
+    task, rows = (
+        task._replace(not_private="", example=np.zeros_like(task.example)),
+        loaded.shares.train,
+    )
+    if sites == 1:
+        return task
+    stream: Any = task.stream
+    stream = dataclasses.replace(stream, shards=rows * sites)
+    return task._replace(stream=stream, worker_weights=[*map(len, rows)])
 
 
 def _of_process(read: Callable[..., Dataset], how: _Training) -> Task:
@@ -227,7 +255,7 @@ def _task(
         batch_size=how.batch_size,
         seed=how.seed,
     )
-    goal, penalty = _goal(loaded.label), how.penalty
+    goal, penalty = goal_of(loaded.label), how.penalty
     weights = _class_weights(loaded, exchange) if how.class_weights else None
     fitted, (head, body) = _model(
         loaded, goal, weights, how.trained, hidden=how.hidden, penalty=penalty
@@ -259,6 +287,7 @@ def _task(
             has_all_rows=exchange is dataset.alone,
         ),
         meaning=_meaning(loaded),
+        not_private='its categories and scales come from its rows; declare them, and write schema="FILE"',
     )
 
 
@@ -280,7 +309,7 @@ def _meaning(loaded: Dataset) -> dict[str, Any]:
 
 def _model(
     loaded: Dataset,
-    goal: "_Goal",
+    goal: Goal,
     weights: np.ndarray | None,
     trained: Any,
     *,
@@ -342,96 +371,6 @@ def _known(trained: Any) -> tuple[Columns, Label]:
             f'trained={trained!r} is not a tabular model; write jd.load_model("runs/table")'
         )
     return Columns.from_json(metadata["columns"]), Label.from_json(metadata["label"])
-
-
-class _Goal(NamedTuple):
-    """The parts of a task that depend on the kind of its label.
-
-    Attributes:
-      outputs: the number of model outputs.
-      losses: `losses(outputs, targets)` returns the loss of each example.
-      predict: `predict(outputs)` returns what the task's `predict` returns.
-      evaluation: `evaluation(predict, examples, names, first)` returns the evaluation of the test rows.
-    """
-
-    outputs: int
-    losses: Callable[[jax.Array, jax.Array], jax.Array]
-    predict: Callable[[jax.Array], jax.Array]
-    evaluation: Callable[
-        [Callable[..., jax.Array], dict[str, Any], list[str], int | None], Evaluation
-    ]
-
-
-def _goal(label: Label) -> _Goal:
-    if not label.classes:
-        return _Goal(
-            1,
-            _squares,
-            lambda x: x[:, 0] * label.deviation + label.mean,
-            partial(_of_numbers, label),
-        )
-    if len(label.classes) == 2:
-        return _Goal(1, binary_losses, lambda x: x[:, 0], _of_two)
-    losses = optax.softmax_cross_entropy_with_integer_labels
-    return _Goal(len(label.classes), losses, lambda x: x, _of_classes)
-
-
-def _squares(outputs: jax.Array, targets: jax.Array) -> jax.Array:
-    return (outputs[:, 0] - targets) ** 2 / 2
-
-
-def _of_two(
-    predict: Any, examples: dict[str, Any], names: list[str], first: int | None
-) -> Evaluation:
-    def logits(params: Params, batch: Any) -> jax.Array:
-        return predict(params, batch["features"])
-
-    return evaluation.binary(
-        logits,
-        examples,
-        mask="weight",
-        per_worker=bool(names),
-        worker_names=names or None,
-        first_worker=first,
-    )
-
-
-def _of_classes(
-    predict: Any, examples: dict[str, Any], names: list[str], first: int | None
-) -> Evaluation:
-    def means(params: Params, batch: Any) -> dict[str, jax.Array]:
-        logits = predict(params, batch["features"])
-        losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
-        return {"accuracy": logits.argmax(-1) == batch["label"], "log_loss": losses}
-
-    return named_means(
-        means, examples, names, metrics=dict, better={"accuracy": "higher", "log_loss": "lower"}
-    )
-
-
-def _of_numbers(
-    label: Label, predict: Any, examples: dict[str, Any], names: list[str], first: int | None
-) -> Evaluation:
-    def means(params: Params, batch: Any) -> dict[str, jax.Array]:
-        predicted, labels = predict(params, batch["features"]), batch["label"]
-        errors = (predicted - label.mean) / label.deviation - labels
-        return {"error": jnp.abs(errors), "square": errors**2, "label": labels, "size": labels**2}
-
-    def metrics(mean: Any) -> dict[str, float]:
-        variance = mean["size"] - mean["label"] ** 2
-        return {
-            "mean_absolute_error": mean["error"] * label.deviation,
-            "rmse": math.sqrt(mean["square"]) * label.deviation,
-            "r2": 1 - mean["square"] / variance if variance > 0 else math.nan,
-        }
-
-    return named_means(
-        means,
-        examples,
-        names,
-        metrics=metrics,
-        better={"mean_absolute_error": "lower", "rmse": "lower", "r2": "higher"},
-    )
 
 
 def _test_examples(loaded: Dataset, examples: dict[str, Any], first: int) -> dict[str, Any]:

@@ -270,6 +270,8 @@ def _task(
         epoch_steps=loaded.epoch_steps,
         preview=partial(preview, tokenizer=tokenizer, is_bytes=loaded.is_bytes),
         data_digest=loaded.digest,
+        not_private="it cuts and packs documents into rows, so a row is not one record; write a Task with "
+        "one padded document in each example",
     )
 
 

@@ -143,6 +143,7 @@ def translation(
         predict=predict,
         example={"source": held_out.tokens[:1], "language": examples["target"][:1, 0]},
         metadata={"subwords": known.to_json(), "workers": chosen, "text": source},
+        not_private="its vocabulary comes from the records",
     )
 
 

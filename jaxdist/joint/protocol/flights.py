@@ -70,6 +70,10 @@ class Flights:
             numbers.append(number)
         return numbers
 
+    def are_flying(self) -> bool:
+        """Whether a round has been launched and has not landed."""
+        return bool(self._flying)
+
     def has_sketch(self, number: int) -> bool:
         """Were two sites to publish sketches before either has seen the other's, both would give way."""
         rules = self._rules

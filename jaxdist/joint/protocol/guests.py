@@ -8,7 +8,7 @@ steps. It leaves that round at the same time as the others, and only then asks t
 from jaxdist.joint.protocol import recovery, requests, slices
 from jaxdist.joint.protocol.inbox import Inbox
 from jaxdist.joint.protocol.records import FORGOTTEN, Round
-from jaxdist.joint.protocol.requests import AWAY, ROUNDS, Procedure
+from jaxdist.joint.protocol.requests import AWAY, RETIRED, ROUNDS, Procedure
 from jaxdist.joint.protocol.rules import Rules
 
 
@@ -28,6 +28,7 @@ def is_away(rules: Rules) -> Procedure[bool]:
         if rules.wait_for_restart
         else {*(yield from requests.running(range(rules.sites)))}
     )
+    running -= {site for site, n in announced.items() if n == RETIRED}
     if running - away:
         return True
     yield [requests.Announce(site, max(numbers, default=0) + 1) for site in {*running, rules.site}]

@@ -9,18 +9,16 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jaxdist.joint.protocol import gossip, requests, slices
+from jaxdist.joint.protocol import gossip, requests, retirement, slices
 from jaxdist.joint.protocol.inbox import Inbox
 from jaxdist.joint.protocol.narration import listed
 from jaxdist.joint.protocol.records import FORGOTTEN, Metadata, Round, names_match
-from jaxdist.joint.protocol.requests import AWAY, MESSAGES, ROUNDS, Procedure, Summed
-from jaxdist.joint.protocol.rules import Rules, poll_intervals
+from jaxdist.joint.protocol.requests import AWAY, MESSAGES, RETIRED, ROUNDS, Procedure, Summed
+from jaxdist.joint.protocol.rules import PATIENCE_SECONDS, Rules, poll_intervals
 from jaxdist.joint.protocol.waiting import GRACE, Waiting
 from jaxdist.type_aliases import Log
 
 QUIET_SECONDS = 10.0  # After this time the user is told which sites are missing.
-# Below `min_sites`, sites that are running are waited for at least this long, whatever the deadline.
-PATIENCE_SECONDS = 600.0
 # An object store answers only hundreds of requests a second, so in lockstep only so many sites are polled.
 POLLED = 4
 
@@ -123,8 +121,11 @@ class Meeting:
             if rules.site not in inbox.arrived():
                 yield from self._verify(inbox)
         yield from inbox.add((rules.site, number), self._stamp)
-        # Such a site cannot store a snapshot for one that it needs, so its message must be readable.
-        if rules.min_sites > 1 and not rules.keeps_outer:
+        # One kind of site cannot store a snapshot for one that it needs, and another cannot repeat its
+        # steps. So their messages must be readable.
+        if (rules.min_sites > 1 and not rules.keeps_outer) or (
+            rules.has_budget and not rules.slices
+        ):
             yield from self._verify(inbox)
         while True:
             now = yield requests.Now()
@@ -167,8 +168,14 @@ class Meeting:
     ) -> Procedure[None]:
         """Helps the missing sites to return, or gives up."""
         rules, number, members = self._rules, self._number, inbox.members()
+        if reason := retirement.too_few(
+            rules, {k: n for k, n in announced.items() if k not in members}
+        ):
+            raise requests.Interrupted(reason)
         absent = {*range(rules.sites)} - members
-        unable = {site for site, n in announced.items() if number < n != AWAY} - {rules.site}
+        unable = {site for site, n in announced.items() if number < n not in (AWAY, RETIRED)} - {
+            rules.site
+        }
         if unable and rules.keeps_outer and not self._has_stored:
             if self._in_background:
                 raise NeedsDevices
@@ -227,7 +234,10 @@ class Meeting:
         numbers, announced = yield [requests.Numbers(ROUNDS), requests.Announced()]
         record = proposal._replace(
             by=rules.site,
-            absent=sorted({site for site, n in announced.items() if n != AWAY} - {*proposal.sites}),
+            absent=sorted(
+                {site for site, n in announced.items() if n not in (AWAY, RETIRED)}
+                - {*proposal.sites}
+            ),
             sketch=() if rules.is_gossip(number, proposal) else summed.sketch,
             earlier_sketch=self.earlier_sketch,
         )

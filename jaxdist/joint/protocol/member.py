@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.joint.protocol import cleanup, guests, recovery, requests, snapshots
+from jaxdist.joint.protocol import cleanup, guests, recovery, requests, retirement, snapshots
 from jaxdist.joint.protocol.evaluation import Verdicts
 from jaxdist.joint.protocol.flights import Flights
 from jaxdist.joint.protocol.meeting import Meeting
@@ -26,7 +26,7 @@ from jaxdist.joint.protocol.records import (
     distance,
     names_match,
 )
-from jaxdist.joint.protocol.requests import ROUNDS, Interrupted, Procedure
+from jaxdist.joint.protocol.requests import MESSAGES, RETIRED, ROUNDS, Interrupted, Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.type_aliases import Log
 
@@ -111,12 +111,11 @@ class Member:
         self._step, self._metrics, self._verdict = step, {}, None
         began = yield requests.Now()
         try:
-            yield from first or ()
-            # If this site's last update missed its round, it counts in a further one, without new steps.
-            while self._has_no_steps_left() and not self._is_over():
-                yield from self._meet()
-            if not (self._is_over() or self._is_guest()):
-                yield from self._launch()
+            try:
+                yield from first or ()
+                yield from self._prepare_steps()
+            except retirement.BudgetSpent:
+                yield from self._retire()
         except Interrupted as error:
             return Outcome(self._position, self._step, is_interrupted=True, error=str(error))
         now, metrics = (yield requests.Now()), self._metrics
@@ -129,6 +128,44 @@ class Member:
             self._idle_seconds = 0.0
         seconds = self._pacing.seconds_left(now + self._writing, self._record)
         return Outcome(self._position, self._step, metrics, self._verdict, seconds)
+
+    def _prepare_steps(self) -> Procedure[None]:
+        # If this site's last update missed its round, it counts in a further one, without new steps.
+        while not self._is_over() and (self._has_no_steps_left() or (yield from self._has_sent())):
+            yield from self._meet()
+        if not (self._is_over() or self._is_guest()):
+            yield from self._launch()
+        # Messages that have been paid for land first.
+        if self._rules.has_budget and not (self._is_over() or self._flights.are_flying()):
+            yield from retirement.check_budget(self._rules, self._step)
+
+    def _has_sent(self) -> Procedure[bool]:
+        """Whether a restarted site finds its message for the next round, and so can skip its steps."""
+        rules, number = self._rules, self._position.taken + 1
+        if not rules.has_budget or rules.delay or self._rounds or self._is_guest():
+            return False
+        stamp = yield requests.Read(MESSAGES, number, rules.site)
+        is_stored = isinstance(stamp, Metadata) and names_match(
+            stamp.version, self._position.version
+        )
+        return is_stored and not (yield requests.ReadBack(number))
+
+    def _retire(self) -> Procedure[None]:
+        rules = self._rules
+        self._say(
+            "the privacy budget is spent: this site sends nothing more, and waits for the final model"
+        )
+        yield from self._flights.cancel()
+        self._is_away, self._returns = True, 0
+        while not self._is_over():
+            reason = yield from retirement.await_the_end(rules)
+            if (yield from self._is_left_behind()):
+                yield from self._recover()
+                yield requests.Announce(rules.site, RETIRED)
+            else:
+                yield from self._await_verdict()
+            if reason and not self._is_over():
+                raise Interrupted(reason)
 
     def _is_over(self) -> bool:
         position = self._position
@@ -158,6 +195,8 @@ class Member:
         record = (yield requests.Read(ROUNDS, taken)) if taken else FORGOTTEN
         self._record, self._narrator = record or FORGOTTEN, Narrator(rules, record, self._log)
         self._pacing.note((yield requests.Now()))
+        if (yield requests.Announced()).get(rules.site) == RETIRED:  # It may have a new budget.
+            yield requests.Announce(rules.site, None)
         self._is_away = yield from guests.is_away(rules)
         if position.is_due and not self._is_away:
             yield from self._meet()
@@ -185,6 +224,8 @@ class Member:
     def _encode(self, number: int) -> Procedure[Metadata]:
         """Computes the message of a round, and returns its metadata."""
         rules, position, step = self._rules, self._position, self._step
+        if rules.has_budget and not (yield requests.Spend()):
+            raise retirement.BudgetSpent
         steps = step - position.start
         if rules.is_streaming:
             step = rules.applied_at(number) - rules.delay

@@ -26,6 +26,7 @@ LOCKS = "jobs"
 SLICES, PLANS = "slices", "plans"
 # A site announces one of these in place of a round while nobody has to wait for it.
 AWAY, AWAY_WITHOUT_SNAPSHOT = 2**53, 2**53 + 1
+RETIRED = AWAY - 1  # It announces this when its privacy budget is spent.
 
 
 class Now(NamedTuple):
@@ -103,6 +104,14 @@ class Judge(NamedTuple):
     step: int
     reports: Mapping[int, Report]
     earlier: Sequence[Verdict]
+
+
+class StepsLeft(NamedTuple):
+    """How many more local steps the privacy budget of this site covers."""
+
+
+class Spend(NamedTuple):
+    """Writes the steps that this site's state has seen into its ledger; False if they exceed its budget."""
 
 
 # All processes of a site carry out the following requests together. Those before `Encode` need no device,

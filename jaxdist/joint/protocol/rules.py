@@ -6,6 +6,9 @@ from typing import NamedTuple
 from jaxdist.joint.protocol.records import Round
 from jaxdist.topology import Topology
 
+# Below `min_sites`, sites that are running are waited for at least this long, whatever the deadline.
+PATIENCE_SECONDS = 600.0
+
 
 class Rules(NamedTuple):
     """How a site takes part in a training; `jd.Joint` explains the fields that it has too.
@@ -28,6 +31,7 @@ class Rules(NamedTuple):
       saves_outer: whether the checkpoints of this site have the outer state.
       has_statistics: whether messages have batch statistics, which are outdated after a delay.
       has_feedback: whether messages and slices are compressed with error feedback.
+      has_budget: whether the local steps of this site spend a privacy budget, and so are never repeated.
     """
 
     site: int
@@ -56,6 +60,7 @@ class Rules(NamedTuple):
     saves_outer: bool = True
     has_statistics: bool = False
     has_feedback: bool = False
+    has_budget: bool = False
 
     @property
     def is_lockstep(self) -> bool:
@@ -70,7 +75,9 @@ class Rules(NamedTuple):
     @property
     def repeats_steps(self) -> bool:
         """Whether this site repeats its steps after a kill, while the others wait."""
-        return self.is_lockstep and self.wait_for_restart and self.saves_outer
+        return (
+            self.is_lockstep and self.wait_for_restart and self.saves_outer and not self.has_budget
+        )
 
     def first_sites(self) -> set[int]:
         """The sites for which the first round waits."""

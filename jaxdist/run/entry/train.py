@@ -2,7 +2,9 @@
 
 import contextlib
 from pathlib import Path
+from typing import Any
 
+from jaxdist.errors import Refused
 from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.processes import signals
 from jaxdist.run.config.config_file import Config
@@ -16,7 +18,9 @@ from jaxdist.run.loop.tracker import tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.metrics import throughput
 from jaxdist.run.record import compiled_programs, folder_lock, run_folder
+from jaxdist.run.reports import privacy_status
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
+from jaxdist.storage import paths
 from jaxdist.type_aliases import Log, Resume
 
 
@@ -50,12 +54,15 @@ def train(
     with contextlib.ExitStack() as stack:
         assert_lock_held = stack.enter_context(folder_lock.locked(folder, log=log, now=watch.now))
         context = RunContext(folder, log, watch, assert_lock_held)
-        hooks: list[Hook] = []
+        private = stack.enter_context(_privacy(config, context, init_from))
+        hooks: list[Hook] = [private] if private else []
         if (joint := config.experiment.joint) is not None:
             from jaxdist.run.joint.site import joining
 
-            site = stack.enter_context(joining(joint, config, context))
-            config, hooks = site.config, [site]
+            site = stack.enter_context(
+                joining(joint, config, context, lambda: private and private.budget)
+            )
+            config, hooks = site.config, [site, *hooks]
         stop_requested = stack.enter_context(signals.stop_requested(log))
         store_programs = stack.enter_context(compiled_programs.cached_in(folder))
         stack.enter_context(run_folder.marking_divergence(folder))
@@ -70,9 +77,8 @@ def train(
             tracker = training.enter_context(
                 tracking(run, context, hooks, after_write=store_programs)
             )
-            batches = training.enter_context(
-                input_pipeline.batches_of_run(run, loaded=watch.loaded)
-            )
+            load = private.batches_of_run if private else input_pipeline.batches_of_run
+            batches = training.enter_context(load(run, loaded=watch.loaded))
             for hook in hooks:
                 training.enter_context(hook.running(run))
             loop = TrainingLoop(
@@ -86,3 +92,19 @@ def train(
     if loop.step > run.first_step:
         log(throughput.phase_summary(tracker.seconds(), seconds()))
     return result
+
+
+def _privacy(
+    config: Config, context: RunContext, init_from: InitFrom
+) -> contextlib.AbstractContextManager[Any]:
+    """The hook of a private run, or None."""
+    if (settings := config.experiment.privacy) is not None:
+        from jaxdist.run.privacy.hook import keeping_budget
+
+        return keeping_budget(settings, config.experiment, context, init_from)
+    if paths.exists(context.folder / privacy_status.STATUS_FILE):
+        raise Refused(
+            f"{context.folder} holds a run with differential privacy, and this experiment has none: turn it "
+            "on again, or choose another folder"
+        )
+    return contextlib.nullcontext()

@@ -76,7 +76,7 @@ def _check_options(config: Config, folder: Path, record: run_folder.Record) -> N
     then = record["keywords"] if config.source else _upgraded(record["keywords"], config)
     then = with_defaults(then, experiment, now)
     fields: dict[str, Any] = {"fsdp": dict(experiment.execution.model_axes).get("fsdp", 1)}
-    fields |= as_json(experiment.joint) or {}
+    fields |= (as_json(experiment.joint) or {}) | (as_json(experiment.privacy) or {})
     fields |= {"steps": experiment.steps} if extend_run.recorded_steps(record, now) else {}
     free = {x for x in fields if allows("options", x, PASSED_ON) and fields[x] == now.get(x)}
     if not (names := sorted({*differences("options", then, now)} - free)):
@@ -126,6 +126,7 @@ def signature(experiment: Experiment) -> dict[str, Any]:
         "evaluations": [*task.evaluations],
         # The folder may move, and the deadline may change.
         "joint": joint and {"job": joint.site, "jobs": joint.sites},
+        "privacy": experiment.privacy and {"clip_norm": experiment.privacy.clip_norm},
     }
 
 

@@ -74,12 +74,13 @@ def _without_fsdp(execution: Any) -> Any:
 
 _ADJUSTABLE = "steps", "fsdp", "folder", "key_file", "quorum", "min_sites", "initial_sites"
 _TIMING = "deadline_seconds", "round_seconds", "wait_for_restart"
+_BUDGET = "epsilon", "total_epsilon", "ledger"  # The ledger keeps count across a change.
 _START = Policy("begins with other parameters", differs=partial(other_sketches, tolerance=1e-2))
 
 # The first pattern that matches a name applies. Differences are reported in this order.
 POLICIES: dict[Kind, dict[str, Policy]] = {
     "options": {
-        **dict.fromkeys(_ADJUSTABLE + _TIMING, Policy(may_differ=(PASSED_ON,), is_required=True)),
+        **dict.fromkeys(_ADJUSTABLE + _TIMING + _BUDGET, Policy(may_differ=(PASSED_ON,), is_required=True)),
         "execution": Policy(
             differs=lambda a, b: _without_fsdp(a) != _without_fsdp(b), is_required=True
         ),

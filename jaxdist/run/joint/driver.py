@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from jaxdist.algorithms.base import State
+from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import Refused
 from jaxdist.joint import messages
 from jaxdist.joint.protocol import requests
@@ -44,9 +45,10 @@ class Driver:
         arrays: SiteArrays,
         evaluation: Evaluations,
         heartbeat: Callable[[], None],
+        budget: Budget | None = None,
     ) -> None:
         self._transport, self._arrays, self._evaluation = transport, arrays, evaluation
-        self._heartbeat = heartbeat
+        self._heartbeat, self._budget = heartbeat, budget
         self._stop: StopRequested = lambda: False
         self._pool = concurrent.futures.ThreadPoolExecutor(2, "upkeep")
         self._tasks: dict[str, concurrent.futures.Future[Any]] = {}
@@ -124,6 +126,10 @@ class Driver:
             while type(request := procedure.send(answer)).__name__ not in self._together:
                 if isinstance(request, requests.Judge):
                     answer = self._evaluation.judge(*request)
+                elif isinstance(request, requests.StepsLeft) and self._budget:
+                    answer = self._budget.steps_left
+                elif isinstance(request, requests.Spend) and self._budget:
+                    answer = self._budget.spend()
                 elif isinstance(request, requests.InBackground):
                     answer = self._tidy(request.procedure)
                 else:

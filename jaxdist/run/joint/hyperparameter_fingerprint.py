@@ -14,6 +14,7 @@ from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs.traversal import constants_in
+from jaxdist.run.joint import optimizer_keys
 from jaxdist.run.joint.outer_programs import OuterPrograms, outer_programs
 from jaxdist.run.record import digests
 
@@ -58,7 +59,9 @@ def formula_digests(trainer: Trainer, state: State) -> dict[str, str]:
         init, update = _local_jaxprs(trainer, over_workers, params, shapes)
     except NotImplementedError:  # Some operations cannot be mapped over the workers of one device.
         return {}
-    traced = {"local optimizer": update, "initial state": init}
+    # Earlier releases included the keys in the digest of the initial state.
+    without = " apart from its keys" * any(optimizer_keys.are_keys(trainer, state))
+    traced = {"local optimizer": update, f"initial state{without}": init}
     return {name: digests.of_program(x) for name, x in traced.items()} | outer_digest(
         trainer, state
     )
@@ -86,8 +89,12 @@ def _local_jaxprs(
     algorithm, outer, rooms = trainer.algorithm, trainer.algorithm.outer_step, program.STATE_AXES
     assert outer is not None, "the experiment has checked it"
 
+    are_keys = optimizer_keys.are_keys(trainer, state)
+
     def init(params: Any) -> State:
-        return algorithm.init(params)
+        # Each site may have a seed of its own, which a digest would give away.
+        pairs = zip(jax.tree.leaves((new := algorithm.init(params)).local), are_keys, strict=True)
+        return new._replace(local=[x for x, is_key in pairs if not is_key])
 
     def update(state: State) -> State:
         grads = jax.tree.map(jnp.zeros_like, algorithm.gradient_at(state))

@@ -37,7 +37,7 @@ def probe(run: PreparedRun) -> dict[str, Any]:
         return jax.tree.leaves(task.loss_fn(model, inputs, keys.key(0)))[0]
 
     def sketch(params: Params, inputs: PyTree) -> jax.Array:
-        result = on_split_model(outputs, trainer.spec.axes)(jax.tree.map(_filled, params), inputs)
+        result = on_split_model(outputs, trainer.spec.axes)(jax.tree.map(filled, params), inputs)
         return sketches.sketch_of_tree(result, tolerance=1.0)
 
     def of_state(state: PyTree, inputs: PyTree) -> jax.Array:
@@ -74,7 +74,7 @@ def _made_up(like: Any, axes: int, repeats: np.ndarray) -> np.ndarray:
     )
 
 
-def _filled(x: jax.Array) -> jax.Array:
+def filled(x: jax.Array) -> jax.Array:
     """Replaces zeros, with which many models begin, and behind which all functions look the same."""
     if keys.is_key(x) or not jnp.issubdtype(x.dtype, jnp.floating) or x.size > SMALL:
         return x

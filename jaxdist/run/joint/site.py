@@ -1,10 +1,11 @@
 """Makes a run a site of `jd.Joint`, by a hook of the training loop."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from jaxdist.algorithms.base import State
+from jaxdist.dp_sgd.budget import Budget
 from jaxdist.joint import checks
 from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.settings import Joint
@@ -19,14 +20,18 @@ from jaxdist.type_aliases import PyTree
 
 
 @contextlib.contextmanager
-def joining(joint: Joint, config: Config, context: RunContext) -> Iterator["SiteHook"]:
+def joining(
+    joint: Joint, config: Config, context: RunContext, budget: Callable[[], Budget | None]
+) -> Iterator["SiteHook"]:
     """Locks the number of this site in the shared folder, and agrees with the others on the inputs.
+
+    `budget()` returns the privacy budget of the prepared run, if it has one.
 
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
     with site_lock(joint, context) as locked:
-        yield SiteHook(joint, input_encoding.agree(joint, config, context), locked)
+        yield SiteHook(joint, input_encoding.agree(joint, config, context), locked, budget)
 
 
 class SiteHook:
@@ -36,8 +41,10 @@ class SiteHook:
       config: the config with the encoding of the inputs on which the sites have agreed.
     """
 
-    def __init__(self, joint: Joint, config: Config, context: RunContext) -> None:
-        self.config, self._joint, self._context = config, joint, context
+    def __init__(
+        self, joint: Joint, config: Config, context: RunContext, budget: Callable[[], Budget | None]
+    ) -> None:
+        self.config, self._joint, self._context, self._budget = config, joint, context, budget
         self.phase, self.skips_steps = "outer", True
         # Otherwise the algorithm knows neither when this site sends nor how much.
         is_regular = joint.is_lockstep and joint.compressor is None and joint.route != "exchange"
@@ -77,6 +84,7 @@ class SiteHook:
             shared=shared,
             weights=weights,
             evaluation=self._evaluation,
+            budget=self._budget(),
         )
         with self._exchange.running():
             yield

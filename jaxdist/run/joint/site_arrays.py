@@ -37,6 +37,7 @@ class SiteArrays:
     Args:
       programs: those of the whole model.
       fragments: those of each fragment, or the former if there are no fragments.
+      reseed: gives the local optimizers of a state random keys that they never had.
 
     Attributes:
       state: the state of the run, which the methods donate and replace.
@@ -51,7 +52,9 @@ class SiteArrays:
         programs: OuterPrograms,
         fragments: Sequence[OuterPrograms],
         context: RunContext,
+        reseed: Callable[[Any], Any] = lambda state: state,
     ) -> None:
+        self.reseed = reseed
         self.state: Any = None
         self.step = 0
         self.residuals: dict[int, PyTree] = {}
@@ -180,6 +183,7 @@ class SiteArrays:
         self.state = self._programs.rejoin(
             self.state, self._loaded, self._schedules(step, schedules), step
         )
+        self.state = self.reseed(self.state)
         self.step, self._loaded, self._snapshot = step, None, None
 
     def snapshot(

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from jaxdist.algorithms.base import State
+from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partitioned_algorithm import WithStatistics
@@ -20,7 +21,7 @@ from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.context import RunContext
-from jaxdist.run.joint import residual_files, site_rules
+from jaxdist.run.joint import optimizer_keys, residual_files, site_rules
 from jaxdist.run.joint.driver import Driver, Evaluations
 from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.outer_programs import outer_programs
@@ -65,6 +66,7 @@ class SiteExchange:
       trainer: gives the mesh, and the algorithm with its outer step.
       context: the result of `site_lock`.
       weights: the weights of this site's workers; None means equal ones.
+      budget: the privacy budget, if the rules have one.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class SiteExchange:
         shared: Shared,
         evaluation: Evaluations,
         weights: np.ndarray | None = None,
+        budget: Budget | None = None,
     ) -> None:
         outer = trainer.algorithm.outer_step
         assert outer is not None, "see check_joint"
@@ -90,8 +93,9 @@ class SiteExchange:
         fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [self._programs]
         store = transport.Transport(shared, joint.site, context.assert_lock_held)
         self._member = Member(rules, position, context.log)
-        self._arrays = SiteArrays(rules, shared, self._programs, fragments, context)
-        self._driver = Driver(store, self._arrays, evaluation, context.heartbeat)
+        reseed = partial(optimizer_keys.reseeded, trainer)
+        self._arrays = SiteArrays(rules, shared, self._programs, fragments, context, reseed)
+        self._driver = Driver(store, self._arrays, evaluation, context.heartbeat, budget)
         self._timer = RoundTimer(
             joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
         )
@@ -106,6 +110,8 @@ class SiteExchange:
 
     def join(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Finishes an interrupted outer step, or catches up with the other sites; donates the state."""
+        if not self._rules.is_lockstep:  # It may send other steps than it did before a kill.
+            state = self._arrays.reseed(state)
         self._arrays.state = state
         if self._rules.delay and isinstance(
             jax.eval_shape(self._programs.agreed, state), WithStatistics

@@ -54,7 +54,9 @@ def rules_of(experiment: Experiment, joint: Joint, examples: int = 1) -> Rules:
         joint, outer, steps=experiment.steps, save_every=experiment.save_every, weights=weights
     )
     return rules._replace(
-        examples=examples, evaluate_every=shared_evaluation.intervals(experiment, joint)
+        examples=examples,
+        evaluate_every=shared_evaluation.intervals(experiment, joint),
+        has_budget=experiment.privacy is not None,
     )
 
 

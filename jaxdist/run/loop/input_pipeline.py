@@ -83,11 +83,11 @@ def batches(
 
 @contextlib.contextmanager
 def batches_of_run(
-    run: PreparedRun, *, loaded: Callable[[float], None]
+    run: PreparedRun, *, loaded: Callable[[float], None], stream: Any = None
 ) -> Iterator[Callable[[int], Iterator[tuple[range, Any]]]]:
     """Yields `batches_from(step)`, which starts prefetching at a step and stops the previous prefetcher."""
     experiment, size = run.experiment, run.cadence.steps_per_call
-    stream, resident = experiment.task.stream, experiment.resident
+    stream, resident = stream or experiment.task.stream, experiment.resident
     with contextlib.ExitStack() as opened:
 
         def batches_from(step: int) -> Iterator[tuple[range, Any]]:

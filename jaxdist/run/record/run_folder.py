@@ -3,6 +3,7 @@
 experiment.json   the signed record: options, source and imports of the config, versions and devices
 experiment.first-release.json   the record as the first release wrote it, if a later one has resumed the run
 joint.json        the cross-site training that the run belongs to; see `jaxdist/joint/settings.py`
+privacy.json      what a run with `jd.DPSGD` has spent
 config.py.txt     the source of the config, for reading; it is never executed
 config.N.py.txt   its earlier versions, from 1 on, if it was edited and the run still computed the same
 metrics.jsonl     one JSON object per step; docs/reference/run_folder.md lists the fields

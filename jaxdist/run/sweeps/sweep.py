@@ -167,6 +167,11 @@ def train_all(
     log: Log,
 ) -> bool:
     """Trains the runs of some configs, whose folders `check_folders` has accepted; see `run_all`."""
+    if any(config.experiment.privacy for config in configs):
+        raise Refused(
+            "a sweep cannot be combined with differential privacy, because choosing among its runs is not "
+            "private; tune on public data, or train the runs one after the other with one ledger"
+        )
     if any(config.experiment.joint for config in configs):
         raise Refused(
             "a sweep of an experiment with joint: its runs would meet in one folder; write joint=None, or "

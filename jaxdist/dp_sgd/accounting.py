@@ -1,0 +1,81 @@
+"""Epsilon and the noise multiplier, from the privacy loss distributions (PLD) of `dp_accounting`.
+
+Ganesh, Tighter Privacy Analysis for Truncated Poisson Sampling, 2025. arXiv:2508.15089
+"""
+
+import bisect
+import functools
+import math
+from collections import Counter
+from typing import Any, NamedTuple
+
+# A batch has room for its sample, except with a probability of this fraction of delta. Truncating it adds at
+# most that probability to delta in each step.
+OVERFLOW = 1e-10
+LEAST_NOISE = 0.125
+
+
+class Mechanism(NamedTuple):
+    """One step of DP-SGD, whose noise has a standard deviation of `noise_multiplier` clipping norms."""
+
+    sampling_rate: float
+    noise_multiplier: float
+
+
+Steps = Counter[Mechanism]
+
+
+def epsilon_of(steps: Steps, delta: float) -> float:
+    """An upper bound on the epsilon of some steps, for adding or removing one record."""
+    if not (steps := +steps):
+        return 0.0
+    return _epsilon((*sorted(steps.items()),), delta * (1 - OVERFLOW * steps.total()))
+
+
+@functools.lru_cache(maxsize=16)
+def _epsilon(steps: tuple[tuple[Mechanism, int], ...], delta: float) -> float:
+    # The grid has to be much finer than the privacy loss of one step. Any grid gives an upper bound.
+    grid = min(min(rate / noise for (rate, noise), _ in steps) / 20, 0.01)
+    each = (_distribution(x, max(grid, 1e-5)).self_compose(n) for x, n in steps)
+    composed = functools.reduce(lambda a, b: a.compose(b), each)
+    return float(composed.get_epsilon_for_delta(delta))
+
+
+@functools.lru_cache(maxsize=64)
+def _distribution(mechanism: Mechanism, grid: float) -> Any:
+    from dp_accounting.pld import privacy_loss_distribution
+
+    return privacy_loss_distribution.from_gaussian_mechanism(
+        mechanism.noise_multiplier,
+        sampling_prob=mechanism.sampling_rate,
+        value_discretization_interval=grid,
+    )
+
+
+def calibrate(rate: float, count: int, *, epsilon: float, delta: float, spent: Steps) -> Mechanism:
+    """The least noise, within 0.1 %, with which `count` further steps keep `spent` within `epsilon`."""
+
+    def is_enough(noise: float) -> bool:
+        return epsilon_of(spent + Counter({Mechanism(rate, noise): count}), delta) <= epsilon
+
+    # The search comes from above, because little noise takes long to account for.
+    high = max(rate * math.sqrt(count) / epsilon, 1.0)
+    while not is_enough(high):
+        high *= 2
+    while (low := high / 1.5) > LEAST_NOISE and is_enough(low):
+        high = low
+    while high > 1.001 * low:
+        middle = (low + high) / 2
+        low, high = (low, middle) if is_enough(middle) else (middle, high)
+    return Mechanism(rate, high)
+
+
+def affordable(
+    mechanism: Mechanism, most: int, *, epsilon: float, delta: float, spent: Steps
+) -> int:
+    """How many further steps, up to `most`, keep `spent` within `epsilon`; -1 if it is above already."""
+
+    def is_above(count: int) -> bool:
+        return epsilon_of(spent + Counter({mechanism: count}), delta) > epsilon
+
+    return bisect.bisect_left(range(most), True, key=is_above) - 1 if is_above(most) else most

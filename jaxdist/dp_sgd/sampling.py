@@ -1,0 +1,139 @@
+"""Poisson samples of a stream's examples, padded to one shape, with the keys of their noise."""
+
+import bisect
+import hashlib
+import math
+import secrets
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jaxdist.data.stream import Stream
+from jaxdist.dp_sgd.accounting import OVERFLOW
+from jaxdist.dp_sgd.libraries import jax_privacy
+from jaxdist.type_aliases import PyTree
+
+
+class PoissonBatch(NamedTuple):
+    """The batch of a private step. Outside the step, each leaf has a leading worker axis.
+
+    The secrets travel with the batch, so that no state, checkpoint or compiled program holds them.
+
+    Attributes:
+      examples: leaves `[capacity, ...]`: the sample, and then padding.
+      size: int32, the number of examples in the sample.
+      expected_size: the public number by which the sum of their gradients is divided.
+      noise_multiplier: this worker's noise, in clipping norms.
+      keys: uint32 `[2, 2]`: the data of one key for the noise, and of one for the loss.
+    """
+
+    examples: PyTree
+    size: Any
+    expected_size: Any
+    noise_multiplier: Any
+    keys: Any
+
+
+def shards_of(stream: Stream) -> list[np.ndarray]:
+    """The examples of each worker; a site has only some shards of its stream."""
+    return [stream.shards[i] for i in (stream.visit(0) if stream.visit else range(stream.workers))]
+
+
+def sampling_rate(stream: Stream) -> float:
+    """One rate for all workers, so that the ledger need not know which worker has which record."""
+    return min(stream.batch_size * stream.workers / sum(map(len, shards_of(stream))), 1.0)
+
+
+def capacity(examples: int, rate: float, delta: float) -> int:
+    """The size of a padded batch; see `OVERFLOW`.
+
+    >>> capacity(60_000, 256 / 60_000, 1e-5), capacity(20, 1.0, 1e-5)
+    (393, 20)
+    """
+    from scipy.stats import binom
+
+    def is_enough(size: int) -> bool:
+        return bool(binom.sf(size - 1, examples, rate) <= OVERFLOW * delta)
+
+    return bisect.bisect_left(range(examples), True, key=is_enough)
+
+
+def new_secret() -> bytes:
+    """256 bits from the operating system."""
+    return secrets.token_bytes(32)
+
+
+class PoissonStream:
+    """The private batches of one start of a run. A secret must never serve the same step twice.
+
+    Args:
+      stream: has the examples, and the average size of a batch.
+      secret: random bytes, the same in all processes.
+      shares_noise: whether only the exact mean over the workers is used. Each then adds its part of the
+        noise, and all records have the same weight.
+    """
+
+    def __init__(
+        self,
+        stream: Stream,
+        secret: bytes,
+        *,
+        noise_multiplier: float,
+        delta: float,
+        shares_noise: bool,
+    ) -> None:
+        self.workers, self._examples, self._secret = stream.workers, stream.examples, secret
+        self._shards, self._rate = shards_of(stream), sampling_rate(stream)
+        sizes = np.array([*map(len, self._shards)], np.float64)
+        self._capacity = capacity(int(sizes.max()), self._rate, delta)
+        self._expected = self._rate * (np.full_like(sizes, sizes.mean()) if shares_noise else sizes)
+        self._noise = noise_multiplier / math.sqrt(self.workers if shares_noise else 1)
+        self._samplers: dict[int, tuple[np.random.Generator, Iterator[np.ndarray]]] = {}
+        self._lock = threading.Lock()
+
+    def batch(self, step: int, *, workers: Sequence[int] | None = None) -> PoissonBatch:
+        """The batch of a step, for all workers or for some."""
+        chosen = [*(range(self.workers) if workers is None else workers)]
+        with self._lock:
+            samples = [self._sample(step, worker) for worker in chosen]
+        rows = np.empty((len(chosen), self._capacity), np.int64)
+        for row, worker, sample in zip(rows, chosen, samples, strict=True):
+            row[: len(sample)], row[len(sample) :] = (
+                self._shards[worker][sample],
+                self._shards[worker][0],
+            )
+        return PoissonBatch(
+            jax.tree.map(lambda x: x[rows], self._examples),
+            size=np.array([*map(len, samples)], np.int32),
+            expected_size=self._expected[chosen].astype(np.float32),
+            noise_multiplier=np.full(len(chosen), self._noise, np.float32),
+            keys=np.stack(
+                [self._bits("keys", step, x).view(np.uint32).reshape(2, 2) for x in chosen]
+            ),
+        )
+
+    def _sample(self, step: int, worker: int) -> np.ndarray:
+        # The library's iterator begins by shuffling all examples, so it is kept, and reseeded at each step.
+        if worker not in self._samplers:
+            generator = np.random.Generator(np.random.Philox(key=self._bits("order", 0, worker)))
+            strategy = jax_privacy().batch_selection.CyclicPoissonSampling(
+                self._rate, iterations=sys.maxsize, truncated_batch_size=self._capacity
+            )
+            next(samples := strategy.batch_iterator(len(self._shards[worker]), generator))
+            self._samplers[worker] = generator, samples
+        generator, samples = self._samplers[worker]
+        generator.bit_generator.state = np.random.Philox(
+            key=self._bits("sample", step, worker)
+        ).state
+        return next(samples)
+
+    def _bits(self, purpose: str, step: int, worker: int) -> np.ndarray:
+        """128 bits from which neither the secret nor any other bits follow."""
+        name = f"{purpose} {step} {worker}".encode()
+        return np.frombuffer(
+            hashlib.blake2b(name, key=self._secret, digest_size=16).digest(), np.uint64
+        )

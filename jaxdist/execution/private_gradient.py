@@ -1,0 +1,152 @@
+"""The gradient of DP-SGD: `jax_privacy` clips that of each example, and adds noise to their sum."""
+
+import math
+import warnings
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+
+from jaxdist import keys, worker
+from jaxdist.dp_sgd.libraries import jax_privacy
+from jaxdist.dp_sgd.sampling import PoissonBatch
+from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
+from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker import layout
+from jaxdist.worker.precision import widened
+
+# The gradients of single examples that a device holds at once. On a CPU, they should stay in its cache.
+GRADIENT_BYTES = {"cpu": 2**23}
+GRADIENT_BYTES_ELSEWHERE = 2**30
+
+
+def private_gradient(
+    loss: Callable[[Weights, Inputs, jax.Array], Any],
+    weights: Weights,
+    inputs: Inputs,
+    key: jax.Array,
+    *,
+    norm: float,
+    microbatch: int,
+    platform: str,
+    axes: WorkerAxes,
+) -> tuple[tuple[jax.Array, dict[str, Any]], Params]:
+    """`LocalLoss.gradient` with clipping and noise. The loss and the metrics are exact, and so not private.
+
+    Args:
+      loss: `(weights, inputs, key) -> (loss, aux)`; it gets batches of one example.
+      key: the public key of this worker and step.
+      microbatch: the most examples whose gradients are computed at once.
+      platform: that of the devices.
+    """
+    constrain = partial(mirrors.constrained, layouts=axes.layouts if layout.axes() else ())
+    microbatch = _microbatch_size(weights.trained, microbatch, platform)
+    batch = inputs.batch if isinstance(inputs.batch, PoissonBatch) else _only_to_trace(inputs.batch)
+    # With a public key, one record would move the others to dropout masks that an observer knows.
+    noise_key, loss_key = jax.random.wrap_key_data(batch.keys, impl=keys.IMPL)
+
+    def of_example(trained: Params, example: PyTree, key: jax.Array) -> Any:
+        value, aux = loss(Weights(trained, weights.frozen), inputs._replace(batch=example), key)
+        return value, (value, {name: x for name, x in aux.items() if name != UPDATED})
+
+    clipped = jax_privacy().clipped_grad(
+        of_example,
+        has_aux=True,
+        l2_clip_norm=norm,
+        prng_argnum=2,
+        pre_clipping_transform=lambda grads: widened(constrain(grads)),
+    )
+    with warnings.catch_warnings():
+        # jax-privacy 2.0 calls a name that optax has deprecated.
+        warnings.filterwarnings("ignore", ".*global_norm", DeprecationWarning)
+        total, values = _summed(
+            partial(clipped, weights.trained), batch, loss_key, microbatch, constrain
+        )
+    noise = jax_privacy().noise_addition.gaussian_privatizer(
+        stddev=norm * batch.noise_multiplier, prng_key=noise_key
+    )
+    noisy, _ = noise.update(total, noise.init(total))
+    grads = jax.tree.map(
+        lambda g, x: (g / batch.expected_size.astype(g.dtype)).astype(x.dtype),
+        noisy,
+        weights.trained,
+    )
+    value, aux = jax.tree.map(lambda x: x / jnp.maximum(batch.size, 1).astype(x.dtype), values)
+    if jax.tree.leaves(
+        inputs.mutable
+    ):  # Counters and keys advance without seeing a record or a secret.
+        blank = jax.tree.map(lambda x: jnp.zeros_like(x[:1]), batch.examples)
+        aux[UPDATED] = loss(weights, inputs._replace(batch=blank), key)[1].get(UPDATED, {})
+    return (value, aux), grads
+
+
+def _microbatch_size(params: Params, most: int, platform: str) -> int:
+    devices = layout.device_count()
+    room = devices * GRADIENT_BYTES.get(platform, GRADIENT_BYTES_ELSEWHERE)
+    size = max(min(room // (4 * optax.tree.size(params)), most), 1)
+    return size - size % devices or size
+
+
+def _summed(
+    clipped: Callable[..., Any],
+    batch: PoissonBatch,
+    key: jax.Array,
+    size: int,
+    constrain: Callable[[Params], Params],
+) -> tuple[Params, Any]:
+    """The sums of the clipped gradients and of the metrics of a sample, in microbatches of some size."""
+    count = math.ceil(len(jax.tree.leaves(batch.examples)[0]) / size)
+
+    def split(x: jax.Array) -> jax.Array:
+        x = jnp.pad(x, [(0, count * size - len(x)), *[(0, 0)] * (x.ndim - 1)])
+        x = x.reshape(count, size, *x.shape[1:])
+        if (devices := layout.axes().get("fsdp")) is None:
+            return x
+        return lax.with_sharding_constraint(x, jax.P(None, None if size % devices else "fsdp"))
+
+    examples = jax.tree.map(split, batch.examples)
+
+    @partial(jax.jit, inline=True)  # It is traced once for its shapes and for the loop.
+    def of_microbatch(i: jax.Array) -> tuple[Params, Any]:
+        is_padding = i * size + jnp.arange(size, dtype=i.dtype) >= batch.size
+        grads, each = clipped(
+            jax.tree.map(lambda x: x[i], examples),
+            jax.random.fold_in(key, i),
+            is_padding_example=is_padding,
+        )
+        return grads, jax.tree.map(partial(_sum_of_sample, is_padding), each.aux)
+
+    def add(i: jax.Array, sums: Any) -> tuple[Params, Any]:
+        total, values = optax.tree.add(sums, of_microbatch(i))
+        return constrain(total), values
+
+    first = jnp.int32(0)
+    zeros = jax.tree.map(
+        lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(of_microbatch, first)
+    )
+    # The devices of all workers have to run the same collectives, so sharded workers compute their padding.
+    last = count if layout.axes() and worker.count() > 1 else -(-batch.size // size)
+    return lax.fori_loop(first, last, add, worker.vary(zeros))
+
+
+def _sum_of_sample(is_padding: jax.Array, x: jax.Array) -> jax.Array:
+    x = widened(x) if jnp.issubdtype(x.dtype, jnp.inexact) else x.astype(jnp.float32)
+    return worker.ordered_sum(jnp.where(jnp.expand_dims(is_padding, range(1, x.ndim)), 0, x))
+
+
+def _only_to_trace(examples: PyTree) -> PoissonBatch:
+    """Lets checks and plans trace the step with an ordinary batch. A step that ran with it would give NaN."""
+    size = len(jax.tree.leaves(examples)[0])
+    numbers = (
+        jnp.int32(size),
+        jnp.float32(size),
+        jnp.float32(jnp.nan),
+        jnp.zeros((2, 2), jnp.uint32),
+    )
+    return PoissonBatch(examples, *numbers)

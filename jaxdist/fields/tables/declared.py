@@ -1,0 +1,130 @@
+"""Encodes and splits a table by its schema, so that no row affects the example that another one becomes."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from jaxdist.errors import Refused
+from jaxdist.fields.tables import schema as schemas
+from jaxdist.fields.tables.columns import Columns, Feature
+from jaxdist.fields.tables.dataset import Dataset, Options, sheets_of
+from jaxdist.fields.tables.label import Label
+from jaxdist.fields.tables.summary import shown
+from jaxdist.fields.tables.workers import shares
+from jaxdist.readers.sheet import Sheet, finder
+from jaxdist.readers.type_inference import Locale, infer_types, value_of
+
+
+def load(
+    source: Any, label: str, schema: Any, *, test: Any, workers: int, seed: int, options: Options
+) -> Dataset:
+    """As `dataset.load`. Only the `notes` depend on the values in the rows, and they stay at the site."""
+    features = {x.name: x for x in schemas.features_of(schema)}
+    if (name := finder(features)(label)) is None:
+        raise Refused(
+            f'the schema lacks the label {label}; add a line such as {label} = ["no", "yes"]'
+        )
+    target = _as_label(features.pop(name))
+    sheets, for_training = sheets_of(source, test, label, options)
+    columns = Columns(
+        (*features.values(),), Locale(options.decimal, options.day_first), (*options.missing,)
+    )
+    # Here every column has an input that marks its missing values.
+    marked = [x._replace(missing=True) for x in (*columns.described, target)]
+    every = columns._replace(described=(*marked,)).of_sheets(sheets)
+    for sheet in sheets:
+        _check_locale(sheet, marked, options)
+    *inputs, labels = blocks = np.split(
+        every, np.cumsum([len(x.inputs()) for x in marked])[:-1], axis=1
+    )
+    files = np.repeat(np.arange(len(sheets)), [x.rows for x in sheets])
+    if target.texts and (unknown := ~labels.any(1)).any():
+        row = int(unknown.argmax())
+        where = sheets[files[row]].place(row - int(np.searchsorted(files, files[row])))
+        raise Refused(
+            f"{where}: {name} is none of the classes in the schema, {shown(target.texts)}"
+        )
+    # A split by classes would let the label of one row decide which others are trained on.
+    strata, held_out = -labels[:, -1].astype(int), None if test is None else files >= for_training
+    mine = shares(None, strata, held_out, workers=workers, seed=seed)
+    notes = [
+        *_outside(marked, blocks),
+        *_left_out(sheets, marked, options.drop, int(-strata.sum())),
+    ]
+    return Dataset(
+        columns._replace(style=Locale(options.decimal or ".", options.day_first)),
+        Label(name, target.texts, target.mean, target.deviation, target.unit),
+        np.concatenate(
+            [x[:, : len(f.inputs())] for f, x in zip(features.values(), inputs, strict=True)], 1
+        ),
+        labels[:, :-1].argmax(1).astype(np.int32) if target.texts else labels[:, 0],
+        mine,
+        sites=[{"names": (), "train": [*map(len, mine.train)], "test": [*map(len, mine.test)]}],
+        notes=notes,
+        lines=[f"{len(files):,} rows", f"{name}: predicted, {_declared(target)}"]
+        + [f"{x.name}: {_declared(x)}" for x in features.values()],
+    )
+
+
+def _as_label(feature: Feature) -> Feature:
+    if feature.kind == "date" or len(feature.texts) == 1 or feature.missing:
+        raise Refused(
+            f"the label {feature.name} in the schema: expected two or more classes, or a range of numbers"
+        )
+    # The second of two classes is the positive one.
+    is_reversed = [*map(value_of, feature.texts)] == [1, 0]
+    return feature._replace(texts=feature.texts[::-1]) if is_reversed else feature
+
+
+def _check_locale(sheet: Sheet, features: Sequence[Feature], options: Options) -> None:
+    """Rejects a column whose own cells would decide how its other cells are read."""
+    find = finder(sheet.columns)
+    for feature in (x for x in features if x.kind != "text"):
+        cells = {feature.name: sheet.columns[find(feature.name) or ""]}
+        decimal, day_first = infer_types(
+            cells, sheet.place, style=Locale(), missing=options.missing
+        )[1]
+        if feature.kind == "number" and decimal not in (None, options.decimal or "."):
+            wanted = f"decimal={decimal!r}"
+        elif feature.kind == "date" and day_first not in (None, options.day_first):
+            wanted = f"day_first={day_first}"
+        else:
+            continue
+        raise Refused(
+            f"{sheet.name}: with a schema, the way in which {feature.name} is written is not taken from its "
+            f"rows; write {wanted}"
+        )
+
+
+def _outside(features: Sequence[Feature], blocks: Sequence[np.ndarray]) -> Iterator[str]:
+    for feature, block in zip(features, blocks, strict=True):
+        if feature.texts and (count := np.count_nonzero(~block.any(1))):
+            yield f"rows whose {feature.name} is no category of the schema: {count:,}"
+        if not feature.texts and (
+            count := np.count_nonzero(abs(block[:, 0]) > 1.0001 * schemas.ENDS)
+        ):
+            yield f"rows whose {feature.name} is outside the range of the schema: {count:,}"
+
+
+def _left_out(
+    sheets: Sequence[Sheet], features: Sequence[Feature], drop: Sequence[str], unlabeled: int
+) -> Iterator[str]:
+    known = finder([*(x.name for x in features), *drop])
+    if unused := dict.fromkeys(name for x in sheets for name in x.columns if known(name) is None):
+        yield f"columns that the schema lacks are left out: {shown([*unused])}"
+    if both := [x.name for x in features if finder(drop)(x.name)]:
+        raise Refused(f"{both[0]} is in drop and in the schema: remove it from one of them")
+    yield from (f"{name}: left out, {why}" for x in sheets for name, why in x.left_out.items())
+    if unlabeled:
+        yield f"rows without {features[-1].name} are left out: {unlabeled:,}"
+
+
+def _declared(feature: Feature) -> str:
+    if feature.texts:
+        return f"declared as {shown(feature.texts)}"
+    ends = (
+        round(feature.mean + sign * schemas.ENDS * feature.deviation, 9) + 0.0 for sign in (-1, 1)
+    )
+    low, high = (np.datetime64(round(x), "D") if feature.kind == "date" else f"{x:g}" for x in ends)
+    return f"declared from {low} to {high}"

@@ -1,0 +1,93 @@
+"""Reads a schema, which declares the categories and ranges of a table without looking at its rows."""
+
+import datetime
+import json
+import math
+import numbers
+import os
+import tomllib
+from collections.abc import Mapping
+from typing import Any
+
+from jaxdist import limits
+from jaxdist.errors import Refused
+from jaxdist.fields.tables.columns import Feature
+from jaxdist.readers.cells import MISSING, spelling
+from jaxdist.readers.text_files import as_text
+from jaxdist.storage import home
+
+# A range is scaled as if its values were spread evenly, so its ends are this many deviations from its middle.
+ENDS = math.sqrt(3)
+EXAMPLE = 'age = {min = 0, max = 100} or ward = ["north", "south"]'
+
+
+def features_of(schema: Any) -> list[Feature]:
+    """The columns of a schema, sorted by name. It is a dict, or a file of TOML or JSON.
+
+    >>> [x.inputs() for x in features_of({"ward": ["a", "b"], "age": {"min": 0, "max": 99, "missing": True}})]
+    [['age', 'age is missing'], ['ward: a', 'ward: b']]
+    """
+    columns = _read(schema) if isinstance(schema, str | os.PathLike) else schema
+    if not isinstance(columns, Mapping) or len(columns) < 2:
+        raise Refused(
+            f"schema={schema!r:.80}: expected the label and further columns, such as {EXAMPLE}"
+        )
+    return sorted(_feature(str(name), x) for name, x in columns.items())
+
+
+def _read(name: str | os.PathLike[str]) -> Any:
+    try:
+        text = as_text(limits.file_bytes(home.expanded(os.fspath(name))), str(name))
+        return json.loads(text) if text.lstrip().startswith("{") else tomllib.loads(text)
+    except OSError as error:
+        raise Refused(f"the schema {name} cannot be read: {error.strerror}") from None
+    except (json.JSONDecodeError, tomllib.TOMLDecodeError, RecursionError) as error:
+        raise Refused(
+            f"the schema {name} is neither TOML nor JSON ({error}); write lines such as {EXAMPLE}, and put "
+            "quotes around a name with spaces"
+        ) from None
+
+
+def _feature(name: str, declared: Any) -> Feature:
+    fields = dict(declared) if isinstance(declared, Mapping) else {"categories": declared}
+    missing, unit = fields.pop("missing", False), fields.pop("unit", "")
+    if isinstance(missing, bool) and isinstance(unit, str):
+        if (
+            fields.keys() == {"categories"}
+            and isinstance(fields["categories"], list | tuple)
+            and not unit
+        ):
+            return Feature(
+                name, "text", texts=_categories(name, fields["categories"]), missing=missing
+            )
+        if fields.keys() == {"min", "max"}:
+            (kind, low), (other, high) = _bound(fields["min"]), _bound(fields["max"])
+            if kind == other and -math.inf < low < high < math.inf:
+                middle, deviation = (low + high) / 2, (high - low) / 2 / ENDS
+                return Feature(name, kind, middle, deviation, missing=missing, unit=unit)
+    raise Refused(
+        f"the schema has {name} = {declared!r:.80}: expected a list of categories, or a min below a max; "
+        f"write for example {EXAMPLE}"
+    )
+
+
+def _bound(value: Any) -> tuple[Any, float]:
+    """The kind of a number or a date, and its value as a column has it; NaN for anything else."""
+    if isinstance(value, numbers.Real):
+        return "number", float(value)
+    try:
+        return "date", (datetime.date.fromisoformat(str(value)) - datetime.date(1970, 1, 1)).days
+    except ValueError:
+        return "number", math.nan
+
+
+def _categories(name: str, values: Any) -> tuple[str, ...]:
+    texts = tuple(("yes" if x else "no") if isinstance(x, bool) else str(x) for x in values)
+    if not texts or len({*map(spelling, texts)}) < len(texts):
+        raise Refused(f"the schema has {name} = {values!r:.80}: expected categories that differ")
+    if marks := [x for x in texts if x.strip().casefold() in MISSING]:
+        raise Refused(
+            f"the schema lists {marks[0]!r} in {name}, which is read as a missing value; rename it in the "
+            f"table, or write {name} = {{categories = [...], missing = true}} without it"
+        )
+    return texts

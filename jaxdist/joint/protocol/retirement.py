@@ -1,0 +1,79 @@
+"""A site whose privacy budget is spent sends nothing more, and waits for the final model of the others."""
+
+from collections.abc import Mapping
+
+from jaxdist.joint.protocol import requests
+from jaxdist.joint.protocol.narration import listed
+from jaxdist.joint.protocol.records import FORGOTTEN, Metadata, Round
+from jaxdist.joint.protocol.requests import MESSAGES, RETIRED, ROUNDS, VERDICTS, Procedure
+from jaxdist.joint.protocol.rules import PATIENCE_SECONDS, Rules
+
+
+class BudgetSpent(Exception):
+    """The budget does not cover the next message."""
+
+
+def check_budget(rules: Rules, step: int) -> Procedure[None]:
+    """Raises `BudgetSpent` before local steps that no message could carry any more."""
+    steps = rules.period - (step + rules.delay) % rules.period
+    if step + steps + rules.delay <= rules.steps and (yield requests.StepsLeft()) < steps:
+        raise BudgetSpent
+
+
+def too_few(rules: Rules, announced: Mapping[int, int]) -> str:
+    """Says why there can be no further round; empty if enough sites have a budget."""
+    retired = [site for site, n in announced.items() if n == RETIRED]
+    if rules.sites - len(retired) >= rules.min_sites:
+        return ""
+    fewer = "a smaller min_sites, or with " * (len(retired) < rules.sites)
+    return (
+        f"the privacy budget of {listed(retired)} is spent, and a round needs min_sites={rules.min_sites}, "
+        f"so the training ends with the model so far; it can resume with {fewer}a larger epsilon and "
+        "total_epsilon"
+    )
+
+
+def await_the_end(rules: Rules) -> Procedure[str]:
+    """Returns when the training is over, or with the reason why the others do not continue it."""
+    active_at = yield requests.Now()
+    while True:
+        announced = yield requests.Announced()
+        if announced.get(rules.site) != RETIRED:
+            yield requests.Announce(rules.site, RETIRED)
+            continue
+        # The locks come first, because a site may decide a round just before it ends.
+        running = yield from requests.running(
+            x for x in range(rules.sites) if announced.get(x) != RETIRED
+        )
+        number, record = yield from _newest()
+        verdict = record.evaluators and (yield requests.Read(VERDICTS, number))
+        if rules.is_last(number, record) or (
+            verdict and verdict.stop and verdict.steps >= rules.steps
+        ):
+            return ""
+        now = yield requests.Now()
+        if running:
+            active_at = now
+        elif reason := too_few(rules, announced):
+            return reason
+        elif now - active_at > max(rules.deadline_seconds, PATIENCE_SECONDS):
+            return (
+                "the privacy budget of this site is spent, and no other site is training; start this one "
+                "again for the final model"
+            )
+        yield from requests.pause(rules.pauses[1])
+
+
+def steps_sent(rules: Rules) -> Procedure[int]:
+    """A lower bound on the steps that this site has sent, by which it notices a lost or outdated ledger."""
+    number, record = yield from _newest()
+    waiting = yield requests.Read(MESSAGES, number + 1, rules.site)
+    steps = record.totals[rules.site].steps if record.totals else 0
+    steps += waiting.steps if isinstance(waiting, Metadata) else 0
+    # The first messages of a streaming site claim whole periods.
+    return max(steps - rules.delay, min(steps, 1))
+
+
+def _newest() -> Procedure[tuple[int, Round]]:
+    number = max((yield requests.Numbers(ROUNDS)), default=0)
+    return number, (number and (yield requests.Read(ROUNDS, number))) or FORGOTTEN

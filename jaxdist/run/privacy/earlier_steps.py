@@ -1,0 +1,90 @@
+"""Finds the ledger of a run, and checks it against the run's checkpoint and the shared folder."""
+
+import hashlib
+import os
+import secrets
+from pathlib import Path
+from typing import Any
+
+from jaxdist.dp_sgd.budget import Budget
+from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, merged, steps_in
+from jaxdist.dp_sgd.settings import DPSGD
+from jaxdist.errors import Refused
+from jaxdist.joint import agreement, transport
+from jaxdist.joint.protocol import retirement
+from jaxdist.joint.settings import Joint
+from jaxdist.run.joint import site_rules
+from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.reports.privacy_status import PRIVACY
+from jaxdist.storage import home, paths
+
+
+def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path) -> Path | None:
+    """The file of the ledger; None for a run that counts only in its checkpoints."""
+    if settings.ledger is not None:
+        path = home.expanded(os.fspath(settings.ledger)).resolve()
+    elif joint is not None and (state := home.state_folder()):
+        root = joint.root if paths.is_remote(joint.root) else joint.root.resolve()
+        name = hashlib.sha256(os.fsencode(str(root))).hexdigest()[:16]
+        path = state / "ledgers" / f"{name}-site-{joint.site}.json"
+    elif joint is None and settings.total_epsilon is None:
+        return None
+    else:
+        raise Refused(
+            'this budget needs a file that outlasts the run; write ledger="patients.ledger"'
+        )
+    for other in (folder, *([joint.root] if joint else [])):
+        if not paths.is_remote(other) and path.is_relative_to(other.resolve()):
+            raise Refused(
+                f"the ledger {path} is inside {other}, and would be removed with it; keep it beside the data"
+            )
+    return path
+
+
+def as_extra(budget: Budget, path: Path | None) -> dict[str, Any]:
+    """What a checkpoint stores of a budget."""
+    return {
+        "training": budget.seen[budget.start].training,
+        "seen": {name: x._asdict() for name, x in budget.seen.items()},
+        "ledger": budget.ledger.to_json(),
+        "file": path and path.name,
+    }
+
+
+def of_run(
+    run: PreparedRun, settings: DPSGD, path: Path | None, stored: Ledger | None
+) -> tuple[str, Ledger, Entries]:
+    """The name of the training, its ledger, and the steps that the run's state has seen.
+
+    Raises:
+      Refused: the ledger has another delta, or lacks steps that are known to have been released.
+    """
+    known = stored if stored and stored.entries else Ledger(settings.epsilon, settings.delta, {})
+    known = known._replace(total_epsilon=settings.total_epsilon or known.total_epsilon)
+    training, seen, then = secrets.token_hex(8), {}, known
+    if extra := run.extra.get(PRIVACY):
+        training, then = extra["training"], Ledger.from_json(extra["ledger"])
+        seen = {name: Entry(**x) for name, x in extra["seen"].items()}
+        both = merged(known.entries, then.entries)
+        if extra["file"] and steps_in(both) != steps_in(known.entries):
+            raise Refused(
+                f"the checkpoint has steps that were counted in the ledger {extra['file']}, and "
+                f"{path or 'this run'} lacks them: name that ledger, or put its newest version back"
+            )
+        known = known._replace(entries=both)
+    if other := {known.delta, then.delta} - {settings.delta}:
+        raise Refused(
+            f"delta={settings.delta:g}, but the earlier steps were counted for {min(other):g}; write "
+            f"delta={min(other):g}"
+        )
+    if (joint := run.experiment.joint) is not None:
+        shared = agreement.opened(joint.root, joint.key)[0]
+        training = training if extra else shared.training
+        rules = site_rules.rules_of(run.experiment, joint)
+        sent = transport.Transport(shared, joint.site).run(retirement.steps_sent(rules))
+        if sent > (counted := steps_in(known.entries, training).total()):
+            raise Refused(
+                f"site {joint.site} has sent {sent:,} steps to {joint.root}, and the ledger {path} counts "
+                f"{counted:,}: name the ledger that it had then, or put its newest version back"
+            )
+    return training, known, seen

@@ -1,0 +1,227 @@
+"""Gives a run its secret batches, and keeps its privacy budget, by a hook of the training loop."""
+
+import contextlib
+import json
+import math
+import secrets
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from jaxdist.algorithms.base import MeanUpdate, State
+from jaxdist.dp_sgd import accounting, budget, ledger, sampling
+from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, steps_in
+from jaxdist.dp_sgd.libraries import jax_privacy
+from jaxdist.dp_sgd.settings import DPSGD
+from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
+from jaxdist.run.checks.privacy import check_finite, records_of
+from jaxdist.run.context import RunContext
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.joint.input_encoding import on_first_process
+from jaxdist.run.loop import call_sizes, input_pipeline
+from jaxdist.run.loop.hooks import HookResult, StopRequested
+from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.privacy import earlier_steps, model_checks
+from jaxdist.run.reports.privacy_status import PRIVACY, STATUS_FILE, describe
+from jaxdist.run.state.warm_start import InitFrom
+from jaxdist.storage import paths
+from jaxdist.type_aliases import PyTree
+
+
+@contextlib.contextmanager
+def keeping_budget(
+    settings: DPSGD, experiment: Experiment, context: RunContext, init_from: InitFrom
+) -> Iterator["PrivacyHook"]:
+    """Locks and verifies the ledger, before anything else happens."""
+    if init_from.folder:
+        raise Refused(
+            "differential privacy cannot be combined with --init-from, because the other run may have seen "
+            "the same records; load public weights in Task.init"
+        )
+    jax_privacy()
+    check_finite(records_of(experiment.task.stream))
+    with contextlib.ExitStack() as stack:
+        hook = PrivacyHook(settings, experiment, context)
+        on_first_process(context.heartbeat, partial(hook.open_ledger, stack))
+        yield hook
+
+
+class PrivacyHook:
+    """See `jaxdist.run.loop.hooks.Hook`. Only the first process has the file of the ledger.
+
+    A site spends its budget when its protocol says so, and any other run at its checkpoints and callbacks.
+
+    Attributes:
+      budget: the budget, after `register`.
+    """
+
+    phase: str = "report"
+    skips_steps: bool = False
+    bytes_metric: str | None = None
+
+    def __init__(self, settings: DPSGD, experiment: Experiment, context: RunContext) -> None:
+        self._settings, self._experiment, self._context = settings, experiment, context
+        self._records, self._is_site = (
+            records_of(experiment.task.stream),
+            experiment.joint is not None,
+        )
+        self._path = earlier_steps.ledger_path(settings, experiment.joint, context.folder)
+        self._file: ledger.LedgerFile | None = None
+        self._on_first = partial(on_first_process, context.heartbeat)
+        self._status: dict[str, Any] = {}
+
+    def open_ledger(self, stack: contextlib.ExitStack) -> None:
+        """Holds the ledger until the stack is closed."""
+        self._file = self._path and stack.enter_context(ledger.locked(self._path))
+
+    def check(self, shapes: PyTree, *, is_new: bool) -> None:
+        """Rejects an optimizer that reads the loss."""
+        model_checks.check_optimizer(self._experiment.algorithm, shapes)
+
+    def register(self, run: PreparedRun, shapes: PyTree) -> None:
+        """Calibrates the noise; rejects a state, a loss or a ledger with which the guarantee would fail."""
+        if run.origin != "init" and PRIVACY not in run.extra:
+            raise Refused(
+                f"the run in {self._context.folder} has taken steps without differential privacy: choose "
+                "another folder"
+            )
+        if run.is_complete:
+            return
+        if run.origin == "init":
+            model_checks.check_examples_are_separate(run.trainer, run.state, self._records)
+        self._steps_per_call = run.cadence.steps_per_call
+        known, seen, start, steps = self._on_first(partial(self._plan, run))
+        seen = {name: Entry(*x) for name, x in seen.items()}
+        self.budget = budget.Budget(Ledger.from_json(known), seen, start, steps, self._write)
+        self._entry = seen[start]
+
+    def _plan(self, run: PreparedRun) -> list[Any]:
+        settings, steps = self._settings, self._experiment.steps
+        stored = self._file and self._file.ledger
+        training, known, seen = earlier_steps.of_run(run, settings, self._path, stored)
+        wanted = Entry(
+            training, 0, sampling.sampling_rate(self._records), 0.0, settings.epsilon, steps
+        )
+        entry, covered = budget.plan(wanted, known, seen, remaining=steps - run.first_step)
+        if not (self._is_site or run.first_step) and covered < steps:
+            planned = steps_in({**known.entries, "": entry._replace(steps=steps)})
+            before, after = (
+                accounting.epsilon_of(x, known.delta) for x in (steps_in(known.entries), planned)
+            )
+            raise Refused(
+                f"the ledger {self._path} has spent epsilon {before:.3g} of {known.total_epsilon:g}, and the "
+                f"rest covers {max(covered, 0):,} of {steps:,} steps; write a smaller epsilon, or, if these "
+                f"data may reveal more, total_epsilon={math.ceil(10 * after) / 10:g}"
+            )
+        start = secrets.token_hex(8)
+        return [known.to_json(), {**seen, start: entry}, start, covered]
+
+    @contextlib.contextmanager
+    def running(self, run: PreparedRun) -> Iterator[None]:
+        """Says what the run spends."""
+        entry, log = self._entry, self._context.log
+        log(
+            f"differential privacy: {sum(map(len, sampling.shards_of(self._records))):,} records, sampling "
+            f"rate {entry.sampling_rate:.4g}, noise multiplier {entry.noise_multiplier:.4g}"
+            + f", ledger {self._path}"
+            * bool(self._path)
+        )
+        if self._is_site and run.trainer.workers > 1:
+            log(
+                f"each of the {run.trainer.workers} workers of this site adds the whole noise; one worker "
+                "with all records learns more"
+            )
+        self._on_first(lambda: self._write(self.budget.ledger))
+        if self._status.get("ledger_epsilon"):
+            log(
+                f"{describe(self._status)}; the rest covers {max(self.budget.steps_left, 0):,} steps"
+            )
+        try:
+            yield
+        finally:
+            if self._status:
+                log(describe(self._status))
+
+    @contextlib.contextmanager
+    def batches_of_run(
+        self, run: PreparedRun, **options: Any
+    ) -> Iterator[Callable[[int], Iterator[Any]]]:
+        """`input_pipeline.batches_of_run` with a new secret, which stays in the memory of the processes."""
+
+        def counted(step: int) -> Iterator[tuple[range, Any]]:
+            for steps, batch in batches_from(step):
+                self.budget.take(len(steps))
+                yield steps, batch
+
+        update = run.trainer.algorithm.update
+        is_exact_mean = isinstance(update, MeanUpdate) and update.dtype is None
+        stream = sampling.PoissonStream(
+            self._records,
+            bytes.fromhex(coordinator.broadcast_json("secret", sampling.new_secret().hex())),
+            noise_multiplier=math.nan if run.is_complete else self._entry.noise_multiplier,
+            delta=self._settings.delta,
+            shares_noise=is_exact_mean and run.trainer.algorithm.active is None,
+        )
+        with input_pipeline.batches_of_run(run, stream=stream, **options) as batches_from:
+            yield counted
+
+    def on_start(self, state: State, step: int, stop: StopRequested) -> HookResult:
+        """Ends a run that cannot afford its next call. A site has its protocol for that."""
+        if self._is_site or self._covers_next_call(step):
+            return HookResult(state, step)
+        error = (
+            "the privacy budget is spent, and the model of this step is saved; if these data may reveal "
+            f"more, resume with a larger epsilon{' and total_epsilon' * bool(self._path)}"
+        )
+        return HookResult(state, step, is_stopped=True, error=error)
+
+    def is_due(self, step: int) -> bool:
+        """Whether to record epsilon, or the budget ends here."""
+        is_evaluated = step % self._experiment.evaluate_every == 0 or step == self._experiment.steps
+        return is_evaluated or self._is_called_back(step) or not self._covers_next_call(step)
+
+    def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
+        """Records epsilon: at a site that of its messages, and otherwise that of the present model."""
+        if self._is_called_back(step) and not self._is_site:
+            self._on_first(self.budget.spend)
+        entries = ledger.merged(
+            self.budget.ledger.entries, {} if self._is_site else self.budget.seen
+        )
+        epsilon = self._epsilon(entries, self._entry.training)
+        if step < self._experiment.steps and step % self._experiment.evaluate_every == 0:
+            self._context.log(f"step {step}: epsilon {epsilon:.3g} of {self._settings.epsilon:g}")
+        return self.on_start(state, step, stop)._replace(metrics={"epsilon": epsilon})
+
+    def checkpoint_extra(self, step: int) -> dict[str, Any]:
+        """The steps that this state has seen, and those that were in the ledger."""
+        if not self._is_site:
+            self._on_first(self.budget.spend)
+        return {PRIVACY: earlier_steps.as_extra(self.budget, self._path)}
+
+    def _is_called_back(self, step: int) -> bool:
+        return any(step % x.every == 0 for x in self._experiment.callbacks)
+
+    def _covers_next_call(self, step: int) -> bool:
+        end = self._experiment.steps
+        call = call_sizes.steps_of_call(0, begin=step, end=end, size=self._steps_per_call)
+        return self._is_site or step == end or len(call) <= self.budget.steps_left
+
+    def _epsilon(self, entries: Entries, training: str | None = None) -> float:
+        return accounting.epsilon_of(steps_in(entries, training), self._settings.delta)
+
+    def _write(self, known: Ledger) -> None:
+        if self._file:
+            self._file.write(known)
+        self._status = {
+            "epsilon": self._epsilon(known.entries, self._entry.training),
+            "planned_epsilon": self._settings.epsilon,
+            "ledger_epsilon": self._epsilon(known.entries),
+            "total_epsilon": known.total_epsilon,
+            "delta": known.delta,
+            "clip_norm": self._settings.clip_norm,
+            "steps": steps_in(known.entries, self._entry.training).total(),
+            "sampling_rate": self._entry.sampling_rate,
+            "noise_multiplier": self._entry.noise_multiplier,
+        }
+        paths.replace(self._context.folder / STATUS_FILE, json.dumps(self._status, indent=1))

@@ -1,0 +1,78 @@
+"""Rejects a loss or an optimizer that DP-SGD would silently turn into another one."""
+
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from jaxdist import keys
+from jaxdist.algorithms.base import Algorithm, updates
+from jaxdist.data import Stream
+from jaxdist.dp_sgd import sampling
+from jaxdist.errors import Refused
+from jaxdist.execution.loss.model_calls import loss_arguments, loss_of
+from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.execution.trainer import Trainer
+from jaxdist.processes.global_arrays import whole_array
+from jaxdist.run.joint.model_probe import filled
+from jaxdist.type_aliases import Params, PyTree
+
+PAIRS, TOLERANCE = 8, 1e-3
+
+
+def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
+    """Rejects an optimizer that needs the loss, which has no noise."""
+    if (inner := algorithm.inner) is None:
+        return
+    try:
+        jax.eval_shape(lambda x: updates(inner, x, inner.init(x), x), shapes)
+    except Refused as error:
+        if error.__cause__ is None:
+            raise
+        raise Refused(
+            "differential privacy cannot be combined with an optimizer that reads the loss or computes "
+            "gradients of its own, such as a line search, SAM or reduce_on_plateau; write for example "
+            "optax.adam(0.01)"
+        ) from None
+
+
+def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream) -> None:
+    """Rejects a loss in which the examples of a batch affect each other, because it gets one at a time.
+
+    If the loss is a sum or a weighted mean over examples, then its mean on the batches (a, b) and (b, a) lies
+    between its values on (a, a) and (b, b), also with dropout.
+    """
+    rows = sampling.shards_of(stream)[0]
+    a, b = np.random.default_rng(0).choice(rows, (2, PAIRS), replace=len(rows) < 2 * PAIRS)
+    pairs = np.concatenate([np.stack(x, 1) for x in ((a, a), (b, b), (a, b), (b, a))])
+    loss = loss_of(trainer.loss_fn, trainer.spec.axes)
+
+    def of_pair(params: Params, batch: PyTree) -> jax.Array:
+        weights, inputs = loss_arguments(params, batch)
+        weights = weights._replace(trained=jax.tree.map(filled, weights.trained))
+        given = trainer.spec.loss.cast(weights, inputs._replace(step=jnp.int32(0)))
+        return loss(*given, keys.key(0))[0]
+
+    def of_pairs(params: Params, batches: PyTree) -> jax.Array:
+        return lax.map(partial(of_pair, params), batches)
+
+    inside = as_in_a_step(of_pairs, trainer.mesh, trainer.spec.axes)
+    program = jax.jit(lambda state, batches: inside(trainer.programs.readout(state), batches))
+    losses = whole_array(program(state, jax.tree.map(lambda x: x[pairs], stream.examples)))
+    aa, bb, ab, ba = losses.astype(np.float64).reshape(4, PAIRS)
+    if not np.isfinite([aa, bb]).any():
+        raise Refused(
+            "the loss is not finite for single examples, whose gradients differential privacy needs; if it "
+            "divides by the deviation of a batch, use LayerNorm or GroupNorm"
+        )
+    with np.errstate(invalid="ignore"):
+        outside = abs(ab + ba - aa - bb) - abs(aa - bb)
+    if np.mean(outside > TOLERANCE * (abs(aa) + abs(bb))) > 0.5:
+        raise Refused(
+            "differential privacy cannot be combined with a loss in which the examples of a batch affect "
+            "each other, as with batch statistics, mixup or a contrastive loss; write a mean over examples, "
+            "and use LayerNorm or GroupNorm"
+        )

@@ -1,0 +1,32 @@
+"""The epsilon that a private run has spent, for its log and for `jaxdist status`."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from jaxdist import limits
+from jaxdist.errors import Refused
+from jaxdist.storage import paths
+
+STATUS_FILE = "privacy.json"  # In the run folder. It is only shown; the ledger decides.
+PRIVACY = "privacy"  # The key in a status, and in the `extra` of a checkpoint.
+
+
+def read(folder: Path) -> dict[str, Any]:
+    """The entry for the status of a run; empty if the run is not private."""
+    try:
+        status = limits.parsed_json(paths.read(folder / STATUS_FILE), folder / STATUS_FILE)
+        describe(status)
+    except FileNotFoundError:
+        return {}
+    except (ValueError, KeyError, TypeError):
+        raise Refused(f"{folder / STATUS_FILE} is damaged; remove it, or resume the run") from None
+    return {PRIVACY: status}
+
+
+def describe(status: Mapping[str, Any]) -> str:
+    """Says what this training has spent, and what its ledger has if that is something else."""
+    mine = f"{status['epsilon']:.3g} of {status['planned_epsilon']:g}"
+    total = f"{status['ledger_epsilon']:.3g} of {status['total_epsilon']:g}"
+    more = f", and {total} in all trainings of the ledger" * (total != mine)
+    return f"epsilon spent: {mine} at delta {status['delta']:g}{more}"

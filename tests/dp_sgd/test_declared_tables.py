@@ -1,0 +1,58 @@
+"""With a schema, nothing of a table's task but its own example depends on the values in a row."""
+
+import json
+import warnings
+
+import numpy as np
+import pytest
+from private_runs import experiment
+
+import jaxdist as jd
+
+SCHEMA = {"ill": ["yes", "no"], "age": {"min": 0, "max": 100, "missing": True}, "ward": ["a", "b"]}
+TOML = 'ward = ["a", "b"]\r\nill = [false, true]\r\nage = {min = 0, max = 100, missing = true}\r\n'
+ROWS = {"age": ["100", "", "25", "50"] * 10, "ward": [*"abba"] * 10, "ill": [True, False] * 20}
+
+
+def table(rows=ROWS, **options):
+    return jd.tasks.table(rows, label="ill", **{"schema": SCHEMA, **options})
+
+
+def with_row(**cells):
+    return {name: [cells.get(name, x[0]), *x[1:]] for name, x in ROWS.items()}
+
+
+def test_a_schema_gives_the_same_inputs_however_it_is_saved(tmp_path):
+    (tmp_path / "a").write_text(TOML, "utf-16")
+    (tmp_path / "b").write_text(json.dumps(SCHEMA), "utf-8-sig")
+    expected = [[3**0.5, 0, 1, 0], [0, 1, 0, 1], [-(3**0.5) / 2, 0, 0, 1]]
+    for schema in (SCHEMA, tmp_path / "a", tmp_path / "b"):
+        examples = table(schema=schema).stream.examples
+        np.testing.assert_allclose(examples["features"][:3], expected, rtol=1e-6)
+        assert examples["label"][:3].tolist() == [1, 0, 1]
+
+
+def test_another_row_changes_only_its_own_example():
+    first = table(workers=3, sites=2)
+    with pytest.warns(UserWarning, match="age is outside the range.*ward is no category"):
+        second = table(with_row(age="150", ward="rare", ill=False), workers=3, sites=2)
+    assert first.for_site is None
+    for field in ("metadata", "read", "meaning", "example", "worker_weights"):
+        np.testing.assert_equal(getattr(first, field), getattr(second, field))
+    np.testing.assert_equal(first.stream.shards, second.stream.shards)
+    for name, x in first.stream.examples.items():
+        np.testing.assert_array_equal(x[1:], second.stream.examples[name][1:])
+
+
+def test_nothing_is_taken_from_the_rows_instead():
+    for words, options in {
+        "come from its rows": {"schema": None},
+        "combined with by": {"by": "ward"},
+        "combined with class_weights": {"class_weights": True},
+        "write decimal=','": {"rows": with_row(age="2,5")},
+        "none of the classes": {"rows": ROWS | {"ill": ["yes", "maybe"] * 20}},
+        "a min below a max": {"schema": SCHEMA | {"age": {"min": 9, "max": 9}}},
+        "lacks the label": {"schema": {"age": SCHEMA["age"], "ward": ["a"]}},
+    }.items():
+        with pytest.raises(jd.Refused, match=words), warnings.catch_warnings(action="ignore"):
+            experiment(table(**options))

@@ -1,0 +1,214 @@
+"""Runs and sites with `jd.DPSGD`: their noise, their budget, and what they reject."""
+
+import dataclasses
+import json
+import shutil
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from private_runs import EXAMPLES, NORM, START, TASK, X, experiment, loss_fn, privacy, stream
+from support import joint_jobs
+
+import jaxdist as jd
+from jaxdist.cli import status
+from jaxdist.dp_sgd import ledger, sampling
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+FEDERATED = jd.federated(optax.sgd(1.0), local_steps=2)
+# The model is the sum of all noise.
+NOISE = jd.tasks.Task(
+    lambda key: jnp.zeros(40_000), lambda w, x, key: (0 * w[0], {}), stream((48, 48))
+)
+
+
+def train(folder, task=NOISE, lines=None, **options):
+    return joint_jobs.train(experiment(task, **{"steps_per_call": 1, **options}), folder, lines)
+
+
+def spent(folder):
+    return json.loads((folder / "privacy.json").read_text())
+
+
+def dying_at(step):
+    return [jd.Callback(lambda model, step: joint_jobs.stops(), every=step)]
+
+
+@pytest.mark.slow
+def test_data_parallel_workers_add_the_noise_once_and_the_secret_is_in_no_file(
+    tmp_path, monkeypatch, capsys
+):
+    secret, lines = sampling.new_secret(), []
+    monkeypatch.setattr(sampling, "new_secret", lambda: secret)
+    model = train(tmp_path, lines=lines, algorithm=jd.all_reduce(optax.sgd(1.0)), steps_per_call=4)
+    assert model.std() == pytest.approx(
+        spent(tmp_path)["noise_multiplier"] * NORM * 8**0.5 / 16, rel=0.02
+    )
+    status.run(tmp_path)
+    assert "epsilon spent: 2 of 2 at delta 1e-05" in lines
+    assert "epsilon spent: 2 of 2 at delta 1e-05" in capsys.readouterr().out
+    written = (
+        b"".join(x.read_bytes() for x in tmp_path.rglob("*") if x.is_file()) + str(lines).encode()
+    )
+    assert not any(x in written for x in (secret, secret.hex().encode()))
+    with pytest.raises(jd.Refused, match="this experiment has none"):
+        train(tmp_path, privacy=None)
+
+
+@pytest.mark.slow
+def test_a_ledger_outlasts_a_run_and_more_steps_need_more_epsilon(tmp_path):
+    run, counted = tmp_path / "run", partial(privacy, ledger=tmp_path / "a.ledger")
+    first = train(run, privacy=counted())
+    shutil.rmtree(run)
+    with pytest.raises(
+        jd.Refused, match=r"has spent epsilon 2 of 2, and the rest covers 0 of 8 steps"
+    ):
+        train(run, privacy=counted(epsilon=8))
+    second = train(run, privacy=counted(total_epsilon=5))
+    assert abs(np.corrcoef(first, second)[0, 1]) < 0.03
+    with pytest.raises(jd.Refused, match="step 8: the privacy budget is spent"):
+        train(run, privacy=counted(), steps=12)
+    with pytest.raises(jd.Refused, match="counted in the ledger a.ledger"):
+        train(run, privacy=privacy(epsilon=3), steps=12)
+    train(run, privacy=counted(epsilon=3), steps=12)
+    assert 2.99 < spent(run)["epsilon"] <= 3 < spent(run)["ledger_epsilon"] < 5
+
+
+def lose_the_run(root):
+    shutil.rmtree(root / "0")
+    (root / "0").mkdir()
+    shutil.copy(root / "shared" / "joint.json", root / "0")
+
+
+def site(root, number, sites, budget=(), **options):
+    options["privacy"] = privacy(ledger=root / f"{number}.ledger", **dict(budget))
+    joint = jd.Joint(root / "shared", site=number, sites=sites)
+    return train(root / str(number), algorithm=FEDERATED, joint=joint, **options)
+
+
+@pytest.mark.slow
+def test_a_site_that_loses_its_run_folder_neither_repeats_noise_nor_forgets_steps(tmp_path):
+    assert site(tmp_path, 0, 1, callbacks=dying_at(5)) is None
+    lose_the_run(tmp_path)
+    moved = (file := tmp_path / "0.ledger").rename(tmp_path / "moved")
+    with pytest.raises(jd.Refused, match=r"site 0 has sent 4 steps .* counts 0"):
+        site(tmp_path, 0, 1)
+    moved.replace(file)
+    model = site(tmp_path, 0, 1)
+    assert [x.steps for x in ledger.read(file).entries.values()] == [4, 4]
+    each = spent(tmp_path / "0")["noise_multiplier"] * NORM / 8
+    assert model.std() == pytest.approx(each * (8 / 2) ** 0.5, rel=0.02)
+
+
+@pytest.mark.slow
+def test_a_site_without_budget_sends_nothing_more_and_gets_the_final_model(tmp_path):
+    with ledger.locked(tmp_path / "1.ledger") as file:
+        file.write(ledger.Ledger(2.0, 1e-5, {"a": ledger.Entry("earlier", 1, 1.0, 2.8, 2.0, 1)}))
+    lines = []
+    models = joint_jobs.together(
+        lambda: site(tmp_path, 0, 2), lambda: site(tmp_path, 1, 2, lines=lines)
+    )
+    np.testing.assert_array_equal(*models)
+    steps = spent(tmp_path / "1")["steps"]
+    assert 0 < steps == 2 * max(joint_jobs.stored(tmp_path / "shared", 1)) < 8
+    assert spent(tmp_path / "1")["ledger_epsilon"] <= 2
+    assert any("sends nothing more" in line for line in lines)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", [jax.random.key, jax.random.PRNGKey])
+def test_a_noisy_optimizer_may_have_any_seed_and_never_repeats_its_noise(tmp_path, key):
+    def noisy(seed):
+        def update(grads, state, params=None):
+            state, now = jax.random.split(state)
+            return jax.random.normal(now, grads.shape), state
+
+        return optax.GradientTransformation(lambda params: key(seed), update)
+
+    def start(seed, **options):
+        algorithm = jd.diloco(noisy(seed), optax.sgd(1.0), period=2)
+        joint = jd.Joint(tmp_path / "shared", site=0, sites=1, wait_for_restart=False)
+        return train(tmp_path / "0", algorithm=algorithm, joint=joint, privacy=None, **options)
+
+    start(7, callbacks=dying_at(3))
+    lose_the_run(tmp_path)
+    start(8, callbacks=dying_at(5))
+    assert start(7).var() == pytest.approx(8 / 2, rel=0.04)
+
+
+def test_an_optimizer_that_expects_the_gradient_of_each_example_is_rejected():
+    inner = optax.chain(
+        optax.contrib.differentially_private_aggregate(1.0, 1.0, key=0), optax.sgd(1.0)
+    )
+    for make in (jd.all_reduce, jd.sharded_all_reduce, partial(jd.federated, local_steps=1)):
+        with pytest.raises(jd.Refused, match=r"one gradient for each example.*jd.DPSGD"):
+            jd.execute(make(inner), loss_fn, workers=2).lower(START, stream().batch(0))
+
+
+def at_site(**options):
+    return {
+        "algorithm": FEDERATED,
+        "joint": jd.Joint("memory://private", site=0, sites=2, **options),
+    }
+
+
+def test_what_is_not_known_to_be_private_is_rejected_by_name():
+    other = partial(dataclasses.replace, TASK.stream)
+    for words, options in {
+        "gossip": {"algorithm": jd.gossip(optax.sgd(0.1), jd.topology.ring(2))},
+        "local_sgd at a site": at_site() | {"algorithm": jd.local_sgd(optax.sgd(0.1), period=2)},
+        "share_metrics": at_site(share_metrics=True),
+        "round_seconds": at_site(round_seconds=1),
+        "for_site": at_site() | {"task": TASK._replace(for_site=print)},
+        "exact metrics": {"stop": lambda history, better: False},
+        "resident": {"resident": True},
+        "personal": {"task": TASK._replace(personal="b")},
+        "a Batches, from which": {"task": TASK._replace(stream=joint_jobs.Batches({}))},
+        "pool of clients": {"task": TASK._replace(stream=other(visit=lambda step: [step % 2]))},
+        "example 1 is in the shards 2 times": {
+            "task": TASK._replace(stream=other(shards=[[0, 1], [1]]))
+        },
+        "96 records": {"privacy": privacy(delta=0.05)},
+    }.items():
+        with pytest.raises(jd.Refused, match=words):
+            experiment(**options)
+
+
+def centered(params, batch, key):
+    return loss_fn(params, jax.tree.map(lambda x: x - x.mean(0, keepdims=True), batch), key)
+
+
+LATER = {
+    "affect each other": {"task": TASK._replace(loss_fn=centered)},
+    "BatchNorm": {
+        "task": jd.tasks.Task(
+            lambda key: nnx.BatchNorm(4, rngs=nnx.Rngs(key)),
+            lambda m, b, key: (m(b["x"]).sum(), {}),
+            stream(),
+        )
+    },
+    "reads the loss": {"algorithm": jd.all_reduce(optax.polyak_sgd())},
+    r"examples\['x'\]\[9\] holds NaN": {
+        "task": TASK._replace(
+            stream=stream(examples=EXAMPLES | {"x": np.where(X[9, 0] == X, np.nan, X)})
+        )
+    },
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("words", LATER)
+def test_a_model_or_an_optimizer_that_would_change_its_meaning_is_rejected(tmp_path, words):
+    with pytest.raises(jd.Refused, match=words):
+        train(tmp_path / "run", **LATER[words])
+    assert not (tmp_path / "run" / "experiment.json").exists()
+
+
+@pytest.mark.medium
+def test_packed_documents_are_rejected():
+    with pytest.raises(jd.Refused, match="packs documents"):
+        experiment(jd.tasks.text(2))
