@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from benchmarks import curves
-from benchmarks.site_fine_tuning import share_of_training, step_seconds
 from benchmarks.site_network import ROOT, Network, isolated
 from benchmarks.site_tuning import (
     CHOSEN,
@@ -32,6 +31,7 @@ from benchmarks.site_tuning import (
     train,
 )
 from jaxdist.errors import Refused
+from jaxdist.lifecycle.goodput import KINDS, Goodput, read_goodput
 from jaxdist.run.reports.comparison import spread
 
 # 5,100 steps of 2,048 bytes are 10.3 tokens for each of the 1,017,216 parameters.
@@ -60,6 +60,22 @@ class Run(NamedTuple):
     training_percent: float
 
 
+def pace(time: Goodput | None, records: Sequence[Options], period: int) -> tuple[float, float]:
+    """The mean seconds of a site's step, and its percentage of training after the first period.
+
+    The records cannot time the steps, because a run writes many of them at once.
+
+    >>> time = Goodput(40.0, {"compiling": 0.5, "training": 0.25, KINDS["outer"]: 0.25})
+    >>> pace(time, [{}, {"outer_seconds": 6}, {}, {"outer_seconds": 2}], 2)
+    (3.0, 75.0)
+    """
+    assert time is not None
+    loop = time.seconds * sum(time.shares.get(KINDS[x], 0) for x in ("step", "data", "outer"))
+    pauses = [record.get("outer_seconds", 0) for record in records]
+    step = (loop - sum(pauses)) / len(records)
+    return step, 100 * step / (step + float(np.mean(pauses[period:])))
+
+
 def train_sites(network: Network, megabits: float, **options: Any) -> dict[str, Any]:
     """Runs `jaxdist train` at each site, on a quarter of the files. The link stays slow to the end."""
     files = corpus()
@@ -69,15 +85,19 @@ def train_sites(network: Network, megabits: float, **options: Any) -> dict[str, 
     for site in range(SITES):
         mine = "--site", site, "--workdir", site, "--file", *files["train"][site::SITES]
         network.start(str(site), *command, *mine, "--held-out", *files["test"])
-    network.wait(network.has_ended, 1800 + 10 * options["steps"])
+    network.wait(network.has_ended, 1800 + 10 * options["steps"], every=5)
     sites = [network.records(f"{site}/metrics.jsonl") for site in range(SITES)]
     evaluated = [record for record in sites[0] if "test/perplexity" in record]
+    times = [read_goodput(network.folder / str(site)) for site in range(SITES)]
+    step_seconds, percent = np.mean(
+        [*map(partial(pace, period=options["period"]), times, sites)], 0
+    )
     return {
         "losses": [math.log(record["test/perplexity"]) for record in evaluated],
         "seconds": [record["seconds"] for record in evaluated],
         "site_bytes": network.sent_bytes() / SITES,
-        "training_percent": np.mean([*map(share_of_training, sites)]),
-        "step_seconds": np.mean([*map(step_seconds, sites)]),
+        "training_percent": percent,
+        "step_seconds": step_seconds,
     }
 
 

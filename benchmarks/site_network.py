@@ -147,7 +147,9 @@ class Network:
         """Whether all processes have succeeded."""
         return all(process.poll() == 0 for process in self._processes.values())
 
-    def wait(self, is_done: Callable[[], Any], seconds: float = PATIENCE_SECONDS) -> None:
+    def wait(
+        self, is_done: Callable[[], Any], seconds: float = PATIENCE_SECONDS, every: float = 0.1
+    ) -> None:
         """Samples the memory until a condition holds. It exits with the logs if a process fails."""
         end = time.monotonic() + seconds
         while not is_done():
@@ -159,7 +161,7 @@ class Network:
                 sys.exit(f"{failed[0]} has failed" if failed else f"not done after {seconds:g} s")
             for name, process in self._processes.items():
                 self.peak_bytes[name] = max(self.peak_bytes[name], _memory_bytes(process.pid))
-            time.sleep(0.1)
+            time.sleep(every)
 
     def records(self, name: str) -> list[dict[str, Any]]:
         """The complete lines of a JSON Lines file that a process writes."""

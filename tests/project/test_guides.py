@@ -111,7 +111,7 @@ def test_a_search_term_leads_to_code_that_runs(term):
 def commands(text: str) -> list[list[str]]:
     """The arguments of each `jaxdist` command in the blocks and the inline code of a page."""
     shell = "".join(block.code for block in blocks(text) if block.language == "bash")
-    lines = re.findall(r"^(?:\w+=\S+ )?jaxdist (.*)$", shell, re.MULTILINE)
+    lines = re.findall(r"^(?:\w+=\S+ )?jaxdist (.*)$", shell.replace("\\\n", ""), re.MULTILINE)
     lines += re.findall(r"`jaxdist (.*?)`", text)
     # `jaxdist launch -- jaxdist doctor` is two commands.
     parts = [part for line in lines for part in line.split(" -- jaxdist ")]
