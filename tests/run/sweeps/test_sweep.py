@@ -141,7 +141,7 @@ def test_a_run_that_has_diverged_is_not_the_best(tmp_path, capsys, extra):
     study = tmp_path / "study.py"
     study.write_text(
         STUDY.format(module="optax")
-        .replace("import make", "import sgd as inner")
+        .replace("import make", "import sgd as make")
         .replace("0.01}", '0.01, "inf": 1e38, "high": 0.1}')
         .replace("steps=2", "steps=4, evaluate_every=1")
     )
