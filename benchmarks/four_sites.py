@@ -184,7 +184,8 @@ def draw(rows: Mapping[str, Sequence[Run]], megabits: float, file: Path) -> None
     with mpl.rc_context(curves.STYLE):
         figure = Figure(figsize=(curves.WIDTH, 2.8), layout="constrained")
         axes = figure.subplots()
-        for name, color in zip((RECIPE, BASELINE, COMPRESSED, ALONE), curves.COLORS, strict=False):
+        colors = *curves.COLORS[:3], curves.INK
+        for name, color in zip((RECIPE, BASELINE, COMPRESSED, ALONE), colors, strict=True):
             run = rows[name][0]
             line, kind = ("o-", "measured") if name == RECIPE else ("o--", "computed")
             label = f"{name}: {run.losses[-1]:.3f} ({kind} time)"
