@@ -21,9 +21,8 @@ from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.precision import widened
 
-# The gradients of single examples that a device holds at once. On a CPU, they should stay in its cache.
-GRADIENT_BYTES = {"cpu": 2**23}
-GRADIENT_BYTES_ELSEWHERE = 2**30
+# The most examples, and bytes of their gradients, that a device has at once. A CPU keeps them in cache.
+ON_CPU, ELSEWHERE = (16, 2**22), (1024, 2**30)
 
 
 def private_gradient(
@@ -51,23 +50,23 @@ def private_gradient(
     # With a public key, one record would move the others to dropout masks that an observer knows.
     noise_key, loss_key = jax.random.wrap_key_data(batch.keys, impl=keys.IMPL)
 
-    def of_example(trained: Params, example: PyTree, key: jax.Array) -> Any:
-        value, aux = loss(Weights(trained, weights.frozen), inputs._replace(batch=example), key)
-        return value, (value, {name: x for name, x in aux.items() if name != UPDATED})
+    def of_trained(trained: Params, example: PyTree, key: jax.Array) -> Any:
+        rows = jax.tree.map(lambda x: x[None], example)
+        value, aux = loss(Weights(trained, weights.frozen), inputs._replace(batch=rows), key)
+        return value, {name: x for name, x in aux.items() if name != UPDATED}
 
-    clipped = jax_privacy().clipped_grad(
-        of_example,
-        has_aux=True,
-        l2_clip_norm=norm,
-        prng_argnum=2,
-        pre_clipping_transform=lambda grads: widened(constrain(grads)),
-    )
-    with warnings.catch_warnings():
-        # jax-privacy 2.0 calls a name that optax has deprecated.
-        warnings.filterwarnings("ignore", ".*global_norm", DeprecationWarning)
-        total, values = _summed(
-            partial(clipped, weights.trained), batch, loss_key, microbatch, constrain
-        )
+    # `jax_privacy.clipped_grad` does the same, but its sum makes a step on a CPU several times as slow.
+    def of_example(example: PyTree, key: jax.Array, is_padding: jax.Array) -> tuple[Params, Any]:
+        values, grads = jax.value_and_grad(of_trained, has_aux=True)(weights.trained, example, key)
+        with warnings.catch_warnings():
+            # jax-privacy 2.0 calls a name that optax has deprecated.
+            warnings.filterwarnings("ignore", ".*global_norm", DeprecationWarning)
+            grads, _ = jax_privacy().clipping.clip_pytree(
+                widened(constrain(grads)), norm, return_zero=is_padding
+            )
+        return grads, jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), values)
+
+    total, values = _summed(of_example, batch, loss_key, microbatch, constrain)
     noise = jax_privacy().noise_addition.gaussian_privatizer(
         stddev=norm * batch.noise_multiplier, prng_key=noise_key
     )
@@ -88,13 +87,14 @@ def private_gradient(
 
 def _microbatch_size(params: Params, most: int, platform: str) -> int:
     devices = layout.device_count()
-    room = devices * GRADIENT_BYTES.get(platform, GRADIENT_BYTES_ELSEWHERE)
-    size = max(min(room // (4 * optax.tree.size(params)), most), 1)
+    examples, room = ON_CPU if platform == "cpu" else ELSEWHERE
+    fitting = max(min(devices * room // (4 * optax.tree.size(params)), devices * examples), 1)
+    size = max(min(2 ** int(math.log2(fitting)), most), 1)
     return size - size % devices or size
 
 
 def _summed(
-    clipped: Callable[..., Any],
+    of_example: Callable[..., Any],
     batch: PoissonBatch,
     key: jax.Array,
     size: int,
@@ -115,12 +115,10 @@ def _summed(
     @partial(jax.jit, inline=True)  # It is traced once for its shapes and for the loop.
     def of_microbatch(i: jax.Array) -> tuple[Params, Any]:
         is_padding = i * size + jnp.arange(size, dtype=i.dtype) >= batch.size
-        grads, each = clipped(
-            jax.tree.map(lambda x: x[i], examples),
-            jax.random.fold_in(key, i),
-            is_padding_example=is_padding,
-        )
-        return grads, jax.tree.map(partial(_sum_of_sample, is_padding), each.aux)
+        rows, of_rows = jax.tree.map(lambda x: x[i], examples), jax.random.fold_in(key, i)
+        each = jax.vmap(of_example)(rows, jax.random.split(of_rows, size), is_padding)
+        # Examples on several devices need one reduction, and not a tree of additions.
+        return jax.tree.map(partial(jnp.sum, axis=0) if layout.axes() else worker.ordered_sum, each)
 
     def add(i: jax.Array, sums: Any) -> tuple[Params, Any]:
         total, values = optax.tree.add(sums, of_microbatch(i))
@@ -135,9 +133,9 @@ def _summed(
     return lax.fori_loop(first, last, add, worker.vary(zeros))
 
 
-def _sum_of_sample(is_padding: jax.Array, x: jax.Array) -> jax.Array:
-    x = widened(x) if jnp.issubdtype(x.dtype, jnp.inexact) else x.astype(jnp.float32)
-    return worker.ordered_sum(jnp.where(jnp.expand_dims(is_padding, range(1, x.ndim)), 0, x))
+def _as_float(x: Any) -> jax.Array:
+    x = jnp.asarray(x)
+    return widened(x) if jnp.issubdtype(x.dtype, jnp.inexact) else x.astype(jnp.float32)
 
 
 def _only_to_trace(examples: PyTree) -> PoissonBatch:
