@@ -46,7 +46,7 @@ def await_the_end(rules: Rules) -> Procedure[str]:
             x for x in range(rules.sites) if announced.get(x) != RETIRED
         )
         number, record = yield from _newest()
-        verdict = record.evaluators and (yield requests.Read(VERDICTS, number))
+        verdict = (yield requests.Read(VERDICTS, number)) if record.evaluators else None
         if rules.is_last(number, record) or (
             verdict and verdict.stop and verdict.steps >= rules.steps
         ):
