@@ -42,13 +42,6 @@ class State(NamedTuple):
     stays_on_its_mesh = True  # see `under_any_mesh`
 
 
-def rejects_privacy(kind: T) -> T:
-    """Marks the state of an algorithm that does not bound a client's update, as `jd.privacy` needs."""
-    marked: Any = kind
-    marked.rejects_privacy = True
-    return kind
-
-
 @keep_arguments
 class Resize(NamedTuple):
     """How a state is converted when the number of workers changes.

@@ -76,7 +76,7 @@ def _init(algorithm: Algorithm, init: Callable[[Params], State], model: Params) 
             "personal parameters and jd.privacy cannot be combined: they would reach the readout "
             "without noise; leave out one of them"
         )
-    # An algorithm of the user may have a private mean of its own.
+    # Built-in states without a private mean say so. An algorithm of the user may have one of its own.
     if any(hasattr(x, "rejects_privacy") for x in _innermost(state)):
         privacy.refuse_private(algorithm.name, state)
     return state

@@ -20,7 +20,7 @@ class Answer(enum.Enum):
     NO, UNKNOWN, YES = range(3)
 
     def __bool__(self) -> bool:
-        raise TypeError("compare an Answer with Answer.YES or Answer.NO")
+        raise AssertionError("compare an Answer with Answer.YES or Answer.NO")
 
 
 def _has_derivative(equation: Any) -> bool:

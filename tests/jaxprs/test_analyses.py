@@ -72,7 +72,7 @@ def test_a_question_is_answered_at_any_depth():
             program = jax.make_jaxpr(wrap(lambda x, f=function: jax.nn.relu(f(x))))(X)
             assert questions.has_nonlinear_gradient(program) is answer
             assert questions.has_custom_derivative(program) is answer
-    with pytest.raises(TypeError, match="compare an Answer"):
+    with pytest.raises(AssertionError, match="compare an Answer"):
         bool(Answer.UNKNOWN)
 
 

@@ -22,7 +22,6 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
-    rejects_privacy,
 )
 from jaxdist.algorithms.local_updates.outer_step import model_delta
 from jaxdist.algorithms.periodic import when
@@ -37,7 +36,6 @@ from jaxdist.worker import buckets
 Weight = Callable[[jax.Array], Any]
 
 
-@rejects_privacy
 class AsynchronousShared(NamedTuple):
     """The state that all workers share.
 
@@ -52,6 +50,8 @@ class AsynchronousShared(NamedTuple):
     outer: PyTree
     buffer: Sums
     progress: Progress
+
+    rejects_privacy = True
 
 
 class AsynchronousLocal(NamedTuple):

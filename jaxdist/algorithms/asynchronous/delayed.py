@@ -15,7 +15,6 @@ from jaxdist.algorithms.base import (
     apply,
     check_optimizer,
     refuse_others,
-    rejects_privacy,
 )
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_period
@@ -23,7 +22,6 @@ from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 
 
-@rejects_privacy
 class DelayedShared(NamedTuple):
     """The state that all workers share.
 
@@ -34,6 +32,8 @@ class DelayedShared(NamedTuple):
 
     history: Params
     inner: PyTree
+
+    rejects_privacy = True
 
 
 def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> Algorithm:

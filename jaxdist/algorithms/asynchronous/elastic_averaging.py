@@ -26,7 +26,6 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
-    rejects_privacy,
     size_bytes,
 )
 from jaxdist.algorithms.periodic import every
@@ -40,7 +39,6 @@ from jaxdist.worker import buckets
 from jaxdist.worker.shapes import cached_eval_shape
 
 
-@rejects_privacy
 class ElasticAveragingShared(NamedTuple):
     """The state that all workers share.
 
@@ -51,6 +49,8 @@ class ElasticAveragingShared(NamedTuple):
 
     center: Params
     book: Book | tuple[()] = ()
+
+    rejects_privacy = True
 
 
 class ElasticAveragingLocal(NamedTuple):

@@ -18,7 +18,6 @@ from jaxdist.algorithms.base import (
     apply,
     check_optimizer,
     local_init,
-    rejects_privacy,
     size_bytes,
 )
 from jaxdist.algorithms.decentralized.topology_checks import (
@@ -34,7 +33,6 @@ from jaxdist.topology.rounds import metropolis
 from jaxdist.type_aliases import Params, PyTree
 
 
-@rejects_privacy
 class PairwiseShared(NamedTuple):
     """The state that all workers share, computed without messages.
 
@@ -48,6 +46,8 @@ class PairwiseShared(NamedTuple):
     times: Times
     missed: jax.Array
     staleness: jax.Array
+
+    rejects_privacy = True
 
 
 class PairwiseLocal(NamedTuple):

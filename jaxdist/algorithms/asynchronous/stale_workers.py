@@ -17,14 +17,13 @@ from jaxdist.algorithms.asynchronous.arrivals import (
     resized_record,
 )
 from jaxdist.algorithms.asynchronous.parameter_server import Server, ServerState
-from jaxdist.algorithms.base import Algorithm, MeanReadout, Resize, State, rejects_privacy
+from jaxdist.algorithms.base import Algorithm, MeanReadout, Resize, State
 from jaxdist.algorithms.resize_rules import averaged, reshard
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
 from jaxdist.type_aliases import Params
 
 
-@rejects_privacy
 class ServedShared(NamedTuple):
     """The state that all workers share.
 
@@ -35,6 +34,8 @@ class ServedShared(NamedTuple):
 
     server: ServerState | tuple[()]
     book: Book
+
+    rejects_privacy = True
 
 
 class ServedLocal(NamedTuple):

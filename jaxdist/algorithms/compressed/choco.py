@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init, rejects_privacy
+from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.compress import Compressor, contractive
@@ -21,7 +21,6 @@ from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 
 
-@rejects_privacy
 class ChocoLocal(NamedTuple):
     """The state of one worker.
 
@@ -38,6 +37,8 @@ class ChocoLocal(NamedTuple):
     copy: PyTree
     flow: Sum
     compensation: PyTree
+
+    rejects_privacy = True
 
 
 def choco(

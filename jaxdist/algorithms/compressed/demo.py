@@ -7,14 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    State,
-    apply,
-    check_optimizer,
-    refuse_others,
-    rejects_privacy,
-)
+from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
 from jaxdist.algorithms.optax_tools.skipped_steps import (
     unless_skipped,
     was_skipped,
@@ -26,7 +19,6 @@ from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 
 
-@rejects_privacy
 class DemoShared(NamedTuple):
     """The state that all workers share.
 
@@ -37,6 +29,8 @@ class DemoShared(NamedTuple):
 
     params: Params
     inner: PyTree
+
+    rejects_privacy = True
 
 
 class DemoLocal(NamedTuple):

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, State, refuse_others, rejects_privacy
+from jaxdist.algorithms.base import Algorithm, State, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_choice, check_learning_rate
 from jaxdist.compress import top_k
@@ -17,7 +17,6 @@ from jaxdist.type_aliases import Params
 Velocity = Literal["masked", "kept"]
 
 
-@rejects_privacy
 class DgcShared(NamedTuple):
     """The state that all workers share.
 
@@ -26,6 +25,8 @@ class DgcShared(NamedTuple):
     """
 
     params: Params
+
+    rejects_privacy = True
 
 
 class DgcLocal(NamedTuple):

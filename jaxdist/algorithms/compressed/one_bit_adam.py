@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, State, refuse_others, rejects_privacy
+from jaxdist.algorithms.base import Algorithm, State, refuse_others
 from jaxdist.algorithms.resize_rules import REDUCED
 from jaxdist.arguments import check_learning_rate, check_period
 from jaxdist.compress import error_feedback, sign
@@ -17,7 +17,6 @@ from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params, PyTree
 
 
-@rejects_privacy
 class OneBitAdamShared(NamedTuple):
     """The state that all workers share.
 
@@ -32,6 +31,8 @@ class OneBitAdamShared(NamedTuple):
     mu: Params
     nu: Params
     residual: PyTree
+
+    rejects_privacy = True
 
 
 class OneBitAdamLocal(NamedTuple):

@@ -7,14 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    State,
-    apply,
-    check_optimizer,
-    refuse_others,
-    rejects_privacy,
-)
+from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
 from jaxdist.algorithms.optax_tools.skipped_steps import with_hidden_nan
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_choice
@@ -24,7 +17,6 @@ from jaxdist.type_aliases import Params, PyTree
 SignOfZero = Literal["positive", "alternating"]
 
 
-@rejects_privacy
 class SignMajorityShared(NamedTuple):
     """The state that all workers share.
 
@@ -35,6 +27,8 @@ class SignMajorityShared(NamedTuple):
 
     params: Params
     inner: PyTree
+
+    rejects_privacy = True
 
 
 def sign_majority(

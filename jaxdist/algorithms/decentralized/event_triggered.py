@@ -8,15 +8,7 @@ import numpy as np
 import optax
 
 from jaxdist import mixing, reduction, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    State,
-    apply,
-    check_optimizer,
-    local_init,
-    rejects_privacy,
-    size_bytes,
-)
+from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.topology_checks import (
     check_doubly_stochastic,
     messages_per_step,
@@ -30,7 +22,6 @@ from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 
 
-@rejects_privacy
 class EventTriggeredShared(NamedTuple):
     """The state that all workers share.
 
@@ -39,6 +30,8 @@ class EventTriggeredShared(NamedTuple):
     """
 
     messages_sent: jax.Array
+
+    rejects_privacy = True
 
 
 class EventTriggeredLocal(NamedTuple):

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, rejects_privacy, updates
+from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, updates
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_symmetric, least_eigenvalue
 from jaxdist.errors import Refused
@@ -24,7 +24,6 @@ from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 
 
-@rejects_privacy
 class ExactDiffusionLocal(NamedTuple):
     """The state of one worker, for each of the three algorithms.
 
@@ -40,6 +39,8 @@ class ExactDiffusionLocal(NamedTuple):
     compensation: PyTree
     correction: Sum
     inner: PyTree
+
+    rejects_privacy = True
 
 
 def exact_diffusion(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:

@@ -6,14 +6,7 @@ import jax
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    apply,
-    check_optimizer,
-    local_init,
-    rejects_privacy,
-    size_bytes,
-)
+from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, round_variants
 from jaxdist.arguments import check_choice
@@ -25,7 +18,6 @@ from jaxdist.type_aliases import Params, PyTree
 Order = Literal["adapt_then_combine", "combine_then_adapt", "combine_while_adapt"]
 
 
-@rejects_privacy
 class GossipLocal(NamedTuple):
     """The state of one worker.
 
@@ -39,6 +31,8 @@ class GossipLocal(NamedTuple):
     params: Params
     inner: PyTree
     compensation: PyTree = ()
+
+    rejects_privacy = True
 
 
 def gossip(

@@ -7,14 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import (
-    Algorithm,
-    check_optimizer,
-    local_init,
-    rejects_privacy,
-    size_bytes,
-    updates,
-)
+from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, size_bytes, updates
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
 from jaxdist.algorithms.decentralized.topology_checks import check_columns, messages_per_step
@@ -27,7 +20,6 @@ from jaxdist.type_aliases import Params, PyTree
 Order = Literal["adapt_then_combine", "combine_while_adapt", "push_diging"]
 
 
-@rejects_privacy
 class GradientTrackingLocal(NamedTuple):
     """The state of one worker.
 
@@ -44,6 +36,8 @@ class GradientTrackingLocal(NamedTuple):
     weight: jax.Array | tuple[()]
     correction: Sum
     inner: PyTree
+
+    rejects_privacy = True
 
 
 def gradient_tracking(

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import Algorithm, rejects_privacy
+from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.algorithms.optax_tools.lr_lookahead import can_divide_by_rate
@@ -24,7 +24,6 @@ from jaxdist.worker.precision import widened
 ERROR = 1e-5
 
 
-@rejects_privacy
 class NeighborMomentumLocal(NamedTuple):
     """The state of one worker, for both algorithms.
 
@@ -35,6 +34,8 @@ class NeighborMomentumLocal(NamedTuple):
 
     params: Params
     momentum: PyTree
+
+    rejects_privacy = True
 
 
 def quasi_global_momentum(

@@ -15,7 +15,6 @@ from jaxdist.algorithms.base import (
     State,
     check_optimizer,
     local_init,
-    rejects_privacy,
     size_bytes,
     updates,
 )
@@ -39,7 +38,6 @@ from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 
 
-@rejects_privacy
 class PushSumLocal(NamedTuple):
     """The state of one worker.
 
@@ -55,8 +53,9 @@ class PushSumLocal(NamedTuple):
     inner: PyTree
     in_flight: Weighted | tuple[()] = ()
 
+    rejects_privacy = True
 
-@rejects_privacy
+
 class CompressedPushSumLocal(NamedTuple):
     """The state of one worker of push-sum with a compressor.
 
@@ -75,6 +74,8 @@ class CompressedPushSumLocal(NamedTuple):
     copy: PyTree
     flow: Sum
     compensation: PyTree
+
+    rejects_privacy = True
 
 
 def push_sum(

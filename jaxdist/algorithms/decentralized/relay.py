@@ -9,14 +9,7 @@ import numpy as np
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    apply,
-    check_optimizer,
-    local_init,
-    rejects_privacy,
-    size_bytes,
-)
+from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_topology
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
@@ -27,7 +20,6 @@ from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 
 
-@rejects_privacy
 class RelayLocal(NamedTuple):
     """The state of one worker.
 
@@ -41,6 +33,8 @@ class RelayLocal(NamedTuple):
     params: Params
     inner: PyTree
     messages: list[PyTree]
+
+    rejects_privacy = True
 
 
 class Slots(NamedTuple):

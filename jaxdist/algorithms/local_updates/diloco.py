@@ -16,7 +16,6 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
-    rejects_privacy,
 )
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_aggregator, with_local
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
@@ -35,7 +34,6 @@ from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 
 
-@rejects_privacy
 class DilocoShared(NamedTuple):
     """The state that all workers share.
 
@@ -48,6 +46,8 @@ class DilocoShared(NamedTuple):
     params: Params
     outer: PyTree
     residual: PyTree = ()
+
+    rejects_privacy = True
 
 
 class DilocoLocal(NamedTuple):

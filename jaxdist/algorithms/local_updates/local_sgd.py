@@ -14,7 +14,6 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
-    rejects_privacy,
 )
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
 from jaxdist.algorithms.periodic import every, when
@@ -30,7 +29,6 @@ from jaxdist.worker.shapes import cached_eval_shape
 Memory = Literal["kept", "averaged"]
 
 
-@rejects_privacy
 class LocalSgdLocal(NamedTuple):
     """The state of one worker.
 
@@ -41,6 +39,8 @@ class LocalSgdLocal(NamedTuple):
 
     params: Params
     inner: PyTree
+
+    rejects_privacy = True
 
 
 def local_sgd(

@@ -17,7 +17,6 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
-    rejects_privacy,
 )
 from jaxdist.algorithms.local_updates.fragments import (
     Layers,
@@ -51,7 +50,6 @@ from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 
 
-@rejects_privacy
 class StreamingDilocoShared(NamedTuple):
     """The state that all workers share.
 
@@ -67,6 +65,8 @@ class StreamingDilocoShared(NamedTuple):
     outer: list[PyTree]
     in_flight: list[jax.Array]
     residual: list[PyTree]
+
+    rejects_privacy = True
 
 
 class StreamingDilocoLocal(NamedTuple):

@@ -16,7 +16,6 @@ from jaxdist.algorithms.base import (
     apply,
     check_optimizer,
     refuse_others,
-    rejects_privacy,
 )
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.optax_tools.skipped_steps import (
@@ -31,7 +30,6 @@ from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 
 
-@rejects_privacy
 class AllReduceShared(NamedTuple):
     """The state that all workers share.
 
@@ -46,6 +44,8 @@ class AllReduceShared(NamedTuple):
     params: Params
     inner: PyTree
     residual: PyTree = ()
+
+    rejects_privacy = True
 
 
 class AllReduceLocal(NamedTuple):

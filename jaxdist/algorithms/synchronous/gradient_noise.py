@@ -13,7 +13,6 @@ from jaxdist.algorithms.base import (
     apply,
     check_optimizer,
     refuse_others,
-    rejects_privacy,
     updates,
     widest,
 )
@@ -25,7 +24,6 @@ from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree, Schedule
 
 
-@rejects_privacy
 class NoiseScaleShared(NamedTuple):
     """The state that all workers share; the two moving averages begin at 0, shape (), in at least float32.
 
@@ -41,8 +39,9 @@ class NoiseScaleShared(NamedTuple):
     noise: jax.Array
     signal: jax.Array
 
+    rejects_privacy = True
 
-@rejects_privacy
+
 class AdaScaleShared(NamedTuple):
     """The state that all workers share; all numbers have shape () and at least float32.
 
@@ -61,6 +60,8 @@ class AdaScaleShared(NamedTuple):
     gain: jax.Array
     mean_square: jax.Array
     square_of_mean: jax.Array
+
+    rejects_privacy = True
 
 
 def noise_scale(

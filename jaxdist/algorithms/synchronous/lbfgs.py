@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, State, refuse_others, rejects_privacy, widest
+from jaxdist.algorithms.base import Algorithm, State, refuse_others, widest
 from jaxdist.algorithms.resize_rules import keep_shared, reshard
 from jaxdist.arguments import check_choice, check_period
 from jaxdist.errors import Refused
@@ -25,7 +25,6 @@ EXACT = lax.Precision.HIGHEST  # a TPU would otherwise multiply in bfloat16
 _dot = isolated(partial(jnp.dot, precision=EXACT))
 
 
-@rejects_privacy
 class LbfgsShared(NamedTuple):
     """The state that all workers share.
 
@@ -38,6 +37,8 @@ class LbfgsShared(NamedTuple):
     params: Params
     step_length: jax.Array
     trials: jax.Array
+
+    rejects_privacy = True
 
 
 class LbfgsLocal(NamedTuple):

@@ -15,7 +15,6 @@ from jaxdist.algorithms.base import (
     State,
     check_optimizer,
     refuse_others,
-    rejects_privacy,
     size_bytes,
 )
 from jaxdist.algorithms.optax_tools import sharded_totals
@@ -33,7 +32,6 @@ from jaxdist.worker.shapes import cached_eval_shape
 Unit = Literal["element", "leaf"]
 
 
-@rejects_privacy
 class ShardedAllReduceShared(NamedTuple):
     """The state that all workers share.
 
@@ -44,6 +42,8 @@ class ShardedAllReduceShared(NamedTuple):
 
     params: Params
     inner: PyTree = None
+
+    rejects_privacy = True
 
 
 class ShardedAllReduceLocal(NamedTuple):

@@ -11,7 +11,7 @@ import optax
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.algorithms.base import MeanUpdate, Resize, State, rejects_privacy
+from jaxdist.algorithms.base import MeanUpdate, Resize, State
 from jaxdist.algorithms.optax_tools import leafwise, sharded_totals, skipped_steps
 from jaxdist.algorithms.synchronous.matrix_plan import Plan, plan_of
 from jaxdist.reduction import shards
@@ -23,7 +23,6 @@ from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
 
-@rejects_privacy
 class MatricesShared(NamedTuple):
     """The state that all workers share.
 
@@ -34,6 +33,8 @@ class MatricesShared(NamedTuple):
 
     params: Params
     inner: PyTree
+
+    rejects_privacy = True
 
 
 class MatricesLocal(NamedTuple):
