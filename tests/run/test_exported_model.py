@@ -118,9 +118,13 @@ def test_frozen_weights_are_saved_once_and_a_run_resumes_with_them(
     finished, tmp_path, standard_promotion
 ):
     stored = finished.folder / saved_state.CHECKPOINTS
-    sizes = [sum(f.stat().st_size for f in step.rglob("*")) for step in stored.iterdir()]
+    # The sizes of the files vary, because TensorStore copies small arrays again with each batch of writes.
+    listed = [
+        json.loads((x / "about" / "metadata").read_bytes())["leaves"] for x in stored.iterdir()
+    ]
+    sizes = [sum(np.prod(shape) for _, shape, _ in leaves) for leaves in listed]
     assert len(sizes) == 2
-    assert max(sizes) < WIDTH * WIDTH * 4 / 2
+    assert max(sizes) < WIDTH * WIDTH / 2
     assert [p.name for p in (finished.folder / saved_state.FROZEN).iterdir()] == ["0"]
     copy = tmp_path / "run"
     shutil.copytree(finished.folder, copy)
