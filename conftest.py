@@ -17,6 +17,8 @@ os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # is smaller than their number, a collective can hang forever and then abort the process. Two
 # threads for each device were seen to be safe.
 os.environ.setdefault("NPROC", "16")
+# Idle threads of OpenBLAS spin, and take the cores from other tests.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
 # gcsfs would otherwise ask the metadata server of Google Cloud for credentials.
 os.environ.setdefault("NO_GCE_CHECK", "true")

@@ -106,7 +106,10 @@ def environment(**more: str) -> dict[str, str]:
     kept = {x: os.environ[x] for x in ("PATH", "HOME", "XDG_STATE_HOME") if x in os.environ}
     ours = {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu", "NO_GCE_CHECK": "true"}
     if jax.config.values["jax_disable_most_optimizations"]:
-        ours["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "1"
+        ours |= {
+            "JAX_DISABLE_MOST_OPTIMIZATIONS": "1",
+            "XLA_FLAGS": os.environ.get("XLA_FLAGS", ""),
+        }
     return {**kept, **ours, **more}
 
 

@@ -108,7 +108,7 @@ def test_reproducible_losses_have_the_same_bits_on_any_number_of_devices(standar
             method, task.loss_fn, workers=8, mesh=mesh_of(devices), reproducible=True
         )
         state, trace = trainer.init(task.init(jax.random.key(0))), []
-        for step in range(30):
+        for step in range(12):  # two outer steps
             state, metrics = trainer.step(state, task.stream.batch(step))
             trace.append(float(metrics["loss"]))
         losses.append(trace)

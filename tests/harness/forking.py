@@ -30,7 +30,7 @@ GC_THRESHOLDS = 100_000, 10, 50
 # Python or a library reads these variables when it starts; the second pattern lists harmless exceptions.
 READ_AT_START = re.compile(r"PYTHON|JAX_|FLAX_|LD_|LC_|OMP_|OPENBLAS_")
 READ_LATER = re.compile(
-    r"PYTHON(PATH|UNBUFFERED|DONTWRITEBYTECODE)$|LC_CTYPE$|"
+    r"PYTHON(PATH|UNBUFFERED|DONTWRITEBYTECODE)$|LC_CTYPE$|OPENBLAS_NUM_THREADS$|"
     r"JAX_(PLATFORMS|COORDINATOR_ADDRESS|NUM_PROCESSES|PROCESS_ID|NUM_CPU_DEVICES)$|"
     r"JAX_(DISABLE_MOST_OPTIMIZATIONS|COMPILATION_CACHE_DIR|PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS)$"
 )
@@ -114,7 +114,7 @@ def start_server():
                 str(ROOT / "tests" / "harness" / "fork_server.py"),
                 str(channel.fileno()),
             ],
-            env={**kept, "JAX_PLATFORMS": "cpu"},
+            env={**kept, "JAX_PLATFORMS": "cpu", "OPENBLAS_NUM_THREADS": "1"},
             pass_fds=[channel.fileno()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,

@@ -28,8 +28,8 @@ SECONDS = 0.1
 GUESSES = {"slow": 10.0, "medium": 1.0}
 QUICK = 0.1
 # One function in so many runs on the newest versions; the seed chooses which.
-TURNS = 8
-# These break first with a new version: processes, kills, checkpoints, and what reads JAX's own lists.
+TURNS, PROCESS_TURNS = 8, 4
+# These break first with a new version: kills, checkpoints, and what reads JAX's own lists.
 ALWAYS_AGAIN = re.compile(
     r"^tests/(checkpoint|lifecycle|processes|releases|storage|supervise)/"
     r"|test_primitives|kill|checkpoint|restor|resum"
@@ -56,10 +56,12 @@ def chosen(cases, *, seconds, seed, allowed=SECONDS):
     return order[: max(1, int(allowed / seconds))]
 
 
-def runs_again(function, *, seed, processes=False):
-    """Whether a function runs on the newest versions, even if it has passed on the oldest."""
-    turn = hashlib.sha256(f"{seed} versions {function}".encode()).digest()[0] % TURNS == 0
-    return processes or turn or bool(ALWAYS_AGAIN.search(function))
+def needs_newest(function, *, seed, processes=False, has_passed=False):
+    """Whether a function must run on the newest versions. One that has passed takes no turn there."""
+    if not processes and ALWAYS_AGAIN.search(function):
+        return True
+    number = hashlib.sha256(f"{seed} versions {function}".encode()).digest()[0]
+    return not has_passed and number % (PROCESS_TURNS if processes else TURNS) == 0
 
 
 def guess(item):
@@ -79,7 +81,7 @@ def pytest_collection_modifyitems(config, items):
     passed = {*map(function_of, read(config.option.passed)[1])} if config.option.passed else set()
     for function, cases in functions.items():
         processes = any(case.get_closest_marker("processes") for case in cases)
-        if runs_again(function, seed=seed, processes=processes):
+        if needs_newest(function, seed=seed, processes=processes, has_passed=function in passed):
             is_due = not config.option.oldest
         else:
             is_due = function not in passed

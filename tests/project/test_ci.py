@@ -25,13 +25,13 @@ def test_a_slow_function_keeps_one_case_and_a_quick_one_all():
     assert len(rotation.chosen(CASES, seconds=0.001, seed="a")) == len(CASES)
 
 
-def test_a_function_that_has_passed_gets_its_turn_and_those_of_checkpoints_always_run_again():
+def test_functions_take_turns_on_the_newest_versions_and_those_of_checkpoints_always_run_there():
     def turns(function, **given):
-        return sum(rotation.runs_again(function, seed=seed, **given) for seed in range(400))
+        return sum(rotation.needs_newest(function, seed=seed, **given) for seed in range(400))
 
     assert 30 < turns("tests/a/test_a.py::test_b") < 70
-    assert turns("tests/a/test_a.py::test_b", processes=True) == 400
-    assert turns("tests/checkpoint/test_a.py::test_b") == 400
+    assert 70 < turns("tests/processes/test_a.py::test_b", processes=True) < 130
+    assert turns("tests/checkpoint/test_a.py::test_b", has_passed=True) == 400
     assert turns("tests/a/test_a.py::test_a_killed_run_continues") == 400
 
 
@@ -54,16 +54,14 @@ def ran_after_thirty_have_passed(tmp_path, *more):
 @pytest.mark.medium
 def test_only_functions_that_have_passed_are_left_out(tmp_path):
     functions, ran = ran_after_thirty_have_passed(tmp_path)
-    again = {x for x in functions[:30] if rotation.runs_again(x, seed="abc")}
-    assert 0 < len(again) < 30
-    assert ran == {*again, *functions[30:]}
+    assert ran == {*functions[30:]}
 
 
 @pytest.mark.medium
 def test_the_oldest_versions_run_what_has_not_passed_and_is_not_left_to_the_newest(tmp_path):
     functions, ran = ran_after_thirty_have_passed(tmp_path, "--oldest")
     assert 0 < len(ran) < 10
-    assert ran == {x for x in functions[30:] if not rotation.runs_again(x, seed="abc")}
+    assert ran == {x for x in functions[30:] if not rotation.needs_newest(x, seed="abc")}
 
 
 def test_every_exception_has_one_of_the_three_reasons():

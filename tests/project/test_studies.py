@@ -15,6 +15,7 @@ SMALL = {
 
 
 @pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.parametrize("name", SMALL)
 def test_a_study_draws_its_plot(tmp_path, name):
     picture = tmp_path / "picture.png"

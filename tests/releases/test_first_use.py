@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import first_use
 import pytest
 
 import jaxdist
@@ -25,7 +26,7 @@ MODULES = [
     "names",
     [
         pytest.param(MODULES, id="modules"),
-        pytest.param([], id="all", marks=pytest.mark.slow),
+        *(pytest.param(first_use.names()[i::8], id=f"part {i}") for i in range(8)),
     ],
 )
 def test_a_name_can_be_used_first(names):

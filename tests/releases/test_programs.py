@@ -16,13 +16,12 @@ HERE = Path(__file__).parent
 PROGRAMS = [
     x for x in sorted(HERE.glob("programs/*/*.py")) if 'print("OK")' in x.read_text("utf-8")
 ]
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def output(*command, folder, program=sys.executable):
-    """What a command prints, run in an environment as users have it."""
-    unset = {"XLA_FLAGS", "NPROC"}
-    environment = {name: x for name, x in os.environ.items() if name not in unset}
+    """What a command prints, with the threads that users have and the compiler flags of the tests."""
+    environment = {name: x for name, x in os.environ.items() if name != "NPROC"}
     path = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
     ran = subprocess.run(
         [program, *map(str, command)],
@@ -57,6 +56,5 @@ def test_examples_of_docstrings_print_what_they_printed(release, tmp_path):
 
 
 @pytest.mark.parametrize("part", ["runs", "configs", "processes"])
-def test_every_command_takes_the_options_that_it_took(tmp_path, monkeypatch, part):
-    monkeypatch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")  # no number is compared
+def test_every_command_takes_the_options_that_it_took(tmp_path, part):
     assert output(HERE / "commands.sh", part, program="bash", folder=tmp_path).startswith("OK ")
