@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -63,8 +64,8 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
             is_robust=algorithm.features.is_robust,
             idle=bool(algorithm.active),
         )
-        trained = for_algorithm(model)
-        return lambda step: declared(trained, step) + means
+        of_trained = partial(declared, for_algorithm(model))
+        return lambda step: of_trained(step) + means
 
     declared, named = algorithm.bytes_per_step, bool(untrained.mutable or untrained.frozen)
     return wrapped(algorithm, inner_state, stepped=with_inner_state, resized=_resized)._replace(

@@ -1,7 +1,7 @@
 """Compares two identities, by the table of what may differ between starts, processes and sites.
 
 An identity is a dict of named facts, each a JSON value or a digest. The folders of runs and of sites store
-these dicts, so a name never changes. A new fact needs a row only if it may differ, or is not compared by ==.
+these dicts, so a name never changes. A fact without a row of its own follows the row "*".
 """
 
 import math
@@ -80,7 +80,9 @@ _START = Policy("begins with other parameters", differs=partial(other_sketches, 
 # The first pattern that matches a name applies. Differences are reported in this order.
 POLICIES: dict[Kind, dict[str, Policy]] = {
     "options": {
-        **dict.fromkeys(_ADJUSTABLE + _TIMING + _BUDGET, Policy(may_differ=(PASSED_ON,), is_required=True)),
+        **dict.fromkeys(
+            _ADJUSTABLE + _TIMING + _BUDGET, Policy(may_differ=(PASSED_ON,), is_required=True)
+        ),
         "execution": Policy(
             differs=lambda a, b: _without_fsdp(a) != _without_fsdp(b), is_required=True
         ),

@@ -171,7 +171,7 @@ def _compare_functions(root: Path, known: Any, mine: dict[str, Any], log: Log) -
         )
 
 
-def _skipped_comparison(known: dict[str, Any], facts: dict[str, Any]) -> str:
+def _skipped_comparison(known: Mapping[str, Any], facts: dict[str, Any]) -> str:
     """Says what the record cannot tell about the optimizers; empty if it tells all."""
     for prefix, what in (NUMBERS, "hyperparameters and formulas"), (FORMULA, "formulas"):
         if not any(name.startswith(prefix) and name in known for name in facts):
