@@ -65,6 +65,7 @@ from .algorithms.synchronous.gradient_noise import adascale as adascale
 from .algorithms.synchronous.gradient_noise import noise_scale as noise_scale
 from .algorithms.synchronous.lbfgs import lbfgs as lbfgs
 from .algorithms.synchronous.sharded_all_reduce import sharded_all_reduce as sharded_all_reduce
+from .dp_sgd.settings import DPSGD as DPSGD
 from .errors import Refused as Refused
 from .execution.execute import execute as execute
 from .execution.loss.mixed_precision import MixedPrecision as MixedPrecision
@@ -79,7 +80,6 @@ from .features.ema import averaged as averaged
 from .features.eval_params import with_eval_params as with_eval_params
 from .features.faulty import faulty as faulty
 from .features.timed import timed as timed
-from .dp_sgd.settings import DPSGD as DPSGD
 from .joint.settings import Joint as Joint
 from .mixing import mix as mix
 from .plan import targets as targets

@@ -83,6 +83,12 @@ def run(
             "for sites; plan one site without joint, and see docs/slow_links.md for the exchange",
             file=sys.stderr,
         )
+    if experiment().privacy is not None:
+        print(
+            "jaxdist: warning: plan predicts steps without differential privacy, which needs more memory, "
+            "time and communication, and rejects some algorithms; jaxdist inspect compiles the private step",
+            file=sys.stderr,
+        )
     chips = chips_per_worker or plan_job.devices_per_worker(experiment())
     rate = utilisation or predict.UTILISATION
     if check:

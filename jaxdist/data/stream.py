@@ -34,6 +34,8 @@ class Stream:
         workers: with `drawn = jd.cohort(len(shards), workers, seed)`, write `visit=lambda step: drawn(step //
         local_steps)`. The position in a shard depends on the step alone, whether or not the shard was used
         before. None means worker w uses shard w.
+      is_iid: whether it does not matter which worker has which example. `jd.DPSGD` then assigns them by its
+        secret, so that the order of the examples reveals nothing.
 
     Example:
       Two workers with five examples each. In five steps with batches of two, each example is seen twice.
@@ -53,6 +55,7 @@ class Stream:
     batch_size: int = field(kw_only=True)
     seed: int = field(kw_only=True)
     visit: Callable[[int], Sequence[int] | np.ndarray] | None = field(default=None, kw_only=True)
+    is_iid: bool = field(default=False, kw_only=True)
     # A cache of each shard's latest two permutations, because a batch may span two epochs. Drawing a
     # permutation costs as much as gathering an epoch.
     _orders: list[dict[int, np.ndarray]] = field(init=False, repr=False)

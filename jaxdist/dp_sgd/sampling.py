@@ -89,6 +89,10 @@ class PoissonStream:
         self.workers, self._examples, self._secret = stream.workers, stream.examples, secret
         self._shards, self._rate = shards_of(stream), sampling_rate(stream)
         sizes = np.array([*map(len, self._shards)], np.float64)
+        if stream.is_iid:
+            generator = np.random.Generator(np.random.Philox(key=self._bits("shards", 0, 0)))
+            rows = generator.permutation(np.concatenate(self._shards))
+            self._shards = np.split(rows, np.cumsum(sizes[:-1], dtype=int))
         self._capacity = capacity(int(sizes.max()), self._rate, delta)
         self._expected = self._rate * (np.full_like(sizes, sizes.mean()) if shares_noise else sizes)
         self._noise = noise_multiplier / math.sqrt(self.workers if shares_noise else 1)

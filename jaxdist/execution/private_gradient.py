@@ -23,6 +23,7 @@ from jaxdist.worker.precision import widened
 
 # The most examples, and bytes of their gradients, that a device has at once. A CPU keeps them in cache.
 ON_CPU, ELSEWHERE = (16, 2**22), (1024, 2**30)
+NON_FINITE = "non_finite_gradients"  # The metric with the share of such examples in a sample.
 
 
 def private_gradient(
@@ -58,12 +59,15 @@ def private_gradient(
     # `jax_privacy.clipped_grad` does the same, but its sum makes a step on a CPU several times as slow.
     def of_example(example: PyTree, key: jax.Array, is_padding: jax.Array) -> tuple[Params, Any]:
         values, grads = jax.value_and_grad(of_trained, has_aux=True)(weights.trained, example, key)
+        grads, (value, aux) = widened(constrain(grads)), values
+        is_finite = jnp.isfinite(
+            sum(jnp.sum(x).astype(jnp.float32) for x in jax.tree.leaves(grads))
+        )
+        values = value, {**aux, NON_FINITE: ~is_finite}
         with warnings.catch_warnings():
             # jax-privacy 2.0 calls a name that optax has deprecated.
             warnings.filterwarnings("ignore", ".*global_norm", DeprecationWarning)
-            grads, _ = jax_privacy().clipping.clip_pytree(
-                widened(constrain(grads)), norm, return_zero=is_padding
-            )
+            grads, _ = jax_privacy().clipping.clip_pytree(grads, norm, return_zero=is_padding)
         return grads, jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), values)
 
     total, values = _summed(of_example, batch, loss_key, microbatch, constrain)

@@ -1,5 +1,6 @@
 """With a schema, nothing of a table's task but its own example depends on the values in a row."""
 
+import dataclasses
 import json
 import warnings
 
@@ -8,6 +9,7 @@ import pytest
 from private_runs import experiment
 
 import jaxdist as jd
+from jaxdist.dp_sgd.sampling import PoissonStream
 
 SCHEMA = {"ill": ["yes", "no"], "age": {"min": 0, "max": 100, "missing": True}, "ward": ["a", "b"]}
 TOML = 'ward = ["a", "b"]\r\nill = [false, true]\r\nage = {min = 0, max = 100, missing = true}\r\n'
@@ -42,6 +44,22 @@ def test_another_row_changes_only_its_own_example():
     np.testing.assert_equal(first.stream.shards, second.stream.shards)
     for name, x in first.stream.examples.items():
         np.testing.assert_array_equal(x[1:], second.stream.examples[name][1:])
+
+
+@pytest.mark.medium
+def test_the_position_of_a_row_decides_neither_its_use_nor_its_worker():
+    stream = dataclasses.replace(table(workers=2).stream, examples=np.arange(40))
+    first, second = (
+        np.sort(
+            PoissonStream(stream, x, noise_multiplier=1, delta=1e-5, shares_noise=False)
+            .batch(0)
+            .examples
+        )
+        for x in (b"a", b"b")
+    )
+    assert sorted(first.ravel()) == [*range(40)]
+    assert (first != second).any()
+    assert [len(x) for x in table(test=ROWS).stream.shards] == [40]
 
 
 def test_nothing_is_taken_from_the_rows_instead():

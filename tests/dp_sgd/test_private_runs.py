@@ -208,6 +208,17 @@ def test_a_model_or_an_optimizer_that_would_change_its_meaning_is_rejected(tmp_p
     assert not (tmp_path / "run" / "experiment.json").exists()
 
 
+@pytest.mark.slow
+def test_weights_that_cancel_and_gradients_that_are_not_finite_get_warnings(tmp_path):
+    def loss(w, batch, key):
+        weights = abs(batch["y"][:, 0])
+        return (weights * batch["x"][:, 0] ** 2).sum() / weights.sum() + 0 * jnp.linalg.norm(w), {}
+
+    train(tmp_path, NOISE._replace(loss_fn=loss), lines := [], steps=1)
+    assert any("not the mean of those of its records" in line for line in lines)
+    assert any("have gradients that are not finite" in line for line in lines)
+
+
 @pytest.mark.medium
 def test_packed_documents_are_rejected():
     with pytest.raises(jd.Refused, match="packs documents"):

@@ -98,6 +98,7 @@ def test_an_empty_sample_and_an_infinite_gradient_move_nothing_and_end_nothing()
     state, metrics = trainer.step(trainer.init(jnp.zeros(())), batch)
     assert trainer.gradient_at(state).tolist() == [0, 0]
     assert metrics["finite"].all()
+    assert metrics["workers"]["non_finite_gradients"].tolist() == [0, 1]
 
 
 def test_an_ordinary_batch_cannot_train_a_private_step():

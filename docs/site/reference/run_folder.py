@@ -67,6 +67,10 @@ METRICS = {
         "How far the parameters of the workers are from each other.",
     ),
     "epsilon": (f"{EVALUATION}, with `jd.DPSGD`", "The epsilon that this training has spent."),
+    "non_finite_gradients": (
+        f"{EVERY}, with `jd.DPSGD`",
+        "The share of the sampled records with a NaN or an infinity in their gradient, which counts as zero.",
+    ),
     "simulated_seconds": (CLOCK, "The simulated time so far."),
     "waiting_seconds": (
         CLOCK,

@@ -33,7 +33,12 @@ def loss_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> Loss
       rows: the shapes of one worker's batch.
     """
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
-        return spec.traced.trace(*_cast_arguments(spec, params, microbatch_shapes(spec, rows)))
+        try:
+            return spec.traced.trace(*_cast_arguments(spec, params, microbatch_shapes(spec, rows)))
+        except Exception as error:
+            if spec.loss.is_private:
+                error.add_note("With differential privacy, the loss gets batches of one record.")
+            raise
 
 
 def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> ClosedJaxpr:
@@ -57,6 +62,8 @@ def check(
 ) -> None:
     """Rejects an invalid loss; the arguments are those of `loss_trace` and of `check_loss`."""
     how, is_private = spec.execution, is_private or spec.loss.is_private
+    if spec.loss.is_private:
+        loss_trace(spec, mesh, params, rows)
 
     def aux_of(batch: PyTree) -> dict[str, Any]:
         # A loss may use the axes over which its worker is spread, as in the step.

@@ -5,13 +5,14 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import schema as schemas
 from jaxdist.fields.tables.columns import Columns, Feature
 from jaxdist.fields.tables.dataset import Dataset, Options, sheets_of
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.summary import shown
-from jaxdist.fields.tables.workers import shares
+from jaxdist.fields.tables.workers import MOST, Shares
 from jaxdist.readers.sheet import Sheet, finder
 from jaxdist.readers.type_inference import Locale, infer_types, value_of
 
@@ -45,12 +46,10 @@ def load(
         raise Refused(
             f"{where}: {name} is none of the classes in the schema, {shown(target.texts)}"
         )
-    # A split by classes would let the label of one row decide which others are trained on.
-    strata, held_out = -labels[:, -1].astype(int), None if test is None else files >= for_training
-    mine = shares(None, strata, held_out, workers=workers, seed=seed)
+    mine = _shares(labels[:, -1] == 0, files >= for_training, workers=workers, seed=seed)
     notes = [
         *_outside(marked, blocks),
-        *_left_out(sheets, marked, options.drop, int(-strata.sum())),
+        *_left_out(sheets, marked, options.drop, np.count_nonzero(labels[:, -1])),
     ]
     return Dataset(
         columns._replace(style=Locale(options.decimal or ".", options.day_first)),
@@ -65,6 +64,19 @@ def load(
         lines=[f"{len(files):,} rows", f"{name}: predicted, {_declared(target)}"]
         + [f"{x.name}: {_declared(x)}" for x in features.values()],
     )
+
+
+def _shares(has_label: np.ndarray, is_test: np.ndarray, *, workers: int, seed: int) -> Shares:
+    """No rows are held out, because a row that moved in a sorted file would change which others are."""
+    train = np.flatnonzero(has_label & ~is_test)
+    evaluated = (
+        np.flatnonzero(has_label & is_test) if is_test.any() else train[:: len(train) // MOST + 1]
+    )
+    if not (len(train) and len(evaluated)):
+        raise Refused(
+            "the label is empty in all training rows or in all test rows: expected some with one"
+        )
+    return Shares((), [train[x] for x in split.iid(len(train), workers, seed=seed)], [evaluated])
 
 
 def _as_label(feature: Feature) -> Feature:

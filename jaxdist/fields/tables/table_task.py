@@ -115,7 +115,8 @@ def table(
       schema: declares the label and the inputs, so that nothing is fitted to the rows or exchanged, as
         `jd.DPSGD` requires. It is a file of TOML or JSON, or a dict: `{"ill": ["no", "yes"], "age": {"min":
         0, "max": 100}}`. A range may be of dates, or have a `"unit"`. With `"missing": True`, next to a range
-        or to `"categories"`, a further input marks missing values.
+        or to `"categories"`, a further input marks missing values. No rows are held out, so without `test`
+        the only evaluation is `train`.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -151,7 +152,9 @@ def table(
         _check_declared(
             how._asdict() | {"categories": categories, "files_of_process": files_of_process}
         )
-        return _of_schema(declared.load(files, label, schema, **reading), how, sites)
+        return _of_schema(
+            declared.load(files, label, schema, **reading), how, sites, has_test=test is not None
+        )
     known = None if trained is None else _known(trained)
     read = partial(dataset.load, files, label, by=by, known=known, **reading)
     if files_of_process and coordinator.rank_and_size()[1] > 1:
@@ -188,18 +191,27 @@ def _check_declared(options: Mapping[str, Any]) -> None:
             )
 
 
-def _of_schema(loaded: Dataset, how: _Training, sites: int) -> Task:
+def _of_schema(loaded: Dataset, how: _Training, sites: int, *, has_test: bool) -> Task:
     """The task of a table with a schema. A site stands in for the workers of the others with its own rows."""
     task = _task(loaded, how, dataset.alone if sites == 1 else among_sites.before_exchange)
-    task, rows = (
-        task._replace(not_private="", example=np.zeros_like(task.example)),
-        loaded.shares.train,
+    if not has_test:
+        read = [
+            "all rows are trained on, so the metrics are optimistic; write test=[...] for test rows",
+            *task.read,
+        ]
+        task = task._replace(
+            evaluations={"train": task.evaluations["test"]}, report=None, read=read
+        )
+    stream, rows = task.stream, loaded.shares.train
+    if isinstance(stream, data.Stream):
+        examples = {**stream.examples, "weight": np.ones_like(stream.examples["weight"])}
+        stream = dataclasses.replace(stream, examples=examples, shards=rows * sites, is_iid=True)
+    return task._replace(
+        stream=stream,
+        example=np.zeros_like(task.example),
+        worker_weights=[*map(len, rows)] if sites > 1 else (),
+        not_private="",
     )
-    if sites == 1:
-        return task
-    stream: Any = task.stream
-    stream = dataclasses.replace(stream, shards=rows * sites)
-    return task._replace(stream=stream, worker_weights=[*map(len, rows)])
 
 
 def _of_process(read: Callable[..., Dataset], how: _Training) -> Task:

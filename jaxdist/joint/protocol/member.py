@@ -353,7 +353,7 @@ class Member:
         if summed.fault or self._differs(number, record, summed.sketch, meeting):
             yield from self._recover(unusable=number)
             return False
-        self._narrator.changes(self._step, record)
+        yield from self._narrator.changes(self._step, record)
         is_current = not rules.delay or bool(record.evaluators) or rules.is_last(number, record)
         if record.is_void:
             self._say(

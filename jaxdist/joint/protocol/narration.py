@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from jaxdist.joint.protocol.records import Round, Totals
+from jaxdist.joint.protocol.requests import RETIRED, Announced, Procedure
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.protocol.weights import shares
 from jaxdist.type_aliases import Log
@@ -33,11 +34,18 @@ class Narrator:
         self._reported = self._now[rules.site].weight if self._now else 0.0
         self._has_warned, self._expected = False, {*rules.first_sites(), rules.site}
 
-    def changes(self, step: int, record: Round) -> None:
+    def changes(self, step: int, record: Round) -> Procedure[None]:
         """Logs which sites are left out of a round, and which take part again."""
         rules, members = self._rules, record.members()
         # Sites with ignored messages did arrive, and these have been logged already.
-        for absent in sorted(self._present - members - record.ignored_sites() - {rules.site}):
+        left_out = sorted(self._present - members - record.ignored_sites() - {rules.site})
+        announced = (yield Announced()) if left_out else {}
+        for absent in left_out:
+            if announced.get(absent) == RETIRED:
+                self._log(
+                    f"step {step}: site {absent} has spent its privacy budget, and sends nothing more"
+                )
+                continue
             was_awaited = (
                 rules.is_lockstep and rules.wait_for_restart and absent not in record.absent
             )

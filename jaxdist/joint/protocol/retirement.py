@@ -47,12 +47,15 @@ def await_the_end(rules: Rules) -> Procedure[str]:
         )
         number, record = yield from _newest()
         verdict = (yield requests.Read(VERDICTS, number)) if record.evaluators else None
-        if rules.is_last(number, record) or (
-            verdict and verdict.stop and verdict.steps >= rules.steps
-        ):
-            return ""
-        now = yield requests.Now()
-        if running:
+        now, is_stopped = (
+            (yield requests.Now()),
+            verdict and verdict.stop and verdict.steps >= rules.steps,
+        )
+        if is_stopped or rules.is_last(number, record):
+            # The others replace their messages by the final model before they end.
+            if not running or now - active_at > rules.deadline_seconds:
+                return ""
+        elif running:
             active_at = now
         elif reason := too_few(rules, announced):
             return reason

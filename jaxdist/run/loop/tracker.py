@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
+from jaxdist.execution.private_gradient import NON_FINITE
 from jaxdist.features.partition import with_frozen
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.run.batch_loading import stream_extra
@@ -194,6 +195,16 @@ class Tracker:
         self._saver.wait()
 
     def _finite(self, step: int, metrics: Mapping[str, float]) -> dict[str, float]:
+        if (
+            metrics.get(NON_FINITE)
+            and self.run.experiment.privacy
+            and NON_FINITE not in self._warned
+        ):
+            self._warned.add(NON_FINITE)
+            self.context.log(
+                f"warning: step {step}: {metrics[NON_FINITE]:.1%} of the sampled records have gradients that "
+                f"are not finite, and those numbers count as zero; check the loss, and watch {NON_FINITE}"
+            )
         return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned)
 
     def _records(self, calls: Mapping[int, Metrics], last_step: int) -> Iterator[StepRecord]:

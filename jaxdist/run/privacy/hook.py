@@ -89,7 +89,9 @@ class PrivacyHook:
         if run.is_complete:
             return
         if run.origin == "init":
-            model_checks.check_examples_are_separate(run.trainer, run.state, self._records)
+            model_checks.check_examples_are_separate(
+                run.trainer, run.state, self._records, self._context.log
+            )
         self._steps_per_call = run.cadence.steps_per_call
         known, seen, start, steps = self._on_first(partial(self._plan, run))
         seen = {name: Entry(*x) for name, x in seen.items()}
@@ -213,6 +215,8 @@ class PrivacyHook:
     def _write(self, known: Ledger) -> None:
         if self._file:
             self._file.write(known)
+        used = (x for x in known.entries.values() if x.training == self._entry.training)
+        usual = max(used, key=lambda x: x.steps, default=self._entry)
         self._status = {
             "epsilon": self._epsilon(known.entries, self._entry.training),
             "planned_epsilon": self._settings.epsilon,
@@ -221,7 +225,7 @@ class PrivacyHook:
             "delta": known.delta,
             "clip_norm": self._settings.clip_norm,
             "steps": steps_in(known.entries, self._entry.training).total(),
-            "sampling_rate": self._entry.sampling_rate,
-            "noise_multiplier": self._entry.noise_multiplier,
+            "sampling_rate": usual.sampling_rate,
+            "noise_multiplier": usual.noise_multiplier,
         }
         paths.replace(self._context.folder / STATUS_FILE, json.dumps(self._status, indent=1))

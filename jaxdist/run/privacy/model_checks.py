@@ -18,9 +18,9 @@ from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.joint.model_probe import filled
-from jaxdist.type_aliases import Params, PyTree
+from jaxdist.type_aliases import Log, Params, PyTree
 
-PAIRS, TOLERANCE = 8, 1e-3
+PAIRS, TOLERANCE = 32, 1e-3
 
 
 def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
@@ -39,7 +39,7 @@ def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
         ) from None
 
 
-def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream) -> None:
+def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream, log: Log) -> None:
     """Rejects a loss in which the examples of a batch affect each other, because it gets one at a time.
 
     If the loss is a sum or a weighted mean over examples, then its mean on the batches (a, b) and (b, a) lies
@@ -69,10 +69,16 @@ def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream) ->
             "divides by the deviation of a batch, use LayerNorm or GroupNorm"
         )
     with np.errstate(invalid="ignore"):
-        outside = abs(ab + ba - aa - bb) - abs(aa - bb)
-    if np.mean(outside > TOLERANCE * (abs(aa) + abs(bb))) > 0.5:
+        rounding = max(TOLERANCE, 2 * float(jnp.finfo(losses.dtype).eps)) * (abs(aa) + abs(bb))
+        interaction, spread = abs(ab + ba - aa - bb) - rounding, abs(aa - bb)
+    if np.mean(interaction > spread) > 0.5:
         raise Refused(
             "differential privacy cannot be combined with a loss in which the examples of a batch affect "
             "each other, as with batch statistics, mixup or a contrastive loss; write a mean over examples, "
             "and use LayerNorm or GroupNorm"
+        )
+    if (interaction > 0).any():
+        log(
+            "warning: the loss of a batch is not the mean of those of its records, which differential "
+            "privacy trains; if it divides by a sum of weights or of a mask, divide by a constant instead"
         )
