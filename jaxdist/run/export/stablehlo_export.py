@@ -45,14 +45,16 @@ from jaxdist.run.export.exported_model import (
 )
 from jaxdist.storage import manifest, paths
 from jaxdist.tasks.base import Task
-from jaxdist.type_aliases import PyTree
+from jaxdist.type_aliases import Log, PyTree
 
 # The folders to which each trainer's model has been written. Each start of a run has its own trainer, which
 # the runs of a sweep may share.
 _WRITTEN: WeakKeyDictionary[Trainer, set[Path]] = WeakKeyDictionary()
 
 
-def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
+def write_programs(
+    folder: Path, task: Task, trainer: Trainer, state: State, log: Log = lambda line: None
+) -> bool:
     """Writes what `load_model` needs besides a checkpoint, once for each start of a run.
 
     A resumed run may have another `predict` or other class names than before, or a state whose arrays have
@@ -72,9 +74,10 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
     try:
         readout, arrays = _from_state(trainer, params, _readout)
         of_client = _from_state(trainer, params, _of_client, 2) if task.untrained.personal else None
-    except (
-        Exception
-    ):  # A readout may call the host. The run then continues, and an export needs its config.
+    except Exception as error:  # A readout may call the host.
+        log(
+            f"the readout cannot be stored ({type(error).__name__}), so an export will need --config"
+        )
         written.add(folder)
         return False
     about = {

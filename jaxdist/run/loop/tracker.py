@@ -187,7 +187,9 @@ class Tracker:
         self._saver.save(step, with_frozen(state, {}), extra)
         self._is_saved = True
         if coordinator.is_first():
-            stablehlo_export.write_programs(self.context.folder, task, trainer, state)
+            stablehlo_export.write_programs(
+                self.context.folder, task, trainer, state, self.context.log
+            )
         self._after_write()
 
     def wait_for_saves(self) -> None:
