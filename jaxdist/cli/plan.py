@@ -77,18 +77,7 @@ def run(
         with planning.shapes_only():
             return config_file.read(config, [*arguments, *words]).experiment
 
-    if experiment().joint is not None:
-        print(
-            "jaxdist: warning: plan does not model jd.Joint, so its hosts and its communication are wrong "
-            "for sites; plan one site without joint, and see docs/slow_links.md for the exchange",
-            file=sys.stderr,
-        )
-    if experiment().privacy is not None:
-        print(
-            "jaxdist: warning: plan predicts steps without differential privacy, which needs more memory, "
-            "time and communication, and rejects some algorithms; jaxdist inspect compiles the private step",
-            file=sys.stderr,
-        )
+    _warn_of_omissions(experiment())
     chips = chips_per_worker or plan_job.devices_per_worker(experiment())
     rate = utilisation or predict.UTILISATION
     if check:
@@ -100,7 +89,7 @@ def run(
             )
         return plan_check.run(
             config,
-            experiment,
+            experiment if workers else lambda workers: experiment(),  # It may lack this option.
             target,
             workers=workers or (experiment().workers,),
             utilisation=rate,
@@ -131,6 +120,21 @@ def run(
         printing.row("drawn", picture)
     _warn_of_memory(jobs, target, chips)
     return 0
+
+
+def _warn_of_omissions(experiment: "Experiment") -> None:
+    if experiment.joint is not None:
+        print(
+            "jaxdist: warning: plan does not model jd.Joint, so its hosts and its communication are wrong "
+            "for sites; plan one site without joint, and see docs/slow_links.md for the exchange",
+            file=sys.stderr,
+        )
+    if experiment.privacy is not None:
+        print(
+            "jaxdist: warning: plan predicts steps without differential privacy, which needs more memory, "
+            "time and communication, and rejects some algorithms; jaxdist inspect compiles the private step",
+            file=sys.stderr,
+        )
 
 
 def _warn_of_memory(jobs: "Sequence[Job]", target: str, chips: int) -> None:

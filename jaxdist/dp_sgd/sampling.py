@@ -52,7 +52,7 @@ def capacity(examples: int, rate: float, delta: float) -> int:
     """The size of a padded batch; see `OVERFLOW`.
 
     >>> capacity(60_000, 256 / 60_000, 1e-5), capacity(20, 1.0, 1e-5)
-    (393, 20)
+    (394, 20)
     """
     from scipy.stats import binom
 

@@ -125,7 +125,8 @@ sys.path.insert(0, sys.argv[1])
 import jaxdist as jd
 
 jd.processes.initialize()
-import jax, model_kinds, numpy as np
+import jax, numpy as np
+from stand_ins import model_kinds
 
 name, folder = sys.argv[2:]
 model = jd.train(model_kinds.experiment(name), folder + "/run").model

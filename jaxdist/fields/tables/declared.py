@@ -49,7 +49,7 @@ def load(
     mine = _shares(labels[:, -1] == 0, files >= for_training, workers=workers, seed=seed)
     notes = [
         *_outside(marked, blocks),
-        *_left_out(sheets, marked, options.drop, np.count_nonzero(labels[:, -1])),
+        *_left_out(sheets, marked, options.drop, int(np.count_nonzero(labels[:, -1]))),
     ]
     return Dataset(
         columns._replace(style=Locale(options.decimal or ".", options.day_first)),

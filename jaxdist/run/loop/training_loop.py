@@ -26,8 +26,7 @@ from jaxdist.type_aliases import PyTree
 class TrainingLoop:
     """Trains one run, or several runs of a sweep that are stacked in one program.
 
-    The host stays one call ahead of its devices. It waits for other processes only at reports, evaluations,
-    saves and hooks.
+    The host stays one call ahead. It waits for other processes only at reports, evaluations, saves and hooks.
 
     Attributes:
       run: the experiment and its settings; for stacked runs, the first of them.
