@@ -18,7 +18,12 @@ from jaxdist.execution.loss.model_calls import (
     with_derivative,
     with_exact_teachers,
 )
-from jaxdist.jaxprs.questions import Answer, has_nonlinear_gradient
+from jaxdist.jaxprs.questions import (
+    OWN_FOLDER,
+    Answer,
+    has_custom_derivative,
+    has_nonlinear_gradient,
+)
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.precision import widened
@@ -129,8 +134,9 @@ def local_loss(
 
     def gradient_of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
         of_parts = partial(_mean_of_microbatches, held=held(inputs), count=parts, axis=1)
-        losses = jax.make_jaxpr(lambda x, *rest: of_parts(partial(of_workers, x), *rest))
-        if has_nonlinear_gradient(losses(weights, inputs, keys)) is not Answer.NO:
+        if not _has_linear_gradient(
+            lambda x, *rest: of_parts(partial(of_workers, x), *rest), weights, inputs, keys
+        ):
             each, grads = jax.vmap(gradient, (None, 0, 0))(weights, inputs, keys)
             return each, jax.tree.map(_mean_of_workers, grads)
         (_, each), grads = of_parts(partial(_value_and_grad(of_workers), weights), inputs, keys)
@@ -160,6 +166,24 @@ def _value_and_grad(function: Callable[..., Any]) -> Callable[..., Any]:
         return jax.value_and_grad(of_trained, has_aux=True)(weights.trained)
 
     return of
+
+
+def _has_linear_gradient(loss: Callable[..., Any], weights: Weights, *args: Any) -> bool:
+    """Whether the gradient of the workers' mean loss is known to be the mean of their gradients."""
+
+    def with_tangent(weights: Weights, *args: Any) -> Any:
+        at = (weights.trained,)
+        return jax.jvp(lambda x: loss(Weights(x, weights.frozen), *args), at, at, has_aux=True)
+
+    program = jax.make_jaxpr(loss)(weights, *args)
+    answer = has_nonlinear_gradient(program)
+    if answer is Answer.NO and has_custom_derivative(program, trusted=OWN_FOLDER) is Answer.YES:
+        # Only differentiation shows the primitives in the rule of a `jax.custom_jvp`.
+        try:
+            answer = has_nonlinear_gradient(jax.make_jaxpr(with_tangent)(weights, *args))
+        except (TypeError, NotImplementedError):  # The rule can only be transposed.
+            return False
+    return answer is Answer.NO
 
 
 def _mean_gradient(

@@ -12,6 +12,7 @@ from jaxdist.jaxprs.table import HOST_CALLS, KERNELS, is_known, name_of
 from jaxdist.jaxprs.traversal import equations, nested
 
 JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
+OWN_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 class Answer(enum.Enum):
@@ -56,12 +57,13 @@ def has_nonlinear_gradient(program: Any) -> Answer:
     return contains(program, is_one)
 
 
-def has_custom_derivative(program: Any) -> Answer:
-    """Whether a jaxpr has a custom derivative from outside JAX, which only differentiation would trace."""
+def has_custom_derivative(program: Any, trusted: str = JAX_FOLDER) -> Answer:
+    """Whether a jaxpr has a custom derivative from outside JAX and the `trusted` folder."""
 
     def is_one(equation: Any) -> bool:
         return name_of(equation).startswith(("custom_vjp", "custom_jvp")) and not all(
-            str(x.jaxpr.debug_info.func_filename).startswith(JAX_FOLDER) for x in nested(equation)
+            str(x.jaxpr.debug_info.func_filename).startswith((JAX_FOLDER, trusted))
+            for x in nested(equation)
         )
 
     return contains(program, is_one)

@@ -82,7 +82,9 @@ def hidden_body(equation: Any) -> Any:
 
 def is_known(equation: Any) -> bool:
     """Whether a primitive is listed here, or is an operation of `jax.lax` that holds no function."""
-    if (name := name_of(equation)) in _LISTED or name.startswith(KERNELS):
+    if (name := name_of(equation)) in ELEMENTWISE - {"add_any"}:  # Any library may use such a name.
+        return equation.primitive in _OF_LAX
+    if name in _LISTED or name.startswith(KERNELS):
         return True
     held = jax.tree.leaves([*equation.params.values()])
     has_code = any(hasattr(x, "eqns") or (callable(x) and not isinstance(x, type)) for x in held)

@@ -51,12 +51,18 @@ CONTROL_FLOW = (
     in_while,
 )
 
-# The identity, with a gradient that clips.
-unknown = Primitive("of_a_later_jax")
-unknown.def_abstract_eval(lambda x: x)
-mlir.register_lowering(unknown, lambda _, x: [x])
-batching.defvectorized(unknown)
-ad.deflinear2(unknown, lambda g, _: [g.clip(-1, 1)])
+
+def clipping_primitive(name):
+    """The identity, with a gradient that clips."""
+    primitive = Primitive(name)
+    primitive.def_abstract_eval(lambda x: x)
+    mlir.register_lowering(primitive, lambda _, x: [x])
+    batching.defvectorized(primitive)
+    ad.deflinear2(primitive, lambda g, _: [g.clip(-1, 1)])
+    return primitive
+
+
+unknown = clipping_primitive("of_a_later_jax")
 
 
 def test_no_other_package_imports_jax_extend_or_loops_over_equations():
@@ -92,7 +98,10 @@ def test_the_usual_layers_have_no_unknown_primitive():
 @pytest.mark.medium
 def test_a_gradient_that_clips_applies_to_each_worker_of_a_device():
     mesh = jax.sharding.Mesh(jax.devices()[:1], ("worker",))
-    for clipped in (unknown.bind, jax.checkpoint(with_vjp(lambda x: x))):
+    in_jvp = jax.custom_jvp(lambda x: x)
+    in_jvp.defjvps(lambda tangent, *_: unknown.bind(tangent))
+    namesake = clipping_primitive("copy").bind
+    for clipped in (unknown.bind, in_jvp, namesake, jax.checkpoint(with_vjp(lambda x: x))):
         loss = lambda w, x, key, f=clipped: (f(w) * x, {})  # noqa: E731
         trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=2, mesh=mesh)
         assert trainer.readout(trainer.step(trainer.init(0.0), np.float32([0.5, 9]))[0]) == -0.75
