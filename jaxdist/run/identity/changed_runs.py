@@ -34,6 +34,7 @@ from jaxdist.storage import retries
 from jaxdist.storage.metric_records import stream_metrics
 
 REPEATED_STEPS, MOST_REPEATED_STEPS = 20, 500
+RESHARDED = "the initial parameters cannot be compared, because they are sharded differently now"
 
 
 class Verdict(NamedTuple):
@@ -43,11 +44,13 @@ class Verdict(NamedTuple):
       fingerprint: the fingerprint of the experiment; None if the record keeps its own.
       changed: the parts that the experiment computes differently from the run; empty if there are none.
       has_new_code: whether the config or its modules were edited, and compute the same.
+      is_resharded: see `RESHARDED`.
     """
 
     fingerprint: Fingerprint | None = None
     changed: str = ""
     has_new_code: bool = False
+    is_resharded: bool = False
 
 
 def compare_in_all_processes(
@@ -100,7 +103,18 @@ def compare_with_record(
     if not has_begun and is_same_text:
         return Verdict(now, has_new_code=bool(edits))
     is_upgraded = then.get("versions") != now["versions"]
+    # With fsdp the initial parameters are traced, and without it they are sampled.
+    is_resharded = not is_upgraded and type(then.get("parameters")) is not type(now["parameters"])
+    if is_resharded and (edits or is_swept):
+        cure = (
+            "keep the sharding of this sweep"
+            if is_swept
+            else "resume once with only one of the two changes"
+        )
+        edited = f", and the code has changed ({edits[0]})" if edits else ""
+        raise Refused(f"{folder}: {RESHARDED}{edited}; {cure}, or choose another folder")
     parts = differences("fingerprint", then, now)
+    parts = [x for x in parts if not (is_resharded and x == "parameters")]
     is_longer = extend_run.recorded_steps(record, config.keywords)
     of_steps = [x for x in parts if is_longer and allows("fingerprint", x, LONGER)]
     if edits and is_upgraded and config.experiment.joint is not None:
@@ -114,13 +128,10 @@ def compare_with_record(
         # better evidence.
         is_same = (config.source and not is_longer) or then.get("constants") == now["constants"]
         parts = [] if is_same else [x for x in parts if x == "step"]
-    if not is_swept and type(then.get("parameters")) is not type(now["parameters"]):
-        # With fsdp they are traced, and without it sampled. The checkpoint replaces them anyway.
-        parts = [x for x in parts if x != "parameters"]
     parts = _repeatable(config, parts, now)
     if is_swept and not is_upgraded and (left := [x for x in parts if x not in of_steps]):
         raise Refused(_refusal(folder, fingerprint.described(left, then, now), is_swept=True))
-    return Verdict(now, fingerprint.described(parts, then, now), bool(edits))
+    return Verdict(now, fingerprint.described(parts, then, now), bool(edits), is_resharded)
 
 
 def renewed_fields(
@@ -148,6 +159,8 @@ def announcements(verdict: Verdict, *, begin: int, is_over: bool) -> Iterator[st
     """Tells the user what has changed, and what cannot be compared."""
     if why := (verdict.fingerprint or {}).get(UNTRACED):
         yield f"changes to the training step cannot be detected, because its fingerprint fails with {why}"
+    if verdict.is_resharded:
+        yield f"{RESHARDED}; the run keeps the weights of its checkpoint, also the frozen ones"
     if verdict.changed and is_over:
         yield (
             f"changed since this run was trained: {verdict.changed}. Its results date from before that; to "

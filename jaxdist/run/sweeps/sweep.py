@@ -17,6 +17,7 @@ from jaxdist.arguments import is_count
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.lifecycle import protocol
 from jaxdist.run.config import config_file
+from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.entry.train import train
@@ -231,6 +232,8 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
     If no run is rejected, the records are updated to the present code, so that all runs of the sweep record
     the same code.
     """
+    for config, folder in zip(configs, folders, strict=True):
+        _check_aliases(config, folder)
     runs = [
         (config, folder, record)
         for config, folder in zip(configs, folders, strict=True)
@@ -268,6 +271,18 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
             f"{change} since {names[0]}{more} ended, and the results so far date from before that: to train "
             "from scratch, choose another folder"
         )
+
+
+def _check_aliases(config: Config, folder: Path) -> None:
+    """Rejects a second name of an option, which would give the same run a second folder."""
+    pairs = aliases(config.keywords).items()
+    for name, other in (x for pair in pairs for x in (pair, pair[::-1])):
+        given = f",{folder.name}"
+        renamed = given.replace(f",{name}=", f",{other}=")
+        if renamed != given and (f",{other}=" in given or (folder.parent / renamed[1:]).exists()):
+            raise Refused(
+                f"--set {name}: this sweep has that option as {other}; write its values after --set {other}="
+            )
 
 
 @contextlib.contextmanager
