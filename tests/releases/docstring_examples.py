@@ -17,7 +17,7 @@ import warnings
 from pathlib import Path
 from typing import Any
 
-os.environ.update(JAX_PLATFORMS="cpu", JAX_NUM_CPU_DEVICES="4", NPROC="8")
+os.environ.update(JAX_PLATFORMS="cpu", NPROC="8")
 
 import jax
 import jax.numpy as jnp
@@ -26,6 +26,8 @@ import optax
 from interface import walk
 
 import jaxdist as jd
+
+jax.config.update("jax_num_cpu_devices", 4)  # A forked process has imported JAX already.
 
 STORED = Path(__file__).with_name("docstrings")
 FLAGS = doctest.NORMALIZE_WHITESPACE | doctest.ELLIPSIS
