@@ -60,14 +60,13 @@ def private_gradient(
     def of_example(example: PyTree, key: jax.Array, is_padding: jax.Array) -> tuple[Params, Any]:
         values, grads = jax.value_and_grad(of_trained, has_aux=True)(weights.trained, example, key)
         grads, (value, aux) = widened(constrain(grads)), values
-        is_finite = jnp.isfinite(
-            sum(jnp.sum(x).astype(jnp.float32) for x in jax.tree.leaves(grads))
-        )
-        values = value, {**aux, NON_FINITE: ~is_finite}
+        total = sum(jnp.sum(x).astype(jnp.float32) for x in jax.tree.leaves(grads))
         with warnings.catch_warnings():
             # jax-privacy 2.0 calls a name that optax has deprecated.
             warnings.filterwarnings("ignore", ".*global_norm", DeprecationWarning)
-            grads, _ = jax_privacy().clipping.clip_pytree(grads, norm, return_zero=is_padding)
+            grads, length = jax_privacy().clipping.clip_pytree(grads, norm, return_zero=is_padding)
+        # That length leaves out NaN, and a gradient whose length overflows becomes zero.
+        values = value, {**aux, NON_FINITE: ~jnp.isfinite(total + length)}
         return grads, jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), values)
 
     total, values = _summed(of_example, batch, loss_key, microbatch, constrain)

@@ -74,3 +74,9 @@ def test_nothing_is_taken_from_the_rows_instead():
     }.items():
         with pytest.raises(jd.Refused, match=words), warnings.catch_warnings(action="ignore"):
             experiment(table(**options))
+
+
+def test_a_range_in_percent_is_written_like_its_cells():
+    rows = ROWS | {"age": ["50%", "100 %"] * 20}
+    task = table(rows, schema=SCHEMA | {"age": {"min": 0, "max": 100, "unit": "%"}})
+    np.testing.assert_allclose(task.stream.examples["features"][:2, 0], [0, 3**0.5], rtol=1e-6)

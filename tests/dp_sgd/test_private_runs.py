@@ -46,7 +46,7 @@ def test_data_parallel_workers_add_the_noise_once_and_the_secret_is_in_no_file(
     monkeypatch.setattr(sampling, "new_secret", lambda: secret)
     model = train(tmp_path, lines=lines, algorithm=jd.all_reduce(optax.sgd(1.0)), steps_per_call=4)
     assert model.std() == pytest.approx(
-        spent(tmp_path)["noise_multiplier"] * NORM * 8**0.5 / 16, rel=0.02
+        spent(tmp_path)["mechanisms"][0]["noise_multiplier"] * NORM * 8**0.5 / 16, rel=0.02
     )
     status.run(tmp_path)
     assert "epsilon spent: 2 of 2 at delta 1e-05" in lines
@@ -100,7 +100,7 @@ def test_a_site_that_loses_its_run_folder_neither_repeats_noise_nor_forgets_step
     moved.replace(file)
     model = site(tmp_path, 0, 1)
     assert [x.steps for x in ledger.read(file).entries.values()] == [4, 4]
-    each = spent(tmp_path / "0")["noise_multiplier"] * NORM / 8
+    each = spent(tmp_path / "0")["mechanisms"][0]["noise_multiplier"] * NORM / 8
     assert model.std() == pytest.approx(each * (8 / 2) ** 0.5, rel=0.02)
 
 
@@ -191,6 +191,7 @@ LATER = {
             stream(),
         )
     },
+    "skip_spikes": {"algorithm": jd.all_reduce(jd.skip_spikes(optax.sgd(1.0)))},
     "reads the loss": {"algorithm": jd.all_reduce(optax.polyak_sgd())},
     r"examples\['x'\]\[9\] holds NaN": {
         "task": TASK._replace(
@@ -223,3 +224,11 @@ def test_weights_that_cancel_and_gradients_that_are_not_finite_get_warnings(tmp_
 def test_packed_documents_are_rejected():
     with pytest.raises(jd.Refused, match="packs documents"):
         experiment(jd.tasks.text(2))
+
+
+@pytest.mark.slow
+def test_a_gradient_whose_norm_overflows_gets_a_warning(tmp_path):
+    train(
+        tmp_path, NOISE._replace(loss_fn=lambda w, x, key: (1e20 * w[0], {})), lines := [], steps=1
+    )
+    assert any("have gradients that are not finite" in line for line in lines)

@@ -13,6 +13,7 @@ from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.columns import Feature
 from jaxdist.readers.cells import MISSING, spelling
+from jaxdist.readers.numerals import PERCENT
 from jaxdist.readers.text_files import as_text
 from jaxdist.storage import home
 
@@ -63,7 +64,8 @@ def _feature(name: str, declared: Any) -> Feature:
         if fields.keys() == {"min", "max"}:
             (kind, low), (other, high) = _bound(fields["min"]), _bound(fields["max"])
             if kind == other and -math.inf < low < high < math.inf:
-                middle, deviation = (low + high) / 2, (high - low) / 2 / ENDS
+                scale = 100 if unit == PERCENT else 1  # A cell of 50 % is read as 0.5.
+                middle, deviation = (low + high) / 2 / scale, (high - low) / 2 / ENDS / scale
                 return Feature(name, kind, middle, deviation, missing=missing, unit=unit)
     raise Refused(
         f"the schema has {name} = {declared!r:.80}: expected a list of categories, or a min below a max; "
@@ -84,10 +86,12 @@ def _bound(value: Any) -> tuple[Any, float]:
 def _categories(name: str, values: Any) -> tuple[str, ...]:
     texts = tuple(("yes" if x else "no") if isinstance(x, bool) else str(x) for x in values)
     if not texts or len({*map(spelling, texts)}) < len(texts):
-        raise Refused(f"the schema has {name} = {values!r:.80}: expected categories that differ")
+        raise Refused(
+            f"the schema has {name} = {values!r:.80}: expected categories that differ in more than case"
+        )
     if marks := [x for x in texts if x.strip().casefold() in MISSING]:
         raise Refused(
             f"the schema lists {marks[0]!r} in {name}, which is read as a missing value; rename it in the "
-            f"table, or write {name} = {{categories = [...], missing = true}} without it"
+            f"table, or, unless it is the label, write {name} = {{categories = [...], missing = true}} without it"
         )
     return texts

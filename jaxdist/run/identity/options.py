@@ -95,7 +95,9 @@ def _check_options(config: Config, folder: Path, record: run_folder.Record) -> N
     raise Refused(
         f"--workdir {folder} holds another experiment ({difference}): "
         + bool(config.source) * f"resume it with the recorded {' and '.join(names)}, "
-        + f"choose another folder, or start a new run from its checkpoint: --workdir NEW --init-from {folder}"
+        + "choose another folder"
+        + (experiment.privacy is None)
+        * f", or start a new run from its checkpoint: --workdir NEW --init-from {folder}"
     )
 
 

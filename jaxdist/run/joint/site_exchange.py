@@ -93,6 +93,7 @@ class SiteExchange:
         fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [self._programs]
         store = transport.Transport(shared, joint.site, context.assert_lock_held)
         self._member = Member(rules, position, context.log)
+        self._are_keys = partial(optimizer_keys.are_keys, trainer)
         reseed = partial(optimizer_keys.reseeded, trainer)
         self._arrays = SiteArrays(rules, shared, self._programs, fragments, context, reseed)
         self._driver = Driver(store, self._arrays, evaluation, context.heartbeat, budget)
@@ -112,6 +113,11 @@ class SiteExchange:
         """Finishes an interrupted outer step, or catches up with the other sites; donates the state."""
         if not self._rules.is_lockstep:  # It may send other steps than it did before a kill.
             state = self._arrays.reseed(state)
+        elif step == 0 and any(self._are_keys(state)):
+            self._context.log(
+                "the optimizer's noise follows from its seed; if it is to hide this site's data, use a "
+                "secret seed in one training only, or jd.DPSGD"
+            )
         self._arrays.state = state
         if self._rules.delay and isinstance(
             jax.eval_shape(self._programs.agreed, state), WithStatistics

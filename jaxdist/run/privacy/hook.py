@@ -215,8 +215,7 @@ class PrivacyHook:
     def _write(self, known: Ledger) -> None:
         if self._file:
             self._file.write(known)
-        used = (x for x in known.entries.values() if x.training == self._entry.training)
-        usual = max(used, key=lambda x: x.steps, default=self._entry)
+        steps = steps_in(known.entries, self._entry.training)
         self._status = {
             "epsilon": self._epsilon(known.entries, self._entry.training),
             "planned_epsilon": self._settings.epsilon,
@@ -224,8 +223,7 @@ class PrivacyHook:
             "total_epsilon": known.total_epsilon,
             "delta": known.delta,
             "clip_norm": self._settings.clip_norm,
-            "steps": steps_in(known.entries, self._entry.training).total(),
-            "sampling_rate": usual.sampling_rate,
-            "noise_multiplier": usual.noise_multiplier,
+            "steps": steps.total(),
+            "mechanisms": [{**x._asdict(), "steps": count} for x, count in steps.items() if count],
         }
         paths.replace(self._context.folder / STATUS_FILE, json.dumps(self._status, indent=1))

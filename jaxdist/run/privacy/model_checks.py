@@ -16,6 +16,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.loss.model_calls import loss_arguments, loss_of
 from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs.traversal import variables_read
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.joint.model_probe import filled
 from jaxdist.type_aliases import Log, Params, PyTree
@@ -27,16 +28,19 @@ def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
     """Rejects an optimizer that needs the loss, which has no noise."""
     if (inner := algorithm.inner) is None:
         return
+    update = jax.make_jaxpr(lambda x, loss: updates(inner, x, inner.init(x), x, value=loss))
     try:
-        jax.eval_shape(lambda x: updates(inner, x, inner.init(x), x), shapes)
+        program = update(shapes, np.float32(0))
+        if program.jaxpr.invars[-1] not in variables_read(program):
+            return
     except Refused as error:
         if error.__cause__ is None:
             raise
-        raise Refused(
-            "differential privacy cannot be combined with an optimizer that reads the loss or computes "
-            "gradients of its own, such as a line search, SAM or reduce_on_plateau; write for example "
-            "optax.adam(0.01)"
-        ) from None
+    raise Refused(
+        "differential privacy cannot be combined with an optimizer that reads the loss or computes "
+        "gradients of its own, such as a line search, SAM, skip_spikes or reduce_on_plateau; write for "
+        "example optax.adam(0.01)"
+    )
 
 
 def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream, log: Log) -> None:
