@@ -92,6 +92,6 @@ def _categories(name: str, values: Any) -> tuple[str, ...]:
     if marks := [x for x in texts if x.strip().casefold() in MISSING]:
         raise Refused(
             f"the schema lists {marks[0]!r} in {name}, which is read as a missing value; rename it in the "
-            f"table, or, unless it is the label, write {name} = {{categories = [...], missing = true}} without it"
+            f"table, or, for an input, write {name} = {{categories = [...], missing = true}} without it"
         )
     return texts
