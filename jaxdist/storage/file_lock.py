@@ -131,6 +131,11 @@ def _opened(file: Path) -> tuple[int, bool]:
     if not stat.S_ISREG(os.fstat(handle).st_mode):
         os.close(handle)
         raise FileExistsError(errno.EEXIST, f"{file} is not a file")
+    # A crash may leave a part of the text, or zeros. The lock of a copied bucket is JSON.
+    start = os.pread(handle, 8, 0).strip(b"\0")
+    if not (b"process ".startswith(start) or start == b'{"who": '):
+        os.close(handle)
+        raise FileExistsError(errno.EEXIST, f"{file} was not written by jaxdist")
     return handle, False
 
 

@@ -186,3 +186,13 @@ def test_a_forked_process_has_another_token():
         [sys.executable, "-c", program], env=runs.environment()
     ).split()
     assert len({*tokens}) == 2
+
+
+def test_a_file_of_the_user_is_not_taken_for_the_lock(tmp_path):
+    (file := tmp_path / "lock").write_text("mine")
+    with (
+        pytest.raises(ValueError, match="not written by jaxdist"),
+        file_lock.held(file, of=tmp_path),
+    ):
+        pass
+    assert file.read_text() == "mine"
