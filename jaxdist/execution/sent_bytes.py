@@ -38,6 +38,24 @@ def sent_bytes(trainer: Any, params: Params, *, is_site: bool = False) -> Sent:
     return lambda steps: bytes_at_steps(algorithm, shapes, steps, workers=workers)
 
 
+class TotalBytes:
+    """Sums `sent_bytes` from step 0. It keeps its last sum, so that a loop can ask at every step."""
+
+    _last: tuple[Params, Sent, int, int] | None = None
+
+    def __call__(self, trainer: Any, shapes: Params, end: int) -> int | None:
+        """The bytes of all steps before `end`, or None if they are unknown."""
+        flat, last = jax.tree.flatten(shapes), self._last
+        if last is None or last[0] != flat or last[2] > end:
+            last = flat, sent_bytes(trainer, shapes), 0, 0
+        _, sent, begin, total = last
+        if None in (each := sent(range(begin, end))):
+            return None
+        total += sum(filter(None, each))
+        self._last = flat, sent, end, total
+        return total
+
+
 def count_in_hlo(trainer: Any, params: Params) -> int | None:
     """Counts the bytes that a worker sends at every step in the lowered update of the algorithm.
 

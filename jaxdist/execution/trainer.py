@@ -24,7 +24,7 @@ from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import same
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
-from jaxdist.execution.sent_bytes import sent_bytes
+from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import Annotations, replicated_note
 from jaxdist.execution.sharding.placement import (
@@ -357,16 +357,20 @@ class Trainer:
 
     @under_any_mesh
     def bytes_sent(self, state: State) -> int | None:
-        """The bytes that one worker has sent in all steps up to this state, as a run records them.
+        """The bytes that one worker of this trainer sends in `state.step` steps.
 
-        These are the operands of its collectives, without the metrics. The result is None for a custom
+        These are the operands of its collectives, without the metrics, and also if it is simulated as absent.
+        A state has no history, so after `jd.resize` only differences count. The result is None for a custom
         algorithm that has no `bytes_per_step` and communicates in a branch or a loop.
         """
         checks.check_state(state)
-        sent = sent_bytes(self, jax.eval_shape(self.programs.readout, state))(
-            range(int(state.step))
+        return self._total_bytes(
+            self, jax.eval_shape(self.programs.readout, state), int(state.step)
         )
-        return None if None in sent else sum(filter(None, sent))
+
+    @cached_property
+    def _total_bytes(self) -> TotalBytes:
+        return TotalBytes()
 
     @under_any_mesh
     def put_batch(self, batch: PyTree, *, leading: int = 0) -> PyTree:

@@ -100,3 +100,10 @@ def test_a_trainer_tells_the_bytes_of_the_trained_parameters_that_it_has_sent():
     assert sent(undeclared(jd.all_reduce(optax.sgd(0.1)))) == 7 * 17 * 4
     assert sent(undeclared(local)) is None
     assert sent(local, workers=1) == 0
+
+
+def test_a_trainer_counts_right_in_any_order_of_states():
+    trainer = jd.execute(jd.local_sgd(optax.sgd(0.1), period=3), loss, workers=WORKERS)
+    for size, step in ((2, 7), (2, 7), (2, 9), (2, 4), (5, 6)):
+        state = trainer.init(jnp.zeros(size))._replace(step=jnp.int32(step))
+        assert trainer.bytes_sent(state) == step // 3 * size * 4

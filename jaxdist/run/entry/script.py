@@ -50,6 +50,7 @@ def train(
       resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
       say: the earlier name of `log`.
       log: called with each message for the user, on the first process. By default they are printed.
+        Progress is shown by `Experiment.writers` instead.
 
     Returns:
       An `Outcome`: the last step, whether the run is finished, and the newest record with an evaluation. A
