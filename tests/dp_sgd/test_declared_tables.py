@@ -80,3 +80,16 @@ def test_a_range_in_percent_is_written_like_its_cells():
     rows = ROWS | {"age": ["50%", "100 %"] * 20}
     task = table(rows, schema=SCHEMA | {"age": {"min": 0, "max": 100, "unit": "%"}})
     np.testing.assert_allclose(task.stream.examples["features"][:2, 0], [0, 3**0.5], rtol=1e-6)
+
+
+def test_an_error_names_the_cell_that_does_not_fit():
+    for cell in ("old", "50%", "1e40", "3 kg"):
+        with pytest.raises(jd.Refused, match=f"age holds '{cell}'"):
+            table(ROWS | {"age": [*ROWS["age"][:-1], cell]})
+
+
+def test_rows_between_stray_quotes_get_a_warning(tmp_path):
+    rows = "yes,70,b,x\n" * 20
+    (tmp_path / "a.csv").write_text(f'ill,age,ward,note\n{rows}no,3,a,"x\n{rows}no,2,a,5"\n')
+    with pytest.warns(UserWarning, match="a cell of note spans 22 lines"):
+        table(tmp_path / "a.csv")

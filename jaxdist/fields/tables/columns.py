@@ -9,8 +9,13 @@ from jaxdist.errors import Refused
 from jaxdist.fields.tables.joined import WORDS, cells_as, same_unit
 from jaxdist.readers import table_files as files
 from jaxdist.readers.cells import Cells, Kind, spelling
+from jaxdist.readers.dates import day
+from jaxdist.readers.numerals import numeral
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import (
+    CODE,
+    EXPONENT,
+    TRUTH,
     Column,
     Locale,
     Place,
@@ -175,10 +180,21 @@ def _as_trained(column: Column, feature: Feature, place: Place) -> Cells:
     alike = same_unit(feature.unit, column.unit)
     if column.cells.missing().all() or (feature.kind in column.kinds and alike):
         return cells_as(column, feature.kind)
-    row = int(np.argmin(column.cells.missing()))
     texts = as_text(column.cells)
+    # If each cell would fit by itself, the first one that is written differently is named.
+    forms = [_form(text, feature) for text in texts.texts]
+    odd = None if None in forms else next((x for x in forms if x != forms[0]), forms[0])
+    row = int(np.argmax(texts.values == forms.index(odd)))
     text = texts.texts[texts.values[row]]
     unit = f" in {feature.unit}" if feature.unit else ""
     raise Refused(
         f"{place(row)}: {feature.name} holds {text!r}: expected {WORDS[feature.kind]}{unit}, as in training"
     )
+
+
+def _form(text: str, feature: Feature) -> str | None:
+    """The unit of a cell; None if it cannot be a value of this column."""
+    if feature.kind != "number":
+        return "" if (day(text) if feature.kind == "date" else text.casefold() in TRUTH) else None
+    number = None if CODE.fullmatch(text) or EXPONENT.fullmatch(text) else numeral(text)
+    return number.unit if number and same_unit(feature.unit, number.unit) else None

@@ -49,6 +49,7 @@ def load(
     mine = _shares(labels[:, -1] == 0, files >= for_training, workers=workers, seed=seed)
     notes = [
         *_outside(marked, blocks),
+        *_multiline_cells(sheets),
         *_left_out(sheets, marked, options.drop, int(np.count_nonzero(labels[:, -1]))),
     ]
     return Dataset(
@@ -117,6 +118,16 @@ def _outside(features: Sequence[Feature], blocks: Sequence[np.ndarray]) -> Itera
             count := np.count_nonzero(abs(block[:, 0]) > 1.0001 * schemas.ENDS)
         ):
             yield f"rows whose {feature.name} is outside the range of the schema: {count:,}"
+
+
+def _multiline_cells(sheets: Sequence[Sheet]) -> Iterator[str]:
+    for sheet in sheets:
+        for name, cells in sheet.columns.items():
+            if breaks := max((text.count("\n") for text in cells.texts), default=0):
+                yield (
+                    f"{sheet.name}: a cell of {name} spans {breaks + 1:,} lines; if stray quotes cause that, "
+                    "the rows between them are lost"
+                )
 
 
 def _left_out(
