@@ -182,7 +182,14 @@ def centered(params, batch, key):
     return loss_fn(params, jax.tree.map(lambda x: x - x.mean(0, keepdims=True), batch), key)
 
 
+def cox(w, batch, key):
+    score, time, event = batch["x"][:, 0] * w[0], batch["x"][:, 1], batch["x"][:, 2] > 1
+    at_risk = jnp.where(time[None] >= time[:, None], score[None], -1e9)
+    return (event * (jax.nn.logsumexp(at_risk, 1) - score)).mean(), {}
+
+
 LATER = {
+    "Cox": {"task": NOISE._replace(loss_fn=cox)},
     "affect each other": {"task": TASK._replace(loss_fn=centered)},
     "BatchNorm": {
         "task": jd.tasks.Task(

@@ -54,20 +54,30 @@ def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream, lo
     pairs = np.concatenate([np.stack(x, 1) for x in ((a, a), (b, b), (a, b), (b, a))])
     loss = loss_of(trainer.loss_fn, trainer.spec.axes)
 
-    def of_pair(params: Params, batch: PyTree) -> jax.Array:
+    def of_batch(params: Params, batch: PyTree, key: jax.Array) -> jax.Array:
         weights, inputs = loss_arguments(params, batch)
         weights = weights._replace(trained=jax.tree.map(filled, weights.trained))
         given = trainer.spec.loss.cast(weights, inputs._replace(step=jnp.int32(0)))
-        return loss(*given, keys.key(0))[0]
+        return loss(*given, key)[0]
 
     def of_pairs(params: Params, batches: PyTree) -> jax.Array:
-        return lax.map(partial(of_pair, params), batches)
+        singles = jax.tree.map(lambda x: x[: 2 * PAIRS, :1], batches)
+        alone = lax.map(
+            lambda x: of_batch(params, *x), (singles, jax.random.split(keys.key(0), 2 * PAIRS))
+        )
+        return jnp.concatenate(
+            [lax.map(partial(of_batch, params, key=keys.key(0)), batches), alone]
+        )
 
     inside = as_in_a_step(of_pairs, trainer.mesh, trainer.spec.axes)
     program = jax.jit(lambda state, batches: inside(trainer.programs.readout(state), batches))
     losses = whole_array(program(state, jax.tree.map(lambda x: x[pairs], stream.examples)))
-    aa, bb, ab, ba = losses.astype(np.float64).reshape(4, PAIRS)
-    if not np.isfinite([aa, bb]).any():
+    _check_losses(losses, log)
+
+
+def _check_losses(losses: np.ndarray, log: Log) -> None:
+    aa, bb, ab, ba, *alone = losses.astype(np.float64).reshape(6, PAIRS)
+    if not np.isfinite(alone).any():
         raise Refused(
             "the loss is not finite for single examples, whose gradients differential privacy needs; if it "
             "divides by the deviation of a batch, use LayerNorm or GroupNorm"
@@ -75,14 +85,23 @@ def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream, lo
     with np.errstate(invalid="ignore"):
         rounding = max(TOLERANCE, 2 * float(jnp.finfo(losses.dtype).eps)) * (abs(aa) + abs(bb))
         interaction, spread = abs(ab + ba - aa - bb) - rounding, abs(aa - bb)
-    if np.mean(interaction > spread) > 0.5:
+    # A Cox loss, or one on a normalized batch, is the same for all single records.
+    of_singles, of_pairs = (np.ma.masked_invalid(x).ptp() for x in (alone, [aa, bb, ab, ba]))
+    needs_others = of_pairs > of_singles / TOLERANCE + np.nanmax(rounding, initial=0)
+    if needs_others or np.mean(interaction > spread) > 0.5:
         raise Refused(
             "differential privacy cannot be combined with a loss in which the examples of a batch affect "
-            "each other, as with batch statistics, mixup or a contrastive loss; write a mean over examples, "
-            "and use LayerNorm or GroupNorm"
+            "each other, as with batch statistics, mixup, a contrastive loss or a Cox loss; write a mean "
+            "over examples, and use LayerNorm or GroupNorm"
         )
     if (interaction > 0).any():
         log(
             "warning: the loss of a batch is not the mean of those of its records, which differential "
-            "privacy trains; if it divides by a sum of weights or of a mask, divide by a constant instead"
+            "privacy trains; mixup and batch statistics will see one record at a time, and a sum of weights "
+            "or of a mask in a denominator should become a constant"
+        )
+    elif not np.nan_to_num(losses.astype(np.float64)).any():
+        log(
+            f"warning: the loss is zero for all of {2 * PAIRS} records; differential privacy gives it one "
+            "at a time, so if it compares records, as a Cox loss does, the model will learn only noise"
         )
