@@ -13,12 +13,13 @@ from jaxdist.execution import frozen
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.costs import lay_out
-from jaxdist.plan.job import Contents, Job, bytes_of, job
+from jaxdist.plan.job import Contents, Job, job
 from jaxdist.run import batch_loading
 from jaxdist.run.experiment import Experiment, model_shapes, trainer_of
 from jaxdist.run.export.export_memory import export_bytes
 from jaxdist.run.metrics.throughput import examples_in
 from jaxdist.run.predict_scaling import Scaling
+from jaxdist.worker.shapes import size_bytes
 
 MOST_DEVICES = 512  # The most devices of one worker. Simulating them takes 0.1 s.
 
@@ -119,19 +120,19 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
       gradient_bytes: see `Contents`.
     """
     stream, state = experiment.task.stream, shapes.trainer.abstract_state(shapes.params)
-    frozen_bytes = bytes_of(frozen.apart(shapes.params)[1])
+    frozen_bytes = size_bytes(frozen.apart(shapes.params)[1])
     if gradient_bytes and (parts := experiment.execution.accumulate) > 1:
         # A microbatch has a share of the activations, and its gradient is added to a sum.
-        trained = bytes_of(shapes.params) - frozen_bytes
+        trained = size_bytes(shapes.params) - frozen_bytes
         gradient_bytes = (gradient_bytes - trained) / parts + 2 * trained
     how = experiment.execution
     shares = experiment.workers * how.accumulate * dict(how.model_axes).get("fsdp", 1)
     return Contents(
         state=state,
         params=shapes.params,
-        batch_bytes=bytes_of(shapes.batch) / experiment.workers,
+        batch_bytes=size_bytes(shapes.batch) / experiment.workers,
         reads=_reads(stream),
-        examples_bytes=bytes_of(stream.examples) if isinstance(stream, Stream) else 0,
+        examples_bytes=size_bytes(stream.examples) if isinstance(stream, Stream) else 0,
         resident=experiment.resident,
         gradient_bytes=gradient_bytes,
         export_bytes=export_bytes(shapes.trainer, state, experiment.task.metadata),

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 
-from jaxdist.algorithms.base import State
+from jaxdist.algorithms.base import State, size_bytes
 from jaxdist.plan.costs import Layout
 from jaxdist.text_tables import aligned
 from jaxdist.type_aliases import Params
@@ -134,7 +134,7 @@ def job(
     on_host = min(layout.chip.host.chips, workers * chips)
     hosts = -(-workers * chips // on_host)
     state = state_share(contents.state, workers=workers, chips=chips, on_host=on_host)
-    params, batch = bytes_of(contents.params), contents.batch_bytes
+    params, batch = size_bytes(contents.params), contents.batch_bytes
     if step is None:
         peak = state.device + (contents.gradient_bytes + batch) / chips
         step = CompiledStep(state.device, peak)
@@ -204,15 +204,6 @@ def _share(x: Any, *, workers: int, chips: int, on_host: int, local: bool) -> Sh
     of_worker = different // workers if local else different
     first = min(on_host, of_worker) * (max(1, on_host // chips) if local else 1)
     return Share(different * held, held, first * held)
-
-
-def bytes_of(tree: Any) -> int:
-    """The size of all arrays of a tree.
-
-    >>> bytes_of({"w": jax.ShapeDtypeStruct((3, 5), "float32")})
-    60
-    """
-    return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
 
 
 def table(jobs: Sequence[Job]) -> str:

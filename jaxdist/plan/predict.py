@@ -25,7 +25,7 @@ import numpy as np
 import optax
 
 from jaxdist import audit, compress, topology
-from jaxdist.algorithms.base import Algorithm, bytes_at_steps, has_no_peer
+from jaxdist.algorithms.base import Algorithm, bytes_at_steps, has_no_peer, size_bytes
 from jaxdist.algorithms.decentralized.exact_diffusion import exact_diffusion
 from jaxdist.algorithms.decentralized.gossip import gossip
 from jaxdist.algorithms.decentralized.push_sum import push_sum
@@ -36,7 +36,6 @@ from jaxdist.algorithms.synchronous.sharded_all_reduce import sharded_all_reduce
 from jaxdist.errors import Refused
 from jaxdist.plan import roofline
 from jaxdist.plan.costs import Layout, all_gather_seconds, all_reduce_seconds, neighbors_seconds
-from jaxdist.plan.job import bytes_of
 from jaxdist.plan.roofline import Operation
 from jaxdist.simulation.waiting import Exchange
 from jaxdist.text_tables import aligned
@@ -254,7 +253,7 @@ def gradient_cost(
     # The CPU program has no Pallas kernels, so its additional FLOPs are those that the kernels compute.
     kernels = Operation(max(0, cost.flops - sum(flops for flops, _ in operations)), 0)
     temporary = max(0, cost.temporary_bytes - widened)
-    return GradientCost(cost.flops, temporary + bytes_of(params), (*operations, kernels))
+    return GradientCost(cost.flops, temporary + size_bytes(params), (*operations, kernels))
 
 
 def _widened_bytes(program: str, arguments: Any) -> int:

@@ -5,7 +5,6 @@ from collections.abc import Callable, Hashable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 
 from jaxdist.worker.precision import X64
 
@@ -18,7 +17,7 @@ def cached_eval_shape(function: Callable[..., Any], tree: Any, *others: Hashable
       tree: a pytree of arrays or shapes.
       others: passed as they are.
 
-    >>> cached_eval_shape(jnp.atleast_2d, jnp.ones(3))
+    >>> cached_eval_shape(jax.numpy.atleast_2d, jax.numpy.ones(3))
     ShapeDtypeStruct(shape=(1, 3), dtype=float32)
     """
     leaves, structure = jax.tree.flatten(tree)
@@ -37,7 +36,7 @@ def _traced(
 def size_bytes(tree: Any) -> int:
     """The total size in bytes of the arrays of a pytree.
 
-    >>> size_bytes({"w": jnp.zeros((3, 4)), "b": jnp.zeros(4)})
+    >>> size_bytes({"w": jax.numpy.zeros((3, 4)), "b": jax.numpy.zeros(4)})
     64
     """
-    return sum(x.size * jnp.dtype(x.dtype).itemsize for x in jax.tree.leaves(tree))
+    return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))

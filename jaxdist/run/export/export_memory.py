@@ -10,9 +10,9 @@ from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.orbax_arrays import CONCURRENT_BYTES
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs.editing import pruned
-from jaxdist.plan.job import bytes_of
 from jaxdist.run.export.exported_model import names_of
 from jaxdist.storage.mapped_arrays import COPIED_BYTES
+from jaxdist.worker.shapes import size_bytes
 
 
 def export_bytes(trainer: Trainer, state: State, metadata: Mapping[str, Any]) -> float:
@@ -29,16 +29,16 @@ def export_bytes(trainer: Trainer, state: State, metadata: Mapping[str, Any]) ->
 
     read, config = inputs(*range(len(results))), metadata.get("config")
     if not (isinstance(config, Mapping) and "vocab_size" in config):
-        return bytes_of(read) + 2 * bytes_of(results)
+        return size_bytes(read) + 2 * size_bytes(results)
     names = names_of(jax.tree.leaves_with_path(model))
     adapted = [name[1:2] for name in names if name[:1] == ["lora"]]
-    needs = [2 * min(CONCURRENT_BYTES, max(map(bytes_of, read)))]  # a chunk, compressed and not
+    needs = [2 * min(CONCURRENT_BYTES, max(map(size_bytes, read)))]  # a chunk, compressed and not
     for i, (name, x) in enumerate(zip(names, results, strict=True)):
         sources = inputs(i)
         if [source.shape for source in sources] != [x.shape]:  # such as a mean over workers
-            needs.append(bytes_of(sources) + 2 * bytes_of(x))
+            needs.append(size_bytes(sources) + 2 * size_bytes(x))
         if "blocks" in name:  # one block's kernel, LoRA's update and their transpose, in float32
             needs.append(3 * 4 * x.size // x.shape[0])
         elif name[1:] in adapted:  # an embedding with trained rows
             needs.append(4 * x.size + needs[0])
-    return max(needs) + sum(size for size in map(bytes_of, read) if size < COPIED_BYTES)
+    return max(needs) + sum(size for size in map(size_bytes, read) if size < COPIED_BYTES)

@@ -20,11 +20,11 @@ from jaxdist.joint.protocol.records import CountedUpdate, MessageId, Metadata, n
 from jaxdist.joint.protocol.requests import SLICES, Summed
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.plan.job import bytes_of
 from jaxdist.run.context import RunContext
 from jaxdist.run.joint.message_programs import Message
 from jaxdist.run.joint.slicing import SliceFormat, SliceMean, errors_like
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.shapes import size_bytes
 
 SLICES_AT_ONCE = 16  # The owner of a slice holds those of so many messages.
 
@@ -87,7 +87,9 @@ class Mailbox:
                 host_arrays.of_tree(mail.message.mean), range(rules.slices)
             )
             mail.message = mail.message._replace(mean=())
-        whole = Metadata(*stamp)._replace(size_bytes=bytes_of(self._like(number)), time=time.time())
+        whole = Metadata(*stamp)._replace(
+            size_bytes=size_bytes(self._like(number)), time=time.time()
+        )
         ready = messages.ready(mail.message, whole, mail.outgoing)
         with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
             write = self.writer(message_folder(rules.site), number, ready)
@@ -122,7 +124,7 @@ class Mailbox:
         new = [x for x in updates if self._stamp_of(number, x) is None]
         results, fault = self.read([(message_folder(x.site), x.number, None) for x in new], like)
         mail.fetched |= zip((x[:2] for x in new), results, strict=False)
-        mail.read_bytes += len(results) * bytes_of(like)
+        mail.read_bytes += len(results) * size_bytes(like)
         valid = updates[: updates.index(new[len(results)])] if fault else updates
         return Summed(
             stamps=[self._stamp_of(number, x) or mail.fetched[x[:2]][1] for x in valid], fault=fault
@@ -135,7 +137,7 @@ class Mailbox:
             message, stamp = self.read_onto_devices(
                 message_folder(update.site), update.number, like
             )
-            mail.read_bytes += bytes_of(like)
+            mail.read_bytes += size_bytes(like)
         elif stamp is mail.stamp:
             message = mail.message
         else:
@@ -156,7 +158,7 @@ class Mailbox:
         mail, like, stamps = self._of_plan(number, version), self._like(number).mean, []
         mean, size = (
             SliceMean(like, self._slice_format(number)),
-            bytes_of(like) // self._rules.slices,
+            size_bytes(like) // self._rules.slices,
         )
         for start in range(0, len(updates), SLICES_AT_ONCE):
             some = [*map(CountedUpdate._make, updates[start : start + SLICES_AT_ONCE])]
@@ -194,7 +196,7 @@ class Mailbox:
             if stamp.version != version:
                 return Summed(fault=f"slice {part} of round {number} belongs to another plan")
             mail.slices[part] = arrays
-            mail.read_bytes += bytes_of(like) // self._rules.slices
+            mail.read_bytes += size_bytes(like) // self._rules.slices
         return Summed(fault=fault)
 
     def take_slices(self, number: int) -> PyTree:

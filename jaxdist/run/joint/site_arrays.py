@@ -14,7 +14,6 @@ from jaxdist.joint.protocol.records import CountedUpdate, MessageId, Metadata
 from jaxdist.joint.protocol.requests import Summed
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.plan.job import bytes_of
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.context import RunContext
@@ -24,6 +23,7 @@ from jaxdist.run.joint.outer_programs import OuterPrograms
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import manifest
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.shapes import size_bytes
 
 # After a larger message, the allocator would keep the buffers of every thread that has carried a part of it.
 RELEASE_BYTES = 2**20
@@ -147,7 +147,7 @@ class SiteArrays:
                 step,
             )
         jax.block_until_ready(self.state)
-        if bytes_of(self._like(number)) > RELEASE_BYTES:
+        if size_bytes(self._like(number)) > RELEASE_BYTES:
             host_memory.release()
 
     def load(self, number: int, sites: Sequence[int]) -> Summed:

@@ -13,7 +13,6 @@ from jaxdist.errors import Refused
 from jaxdist.joint import checks, transport
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
-from jaxdist.plan.job import bytes_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.joint import shared_evaluation
 from jaxdist.run.loop.history import ranking
@@ -22,6 +21,7 @@ from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import BEST_STEP, STOPPED_EARLY
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.shapes import size_bytes
 
 TIMED_SNAPSHOTS = 8  # With timed rounds, an outer state is stored once in so many rounds.
 # The keys under which the `extra` of a checkpoint stores a position.
@@ -109,7 +109,7 @@ def route_facts(
     """
     sites, size, is_plain = (
         joint.sites,
-        bytes_of(shapes),
+        size_bytes(shapes),
         outer.reducer is None and joint.topology is None,
     )
     saved = (sites - 3) * size / (len(outer.fragments) or 1)

@@ -14,8 +14,9 @@ from jaxdist.execution.sharding.sharded_init import TracedParams, existing_array
 from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import with_frozen
-from jaxdist.plan.job import bytes_of, size
+from jaxdist.plan.job import size
 from jaxdist.run.export.export_memory import export_bytes
+from jaxdist.worker.shapes import size_bytes
 
 
 def is_large(trainer: Trainer, state: Any) -> bool:
@@ -25,7 +26,7 @@ def is_large(trainer: Trainer, state: Any) -> bool:
 
 def has_many_bytes(state: Any) -> bool:
     """Whether a state is so large that its run may come near the limit of a device or a host."""
-    return bytes_of(state) >= SMALL_BYTES
+    return size_bytes(state) >= SMALL_BYTES
 
 
 def shortage(evaluate: Callable[[], None]) -> str:
@@ -64,7 +65,7 @@ def announcement(
       kept: the largest number of checkpoints that are on disk at a time.
       metadata: that of the task.
     """
-    total, saved = bytes_of(state), bytes_of(with_frozen(state, {}))
+    total, saved = size_bytes(state), size_bytes(with_frozen(state, {}))
     if total < SMALL_BYTES:
         return ""
     changing, fixed = existing_arrays(initial, trainer.spec.untrained)
@@ -73,7 +74,7 @@ def announcement(
         x for x in changing if isinstance(x, jax.Array) and isinstance(initial, TracedParams)
     ]
     held = sum(map(shard_bytes, jax.tree.leaves((state, of_task))))
-    on_host = bytes_of(
+    on_host = size_bytes(
         [x for x in (*changing, *fixed) if hasattr(x, "dtype") and not isinstance(x, jax.Array)]
     )
     model = jax.eval_shape(trainer.programs.readout, state)
