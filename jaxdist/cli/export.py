@@ -220,7 +220,10 @@ def _export_by_config(
 def _export(model: "Model", to: Path, serving: Serving, *, steps: int) -> None:
     from jaxdist.run.export import model_folder
 
-    if _is_served(model.metadata, model.names, to, serving):
+    is_served = _is_served(model.metadata, model.names, to, serving)
+    if not _is_file(to):
+        _tell_of_earlier_weights(to, is_served=is_served)
+    if is_served:
         with paths.explain_os_errors(to.parent, to.name):
             _for_servers(model, to, serving)
         size = sum(paths.size(x) for x, is_folder in paths.entries(to).items() if not is_folder())
@@ -232,6 +235,15 @@ def _export(model: "Model", to: Path, serving: Serving, *, steps: int) -> None:
         model_folder.check_dtypes(model)
         size = write_weights(to, named(model.params), _about(model))
     _report(model, to, size, steps=steps)
+
+
+def _tell_of_earlier_weights(to: Path, *, is_served: bool) -> None:
+    from jaxdist.models.pretrained.folder_writing import WEIGHT_FILE
+
+    names = (x.name for x in (paths.children(to) if paths.exists(to) else ()))
+    if earlier := sorted(x for x in names if re.fullmatch(f"(adapter_)?{WEIGHT_FILE}", x)):
+        fate = "is replaced" if is_served else "stays beside this one"
+        printing.row("earlier model", f"that of {to / earlier[0]} {fate}")
 
 
 def _for_servers(model: "Model", to: Path, serving: Serving) -> None:

@@ -244,3 +244,11 @@ def test_no_export_replaces_the_weights_of_a_base_model(tmp_path):
         export.run(tmp_path / "run", to=tmp_path / "model.safetensors")
     with pytest.raises(jd.Refused, match="has the base model of this run"):
         export._check_base({"keywords": {"lora": 8, "model": str(tmp_path)}}, tmp_path)
+
+
+@pytest.mark.slow
+def test_an_export_tells_of_another_model_in_its_folder(finished, tmp_path, capsys):
+    (tmp_path / "model.safetensors").write_text("mine")
+    assert main.main(["export", str(finished), "--to", str(tmp_path)]) == 0
+    assert "model.safetensors stays beside this one" in capsys.readouterr().out
+    assert (tmp_path / "model.safetensors").read_text() == "mine"
