@@ -2,6 +2,7 @@
 
 import inspect
 import operator
+from collections.abc import Callable
 from typing import Any, get_args
 
 import numpy as np
@@ -196,3 +197,19 @@ loss_fn(params, batch, key); write def loss_fn(params, batch, key)
         raise Refused(
             f"{whose} takes ({given}): expected a function that is called as {call}; write def {call}"
         ) from None
+
+
+def log_of(log: Any, say: Callable[[str], None]) -> Callable[[str], Any]:
+    """The function for messages, which may be given under its earlier name.
+
+    >>> log_of("run.log", print)
+    Traceback (most recent call last):
+    jaxdist.Refused: log='run.log': expected a function; write for example log=logger.info
+    """
+    if log is None:
+        return say
+    if not callable(log):
+        raise Refused(f"log={log!r}: expected a function; write for example log=logger.info")
+    if say is not print:
+        raise Refused("say is the earlier name of log: write only log")
+    return log

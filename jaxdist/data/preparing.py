@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from jaxdist import patches
+from jaxdist.arguments import log_of
 from jaxdist.data import tfds as prepared_sets
 from jaxdist.errors import Refused
 
@@ -44,7 +45,7 @@ def prepare(
       Refused: the name is unknown, TensorFlow or another package is missing, or there is no network. In the
         last case the message lists the files to download manually, and the folder to put them in.
     """
-    log = log or say
+    log = log_of(log, say)
     name = name.removeprefix(prepared_sets.PREFIX)
     root = prepared_sets.directory(data_dir)
     full = prepared_sets.PREFIX + name

@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable
 
 from jaxdist.any_mesh import under_any_mesh
+from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
 from jaxdist.run.entry import train as loop
@@ -77,7 +78,8 @@ def train(
             "defines a function that returns one: write jd.train(experiment(), workdir)"
         )
     first = coordinator.is_first()
-    log = (log or say) if first else lambda line: None
+    log = log_of(log, say)
+    log = log if first else lambda line: None
     signals.check_not_stopped(log)
     home.check_current()
     # Restores the working directory: a function of the task that changes it must not move the run's folder.

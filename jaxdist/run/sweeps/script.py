@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist.any_mesh import under_any_mesh
+from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
 from jaxdist.processes import signals
 from jaxdist.run.config.config_file import Config
@@ -97,7 +98,7 @@ def sweep(
       >>> tried.runs, tried.finished
       (('learning_rate=0.1', 'learning_rate=0.2'), True)
     """
-    log = log or say
+    log = log_of(log, say)
     signals.check_not_stopped(log)
     folder = paths.folder(workdir)
     varied = of_configs.combinations(values, seeds)
