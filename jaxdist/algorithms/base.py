@@ -427,14 +427,14 @@ def updates(
         return update(grads, inner_state, params, traced_objective, value)
     # `isolated` may force all its arguments to be computed. Without this check, an optimizer on shards of the
     # parameters would all-reduce the loss even if it does not use it.
-    if objective is None and not _uses_last(
+    if objective is None and not uses_last(
         update, grads, inner_state, params, traced_objective, value
     ):
         value = None
     return isolated(update)(grads, inner_state, params, traced_objective, value)
 
 
-def _uses_last(function: Callable[..., Any], *args: PyTree) -> bool:
+def uses_last(function: Callable[..., Any], *args: PyTree) -> bool:
     """Whether the result of a function depends on its last argument, an array or None."""
     if args[-1] is None:
         return False

@@ -47,6 +47,7 @@ def run(
 
     from jaxdist.plan import advise
     from jaxdist.run.reports import network_time
+    from jaxdist.worker.shapes import size_bytes
 
     link = network_time.link(network, 0.0)
     assert link
@@ -82,7 +83,7 @@ def run(
     printing.row("  about as fast", "; ".join(others) or "none")
     if slower > 1:
         printing.row("stragglers", advise.STRAGGLERS)
-    size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
+    size = size_bytes(params)
     printing.row("parameters", f"{size:,} bytes")
     printing.row("time of a gradient", f"{step_seconds:.3g} s, {source}")
     printing.row("network", f"{link.network.bytes_per_second / 1e9:g} GB/s, {link.network.source}")

@@ -21,6 +21,7 @@ from jaxdist.features.resizing import without_outliers
 from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.worker.layout import LARGE_BYTES
+from jaxdist.worker.shapes import size_bytes
 
 PARAMETERS_ONLY = (
     "the algorithm does not define how to resize: parameters are kept, all other state is reset"
@@ -111,7 +112,7 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
         )
     if resizing is None:
         return Resized(fresh, PARAMETERS_ONLY)
-    size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves((state, fresh)))
+    size = size_bytes((state, fresh))
     if size >= LARGE_BYTES and model_axes(after.mesh):
         warnings.warn(
             f"the resize of {new} runs on the host, where every process needs {size / 1e9:.2f} GB for both "

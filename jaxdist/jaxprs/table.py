@@ -82,7 +82,8 @@ def hidden_body(equation: Any) -> Any:
 
 def is_known(equation: Any) -> bool:
     """Whether a primitive is listed here, or is an operation of `jax.lax` that holds no function."""
-    if (name := name_of(equation)) in ELEMENTWISE - {"add_any"}:  # Any library may use such a name.
+    # Any library may use such a name. `jax.lax` exports all of these primitives but one.
+    if (name := name_of(equation)) in ELEMENTWISE and name != "add_any":
         return equation.primitive in _OF_LAX
     if name in _LISTED or name.startswith(KERNELS):
         return True

@@ -9,14 +9,13 @@ import numpy as np
 from jax import lax
 
 from jaxdist import keys
-from jaxdist.algorithms.base import Algorithm, updates
+from jaxdist.algorithms.base import Algorithm, updates, uses_last
 from jaxdist.data import Stream
 from jaxdist.dp_sgd import sampling
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.model_calls import loss_arguments, loss_of
 from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.execution.trainer import Trainer
-from jaxdist.jaxprs.traversal import variables_read
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.joint.model_probe import filled
 from jaxdist.type_aliases import Log, Params, PyTree
@@ -28,10 +27,12 @@ def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
     """Rejects an optimizer that needs the loss, which has no noise."""
     if (inner := algorithm.inner) is None:
         return
-    update = jax.make_jaxpr(lambda x, loss: updates(inner, x, inner.init(x), x, value=loss))
+
+    def update(params: Params, loss: jax.Array) -> PyTree:
+        return updates(inner, params, inner.init(params), params, value=loss)
+
     try:
-        program = update(shapes, np.float32(0))
-        if program.jaxpr.invars[-1] not in variables_read(program):
+        if not uses_last(update, shapes, np.float32(0)):
             return
     except Refused as error:
         if error.__cause__ is None:

@@ -45,6 +45,7 @@ from jaxdist.run.record import config_diff, extend_run, provenance, redact_paths
 from jaxdist.storage import lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
 from jaxdist.supervise.elastic.identity import versions as versions
+from jaxdist.worker.shapes import size_bytes
 
 RECORD = "experiment.json"
 SOURCE = "config.py.txt"
@@ -83,7 +84,7 @@ def check_disk_space(folder: Path, state: Any, *, kept: int = 2) -> None:
     Raises:
       Refused: on all processes, if one of them has too little space; the message has the numbers.
     """
-    needed = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(state))
+    needed = size_bytes(state)
     if paths.is_remote(folder):
         needed = sum(_local_bytes(x) for x in jax.tree.leaves(state))
         target, more, cure = Path(tempfile.gettempdir()), 1, "set TMPDIR"

@@ -279,7 +279,9 @@ def _check_aliases(config: Config, folder: Path) -> None:
     for name, other in (x for pair in pairs for x in (pair, pair[::-1])):
         given = f",{folder.name}"
         renamed = given.replace(f",{name}=", f",{other}=")
-        if renamed != given and (f",{other}=" in given or (folder.parent / renamed[1:]).exists()):
+        if renamed != given and (
+            f",{other}=" in given or paths.exists(folder.parent / renamed[1:])
+        ):
             raise Refused(
                 f"--set {name}: this sweep has that option as {other}; write its values after --set {other}="
             )
