@@ -1,14 +1,17 @@
 """Silences the noise that Orbax and TensorStore print after a failed save or read, and keeps the error."""
 
 import contextlib
+import gc
 import logging
 import sys
+import threading
 import traceback
 import warnings
+import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
-from jaxdist import error_texts
+from jaxdist import error_texts, patches
 
 # All arrays are written at the same time. If the disk is full, Orbax raises the first error and closes its
 # event loop. Its threads log that error, asyncio logs the errors of the other writes, and TensorStore prints
@@ -16,6 +19,9 @@ from jaxdist import error_texts
 # line. Python also warns of writes that had not begun.
 LOGGERS = "absl", "asyncio"
 LIBRARY = "/orbax/checkpoint/"
+# For each failed save or read: a reference that dies with its error, and the patches that it still needs.
+_KEPT: list[tuple[weakref.ref[Any], contextlib.ExitStack]] = []
+_LOCK = threading.Lock()
 
 
 def _is_unreported(record: logging.LogRecord) -> bool:
@@ -31,27 +37,49 @@ def _is_unreported(record: logging.LogRecord) -> bool:
     return not any(LIBRARY in frame.filename for frame in traceback.extract_tb(trace))
 
 
-class _Hook(NamedTuple):
-    """A `sys.unraisablehook` that leaves out closed event loops."""
+@patches.wrapper
+def _without_closed_loops(report: Callable[[Any], None], unraisable: Any) -> None:
+    if not error_texts.search(error_texts.CLOSED_LOOP, unraisable.exc_value):
+        report(unraisable)
 
-    previous: Callable[[Any], Any]
 
-    def __call__(self, unraisable: Any) -> None:
-        if not error_texts.search(error_texts.CLOSED_LOOP, unraisable.exc_value):
-            self.previous(unraisable)
+@patches.wrapper
+def _without_unbegun_writes(warn: Callable[[Any], None], coroutine: Any) -> None:
+    if not coroutine.__qualname__.startswith("async_serialize"):
+        warn(coroutine)
+
+
+def _silence(stack: contextlib.ExitStack) -> None:
+    for name in LOGGERS:
+        stack.enter_context(patches.log_filter(name, _is_unreported))
+    # A filter of warnings could not be undone safely, because a save may run in a thread of its own.
+    for patch in (
+        (warnings, "_warn_unawaited_coroutine", _without_unbegun_writes),
+        (sys, "unraisablehook", _without_closed_loops),
+    ):
+        consequence = "A failed save may print many lines."
+        stack.enter_context(patches.replaced(*patch, consequence=consequence))
 
 
 @contextlib.contextmanager
 def raised_only() -> Iterator[None]:
     """Silences duplicate error output during a save or read.
 
-    The hook stays installed after an error, because other writes may end later.
+    Other writes end after an error is raised, and some report only when it is freed. The silence then lasts
+    until a save or read succeeds after that.
     """
-    for name in LOGGERS:
-        logging.getLogger(name).addFilter(_is_unreported)
-    warnings.filterwarnings("ignore", error_texts.WRITE_NOT_BEGUN, RuntimeWarning)
-    before = sys.unraisablehook
-    if not isinstance(before, _Hook):
-        sys.unraisablehook = _Hook(before)
-    yield
-    sys.unraisablehook = before
+    with contextlib.ExitStack() as stack:
+        _silence(stack)
+        try:
+            yield
+        except BaseException as error:
+            # Built-in exceptions take no weak references, but sets do.
+            alive = weakref.ref(vars(error).setdefault("_lifetime", set()))
+            _KEPT.append((alive, stack.pop_all()))
+            raise
+        with _LOCK:
+            if ended := [kept for kept in _KEPT if kept[0]() is None]:
+                gc.collect()
+            for kept in ended:
+                _KEPT.remove(kept)
+                stack.push(kept[1])

@@ -1,12 +1,13 @@
 """Configures JAX's accelerator plugins for the commands, before JAX is imported."""
 
+import contextlib
 import glob
 import logging
 import os
 import pkgutil
 from importlib import metadata, util
 
-from jaxdist import compat
+from jaxdist import compat, patches
 
 # The device files that JAX looks for (jax/_src/hardware_utils.py), and those of TPU VMs.
 CHIPS = (
@@ -39,12 +40,12 @@ def leave_accelerators_alone() -> None:
     os.environ["JAX_PLATFORMS"] = os.environ.get("JAX_PLATFORMS") or "cpu"
 
 
-def shorten_plugin_errors() -> None:
+def short_plugin_errors() -> contextlib.AbstractContextManager[None]:
     """Shortens JAX's log of a plugin that cannot start to one line.
 
     JAX logs a traceback in every command if, for example, the CUDA plugin is installed and there is no GPU.
     """
-    logging.getLogger(compat.BACKEND_LOGGER).addFilter(_without_traceback)
+    return patches.log_filter(compat.BACKEND_LOGGER, _without_traceback)
 
 
 def _without_traceback(record: logging.LogRecord) -> bool:

@@ -80,10 +80,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     given = sys.argv[1:] if arguments is None else list(arguments)
     accelerators.use_cpu_without_chips()
-    accelerators.shorten_plugin_errors()
     terminal.accept_all_text()
     try:
-        with config_module.starting_processes():
+        with accelerators.short_plugin_errors(), config_module.starting_processes():
             return _run(given[0] if given else "", given[1:])
     except KeyboardInterrupt:
         return protocol.INTERRUPTED

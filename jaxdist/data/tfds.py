@@ -8,14 +8,14 @@ import contextlib
 import logging
 import os
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import numpy as np
 
-from jaxdist import error_texts, limits
+from jaxdist import error_texts, limits, patches
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.storage.array_cache import cached
@@ -215,13 +215,6 @@ def _narrow(array: np.ndarray) -> np.ndarray:
     return array
 
 
-@contextlib.contextmanager
-def _quiet() -> Iterator[None]:
+def _quiet() -> contextlib.AbstractContextManager[None]:
     """Silences a recommendation to install OpenCV, which TFDS logs for every image."""
-    logger = logging.getLogger("absl")
-    level = logger.level
-    logger.setLevel(logging.ERROR)
-    try:
-        yield
-    finally:
-        logger.setLevel(level)
+    return patches.log_filter("absl", lambda record: record.levelno >= logging.ERROR)

@@ -8,7 +8,6 @@ each object is written atomically. So a checkpoint is uploaded file by file, wit
 import contextlib
 import errno
 import glob
-import logging
 import operator
 import os
 import secrets
@@ -67,13 +66,13 @@ def folder(text: str | os.PathLike[str]) -> Path:
         from upath import UPath
     except ImportError:
         raise Refused(f"{text}: URLs need the package universal_pathlib; {EXTRA}") from None
-    logging.getLogger("gcsfs").addFilter(_has_no_traceback)
     path = None
     try:
         # A cached listing would hide what other processes have just written.
         path = UPath(text, use_listings_cache=False, **OPTIONS.get(scheme, {}))
         if not retries.is_restarted():
-            path.fs.exists(path.path)
+            with retries.without_logged_errors(path):
+                path.fs.exists(path.path)
     except ImportError as error:
         package = PACKAGES.get(scheme)
         cure = f"run pip install {package}" if package else str(error)
@@ -89,11 +88,6 @@ def folder(text: str | os.PathLike[str]) -> Path:
         cure = "write a path, or gs://, s3://, file://" if path is None else cure
         raise Refused(f"{text}: {' '.join(str(error).split())}; {cure}") from None
     return cast(Path, path)
-
-
-def _has_no_traceback(record: logging.LogRecord) -> bool:
-    """Filters the errors that gcsfs logs before it raises them, since `retries` reports them in one line."""
-    return not record.exc_info
 
 
 def check_store(folder: Path) -> None:

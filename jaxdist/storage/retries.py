@@ -1,5 +1,6 @@
 """Retries requests to an object store during an outage, or while it limits their rate."""
 
+import contextlib
 import contextvars
 import errno
 import functools
@@ -10,7 +11,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
-from jaxdist import error_texts
+from jaxdist import error_texts, patches
 from jaxdist.errors import NoRoom
 
 Rest = ParamSpec("Rest")
@@ -54,6 +55,13 @@ def _check_clock(error: Exception) -> None:
         ) from None
 
 
+def without_logged_errors(path: object) -> contextlib.AbstractContextManager[None]:
+    """Hides the tracebacks that gcsfs logs before it raises an error, which is then reported in one line."""
+    if getattr(path, "protocol", "") not in ("gs", "gcs"):
+        return contextlib.nullcontext()
+    return patches.log_filter("gcsfs", lambda record: not record.exc_info)
+
+
 def retried(
     may_fail: Callable[[Path], bool], function: Callable[Concatenate[Path, Rest], Result]
 ) -> Callable[Concatenate[Path, Rest], Result]:
@@ -81,7 +89,8 @@ def retried(
         end, pause = time.monotonic() + SECONDS.get(), FIRST_PAUSE_SECONDS
         while True:
             try:
-                return function(path, *given, **named)
+                with without_logged_errors(path):
+                    return function(path, *given, **named)
             except Exception as error:
                 _check_clock(error)
                 if isinstance(error, ANSWERS):

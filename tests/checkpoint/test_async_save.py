@@ -6,6 +6,7 @@ import gc
 import resource
 import shutil
 import threading
+from unittest.mock import Mock
 
 import jax
 import jax.numpy as jnp
@@ -157,13 +158,20 @@ def test_a_full_disk_gives_one_error_for_many_arrays(tmp_path, capfd, caplog):
     assert not [record for record in caplog.records if record.exc_info]
 
 
+@pytest.fixture
+def failed_save(tmp_path, monkeypatch):
+    failure = Mock(side_effect=KeyError)
+    monkeypatch.setattr("orbax.checkpoint.PyTreeCheckpointHandler.save", failure)
+    with pytest.raises(KeyError):
+        checkpoint.save(tmp_path, 1, {"w": jnp.ones(3)})
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("error", "logged"),
     [(ValueError('OUT_OF_RANGE: Error writing "11/0"'), 0), (ValueError("a bug"), 1)],
 )
-def test_only_unawaited_writes_of_a_save_are_silenced(tmp_path, caplog, error, logged):
-    checkpoint.save(tmp_path, 1, {"w": jnp.ones(3)})
+def test_only_unawaited_writes_of_a_save_are_silenced(failed_save, caplog, error, logged):
     loop = asyncio.new_event_loop()
     future = loop.create_future()
     future.set_exception(error)
@@ -178,8 +186,7 @@ async def async_serialize_from_host():
 
 
 @pytest.mark.medium
-def test_writes_that_had_not_begun_are_not_reported(tmp_path):
-    checkpoint.save(tmp_path, 1, {"w": jnp.ones(3)})
+def test_writes_that_had_not_begun_are_not_reported(failed_save):
     async_serialize_from_host()  # a warning is an error here
     gc.collect()
 

@@ -91,10 +91,14 @@ def test_a_zonal_bucket_is_rejected():
 
 
 def test_gcsfs_prints_no_tracebacks_but_its_warnings(caplog):
-    paths.folder("memory://a")
-    logging.getLogger("gcsfs").error("out of retries", exc_info=OSError())
-    logging.getLogger("gcsfs").warning("slow")
+    def request(path):
+        logging.getLogger("gcsfs").error("out of retries", exc_info=OSError())
+        logging.getLogger("gcsfs").warning("slow")
+
+    retries.retried(bool, request)(types.SimpleNamespace(protocol="gs"))
     assert caplog.messages == ["slow"]
+    request("a path of the user's own")
+    assert caplog.messages[1:] == ["out of retries", "slow"]
 
 
 def test_a_full_disk_of_the_hub_s_cache_is_named(monkeypatch):
