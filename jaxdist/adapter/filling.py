@@ -13,7 +13,7 @@ from jaxdist import keys
 from jaxdist.adapter import views
 from jaxdist.adapter.annotations import restricted
 from jaxdist.adapter.leaves import Name, name_of, text_of
-from jaxdist.adapter.split_model import SplitModel
+from jaxdist.adapter.split_model import SplitModel, entries_of
 from jaxdist.adapter.structure import Entry, Role, Structure, flatten
 from jaxdist.errors import Refused
 
@@ -34,41 +34,64 @@ def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Nam
     >>> filled([np.zeros(1), {"b": np.zeros(2)}], {("1", "b"): np.ones(2), ("0",): np.ones(1)})
     [array([1.]), {'b': array([1., 1.])}]
     """
-    if isinstance(like, SplitModel):
-        structure, entries, wanted = like.layout.structure, like.layout.entries, like.arrays
-    else:
-        structure, entries, leaves = flatten(like)
-        wanted = [leaf.value for leaf in leaves]
+    pairs = zip(arrays_for(like, stored, ties=ties), entries_of(like), strict=True)
+    return _structure(like).merge(
+        [x if _is_key(old) else _sharded_like(x, old, entry) for x, (entry, old) in pairs]
+    )
+
+
+def arrays_for(
+    like: Any,
+    stored: Mapping[Name, Any],
+    *,
+    ties: Sequence[Sequence[Name]] = (),
+    called: str = "like",
+    needs_keys: bool = False,
+) -> list[Any]:
+    """The stored arrays in the order of a model's own, on the devices that have them; see `filled`.
+
+    Args:
+      called: the name of `like` in an error.
+      needs_keys: whether a random key that is not stored is an error.
+    """
+    pairs = entries_of(like)
+    entries, wanted = [entry for entry, _ in pairs], [x for _, x in pairs]
     aliases = {
         name_of(other): stored[name_of(first)] for first, other in ties if name_of(first) in stored
     }
     unused, stored = stored.keys(), {**aliases, **stored}
-    names = max(_namings(structure, entries, stored), key=lambda x: len({*x} & stored.keys()))
+    names = max(
+        _namings(_structure(like), entries, stored), key=lambda x: len({*x} & stored.keys())
+    )
     arrays = []
     for i, (entry, name, x) in enumerate(zip(entries, names, wanted, strict=True)):
-        is_key = hasattr(x, "dtype") and keys.is_key(x)
+        is_key, path = _is_key(x), text_of(entry.path)
         if name in stored and is_key and not keys.is_key(stored[name]):
-            data = _checked(
-                stored[name], jax.eval_shape(jax.random.key_data, x), text_of(entry.path)
-            )
+            data = _checked(stored[name], jax.eval_shape(jax.random.key_data, x), path, called)
             arrays.append(keys.wrapped_like(x, data))
         elif name in stored:
-            arrays.append(_sharded_like(_checked(stored[name], x, text_of(entry.path)), x, entry))
-        elif is_key:
+            arrays.append(_checked(stored[name], x, path, called))
+        elif is_key and not needs_keys:
             arrays.append(
                 x if isinstance(x, jax.Array) and not isinstance(x, Tracer) else new_key(x, i)
             )
         else:
             others = [text_of(x) for x in stored if x not in {*names}]
             instead = f"; it has {', '.join(others[:3])} instead" if others else ""
-            raise Refused(
-                f"like has the array {text_of(entry.path)!r}, which the stored model lacks{instead}"
-            )
+            raise Refused(f"{called} has the array {path!r}, which the stored model lacks{instead}")
     tied = {name_of(path) for entry in entries for path in entry.paths}
     if left := sorted(unused - {*names} - tied):
-        raise Refused(f"the stored model has the array {text_of(left[0])!r}, which like lacks")
-    _check_ties(entries, names, stored)
-    return structure.merge(arrays)
+        raise Refused(f"the stored model has the array {text_of(left[0])!r}, which {called} lacks")
+    _check_ties(entries, names, stored, called)
+    return arrays
+
+
+def _structure(model: Any) -> Structure:
+    return model.layout.structure if isinstance(model, SplitModel) else flatten(model).structure
+
+
+def _is_key(x: Any) -> bool:
+    return hasattr(x, "dtype") and keys.is_key(x)
 
 
 def _namings(
@@ -85,22 +108,27 @@ def _namings(
 
 
 def _check_ties(
-    entries: Sequence[Entry], names: Sequence[Name], stored: Mapping[Name, Any]
+    entries: Sequence[Entry], names: Sequence[Name], stored: Mapping[Name, Any], called: str
 ) -> None:
     """Rejects tied arrays whose stored values differ."""
     for entry, name in zip(entries, names, strict=True):
         for other in map(name_of, entry.paths[1:]):
-            if other in stored and not np.array_equal(stored[other], stored[name]):
+            if other in stored and not _are_equal(stored[other], stored[name]):
                 raise Refused(
-                    f"like ties {text_of(entry.path)!r} to {text_of(other)!r}, which differ in the "
+                    f"{called} ties {text_of(entry.path)!r} to {text_of(other)!r}, which differ in the "
                     "stored model"
                 )
 
 
-def _checked(x: Any, like: Any, path: str) -> Any:
+def _are_equal(x: Any, y: Any) -> bool:
+    """Unlike `np.array_equal`, this leaves sharded arrays on their devices."""
+    return np.shape(x) == np.shape(y) and bool(np.all(x == y))
+
+
+def _checked(x: Any, like: Any, path: str, called: str) -> Any:
     has, wants = _type_text(x), _type_text(like)
     if has != wants:
-        raise Refused(f"the array {path!r} is {has} in the stored model and {wants} in like")
+        raise Refused(f"the array {path!r} is {has} in the stored model and {wants} in {called}")
     return x
 
 

@@ -129,7 +129,10 @@ def test_an_impossible_warm_start_gives_a_one_line_error(finished, tmp_path, cap
     to = ["--workdir", tmp_path / "run", "--steps", 20]
     for arguments, message in (
         ([config, "--init-from", tmp_path], "is not a run"),
-        ([other, "--init-from", source], ": w is float32[3] there and float32[3, 1] here"),
+        (
+            [other, "--init-from", source],
+            "'w' is float32[3] in the stored model and float32[3, 1] in ",
+        ),
         ([config, "--init-from", source, "--resume", "must"], "expected --resume auto"),
         ([config, "--init-from", "nothing://a/b"], "write a path, or gs://"),
     ):

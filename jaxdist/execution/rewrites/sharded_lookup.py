@@ -3,7 +3,9 @@
 With several workers, XLA's partitioner aborts the process at a lookup in a table that is split on such a
 mesh, and at its gradient. Here every device looks up all tokens in some columns of the table.
 The same happens when a loss takes its labels from split logits, so every device gets whole rows of those.
-The built-in models call `decoder.embedded` instead, which also keeps the rows of their table split.
+
+This rewrite moves a table whose rows are split into a layout by columns, in every step. The built-in models
+avoid that memory and traffic with `decoder.embedded`, which also works while the rewrites are switched off.
 """
 
 from collections.abc import Callable

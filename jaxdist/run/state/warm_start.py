@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.filling import arrays_for
+from jaxdist.adapter.leaves import name_of
 from jaxdist.adapter.split_model import SplitModel, entries_of
 from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.base import State
@@ -147,19 +148,11 @@ def _read_other(config: Config, folder: Path, named: str | None, log: Log) -> Co
 
 def _with_arrays(new: Any, saved: Any, config: Config) -> Any:
     """Fills the new run's model, which has its own settings and frozen parts, with the other run's arrays."""
-    then, now = (
-        {text_of(entry.path): x for entry, x in entries_of(model)} for model in (saved, new)
-    )
-    for name in sorted({*then, *now}):
-        has, wants = (
-            f"{x[name].dtype}{list(x[name].shape)}" if name in x else "missing" for x in (then, now)
-        )
-        if has != wants:
-            raise Refused(
-                f"--init-from: the parameters do not fit {config.path}: {name or 'the one array'} is "
-                f"{has} there and {wants} here"
-            )
-    arrays = [then[text_of(entry.path)] for entry, _ in entries_of(new)]
+    stored = {name_of(entry.path): x for entry, x in entries_of(saved)}
+    try:
+        arrays = arrays_for(new, stored, called=str(config.path), needs_keys=True)
+    except Refused as error:
+        raise Refused(f"--init-from: the parameters do not fit: {error}") from None
     return (
         new.layout.of(arrays)
         if isinstance(new, SplitModel)
