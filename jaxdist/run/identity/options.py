@@ -11,6 +11,7 @@ from jaxdist.adapter.split_model import SplitModel, merge, other_views
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
+from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, model_shapes
 from jaxdist.run.identity import handshake
@@ -81,9 +82,10 @@ def _check_options(config: Config, folder: Path, record: run_folder.Record) -> N
     free = {x for x in fields if allows("options", x, PASSED_ON) and fields[x] == now.get(x)}
     if not (names := sorted({*differences("options", then, now)} - free)):
         return
+    flags = {x: aliases(now).get(x, x) for x in names}
     difference = ", ".join(
         # The keywords of a config file are flags; those of `jd.train` describe an experiment.
-        (f"--{x.replace('_', '-')} is " if config.source else f"{x}=")
+        (f"--{flags[x].replace('_', '-')} is " if config.source else f"{x}=")
         + f"{then.get(x)!r} there and {now.get(x)!r} here"
         for x in names
     )
@@ -94,7 +96,7 @@ def _check_options(config: Config, folder: Path, record: run_folder.Record) -> N
         )
     raise Refused(
         f"--workdir {folder} holds another experiment ({difference}): "
-        + bool(config.source) * f"resume it with the recorded {' and '.join(names)}, "
+        + bool(config.source) * f"resume it with the recorded {' and '.join(flags.values())}, "
         + "choose another folder"
         + (experiment.privacy is None)
         * f", or start a new run from its checkpoint: --workdir NEW --init-from {folder}"

@@ -210,7 +210,9 @@ def _log_changes(
         is_edited = changed_runs.may_predict_otherwise(verdict, run.config, record)
         write = write_programs if is_edited else renew_programs
         if write(context.folder, run.experiment.task, run.trainer, run.state):
-            context.log(f"the program that predicts was written again, with JAX {jax.__version__}")
+            context.log(
+                f"the programs of the stored model were written again, with JAX {jax.__version__}"
+            )
     for line in changed_runs.announcements(verdict, begin=run.first_step, is_over=run.is_complete):
         context.log(line)
 
