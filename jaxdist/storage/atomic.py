@@ -10,10 +10,12 @@ from typing import BinaryIO
 
 # The error numbers of file systems without hard links.
 NO_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
+# No file of a user ends like this. The name is fixed, so that the next write replaces what a kill has left.
+UNFINISHED = ".jaxdist.tmp"
 
 
 @contextlib.contextmanager
-def replacing(file: Path, *, durable: bool = True, suffix: str = ".tmp") -> Iterator[BinaryIO]:
+def replacing(file: Path, *, durable: bool = True, suffix: str = UNFINISHED) -> Iterator[BinaryIO]:
     """Writes a file atomically: it appears under its name when the `with` block ends without an error.
 
     Args:

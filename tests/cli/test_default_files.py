@@ -9,7 +9,7 @@ from safetensors.numpy import save_file
 from jaxdist.cli import default_files, export, main, predict
 from jaxdist.errors import Refused
 from jaxdist.run.export import model_folder
-from jaxdist.storage import tensor_writing
+from jaxdist.storage import paths, tensor_writing
 
 
 def test_an_output_is_renewed_until_the_user_edits_it(tmp_path, capsys):
@@ -51,7 +51,9 @@ def test_a_file_is_replaced_only_if_the_user_names_it(
     assert content in (tmp_path / name).read_bytes()
 
 
-@pytest.mark.parametrize("name", ["model.json", "params.safetensors", "predict.stablehlo"])
+@pytest.mark.parametrize(
+    "name", ["model.json", "params.safetensors", "params.jaxdist", "predict.stablehlo"]
+)
 def test_an_export_rejects_a_folder_with_an_unrelated_file_of_its_names(name, tmp_path, capsys):
     save_file({"w": np.zeros(2)}, tmp_path / name)
     assert main.main(["export", "run", "--to", str(tmp_path)]) == 2
@@ -70,3 +72,10 @@ def test_an_export_that_was_killed_can_be_repeated(tmp_path):
         tensor_writing.write(file, {"0": tensor_writing.of_array(np.zeros(2))})
     (tmp_path / "predict.stablehlo").touch()
     model_folder.check_folder(tmp_path)
+
+
+def test_writing_a_file_keeps_a_users_temporary_file_of_that_name(tmp_path):
+    (tmp_path / "out.csv.tmp").write_text("notes")
+    paths.write(tmp_path / "out.csv", "label")
+    files = {file.name: file.read_text() for file in tmp_path.iterdir()}
+    assert files == {"out.csv.tmp": "notes", "out.csv": "label"}

@@ -23,7 +23,7 @@ from jaxdist.storage.tensor_writing import Tensor
 
 Tensors = Mapping[str, Tensor]
 SHARD_BYTES = 5_000_000_000
-WEIGHT_FILE = r"model(-.*-of-.*)?\.safetensors(\.tmp)?"
+WEIGHT_FILE = r"model(-.*-of-.*)?\.safetensors(\.jaxdist\.tmp)?"
 
 
 def check_folder(folder: Path, *, is_adapter: bool) -> None:

@@ -24,19 +24,21 @@ def check_folder(folder: Path) -> None:
     """Rejects a folder in which an export would replace a file that is not from an earlier export."""
     if _prefix_in(folder) is not None:
         return
-    for name in (ABOUT,) if _is_unfinished(folder) else (ABOUT, PARAMS, PREDICT):
-        if paths.exists(folder / name):
+    weights = [name for name in (PARAMS, SERVED_PARAMS) if _is_exported(folder / name)]
+    unfinished = [*weights, PREDICT] if weights else []
+    for name in (ABOUT, PARAMS, SERVED_PARAMS, PREDICT):
+        if name not in unfinished and paths.exists(folder / name):
             raise Refused(
                 f"{folder / name} belongs to no complete export of jaxdist, and would be replaced; choose "
                 "another folder, or move that file away"
             )
 
 
-def _is_unfinished(folder: Path) -> bool:
-    """Whether a folder has the weights of an export, which are written first and have numbers as names."""
-    if not paths.exists(folder / PARAMS):
-        return paths.exists(folder / SERVED_PARAMS)
-    with (folder / PARAMS).open("rb") as file:
+def _is_exported(weights: Path) -> bool:
+    """Whether a file has the weights of an export, which are written first and have numbers as names."""
+    if not paths.exists(weights):
+        return False
+    with weights.open("rb") as file:
         return re.search(rb'"\d+": ?\{"dtype"', file.read(256)) is not None
 
 

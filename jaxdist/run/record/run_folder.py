@@ -42,7 +42,7 @@ from jaxdist.joint.settings import RUN_FILES
 from jaxdist.lifecycle import exits, goodput, protocol, tracebacks
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run.record import config_diff, extend_run, provenance, redact_paths
-from jaxdist.storage import lease, manifest, paths
+from jaxdist.storage import atomic, lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
 from jaxdist.supervise.elastic.identity import versions as versions
 from jaxdist.worker.shapes import size_bytes
@@ -63,8 +63,8 @@ def existing_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
     if paths.exists(folder / RECORD):
         return read_record(folder, near=near)
     known = (lease.LOCK, SOURCE, *RUN_FILES, protocol.STATUS, protocol.ERROR, tracebacks.ERRORS)
-    # Temporary files of `replace`, in use or left by a killed process.
-    unfinished = [f"{name}.tmp" for name in (*known, RECORD)]
+    # Temporary files of `replace`, in use or left by a killed process of this or an earlier release.
+    unfinished = [name + end for name in (*known, RECORD) for end in (atomic.UNFINISHED, ".tmp")]
     if others := {x.name for x in paths.children(folder)} - {*known, *unfinished}:
         raise Refused(
             f"--workdir {folder} has {min(others)} and no {RECORD}: choose an empty folder"
