@@ -19,7 +19,7 @@ from jaxdist.run.config import command_line
 # Each is a module of this package. Its function `measure` returns the results as Markdown, and the parameters
 # of that function are the options of the command.
 SELF_CONTAINED = (
-    *("hand_written", "methods", "train_loop", "checkpoints"),
+    *("hand_written", "train_loop", "checkpoints"),
     *("memory", "sharded_memory", "start_up"),
 )
 # These install other frameworks, train for long, or need compilers, a GPU or root.

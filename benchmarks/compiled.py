@@ -21,7 +21,7 @@ import optax
 from jax.sharding import AxisType, Mesh
 
 import jaxdist as jd
-from benchmarks.by_hand import on_chips
+from benchmarks import on_chips
 from jaxdist.audit import hlo, traffic
 from jaxdist.audit.flops import flops
 from jaxdist.errors import Refused

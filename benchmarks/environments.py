@@ -12,7 +12,6 @@ TORCH = "torch==2.13.0", "numpy==2.4.6"
 PACKAGES = {
     "torch": TORCH,
     "keras": ("tensorflow-cpu==2.22.0", "keras==3.16.0"),
-    "flower": (*TORCH, "flwr[simulation]==1.42.0"),
     # The last release of FedJAX is of 2023, and needs what was current then.
     "fedjax": (
         "fedjax==0.0.17",

@@ -56,7 +56,6 @@ ROWS = (
         "steps",
         ADAM,
     ),
-    Row("Flower, simulation", "flower", "flower", "by_flower", "simulation", ("fedavg",)),
     Row("FedJAX", "fedjax", "fedjax", "by_fedjax", "jit", ("fedavg",)),
 )
 FRAMEWORKS = tuple(
@@ -65,8 +64,6 @@ FRAMEWORKS = tuple(
 QUIET = {
     "JAX_PLATFORMS": "cpu",
     "TF_CPP_MIN_LOG_LEVEL": "2",
-    "FLWR_TELEMETRY_ENABLED": "0",
-    "RAY_USAGE_STATS_ENABLED": "0",
 }
 # Losses that differ by less are the same but for rounding.
 ROUNDING = 1e-3
@@ -183,12 +180,12 @@ def rate(workload: str, seconds: np.ndarray) -> float:
 def table(times: Mapping[str, Timed]) -> str:
     """A column for each workload; its first program is what the others are compared with.
 
-    >>> seconds = {"jaxdist, `trainer.step`": np.array([0.5]), "Flower, simulation": np.array([1.0])}
+    >>> seconds = {"jaxdist, `trainer.step`": np.array([0.5]), ROWS[4].title: np.array([1.0])}
     >>> print(table({"mlp-4096": Timed(seconds, {"FedJAX": "not measured: no wheel"}, 0.0)}))
     | steps per second | mlp-4096 |
     | --- | --- |
     | jaxdist, `trainer.step` | 40.0 |
-    | Flower, simulation | 20.0 |
+    | PyTorch, one process, fused Adam | 20.0 |
     | FedJAX | not measured: no wheel |
     """
     cells: dict[str, dict[str, str]] = {row.title: {} for row in ROWS}
@@ -224,13 +221,13 @@ def unlike(times: Mapping[str, Timed]) -> str:
 def measure(
     *,
     frameworks: tuple[str, ...] = FRAMEWORKS,
-    workloads: tuple[str, ...] = TOGETHER,
+    workloads: tuple[str, ...] = ("mlp-32", "convnet", "gpt", "fedavg"),
     rounds: int = 5,
 ) -> str:
     """Steps per second of other frameworks and of jaxdist, on the same work.
 
     Args:
-      frameworks: torch, keras, flower, fedjax
+      frameworks: torch, keras, fedjax
       workloads: mlp-32, mlp-512, mlp-4096, convnet, gpt, fedavg
       rounds: how often each program is timed
     """

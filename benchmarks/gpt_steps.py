@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,13 +10,28 @@ import optax
 from jax import lax
 
 import jaxdist as jd
-from benchmarks.by_hand.problem import Pair, minus, moved
 
 PyTree = Any
 LocalLoss = Callable[[PyTree, jax.Array], jax.Array]
 WORKERS, PERIOD = 2, 8
 RULE = optax.adamw(3e-4)
 OUTER = optax.sgd(0.7, momentum=0.9, nesterov=True)
+
+
+class Pair(NamedTuple):
+    """An algorithm of jaxdist and its hand-written counterpart.
+
+    Attributes:
+      algorithm: jaxdist's implementation.
+      init: parameters -> the state of the hand-written method.
+      step: `step(state, batch)` -> the next state, and the mean loss. Leaves of `batch`: `[workers, ...]`.
+      points: state -> the parameters at which the next gradients are taken: `[workers, ...]` or one copy.
+    """
+
+    algorithm: jd.Algorithm
+    init: Callable[[PyTree], Any]
+    step: Callable[[Any, PyTree], tuple[Any, jax.Array]]
+    points: Callable[[Any], PyTree]
 
 
 def loss(model: Any, params: PyTree, tokens: jax.Array) -> jax.Array:
@@ -62,7 +77,7 @@ def diloco(loss: LocalLoss) -> Pair:
         def synchronized(params, outer):
             center, outer_memory = outer
             average = jax.tree.map(lambda x: (x[0] + x[1]) / 2, params)
-            outer = moved(OUTER, minus(center, average), outer_memory, center)
+            outer = moved(OUTER, jax.tree.map(jnp.subtract, center, average), outer_memory, center)
             return _stacked(outer[0]), outer
 
         due = (t + 1) % PERIOD == 0
@@ -76,6 +91,14 @@ def diloco(loss: LocalLoss) -> Pair:
 
 
 METHODS = {"all_reduce": all_reduce, "gossip": gossip, "diloco": diloco}
+
+
+def moved(
+    optimizer: optax.GradientTransformation, grads: PyTree, memory: PyTree, params: PyTree
+) -> Any:
+    """One step of an optimizer: the new parameters and its new state."""
+    updates, memory = optimizer.update(grads, memory, params)
+    return optax.apply_updates(params, updates), memory
 
 
 def _local_step(loss: LocalLoss, state: Any, tokens: jax.Array) -> tuple[jax.Array, Any]:

@@ -1,4 +1,4 @@
-"""The models in PyTorch, for the programs by DDP, Flower and Decent-DP."""
+"""The models in PyTorch, for the programs by DDP and Decent-DP."""
 
 import torch
 from torch import Tensor, nn
