@@ -6,6 +6,7 @@ Both sides have the settings that `site_tuning` has chosen, and new seeds. Finis
 `runs/four_sites`, so a stopped command continues with the run that it had begun.
 """
 
+import itertools
 import json
 import math
 import sys
@@ -85,7 +86,15 @@ def train_sites(network: Network, megabits: float, **options: Any) -> dict[str, 
     for site in range(SITES):
         mine = "--site", site, "--workdir", site, "--file", *files["train"][site::SITES]
         network.start(str(site), *command, *mine, "--held-out", *files["test"])
-    network.wait(network.has_ended, 1800 + 10 * options["steps"], every=5)
+    polls = itertools.count(1)
+
+    def has_ended() -> bool:
+        if next(polls) % 12 == 0:
+            step = len(network.records("0/metrics.jsonl"))
+            print(f"sites: step {step:,} of {options['steps']:,}", file=sys.stderr, flush=True)
+        return network.has_ended()
+
+    network.wait(has_ended, 1800 + 10 * options["steps"], every=5)
     sites = [network.records(f"{site}/metrics.jsonl") for site in range(SITES)]
     evaluated = [record for record in sites[0] if "test/perplexity" in record]
     times = [read_goodput(network.folder / str(site)) for site in range(SITES)]

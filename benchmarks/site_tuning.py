@@ -103,6 +103,7 @@ def train(
             parts = jax.device_get([evaluate(model, x, None) for x in evaluation.batches()])
             sums = jax.tree.map(lambda *numbers: sum(numbers), *parts)
             losses.append(math.log(evaluation.compute(sums)["perplexity"]))
+            print(f"step {step + 1:,} of {made.steps:,}", file=sys.stderr, flush=True)
     return {"losses": losses, "parameters": sum(x.size for x in jax.tree.leaves(params))}
 
 
