@@ -1,6 +1,6 @@
 """Four sites pre-train a Llama through an S3 server on a slow link, compared with data parallelism.
 
-    python -m benchmarks four_sites    # needs root, util-linux and iproute2, and takes hours
+    python -m benchmarks four_sites    # needs the extra test, root, util-linux and iproute2, and takes hours
 
 Both sides have the settings that `site_tuning` has chosen, and new seeds. Finished runs are kept in
 `runs/four_sites`, so a stopped command continues with the run that it had begun.
@@ -9,6 +9,7 @@ Both sides have the settings that `site_tuning` has chosen, and new seeds. Finis
 import itertools
 import json
 import math
+import platform
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -246,4 +247,5 @@ def measure(
     ]
     draw(results[-1], megabits, plot)
     image = f"![Test loss against the time on a link of {megabits:g} Mbit/s](results/{plot.name})"
-    return "\n\n".join([image, *map(table, reversed(results))])
+    about = f"The corpus is that of Python {platform.python_version()}."
+    return "\n\n".join([image, *map(table, reversed(results)), about])

@@ -218,6 +218,15 @@ def unlike(times: Mapping[str, Timed]) -> str:
     return ", ".join(f"{title} ({x:.1%})" for title, x in most.items() if x > ROUNDING)
 
 
+def fairness(times: Mapping[str, Timed]) -> str:
+    """Sentences that say whether the programs computed the same, and left each other the cores."""
+    busy = max(measured.busy for measured in times.values())
+    about = f"Losses after a round agree within {ROUNDING:.1%}"
+    about += f", except for: {different}. " if (different := unlike(times)) else ". "
+    about += f"A program that waited used {busy:.0%} of a core. " if busy > BUSY else ""
+    return about
+
+
 def measure(
     *,
     frameworks: tuple[str, ...] = FRAMEWORKS,
@@ -244,9 +253,5 @@ def measure(
                 packages |= dict.fromkeys(environments.PACKAGES.get(row.environment, ()))
     if not times:
         raise Refused(f"--frameworks {' '.join(frameworks)}: none does {', '.join(workloads)}")
-    busy = max(measured.busy for measured in times.values())
-    about = f"Losses after a round agree within {ROUNDING:.1%}"
-    about += f", except for: {different}. " if (different := unlike(times)) else ". "
-    about += f"A program that waited used {busy:.0%} of a core. " if busy > BUSY else ""
-    about += f"Versions: {', '.join(packages) or 'none installed'}."
+    about = f"{fairness(times)}Versions: {', '.join(packages) or 'none installed'}."
     return "\n\n".join([table(times), about])

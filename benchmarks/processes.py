@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import numpy as np
 
 from benchmarks import alternating, environments, slow_link
-from benchmarks.frameworks import AGAIN, REFERENCE, Row, Timed, known, rate, timed
+from benchmarks.frameworks import AGAIN, REFERENCE, Row, Timed, fairness, known, rate, timed
 
 ADAM = "mlp-32", "mlp-512", "mlp-4096", "convnet", "gpt"
 WORKLOADS = (*ADAM, "gossip", "diloco")
@@ -44,7 +44,7 @@ def measure(
         layouts.append((2, f", {megabits:g} Mbit/s, {milliseconds:g} ms"))
     lines = [f"| steps per second | processes | {' | '.join(HEADINGS)} |"]
     lines += ["|---" * (2 + len(HEADINGS)) + "|"]
-    again = []
+    again, measured = [], {}
     for count, link in layouts:
         slow = slow_link.between(count, milliseconds=milliseconds, megabits=megabits)
         with slow if link else nullcontext({}) as variables:
@@ -52,9 +52,12 @@ def measure(
                 rows = [row for row in ROWS if workload in row.workloads]
                 times = timed(workload, rows, rounds, workers=count, variables=variables)
                 lines.append(f"| {workload} | {count}{link} | {cells(workload, times)} |")
+                measured[f"{workload} {count}{link}"] = times
                 again.append(np.median(times.seconds["`trainer.step`"] / times.seconds["again"]))
     versions = ", ".join(environments.PACKAGES["decent_dp"])
-    return "\n".join([*lines, "", f"{alternating.noise(again)} Versions: {versions}."])
+    return "\n".join(
+        [*lines, "", f"{alternating.noise(again)} {fairness(measured)}Versions: {versions}."]
+    )
 
 
 def cells(workload: str, times: Timed) -> str:

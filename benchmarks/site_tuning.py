@@ -108,8 +108,8 @@ def train(
 
 
 def stored(folder: Path, run: Callable[..., Any], **options: Any) -> Any:
-    """The result of `run(**options)`, which is called unless the folder has it."""
-    name = json.dumps(options, sort_keys=True)
+    """The result of `run(**options)`, which is called unless the folder has it for these versions."""
+    name = json.dumps([options, platform.python_version(), jax.__version__], sort_keys=True)
     file = folder / f"{hashlib.sha256(name.encode()).hexdigest()[:16]}.json"
     if not file.exists():
         result = run(**options)

@@ -27,7 +27,8 @@ everywhere, by_worker = (NamedSharding(mesh, PartitionSpec(*axes)) for axes in (
 
 def mean(x):
     """The mean over the processes."""
-    if variant == "pmean" or work.workers.bit_count() > 1:
+    is_large = work.workers > 2 and x.nbytes > 1 << 20
+    if variant == "pmean" or work.workers.bit_count() > 1 or is_large:
         return jax.lax.pmean(x, "worker")
     for bit in range(work.workers.bit_length() - 1):
         x += jax.lax.ppermute(x, "worker", [(i, i ^ (1 << bit)) for i in range(work.workers)])

@@ -4,6 +4,8 @@ The variant is a list of words: `step` or `steps`, the method of the trainer; `h
 arrays and not placed on the devices before; `ranks`, if each worker has a process of its own.
 """
 
+import os
+
 import jax
 import jax_models
 import jax_ranks
@@ -16,6 +18,8 @@ import jaxdist as jd
 work, variant = asked()
 words = variant.split()
 if "ranks" in words:
+    # jaxdist divides the cores by itself, but takes network namespaces for separate hosts.
+    os.environ.setdefault("NPROC", str(max(1, (os.cpu_count() or 1) // work.workers)))
     jax_ranks.join()
 local = optax.sgd(LOCAL_LEARNING_RATE)
 if work.rule == "fedavg":
