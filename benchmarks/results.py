@@ -75,6 +75,9 @@ seeds, with the standard deviation. In the plots, the bands reach from the lowes
 The simulated time is that of a cluster where each step computes for {1000 * COMPUTE_SECONDS:.0f} ms and the
 network is `{NETWORK}` of `jd.network.PRESETS`.
 
+Among the digits, FedAvg, FedProx, SCAFFOLD and the cross-device config have a Dirichlet split, and exact
+diffusion and quasi-global momentum are split by label. Compare only rows with the same split.
+
 Each comparison is marked as tuned or untuned. An untuned one shows the defaults of the configs, so a gap may
 come from a setting and not from the algorithm. In a tuned one, every algorithm had equally many settings in a
 sweep with successive halving (`jaxdist sweep --halving`), and its row has the options of the winner:

@@ -80,7 +80,7 @@ METRICS = {
     "outer_jobs": (OUTER, "The number of sites that took part."),
     "outer_bytes_written": (OUTER, "The bytes that this site wrote to the shared folder."),
     "outer_bytes_read": (OUTER, "The bytes that this site read from the shared folder."),
-    "outer_seconds": (OUTER, "The duration of the outer step."),
+    "outer_seconds": (OUTER, "The duration for which training stood still for the outer step."),
     "outer_waiting_seconds": (OUTER, "The part of that duration spent waiting for other sites."),
     "outer_local_steps": (QUORUM, "The number of local steps that this site took."),
     "outer_share": (
