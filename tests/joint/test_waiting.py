@@ -188,3 +188,37 @@ def test_a_further_site_that_comes_too_late_is_warned_and_one_that_never_comes_i
         False,
         True,
     ]
+
+
+@pytest.mark.parametrize("options", [{}, {"slices": 3}, {"fragments": 2, "delay": 2}], ids=str)
+def test_a_round_does_not_list_the_rounds_before_it(options):
+    listed = []
+
+    class Counting(Site):
+        def Numbers(self, folder, site):
+            listed.extend(self.world.files[folder, site] if folder == ROUNDS else ())
+            return super().Numbers(folder, site)
+
+    world = started(rounds=100, snapshots=1000, kind=Counting, **options).run(20)
+    listed.clear()
+    assert len(world.run(300).history) > 60
+    assert not listed
+
+
+def test_a_site_that_froze_with_all_messages_does_not_decide_a_removed_round():
+    created = []
+
+    class Freezing(Site):
+        def Sum(self, number, *rest):
+            if (self.rules.site, number) == (0, 3):
+                self.frozen_until = 200
+            return super().Sum(number, *rest)
+
+        def Create(self, folder, number, record):
+            created.extend([number] * (is_new := super().Create(folder, number, record)))
+            return is_new
+
+    world = started(rounds=80, snapshots=3, deadline_seconds=5, speeds={0: 1.1}, kind=Freezing)
+    assert 3 not in world.run(199).files[ROUNDS, None]
+    assert members(world.run())[-1] == [0, 1, 2]
+    assert created == [*range(1, 81)]

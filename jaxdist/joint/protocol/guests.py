@@ -7,6 +7,7 @@ steps. It leaves that round at the same time as the others, and only then asks t
 
 from jaxdist.joint.protocol import recovery, requests, slices
 from jaxdist.joint.protocol.inbox import Inbox
+from jaxdist.joint.protocol.polling import is_decided, poll
 from jaxdist.joint.protocol.records import FORGOTTEN, Round
 from jaxdist.joint.protocol.requests import AWAY, RETIRED, ROUNDS, Procedure
 from jaxdist.joint.protocol.rules import Rules
@@ -42,8 +43,11 @@ def watch(rules: Rules, number: int, before: Round, seconds: float) -> Procedure
         (yield requests.Now()),
     )
     hosts, looked = {*before.sites} - {rules.site}, began - rules.pauses[1]
-    while max((yield requests.Numbers(ROUNDS)), default=0) < number:
-        if (now := (yield requests.Now())) - looked >= rules.pauses[1]:
+    while True:
+        is_due = (now := (yield requests.Now())) - looked >= rules.pauses[1]
+        if is_decided(number, (yield poll(number, in_doubt=is_due))):
+            break
+        if is_due:
             unable = {site for site, n in (yield requests.Announced()).items() if n > number}
             hosts, looked = {*(yield from requests.running(hosts - unable))}, now
         if len(hosts) < rules.min_sites or now - began > seconds:

@@ -12,6 +12,7 @@ from typing import Any
 from jaxdist.joint.protocol import gossip, requests, retirement, slices
 from jaxdist.joint.protocol.inbox import Inbox
 from jaxdist.joint.protocol.narration import listed
+from jaxdist.joint.protocol.polling import is_decided, poll
 from jaxdist.joint.protocol.records import FORGOTTEN, Metadata, Round, names_match
 from jaxdist.joint.protocol.requests import AWAY, MESSAGES, RETIRED, ROUNDS, Procedure, Summed
 from jaxdist.joint.protocol.rules import PATIENCE_SECONDS, Rules, poll_intervals
@@ -136,12 +137,10 @@ class Meeting:
             if {*few} <= inbox.arrived():
                 yield from inbox.fetch(range(rules.sites))
             plans = [slices.read_plan(number, self._attempt)] if rules.slices else []
-            numbers, announced, *plans = yield [
-                requests.Numbers(ROUNDS),
-                requests.Announced(),
-                *plans,
-            ]
-            if max(numbers, default=0) >= number:
+            is_late = is_overdue or now - self.began >= rules.pauses[1]
+            decision = poll(number, in_doubt=is_late or inbox.before is FORGOTTEN)
+            decision, announced, *plans = yield [decision, requests.Announced(), *plans]
+            if is_decided(number, decision):
                 return (yield requests.Read(ROUNDS, number)) or FORGOTTEN
             has_time = self.open_at > -math.inf and now - self.began > self.writing_seconds
             self.open_at, missing = now, (yield from waiting.missing(announced, now))
@@ -231,7 +230,11 @@ class Meeting:
 
     def _decide(self, proposal: Round, summed: Summed) -> Procedure[Round]:
         rules, number = self._rules, self._number
-        numbers, announced = yield [requests.Numbers(ROUNDS), requests.Announced()]
+        records = requests.Read(ROUNDS, number), requests.Read(ROUNDS, number - 1)
+        decision, before, announced = yield [*records, requests.Announced()]
+        # Records are removed oldest first, and a site that is missing here may be far ahead.
+        if decision is None and (before is None or len(proposal.sites) < rules.sites):
+            decision = yield poll(number, in_doubt=True)
         record = proposal._replace(
             by=rules.site,
             absent=sorted(
@@ -241,7 +244,7 @@ class Meeting:
             sketch=() if rules.is_gossip(number, proposal) else summed.sketch,
             earlier_sketch=self.earlier_sketch,
         )
-        if max(numbers, default=0) < number and (yield requests.Create(ROUNDS, number, record)):
+        if not is_decided(number, decision) and (yield requests.Create(ROUNDS, number, record)):
             self.open_at = yield requests.Now()
             yield [
                 requests.Announce(site, AWAY if n > AWAY else None)

@@ -7,8 +7,9 @@ the record of the round. One that finds an invalid message or slice proposes the
 
 from jaxdist.joint.protocol import gossip, requests
 from jaxdist.joint.protocol.inbox import Inbox
+from jaxdist.joint.protocol.polling import is_decided, poll
 from jaxdist.joint.protocol.records import Round
-from jaxdist.joint.protocol.requests import PLANS, ROUNDS, SLICES, Procedure
+from jaxdist.joint.protocol.requests import PLANS, SLICES, Procedure
 from jaxdist.joint.protocol.rules import Rules, poll_intervals
 from jaxdist.joint.protocol.waiting import Deaths
 from jaxdist.type_aliases import Log
@@ -50,7 +51,7 @@ class Averaging:
         while True:
             stored, decided, later = yield [
                 published(number, plan),
-                requests.Numbers(ROUNDS),
+                poll(number, in_doubt=(yield requests.Now()) - done >= rules.pauses[1]),
                 read_plan(number, plan.attempt + 1),
             ]
             if new := sorted(missing.intersection(stored)):
@@ -60,7 +61,7 @@ class Averaging:
                 if not (missing := missing.difference(new)):
                     return True
                 continue
-            if later or max(decided, default=0) >= number:
+            if later or is_decided(number, decided):
                 self._learn_from(later or plan, inbox)
                 return False
             now = yield requests.Now()
