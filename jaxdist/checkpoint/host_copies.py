@@ -8,10 +8,13 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
-import orbax.checkpoint as ocp
 
+from jaxdist.checkpoint import orbax_errors
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, host_memory
+
+with orbax_errors.raised_only():  # The import would configure the root logger.
+    import orbax.checkpoint as ocp
 
 SWITCH = "JAXDIST_ASYNC_SAVES"
 # Any host can copy a share of a state that is smaller than this, so the free memory is not checked.

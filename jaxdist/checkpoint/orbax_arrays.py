@@ -9,7 +9,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import orbax.checkpoint as ocp
 from etils import epath
 from jax.sharding import make_single_device_sharding
 
@@ -18,6 +17,9 @@ from jaxdist.errors import Refused
 from jaxdist.keys import is_key
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.type_aliases import PyTree
+
+with orbax_errors.raised_only():  # The import would configure the root logger.
+    import orbax.checkpoint as ocp
 
 # The memory that Orbax may use in addition to a state: enough for all cores of a host, and at most 3 % of the
 # state.
@@ -65,6 +67,7 @@ def targets_of(leaves: Mapping[int, Any]) -> dict[str, jax.ShapeDtypeStruct]:
     return targets
 
 
+@orbax_errors.raised_only()
 def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | None = None) -> None:
     """Writes the shards that this process stores; process 0 also writes the names and types of all arrays.
 
@@ -103,7 +106,6 @@ def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | N
     state.mkdir(parents=True, exist_ok=True)
     with (
         orbax_folders.without_patterns(state) as folder,
-        orbax_errors.raised_only(),
         _SAVING,
         chunk_shapes.of_any_length(),
     ):

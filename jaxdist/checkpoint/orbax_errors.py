@@ -49,6 +49,13 @@ def _without_unbegun_writes(warn: Callable[[Any], None], coroutine: Any) -> None
         warn(coroutine)
 
 
+@patches.wrapper
+def _unless_by_absl(configure: Callable[..., None], **options: Any) -> None:
+    """absl configures the root logger at its first record, after which the user's own call does nothing."""
+    if sys._getframe(2).f_globals.get("__name__") != "absl.logging":
+        configure(**options)
+
+
 def _silence(stack: contextlib.ExitStack) -> None:
     for name in LOGGERS:
         stack.enter_context(patches.log_filter(name, _is_unreported))
@@ -56,6 +63,7 @@ def _silence(stack: contextlib.ExitStack) -> None:
     for patch in (
         (warnings, "_warn_unawaited_coroutine", _without_unbegun_writes),
         (sys, "unraisablehook", _without_closed_loops),
+        (logging, "basicConfig", _unless_by_absl),
     ):
         consequence = "A failed save may print many lines."
         stack.enter_context(patches.replaced(*patch, consequence=consequence))

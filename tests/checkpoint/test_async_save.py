@@ -5,6 +5,8 @@ import contextlib
 import gc
 import resource
 import shutil
+import subprocess
+import sys
 import threading
 from unittest.mock import Mock
 
@@ -298,4 +300,15 @@ def test_a_state_is_restored_bit_for_bit_on_a_mesh_of_another_order(tmp_path, sa
     (expected, _), (other, _) = before.step(state, batch), after.step(loaded, batch)
     np.testing.assert_allclose(
         after.readout(other)["w"], before.readout(expected)["w"], rtol=1e-5, atol=1e-6
+    )
+
+
+@pytest.mark.medium
+def test_checkpoints_leave_the_configuration_of_logging_to_the_user(tmp_path):
+    program = """import logging, jax.numpy as jnp, jaxdist as jd, sys
+jd.checkpoint.save(sys.argv[1], 1, {"w": jnp.ones(3)})
+jd.checkpoint.restore(sys.argv[1], {"w": jnp.ones(3)})
+print(logging.root.handlers)"""
+    assert (
+        subprocess.check_output([sys.executable, "-c", program, tmp_path], timeout=120) == b"[]\n"
     )
