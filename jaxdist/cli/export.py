@@ -5,6 +5,7 @@ import dataclasses
 import json
 import re
 import tempfile
+import warnings
 from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
@@ -248,7 +249,7 @@ def _tell_of_earlier_weights(to: Path, *, is_served: bool) -> None:
 
 def _for_servers(model: "Model", to: Path, serving: Serving) -> None:
     """Writes a language model or its adapter, with the tokenizer and the chat template."""
-    from jaxdist.models.pretrained import saving
+    from jaxdist.models.pretrained import folder_writing, saving
     from jaxdist.run.export import model_folder
 
     if remark := model.metadata.get("tokenizer_remark"):
@@ -270,7 +271,9 @@ def _for_servers(model: "Model", to: Path, serving: Serving) -> None:
     if (frozen := model.metadata.get("frozen_dtype", dtype)) != dtype:
         printing.row("base weights", f"rounded to {frozen}, as in the training")
     shard_bytes = int(serving.shard_bytes or saving.SHARD_BYTES)
-    saving.save_pretrained(to, model, dtype=dtype, shard_bytes=shard_bytes)
+    with warnings.catch_warnings():  # The next lines remove or replace that copy.
+        warnings.filterwarnings("ignore", folder_writing.OLD_COPY)
+        saving.save_pretrained(to, model, dtype=dtype, shard_bytes=shard_bytes)
     if serving.transformers or serving.bfloat16:
         model_folder.remove_model(to)
     else:

@@ -178,3 +178,18 @@ def test_an_index_hides_the_second_file_of_an_earlier_export(tmp_path):
 def test_options_that_do_not_fit_the_target_are_rejected(tmp_path, to, options, message):
     with pytest.raises(jd.Refused, match=message):
         export.run(tmp_path, to=tmp_path / to, **options)
+
+
+def test_weights_whose_names_resemble_those_of_shards_are_kept(tmp_path):
+    names = ["model-best-of-5.safetensors", "model-00001-of-00002.backup.safetensors"]
+    for name in (*names, "model-00001-of-00002.safetensors"):
+        (tmp_path / name).touch()
+    jd.models.save_pretrained(tmp_path, MODEL, PARAMS)
+    assert {file.name for file in tmp_path.glob("model-*")} == {*names}
+
+
+def test_saving_over_an_export_warns_of_its_outdated_copy(tmp_path):
+    for name in ("model.json", "params.jaxdist"):
+        (tmp_path / name).touch()
+    with pytest.warns(UserWarning, match="jd.load_model still reads the earlier model"):
+        jd.models.save_pretrained(tmp_path, MODEL, PARAMS)

@@ -23,7 +23,10 @@ from jaxdist.storage.tensor_writing import Tensor
 
 Tensors = Mapping[str, Tensor]
 SHARD_BYTES = 5_000_000_000
-WEIGHT_FILE = r"model(-.*-of-.*)?\.safetensors(\.jaxdist\.tmp)?"
+WEIGHT_FILE = r"model((-new)?-\d+-of-\d+)?\.safetensors(\.jaxdist\.tmp)?"
+# `jaxdist export` stores the model once more in one of these, for `jd.load_model`.
+COPIES = {"params.safetensors", "params.jaxdist", "new_params.jaxdist"}
+OLD_COPY = "jd.load_model still reads the earlier model"
 
 
 def check_folder(folder: Path, *, is_adapter: bool) -> None:
@@ -65,6 +68,8 @@ def write_model(
     _write_texts(folder, texts, present, last=CONFIG)
     for name in [*sorted(stale), *([INDEX] if remaining == {WEIGHTS} else [])]:
         paths.unlink(folder / name, missing_ok=True)
+    if "model.json" in present and present & COPIES:
+        warnings.warn(f"{OLD_COPY} from {folder}; jaxdist export replaces that too", stacklevel=3)
 
 
 def write_adapter(folder: Path, tensors: Tensors, texts: Mapping[str, str]) -> None:
