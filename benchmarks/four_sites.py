@@ -136,7 +136,7 @@ def settings(size: Options) -> tuple[Options, Options]:
         options["learning_rate"] *= SMALL["width"] / size["width"]
         options.update(size, evaluate_every=every)
     recipe = chosen["sites"] | {"fragments": size.get("layers", 2), "save_every": every}
-    if size == LARGE:  # Its messages are larger, and three steps do not hide them.
+    if size == LARGE:  # Its messages are larger, and need more time.
         recipe["delay"] = 5
     return chosen[BASELINE], recipe
 
