@@ -153,3 +153,44 @@ def test_an_impossible_warm_start_gives_a_one_line_error(finished, tmp_path, cap
     config.write_text(text)
     assert code == 2
     assert "has changed since" in err
+
+
+WITH_DROPOUT = """
+import numpy as np
+import optax
+from flax import nnx
+
+import jaxdist as jd
+
+
+def experiment(*, dropouts: int = 0, rate: float = 0.1) -> jd.Experiment:
+    def init(key):
+        rngs = nnx.Rngs(key)
+        linear = nnx.Linear(3, 64, rngs=rngs)
+        return nnx.Sequential(linear, *(nnx.Dropout(0.5, rngs=rngs) for _ in range(dropouts)))
+
+    def loss_fn(model, batch, key):
+        y = model(batch["x"])
+        return (y**2).mean(), {"kept": (y != 0).astype(y.dtype).mean()}
+
+    examples = {"x": np.ones((64, 3), np.float32)}
+    stream = jd.data.Stream(examples, jd.data.split.iid(64, 2, seed=0), batch_size=32, seed=0)
+    task = jd.tasks.Task(init=init, loss_fn=loss_fn, stream=stream)
+    algorithm = jd.all_reduce(optax.sgd(rate))
+    return jd.Experiment(algorithm=algorithm, task=task, workers=2, steps=2, writers=())
+"""
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("before", "after"), [(0, 2), (2, 1)])
+def test_a_model_may_gain_or_lose_dropout(before, after, tmp_path, capsys):
+    config, old, new = tmp_path / "dropout.py", tmp_path / "old", tmp_path / "new"
+    config.write_text(WITH_DROPOUT)
+    code, _, err = shell(capsys, "train", config, "--dropouts", before, "--workdir", old)
+    assert code == 0, err
+    options = "--dropouts", after, "--rate", 0.0, "--workdir", new, "--init-from", old
+    code, _, err = shell(capsys, "train", config, *options)
+    assert code == 0, err
+    np.testing.assert_array_equal(*(readout(x, 2).layers[0].kernel[...] for x in (old, new)))
+    # Two layers with one key would keep a half. The standard deviation is below 0.008.
+    assert runs.lines(new)[-1]["kept"] == pytest.approx(0.5**after, abs=0.04)

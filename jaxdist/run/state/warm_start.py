@@ -6,10 +6,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.filling import arrays_for
-from jaxdist.adapter.leaves import name_of
+from jaxdist.adapter.filling import arrays_for, new_key
+from jaxdist.adapter.leaves import Name, name_of
+from jaxdist.adapter.nnx_modules import is_kind
 from jaxdist.adapter.split_model import SplitModel, entries_of
 from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.base import State
@@ -148,7 +150,7 @@ def _read_other(config: Config, folder: Path, named: str | None, log: Log) -> Co
 
 def _with_arrays(new: Any, saved: Any, config: Config) -> Any:
     """Fills the new run's model, which has its own settings and frozen parts, with the other run's arrays."""
-    stored = {name_of(entry.path): x for entry, x in entries_of(saved)}
+    stored = _with_streams_of(new, saved)
     try:
         arrays = arrays_for(new, stored, called=str(config.path), needs_keys=True)
     except Refused as error:
@@ -158,6 +160,24 @@ def _with_arrays(new: Any, saved: Any, config: Config) -> Any:
         if isinstance(new, SplitModel)
         else flatten(new).structure.merge(arrays)
     )
+
+
+def _with_streams_of(new: Any, saved: Any) -> dict[Name, Any]:
+    """The other run's arrays by name, with the NNX random streams that the new model has.
+
+    A stream holds nothing that was learned, so a model may gain or lose a `Dropout`. The key of a new stream
+    need not depend on the run's seed, because every step folds its own key into it.
+    """
+    streams = {
+        name_of(entry.path): new_key(x, i) if entry.is_stream else np.zeros(x.shape, x.dtype)
+        for i, (entry, x) in enumerate(entries_of(new))
+        if is_kind(entry.variable, "RngState")
+    }
+    return streams | {
+        name_of(entry.path): x
+        for entry, x in entries_of(saved)
+        if name_of(entry.path) in streams or not is_kind(entry.variable, "RngState")
+    }
 
 
 def _mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]] = ()) -> Mesh:
