@@ -423,6 +423,10 @@ def remedy(folder: Path) -> str:
         return "its disk is read-only: mount it for writing, or choose another folder"
     if not os.access(folder, os.W_OK | os.X_OK):
         return "you may not write there: change its permissions, or choose another folder"
+    import resource  # Windows lacks it, and `jd.execute` imports this module.
+
+    if (limit := resource.getrlimit(resource.RLIMIT_FSIZE)[0]) != resource.RLIM_INFINITY:
+        return f"raise the limit of {limit:,} bytes for a file (ulimit -f), or free some disk space"
     return "free some disk space"
 
 

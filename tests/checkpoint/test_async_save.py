@@ -136,6 +136,7 @@ def test_a_full_disk_is_reported_with_numbers_and_corrupts_nothing(tmp_path):
     with largest_file(2**16), pytest.raises(OSError, match="step 2 was not saved") as raised:
         checkpoint.save(tmp_path, 2, state)
     assert "needs 1,048,576 bytes" in str(raised.value)
+    assert "the limit of 65,536 bytes for a file (ulimit -f)" in str(raised.value)
     assert "the saved steps are [1]" in str(raised.value)
     assert checkpoint.restore(tmp_path, state).step == 1
     with saving(tmp_path) as saver, largest_file(2**16):
