@@ -209,7 +209,7 @@ def ternary() -> Compressor:
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         x = widened(flatten(x))
-        scale = jnp.abs(x).max(initial=0)
+        scale = _largest_magnitude(x)
         signs = _round(key, normalized(x, scale), 1)
         return {"values": bits.pack((signs + 1).astype(jnp.uint8), bits=2), "scale": scale}
 
@@ -226,6 +226,11 @@ def ternary() -> Compressor:
     )
 
 
+def _largest_magnitude(x: jax.Array, axis: int | None = None) -> jax.Array:
+    """A scale that carries a NaN, which integer levels cannot. XLA's maximum on CPUs may miss one."""
+    return jnp.where(jnp.isnan(x).any(axis), jnp.nan, jnp.abs(x).max(axis, initial=0))
+
+
 def _round(key: jax.Array, x: jax.Array, most: int) -> jax.Array:
     """Stochastic rounding to int32: up with a probability equal to the fractional part."""
     below = jnp.floor(x)
@@ -237,7 +242,7 @@ def _round_blocks(
     key: jax.Array, x: jax.Array, *, block: int, top: int
 ) -> tuple[jax.Array, jax.Array]:
     rows = to_rows(widened(flatten(x)), block)
-    scales = jnp.abs(rows).max(axis=1, initial=0)
+    scales = _largest_magnitude(rows, axis=1)
     levels = _round(key, normalized(rows, scales[:, None]) * top, top)
     return from_rows(levels, x.size), scales
 

@@ -184,3 +184,11 @@ def test_the_epsilon_of_the_config_is_that_of_gaussian_noise():
     delta = normal.cdf(mean / 2 - spent / mean)
     delta -= np.exp(spent) * normal.cdf(-mean / 2 - spent / mean)
     assert delta == pytest.approx(1e-3, rel=0.01)
+
+
+@pytest.mark.optimized
+def test_a_large_update_with_one_nan_is_clipped_to_zero():
+    """From 4,096 entries on, XLA on CPUs takes maxima with a library that skips NaN."""
+    params, gradient = jnp.zeros(8192), jnp.ones(8192).at[3].set(jnp.nan)
+    updates, _ = jax.jit(OPTIMIZER.update)(gradient, OPTIMIZER.init(params), params)
+    np.testing.assert_array_equal(updates, 0)

@@ -153,9 +153,9 @@ def shortened(moved: PyTree, norm: float) -> PyTree:
     leaves = jax.tree.leaves(moved)
     # Squares of large numbers would overflow.
     largest = jnp.stack([jnp.abs(x).max(initial=0).astype(float) for x in leaves]).max()
-    finite = jnp.isfinite(largest)
-    unit = jnp.where(finite & (largest > 0), largest, 1)
+    unit = jnp.where(jnp.isfinite(largest) & (largest > 0), largest, 1)
     length = optax.tree.norm(jax.tree.map(lambda x: x / unit.astype(x.dtype), moved))
+    finite = jnp.isfinite(length)  # On CPUs, `largest` may have missed a NaN.
     scale = jnp.minimum(1, norm / unit / jnp.where(length > 0, length, 1).astype(unit.dtype))
     return jax.tree.map(lambda x: jnp.where(finite, scale.astype(x.dtype) * x, 0), moved)
 
