@@ -149,7 +149,8 @@ def accuracy(
                 f"{type(scores).__name__ if returned is None else returned}: expected logits [examples, "
                 "classes]; for other metrics write jd.tasks.evaluation.mean(function, examples)"
             )
-        hits = {"accuracy": jnp.argmax(scores, -1) == batch[label]}
+        is_valid = ~jnp.isnan(scores).any(-1)  # `argmax` would take a NaN for the answer
+        hits = {"accuracy": is_valid & (jnp.argmax(scores, -1) == batch[label])}
         if top == 1:
             return hits
         if not is_count(top) or top > scores.shape[-1]:
@@ -158,7 +159,8 @@ def accuracy(
                 "classes; write top=5"
             )
         _, largest = jax.lax.top_k(scores, top)
-        return {**hits, f"top_{top}_accuracy": (largest == batch[label][..., None]).any(-1)}
+        is_among = (largest == batch[label][..., None]).any(-1)
+        return {**hits, f"top_{top}_accuracy": is_valid & is_among}
 
     return mean(
         correct,

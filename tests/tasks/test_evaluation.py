@@ -139,3 +139,11 @@ def test_a_top_that_is_no_number_of_classes_is_rejected(top):
     )
     with pytest.raises(errors.Refused, match="expected 1 to 3"):
         made.measure(PARAMS, {"x": EXAMPLES["x"], "label": np.zeros(23, np.int32)}, None)
+
+
+def test_an_example_with_a_nan_logit_is_wrong():
+    logits = np.float32([[np.nan] * 3, [np.nan, 0, 0], [1, -np.inf, 0], [1, 2, 0]])
+    examples = {"x": logits, "label": np.zeros(4, np.int32)}
+    evaluation = tasks.evaluation.accuracy(lambda params, batch: batch["x"], examples, top=2)
+    sums = evaluation.measure(None, *evaluation.batches(), None)
+    assert evaluation.compute(sums) == {"accuracy": 0.25, "top_2_accuracy": 0.5}

@@ -253,11 +253,12 @@ def metrics(predicted: np.ndarray, label: np.ndarray, texts: RatedTexts) -> dict
       label: the human ratings, or the indices of the classes.
       texts: the data set, which says whether the labels are ratings or classes.
     """
+    is_valid = ~np.isnan(predicted).any(tuple(range(1, predicted.ndim)))
     if texts.label.classes:
         guess = predicted > 0 if predicted.ndim == 1 else predicted.argmax(-1)
-        return {"accuracy": float((guess == label).mean())}
+        return {"accuracy": float((is_valid & (guess == label)).mean())}
     clear = label != texts.neutral
-    right = (predicted > texts.neutral) == (label > texts.neutral)
+    right = is_valid & ((predicted > texts.neutral) == (label > texts.neutral))
     varied = len(label) > 1 and label.std() > 0 and predicted.std() > 0
     return {
         "correlation": float(np.corrcoef(predicted, label)[0, 1]) if varied else np.nan,

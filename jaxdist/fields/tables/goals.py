@@ -76,7 +76,8 @@ def _of_classes(
     def means(params: Params, batch: Any) -> dict[str, jax.Array]:
         logits = predict(params, batch["features"])
         losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
-        return {"accuracy": logits.argmax(-1) == batch["label"], "log_loss": losses}
+        is_right = (logits.argmax(-1) == batch["label"]) & ~jnp.isnan(logits).any(-1)
+        return {"accuracy": is_right, "log_loss": losses}
 
     return named_means(
         means, examples, names, metrics=dict, better={"accuracy": "higher", "log_loss": "lower"}
