@@ -80,7 +80,7 @@ def check_fits(step: int, saved: list[Any], wanted: list[Any]) -> None:
         lost, more = sorted({*names[1]} - {*names[0]}), sorted({*names[0]} - {*names[1]})
         raise Refused(
             f"step {step} has another tree (missing: {lost[:3]}, unexpected: {more[:3]}): restore it with "
-            "the algorithm, the optax optimizer and the model that it was saved with"
+            "the algorithm, the optax optimizer and the model that it was saved with, or use a new folder"
         )
     for (name, *has), (_, *wants) in zip(saved, wanted, strict=True):
         for what, a, b in zip(("shape", "dtype"), has, wants, strict=True):

@@ -1,7 +1,7 @@
 """The interface of a compressor: encodes an array as a payload, and decodes it."""
 
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
@@ -118,7 +118,8 @@ def warn_unless_sharded(compressor: Compressor, arrays: list[Any]) -> None:
         layout.warn_of_whole(
             f"the compressor {compressor!r} does not declare shards=True, and if it gathers an array it",
             max(map(size_bytes, arrays), default=0),
-            "write jd.compress.chunked_top_k(64, chunk=4096) or jd.compress.int8(), which shard",
+            "write jd.compress.chunked_top_k(64, chunk=4096) or jd.compress.int8(), which shard; in a "
+            "compressor of your own, reshape only with jd.worker.flatten and unflatten, and declare it",
         )
 
 
@@ -129,10 +130,21 @@ def encode_leaves(compressor: Compressor, key: jax.Array, tree: PyTree) -> list[
     return [compressor.encode(jax.random.fold_in(key, i), x) for i, x in enumerate(leaves)]
 
 
+def decode_array(compressor: Compressor, payload: PyTree, like: Any) -> jax.Array:
+    """Decodes one payload, and rejects a result of another shape, which would be broadcast."""
+    decoded = compressor.decode(payload, like)
+    if jnp.shape(decoded) != like.shape:
+        raise Refused(
+            f"decode of the compressor {compressor!r} returned the shape {jnp.shape(decoded)}: expected "
+            f"{like.shape}; return an array of like.shape"
+        )
+    return decoded
+
+
 def decode_leaves(compressor: Compressor, payloads: list[PyTree], like: PyTree) -> PyTree:
     """Decodes the payloads of all leaves into a pytree like `like`."""
     leaves, structure = jax.tree.flatten(like)
-    decoded = [compressor.decode(p, x) for p, x in zip(payloads, leaves, strict=True)]
+    decoded = [decode_array(compressor, p, x) for p, x in zip(payloads, leaves, strict=True)]
     return jax.tree.unflatten(structure, decoded)
 
 
@@ -146,8 +158,13 @@ def check_ratio(example: str, value: Any) -> None:
 
 
 def check_compressor(method: str, compressor: Any) -> None:
-    """Rejects a value that is not a plain compressor, for example one with error feedback."""
+    """Rejects all but a plain compressor with a known route, for example one with error feedback."""
     if isinstance(compressor, Compressor):
+        if compressor.route not in get_args(Route):
+            raise Refused(
+                f"{method} was given the compressor {compressor!r} with route={compressor.route!r}: "
+                'expected "sum", "gather" or "exchange"'
+            )
         return
     inside = getattr(compressor, "compressor", None)
     if isinstance(inside, Compressor):

@@ -17,6 +17,7 @@ from jax import lax
 from jaxdist import keys, worker
 from jaxdist.compress.base import (
     Compressor,
+    decode_array,
     decode_leaves,
     encode_leaves,
     size_bytes,
@@ -240,7 +241,7 @@ def encode_each(compressor: Compressor, part_keys: jax.Array, x: jax.Array, part
 def decode_each(compressor: Compressor, payloads: PyTree, parts: Parts) -> jax.Array:
     """Decodes the payloads of all parts, for `unflatten`."""
     full = jax.tree.map(lambda p: p[: parts.full], payloads)
-    rows = jax.vmap(lambda p: compressor.decode(p, parts.like))(full)
+    rows = jax.vmap(lambda p: decode_array(compressor, p, parts.like))(full)
     if not parts.rest:
         return _stacked(parts, rows)
     short = _decode_short(compressor, jax.tree.map(lambda p: p[parts.full], payloads), parts)
@@ -268,7 +269,7 @@ def encode_part(compressor: Compressor, key: jax.Array, x: jax.Array, parts: Par
 
 def decode_part(compressor: Compressor, payload: PyTree, parts: Parts, me: Any) -> jax.Array:
     """Decodes the payload of part `me` (traced) into shape `[part]`, with zeros after its last entry."""
-    decoded = compressor.decode(payload, parts.like)
+    decoded = decode_array(compressor, payload, parts.like)
     if parts.rest:
         short = _with_shape(_decode_short(compressor, payload, parts), parts.like)
         decoded = jnp.where(me == parts.full, short, decoded)
@@ -297,4 +298,4 @@ def _decode_short(compressor: Compressor, payload: PyTree, parts: Parts) -> jax.
     """Decodes a padded payload of the short part into shape `[rest]`."""
     like = jax.ShapeDtypeStruct((parts.rest,), parts.like.dtype)
     unpadded = jax.tree.map(_with_shape, payload, _payload_shapes(compressor, like))
-    return compressor.decode(unpadded, like)
+    return decode_array(compressor, unpadded, like)

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
-from jaxdist.compress.base import Compressor
+from jaxdist.compress.base import Compressor, check_compressor
 from jaxdist.compress.feedback import Feedback, PowerSGD
 from jaxdist.errors import Refused
 from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
@@ -58,6 +58,7 @@ def reducer(settings: Compressor | Feedback | PowerSGD | None) -> Reducer:
             lambda tree, step: mean_bytes(tree),
         )
     if isinstance(settings, Compressor):
+        check_compressor("the algorithm", settings)
         return Reducer(
             lambda tree: Residual((), ()),
             lambda tree, residual, *, key, **given: (

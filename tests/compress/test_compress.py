@@ -5,6 +5,7 @@ import re
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 import scipy.fft
 from cases import sample
@@ -247,3 +248,28 @@ def test_non_float_arrays_are_rejected_by_name(name, x):
     compressor = CATALOGUE[name]()
     with pytest.raises(jd.Refused, match=rf"{re.escape(repr(compressor))} was given {x.dtype}"):
         compressor.encode(jax.random.key(0), jnp.asarray(x))
+
+
+@pytest.mark.medium
+@pytest.mark.optimized
+def test_a_nan_survives_in_a_large_array():
+    """From 4,096 entries on, XLA on CPUs takes maxima with a library that skips NaN."""
+    x = jnp.ones(8192).at[3].set(jnp.nan)
+    assert [name for name, make in CATALOGUE.items() if not np.isnan(row(make(), x)[3])] == []
+
+
+@pytest.mark.parametrize("route", ["sum", "gather", "exchange"])
+def test_a_decoded_array_of_another_shape_is_rejected(route):
+    mean = base.Compressor("mean", lambda _, x: x.mean(), lambda x, _: x, False, lambda _: 1, route)
+    algorithm = jd.all_reduce(optax.sgd(1.0), compressor=mean)
+    trainer = jd.execute(algorithm, lambda w, x, key: (w @ x, {}), workers=2)
+    with pytest.raises(jd.Refused, match=r"compressor mean returned the shape \(\): expected"):
+        trainer.step(trainer.init(jnp.zeros(4)), jnp.ones((2, 4)))
+
+
+def test_an_unknown_route_is_rejected():
+    misspelled = jd.compress.top_k(0.1)._replace(route="gahter")
+    with pytest.raises(jd.Refused, match="route='gahter': expected"):
+        jd.all_reduce(optax.sgd(1.0), compressor=misspelled)
+    with pytest.raises(jd.Refused, match="route='gahter': expected"):
+        jd.compress.error_feedback(misspelled)

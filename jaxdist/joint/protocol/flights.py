@@ -169,9 +169,7 @@ class Flights:
         remedy = f"delay={delay} would be enough"
         if busy > rules.period or delay >= period:
             spacing = max(math.ceil(SPARE * busy), delay // rules.fragments + 1)
-            remedy = (
-                f"that needs a compressor, or period={spacing * rules.fragments} with delay={delay}"
-            )
+            remedy = f"that needs more compression, or period={spacing * rules.fragments} with delay={delay}"
             remedy += " and steps that this period divides" * bool(
                 rules.steps % (spacing * rules.fragments)
             )

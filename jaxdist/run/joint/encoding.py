@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.compress import Compressor, Feedback
-from jaxdist.compress.base import warn_unless_sharded
+from jaxdist.compress.base import decode_array, warn_unless_sharded
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import size_bytes
@@ -23,7 +23,7 @@ def encode_delta(
             key, x = _after((errors or payloads)[-1], (key, x))
         payloads.append(compressor.encode(jax.random.fold_in(key, i), x))
         if isinstance(how, Feedback):
-            errors.append(x - compressor.decode(payloads[-1], x))
+            errors.append(x - decode_array(compressor, payloads[-1], x))
     # The result of a program can be sharded only where the devices divide it.
     layout.warn_of_whole(
         f"the part of a message of {compressor!r} whose lengths the devices do not divide",

@@ -16,6 +16,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import keys
 from jaxdist.compress import Compressor, Feedback
+from jaxdist.compress.base import decode_array
 from jaxdist.joint import host_arrays
 from jaxdist.joint.host_arrays import HostArray, HostArrays
 from jaxdist.type_aliases import PyTree
@@ -116,7 +117,7 @@ def _encode_rows(compressor: Compressor, seeds: jax.Array, rows: jax.Array) -> P
 def _decode_rows(compressor: Compressor, row: jax.ShapeDtypeStruct, payload: PyTree) -> jax.Array:
     if row.size < SHORTEST_COMPRESSED:
         return payload
-    return jax.vmap(jax.vmap(lambda x: compressor.decode(x, row)))(payload)
+    return jax.vmap(jax.vmap(lambda x: decode_array(compressor, x, row)))(payload)
 
 
 _encoded, _decoded = (
