@@ -6,7 +6,7 @@
 
 Every worker has its own copy of the model, split over the mesh axes `fsdp` and `model` by the rules of
 `jd.models.gpt_sharding`. In float32 the steps equal those on one device to 1e-5 (tests/models/test_gpt.py).
-docs/studies.md shows what larger models need on TPUs; only the default size has been trained.
+`jaxdist inspect` shows what larger models need on TPUs; only the default size has been trained.
 """
 
 from typing import Literal, NamedTuple
