@@ -13,9 +13,6 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
-# How to compute a mean over workers from their payloads. `sum`: sum payloads that were drawn with one
-# shared key. `gather`: send all payloads to all workers. `exchange`: send one part of each array to each
-# worker, which compresses the mean again.
 Route = Literal["sum", "gather", "exchange"]
 
 
@@ -31,7 +28,10 @@ class Compressor(NamedTuple):
       decode: `decode(payload, like)` -> an array with the shape and dtype of `like`.
       unbiased: whether the expectation of the decoded array, over keys, is the encoded one.
       error: `error(size)` -> a bound of the expectation of |decoded - x|^2 / |x|^2 for arrays of that size.
-      route: how to compute a mean over workers from payloads.
+      route: how to compute a mean over workers from payloads. With `"exchange"`, each worker averages one
+        slice and compresses it again. With `"gather"`, each worker decodes all payloads. With `"sum"`, all
+        workers encode with one key, and `decode` gets the mean of each floating-point array of the payloads.
+        It must be linear in them to give the mean, and all other arrays must be equal on all workers.
       sum_dtype: the dtype in which the route `sum` sends and sums payloads. None means at least float32.
       shards: whether `encode` and `decode` keep an array split over the devices of a worker, as they do with
         `jd.worker.flatten` and `jd.worker.unflatten`. If not, a large array gets a warning under FSDP.
