@@ -8,7 +8,7 @@ The clicks are synthetic: 200,000 for training, each used once, and 20,000 for t
 categories. Nothing is downloaded.
 
 The tables are sharded over the axes `fsdp` and `model` by `jd.models.dlrm_sharding`. In float32 the steps
-equal those on one device to 1e-5. Workers exchange whole tables, so large ones need a single worker or DiLoCo.
+equal those on one device to 1e-5. Workers exchange whole tables, so large ones need one worker or DiLoCo.
 `jaxdist inspect` shows what large models need on TPUs; only the default size has been trained.
 """
 
