@@ -87,7 +87,7 @@ def main(chips: tuple[str, ...] = ("v5p:2x2x4", "h100:8"), size: str = "1B") -> 
             'unit="leaf"': partial(by_jaxdist, partial(jd.sharded_all_reduce, unit="leaf")),
             "all_reduce": partial(by_jaxdist, jd.all_reduce),
             "state split by XLA": by_xla,
-            "all split by XLA (fsdp)": partial(by_jaxdist, jd.all_reduce, fsdp=len(devices)),
+            "all_reduce with fsdp": partial(by_jaxdist, jd.all_reduce, fsdp=len(devices)),
         }
         for name, lowered in steps.items():
             seen = jd.audit.inspect(lowered(rule, task, devices))
