@@ -141,9 +141,7 @@ def settings(size: Options) -> tuple[Options, Options]:
     return chosen[BASELINE], recipe
 
 
-def compare(
-    size: Options, seeds: int, megabits: float, folder: Path, *, compressed: bool = True
-) -> dict[str, list[Run]]:
+def compare(size: Options, seeds: int, megabits: float, folder: Path) -> dict[str, list[Run]]:
     """The runs of each row with the seeds from 1 on. The last two rows have only the first seed."""
     baseline, recipe = settings(size)
     variants = {
@@ -151,8 +149,6 @@ def compare(
         COMPRESSED: (4.5, {"gradients": recipe["compress"]}),
         ALONE: (0, {"workers": 1}),
     }
-    if not compressed:
-        del variants[COMPRESSED]
     rows: dict[str, list[Run]] = {name: [] for name in (BASELINE, RECIPE, *variants)}
     for seed in range(1, seeds + 1):
         sites = stored(
@@ -220,7 +216,6 @@ def measure(
     megabits: float = 40.0,
     folder: Path = FOLDER,
     plot: Path = PLOT,
-    large_compressed: bool = True,
 ) -> str:
     """Measures a table for each size, and plots the larger one.
 
@@ -230,7 +225,6 @@ def measure(
       megabits: the rate of the link, which the uploads and downloads of all sites share
       folder: keeps the finished runs
       plot: the .svg file of the plot
-      large_compressed: whether to train compressed data parallelism at the large size too
     """
     if min(small_seeds, large_seeds) < 0 or not small_seeds + large_seeds:
         raise Refused(
@@ -240,11 +234,7 @@ def measure(
     if not 0 < megabits < math.inf:
         raise Refused(f"--megabits {megabits:g}: expected a positive rate; write --megabits 40")
     sizes = (SMALL, small_seeds), (LARGE, large_seeds)
-    results = [
-        compare(size, seeds, megabits, folder, compressed=large_compressed or size == SMALL)
-        for size, seeds in sizes
-        if seeds
-    ]
+    results = [compare(size, seeds, megabits, folder) for size, seeds in sizes if seeds]
     draw(results[-1], megabits, plot)
     image = f"![Test loss against the time on a link of {megabits:g} Mbit/s](results/{plot.name})"
     about = f"The corpus is that of Python {platform.python_version()}."
