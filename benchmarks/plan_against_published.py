@@ -38,8 +38,8 @@ TENSORFLOW = {
     "ResNet-152": (60.4e6, 8 * 32, (146, 291, 565, 981)),
 }
 # Of docs/studies.md, "Killed processes": seconds of a run without kills, and with eight. It saves 180
-# times, and the next step comes 3.85 s after a kill.
-KILLED = ((92, 130), (100, 146))
+# times, and the next step comes 2.43 s after a kill.
+KILLED = ((38, 68), (40, 63))
 
 INTRODUCTION = """# Predicting step times
 
@@ -179,7 +179,7 @@ def errors_of(title: str, rows: list[tuple[str, int, float, float]]) -> str:
 
 def killed() -> list[float]:
     """The predicted seconds of the runs with kills."""
-    failures = goodput.Failures(restart_seconds=3.85, save_seconds=0.001)
+    failures = goodput.Failures(restart_seconds=2.43, save_seconds=0.001)
     return [
         calm / goodput.goodput(calm / 180, failures, per_hour=8 / wall * 3600)
         for calm, wall in KILLED
