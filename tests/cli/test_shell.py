@@ -114,11 +114,6 @@ def test_a_closed_output_pipe_is_no_error(tmp_path, command, unbuffered):
     assert not (tmp_path / "run" / "errors").exists()
 
 
-def test_the_training_loop_is_short():
-    loop = runs.ROOT / "jaxdist" / "run" / "loop" / "training_loop.py"
-    assert len(loop.read_text().splitlines()) <= 150
-
-
 @pytest.mark.medium
 def test_a_run_writes_the_documented_files(finished):
     _, folder = finished

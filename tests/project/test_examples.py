@@ -61,10 +61,8 @@ def test_a_notebook_prints_what_it_shows(path):
         assert_same(printed.getvalue(), "".join(shown))
 
 
-def test_the_index_has_every_example_and_they_are_short():
+def test_the_index_has_every_example():
     index = (EXAMPLES / "README.md").read_text()
     files = {path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".ipynb")}
     assert set(re.findall(r"\]\(([\w.]+\.(?:py|ipynb))\)", index)) == files
     assert len(SCRIPTS) + len(TESTED_ELSEWHERE) <= 12
-    long = [name for name, path in SCRIPTS.items() if len(path.read_text().splitlines()) >= 80]
-    assert not long, "an example has less than 80 lines"

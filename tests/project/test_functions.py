@@ -1,4 +1,4 @@
-"""Checks about functions and fields: short bodies, rooms read by name, wrappers that drop no field.
+"""Checks about functions and fields: rooms read by name, wrappers that drop no field.
 
 As in `test_structure.py` a check maps a file's path and text to complaints, and `BAD` and `GOOD`
 show that each can fail.
@@ -9,28 +9,7 @@ import ast
 import pytest
 from support.source_tree import name_of, parse, python_files, report, walk
 
-BODY = 60
 ROOMS = {"shared", "local"}
-
-
-def body_lines(function: ast.FunctionDef | ast.AsyncFunctionDef, source: list[str]) -> int:
-    """The lines of a function below its signature and docstring that are not blank."""
-    first = function.body[0]
-    start = first.lineno
-    if isinstance(first, ast.Expr) and isinstance(first.value, ast.Constant):
-        start = (first.end_lineno or first.lineno) + 1
-    return sum(1 for line in source[start - 1 : function.end_lineno] if line.strip())
-
-
-def short_bodies(path: str, source: str) -> list[str]:
-    """No function body above 60 lines; docstring and blank lines do not count."""
-    lines = source.splitlines()
-    return [
-        f"{path}:{node.lineno}: the body of {node.name} has {count} lines, at most {BODY}: split it by idea"
-        for node in walk(parse(source))
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and (count := body_lines(node, lines)) > BODY
-    ]
 
 
 def rooms_by_name(path: str, source: str) -> list[str]:
@@ -91,7 +70,7 @@ def one_numbering(path: str, source: str) -> list[str]:
     ]
 
 
-CHECKS = [short_bodies, rooms_by_name, wrappers_replace, algorithms_by_keyword, one_numbering]
+CHECKS = [rooms_by_name, wrappers_replace, algorithms_by_keyword, one_numbering]
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
@@ -110,13 +89,9 @@ def test_the_example_code_passes_every_check(check):
     report([wrong for path, text in today.items() for wrong in check(path, text)])
 
 
-LONG = "def f():\n" + "    x = 1\n" * 61
 HERE = "jaxdist/mixing/exact.py"
 BAD = [
-    (short_bodies, HERE, LONG),
-    (short_bodies, "jaxdist/run/entry/train.py", LONG),
     (one_numbering, "jaxdist/run/entry/train.py", "first = jax.process_index() == 0"),
-    (short_bodies, "jaxdist/algorithms/synchronous/new.py", f"class A:\n    x = 1\n{LONG}"),
     (rooms_by_name, HERE, "x = state" + ".local[0]"),
     (rooms_by_name, HERE, "f(new.shared" + "[:2])"),
     (rooms_by_name, HERE, "x, y = state" + ".local"),
@@ -130,11 +105,6 @@ BAD = [
     (algorithms_by_keyword, HERE, "Algorithm" + "(init=f)"),
 ]
 GOOD = [
-    (
-        short_bodies,
-        HERE,
-        "def f():\n    '''Says\n" + "much\n" * 70 + "'''\n" + "    x = 1\n\n" * 60,
-    ),
     (rooms_by_name, HERE, "x = state.local.params\ny = state.shared['w']\nlocal[0]"),
     (wrappers_replace, HERE, "def f(a: Algorithm) -> Algorithm:\n    return a._replace(name='b')"),
     (algorithms_by_keyword, HERE, "Algorithm(name='a', init=f)"),

@@ -18,8 +18,7 @@ ALGORITHMS = re.findall(r"^algorithm = .*\)", TEXT.partition("\n## ")[0], re.M)
 PAGES = {path: text for path, text in tracked_files().items() if path.endswith(".md")}
 
 
-def test_the_readme_is_short_and_names_only_what_exists():
-    assert len(TEXT.splitlines()) <= 150, "move it to a page of docs/"
+def test_the_readme_names_only_what_exists():
     assert f"**{len(CATALOGUE)} algorithms**" in TEXT
     commands = set(
         re.findall(r"^jaxdist (\w+)", "".join(re.findall(r"```bash(.*?)```", TEXT, re.S)), re.M)

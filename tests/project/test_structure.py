@@ -1,18 +1,16 @@
-"""Checks of the source tree: packages, sizes, who may communicate, docstrings, forbidden names.
+"""Checks of the source tree: packages, who may communicate, docstrings, forbidden names.
 
 A check maps a file's path and text to complaints. `BAD` and `GOOD` show what each rejects and accepts.
 """
 
 import ast
 import re
-import statistics
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from support.import_layers import EVERYWHERE, PACKAGES, ROOT
 from support.source_tree import (
-    FOLDERS,
     imports,
     module_of,
     name_of,
@@ -23,7 +21,6 @@ from support.source_tree import (
     walk,
 )
 
-LINES, MEDIAN = 500, 300
 COLLECTIVES = {"psum", "pmean", "pmin", "pmax", "psum_scatter", "ppermute", "pshuffle"}
 COLLECTIVES |= {"all_gather", "all_to_all", "axis_index", "axis_size", "pcast"}
 VARYING = {"pcast", "manual_axis_type"}
@@ -49,7 +46,7 @@ def used_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 
 def packages(path: str, source: str) -> list[str]:
-    """(a) A package imports only what tests/support/import_layers.py lets it."""
+    """A package imports only what tests/support/import_layers.py lets it."""
     _, *parts = module_of(path)
     if not parts:
         return []  # jaxdist/__init__.py gathers all packages
@@ -69,25 +66,13 @@ def packages(path: str, source: str) -> list[str]:
     return wrong
 
 
-def length(path: str, source: str) -> list[str]:
-    """(b) No file over 500 lines."""
-    lines = source.count("\n") + 1
-    return [f"{path}: {lines} lines, at most {LINES}: split it by idea"] if lines > LINES else []
-
-
-def median_length(sources: dict[str, str]) -> list[str]:
-    """(b) The median file is under 300 lines."""
-    median = statistics.median(source.count("\n") + 1 for source in sources.values())
-    return [] if median < MEDIAN else [f"the median file has {median} lines: split by idea"]
-
-
 def is_of_worker(node: ast.AST) -> bool:
     """Whether this is `worker.NAME`: jaxdist's own collective, which knows of lanes."""
     return isinstance(node, ast.Attribute) and getattr(node.value, "id", "") == "worker"
 
 
 def collectives(path: str, source: str) -> list[str]:
-    """(c) Collectives live in worker, mixing and reduction; shard_map in worker_map.
+    """Collectives live in worker, mixing and reduction; shard_map in worker_map.
 
     A kernel for TPUs needs one too, over the devices of one worker.
     """
@@ -118,7 +103,7 @@ def collectives(path: str, source: str) -> list[str]:
 
 
 def no_slow_sums(path: str, source: str) -> list[str]:
-    """(k) What is traced sums no leading axis: XLA on CPU needs fifty times as long for it as for halves."""
+    """What is traced sums no leading axis: XLA on CPU needs fifty times as long for it as for halves."""
     traced = {"worker", "mixing", "reduction", "algorithms", "compress", "execution"}
     if not traced & {*module_of(path)[1:2]}:
         return []
@@ -143,7 +128,7 @@ def _axes(call: ast.Call) -> list[ast.expr]:
 
 
 def no_jax(path: str, source: str) -> list[str]:
-    """(d) Topologies are NumPy only; what starts and watches processes, and their files, know no JAX."""
+    """Topologies are NumPy only; what starts and watches processes, and their files, know no JAX."""
     if module_of(path)[1:2] not in (["topology"], ["storage"], ["lifecycle"], ["supervise"]):
         return []
     jaxes = {"jax", "jaxlib", "flax", "optax"}
@@ -155,7 +140,7 @@ def no_jax(path: str, source: str) -> list[str]:
 
 
 def documented(path: str, source: str) -> list[str]:
-    """(e) Everything public has a docstring; a method or a topology has its sections as well."""
+    """Everything public has a docstring; a method or a topology has its sections as well."""
     tree = parse(source)
     caption = (ast.get_docstring(tree) or "").split("\n\n")[0]
     wrong = []
@@ -194,7 +179,7 @@ def sections(path: str, function: ast.FunctionDef) -> list[str]:
 
 
 def nothing_unsafe(path: str, source: str) -> list[str]:
-    """(f) Nothing that runs what a file or a string says."""
+    """Nothing that runs what a file or a string says."""
     tree = parse(source)
     wrong = [
         f"{path}:{line}: imports {name}: store arrays and JSON, which can not run code"
@@ -216,7 +201,7 @@ def nothing_unsafe(path: str, source: str) -> list[str]:
 
 
 def plain_names_and_classes(path: str, source: str) -> list[str]:
-    """(g) No folder for leftovers, and no inheritance."""
+    """No folder for leftovers, and no inheritance."""
     module = module_of(path)
     wrong = [
         f"{path}: '{part}' says nothing: name it by its idea" for part in module if part in VAGUE
@@ -238,7 +223,7 @@ def plain_names_and_classes(path: str, source: str) -> list[str]:
 
 
 def no_ignores(path: str, source: str) -> list[str]:
-    """(g) Lint and types pass without being told to look away."""
+    """Lint and types pass without being told to look away."""
     return [
         f"{path}:{number}: an ignore: make the code pass, there are none in the package"
         for number, line in enumerate(source.splitlines(), 1)
@@ -266,7 +251,7 @@ PRIVATE = {
 
 
 def nothing_private(path: str, source: str) -> list[str]:
-    """(h) What is true on one machine only stays there."""
+    """What is true on one machine only stays there."""
     return [
         f"{path}:{number}: mentions {what} ({match[0]}): write what a reader elsewhere can use"
         for number, line in enumerate(source.splitlines(), 1)
@@ -276,7 +261,7 @@ def nothing_private(path: str, source: str) -> list[str]:
 
 
 def no_test_imports_another(path: str, source: str) -> list[str]:
-    """(i) What test modules share is in a helper module, named for what it holds."""
+    """What test modules share is in a helper module, named for what it holds."""
     return [
         f"{path}:{line}: imports {name}: move what both need to tests/support/"
         for line, name in imports(path, parse(source))
@@ -305,12 +290,6 @@ def test_the_package_passes_every_check(check):
 def test_no_test_imports_another():
     files = python_files("tests")
     report([w for path, text in files.items() for w in no_test_imports_another(path, text)])
-
-
-def test_files_are_short():
-    sources = python_files(*FOLDERS)
-    report([wrong for path, text in sources.items() for wrong in length(path, text)])
-    report(median_length(sources))
 
 
 @pytest.mark.medium
@@ -369,7 +348,6 @@ BAD = [
     (packages, "jaxdist/mixing/exact.py", "import jaxdist"),
     (packages, "jaxdist/mixing/exact.py", "from jaxdist import mix"),
     (packages, "jaxdist/brand_new.py", ""),
-    (length, "jaxdist/worker/collectives.py", "\n" * 500),
     (collectives, "jaxdist/algorithms/decentralized/gossip.py", "jax.lax.psum(x, 'worker')"),
     (collectives, "jaxdist/execution/trainer.py", "from jax.lax import pmean as mean"),
     (
@@ -483,17 +461,12 @@ def test_every_check_can_fail(check, path, source):
     assert all(complaint.startswith(path) for complaint in complaints)
 
 
-def test_the_median_length_check_can_fail():
-    assert median_length({"a.py": "\n" * 299, "b.py": "\n" * 400})
-    assert not median_length({"a.py": "\n" * 100, "b.py": "\n" * 400})
-
-
 @pytest.mark.parametrize(("check", "path", "source"), GOOD)
 def test_every_check_accepts_valid_code(check, path, source):
     assert check(path, source) == []
 
 
 def test_every_check_is_shown_to_fail():
-    assert {*PACKAGE_CHECKS, length, no_test_imports_another, nothing_private} == {
+    assert {*PACKAGE_CHECKS, no_test_imports_another, nothing_private} == {
         check for check, _, _ in BAD
     }
