@@ -85,14 +85,16 @@ def checked(seed):
     ((last, is_early),) = ends
     assert last == len(models) - 1, "two models"
     apart = max(math.dist(x.outer, models[last]) for x in results)
-    assert apart <= 11 * TOLERANCE * bool(world.seen["drift"]) + 1e-9, "wrong model"
+    max_drift = 11 * TOLERANCE if world.seen["drift"] else 0.0
+    assert apart <= max_drift + 1e-9, "wrong model"
     verdicts = world.files[VERDICTS, None]
     assert [n for n, x in verdicts.items() if x.stop] == [last] * is_early, "a stop is ignored"
     assert is_early or {x.step for x in results} == {world.rules.steps}
     assert all(x == verdicts[n] for site in world.sites for n, x in site.verdicts.items())
-    assert may_differ or all(len({*x.metrics.values()}) <= 1 for x in verdicts.values()), (
-        "two models"
-    )
+    # A site may report an evaluation of a model that has drifted, and leave before it is repaired.
+    for verdict in verdicts.values():
+        evaluated = verdict.metrics.values()
+        assert not evaluated or max(evaluated) - min(evaluated) <= max_drift, "two models"
     errors = [error for site in world.sites for error in site.errors]
     assert all("min_sites" in error for error in errors), errors
     late = sum(x.late for x in world.history[last].totals)
@@ -110,6 +112,10 @@ def test_all_sites_end_with_the_model_that_the_records_describe():
             raise
     assert all(seen[kind] > SCHEDULES / 20 for kind in (*FAULTS, "early", "too_few", "late")), seen
     assert seen["lost"] < SCHEDULES / 200
+
+
+def test_an_evaluation_may_include_a_site_that_drifted_and_left():
+    assert checked(1152)["drift"]
 
 
 def test_a_schedule_replays_from_its_seed():
