@@ -33,6 +33,7 @@ import jax
 import pytest
 from harness import blank_plots, forking
 from hypothesis import settings
+from jax.extend.backend import get_backend
 
 pytest_plugins = ["harness.ci_coverage", "harness.rotation"]
 collect_ignore = ["tests/harness/fork_server.py"]  # It is a script that imports its neighbors.
@@ -49,6 +50,8 @@ jax.config.update("jax_numpy_dtype_promotion", "strict")
 CACHE = os.environ.get("TESTS_CACHE_DIR", f"{os.environ['XDG_STATE_HOME']}/compiled")
 jax.config.update("jax_compilation_cache_dir", CACHE)
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
+MAX_CACHED_PROGRAMS = 600
+PROGRAMS_IN_USE = pytest.StashKey[int]()
 
 # There is no deadline, because the first example compiles. Fixed examples make a failure repeatable.
 settings.register_profile("jaxdist", deadline=None, derandomize=True, print_blob=True)
@@ -99,15 +102,30 @@ def pytest_runtest_setup(item):
 
     Compiling is faster without LLVM's optimizations. Processes get the choice from their environment.
     """
-    # What earlier tests have left in JAX's caches is not searched for garbage again.
-    gc.collect()
-    gc.freeze()
+    _free_earlier_programs(item.config)
     marks = {mark.name for mark in item.iter_markers()}
     jax.config.update("jax_disable_most_optimizations", "optimized" not in marks)
     os.environ["JAX_DISABLE_MOST_OPTIMIZATIONS"] = str(int("optimized" not in marks))
     fresh = "fresh_interpreter" in marks or item.config.option.no_fork or sys.platform != "linux"
     forks = "processes" in marks and marks & {"medium", "slow"} and not fresh
     subprocess.Popen = forking.Popen if forks else forking.USUAL
+
+
+def _free_earlier_programs(config):
+    """Clears JAX's caches after every few hundred programs.
+
+    A cached program keeps its MLIR context, which takes over a megabyte and slows every later lowering.
+    """
+    live_programs = get_backend().live_executables
+    if len(live_programs()) > config.stash.get(PROGRAMS_IN_USE, 0) + MAX_CACHED_PROGRAMS:
+        jax.clear_caches()
+        gc.unfreeze()
+        gc.collect()
+        config.stash[PROGRAMS_IN_USE] = len(live_programs())
+
+    # Until then, what earlier tests have left is not searched for garbage again.
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture
