@@ -22,6 +22,7 @@ LOANS = "--file loans.csv --label defaulted --by branch --learning-rate 1 --loca
 NOVEL = "--file novel.txt --model gpt --lora 2 --context 16 --method all_reduce"
 # By the release whose `features.py` has them.
 FEATURES = {
+    "031aeef": "progress after_update",
     "b35e487": "spikes one_bit spread_fragments frozen_by_glob ema_of_all sharded_and_clipped",
     "5736411": """
         module module_with_state module_frozen module_personal mask_by_attribute mask_by_key personal ema
@@ -46,14 +47,14 @@ STOPPED = {
 }
 
 
-def kill_at(step, run):
-    """Kills this process when it asks for later batches, as soon as the checkpoint of a step is complete."""
+def kill_at(step, *files):
+    """Kills this process when it asks for the batches after a step, as soon as some files exist."""
     import jaxdist as jd
 
     def dying(method):
         def asked(self, first, *others, **options):
             if first >= step:
-                wait_for(step, run)
+                wait_for(*files)
                 os.kill(os.getpid(), signal.SIGKILL)
             return method(self, first, *others, **options)
 
@@ -64,9 +65,14 @@ def kill_at(step, run):
     )
 
 
-def wait_for(step, run):
-    """Waits until the checkpoint of a step is complete."""
-    while not (run / "checkpoints" / str(step) / "manifest.json").exists():
+def manifest_file(run, step):
+    """The file that exists once the checkpoint of a step is complete."""
+    return Path(run, "checkpoints", str(step), "manifest.json")
+
+
+def wait_for(*files):
+    """Waits until some files exist."""
+    while not all(file.exists() for file in files):
         time.sleep(0.005)
 
 
@@ -114,7 +120,8 @@ def killed_runs():
     config, results = Path("configs/small.py").resolve(), {}
 
     def make(name, train):
-        in_child(partial(kill_at, STOP, Path(name)), partial(train, name), code=-signal.SIGKILL)
+        kill = partial(kill_at, STOP, manifest_file(name, STOP))
+        in_child(kill, partial(train, name), code=-signal.SIGKILL)
         keep(name)
         in_child(partial(train, f"whole_{name}"))
         return lines(f"whole_{name}")
@@ -151,7 +158,7 @@ def stopped_runs():
         if name == "elastic":
             launched = [sys.executable, "-m", "jaxdist", *LAUNCH, *words, name]
             with subprocess.Popen(launched) as job:
-                wait_for(STOP, Path(name))
+                wait_for(manifest_file(name, STOP))
                 job.terminate()
         else:
             in_child(stop, partial(shell, *words, name))
@@ -159,7 +166,14 @@ def stopped_runs():
         results[name] = compare(name)
     keep(*results)
     for folder, (*_, runs) in MEETINGS.items():
-        in_child(stop, partial(meet, folder))
+        if folder == "in_flight":
+            # Round 4 is sent at step 7, and applied at step 10.
+            messages = [Path(folder, "messages", site, "4.head") for site in "01"]
+            checkpoints = [manifest_file(run, STOP) for run in runs]
+            kill = partial(kill_at, STOP, *messages, *checkpoints)
+            in_child(kill, partial(meet, folder), code=-signal.SIGKILL)
+        else:
+            in_child(stop, partial(meet, folder))
         keep(folder, *runs)
         shutil.rmtree(folder)
         in_child(partial(meet, folder, "whole_"))
@@ -167,6 +181,32 @@ def stopped_runs():
     in_child(partial(shell, "export", "whole_table", "--to", "exported"))
     keep("exported")
     return results
+
+
+def private_run():
+    """Stops a run of DP-SGD. Its noise is secret, so only its model and its epsilon can be compared."""
+    from stored_runs import lines, model_of, script
+
+    train = partial(script, "private", "configs/031aeef/features.py", feature="private")
+    in_child(partial(stop_after, 3), train)
+    keep("private")
+    shutil.copy("data.ledger", "stored")
+    stopped_model = result(model_of, "private")
+
+    in_child(train)
+    return {"private": {"stopped_model": stopped_model, "epsilon": lines("private")[-1]["epsilon"]}}
+
+
+def stopped_loops():
+    """Stops two loops of `jd.Site`; returns their weights when nobody stops them."""
+    from stored_runs import LOOP_STOP, train_loops
+
+    for folder in ("own_loop", "whole_loop"):
+        Path(folder, "shared").mkdir(parents=True)
+    in_child(partial(train_loops, "own_loop", LOOP_STOP))
+    keep("own_loop")
+    _, weights = result(train_loops, "whole_loop")[0]
+    return {"own_loop": {"weights": weights}}
 
 
 def make(release):
@@ -180,7 +220,9 @@ def make(release):
     # Copies, for a run records where its config is.
     shutil.copytree(HERE.parent / "configs", "configs")
     stored_runs.unpack_data(Path())
-    write(folder / "expected.json", killed_runs() | stopped_runs())
+    write(
+        folder / "expected.json", killed_runs() | stopped_runs() | private_run() | stopped_loops()
+    )
     with tarfile.open(folder / "runs.tar.xz", "w:xz", preset=9) as archive:
         for run in sorted(Path("stored").iterdir()):
             archive.add(run, run.name)

@@ -5,7 +5,9 @@ Each folder here is named by the commit of a release:
 runs.tar.xz     the folders of runs; earlier releases have an archive for each. One of each family of methods
                 was killed after step 8 of 12, `script` too, which is one of `jd.train`; `complete` was not,
                 and `sweep` has four runs. Those of `STOPPED` in `make_stored.py` were asked to stop, as were
-                the jobs of `MEETINGS`; `exported` is the model of a table
+                the jobs of `MEETINGS`; `exported` is the model of a table. The sites of `in_flight` were
+                killed after they had sent a message and before they applied it. `private` is a stopped run
+                of DP-SGD with its `data.ledger`, and `own_loop` holds two stopped loops of `jd.Site`
 model.*         exports of the run `complete`
 expected.json   metrics and parameters of the same runs of that release when nobody ends them
 leaves.json     the format of the checkpoints, and path, shape and dtype of every leaf in the state of every
@@ -37,7 +39,7 @@ from jaxdist.storage.metric_records import MEASURED, read_metrics
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in HERE.glob("*/expected.json"))
 FAMILIES = ("synchronous", "sharded", "local", "gossip", "asynchronous", "federated")
-WITHOUT_CONFIG = ("script", "sweep", "exported")
+WITHOUT_CONFIG = ("script", "sweep", "exported", "own_loop", "data.ledger")
 STEPS, STOP, WORKERS = 12, 8, 8
 LAUNCH = ("launch", "--processes", "2", "--min", "1", "--max", "2", "--address", "127.0.0.1", "--")
 FEATURES = "5736411/features.py"
@@ -47,7 +49,10 @@ MEETINGS = {
     "sites": ("b5f7793/sites.py", {}, ("site_0", "site_1")),
     "quorum_of_all": (FEATURES, {"feature": "module_in_diloco"}, ("member_0", "member_1")),
     "quorum_of_one": (FEATURES, {"quorum": 1}, ("first_member",)),
+    "in_flight": ("031aeef/features.py", {"feature": "in_flight"}, ("sender_0", "sender_1")),
+    "sealed": ("031aeef/features.py", {"feature": "sealed_slices"}, ("owner_0", "owner_1")),
 }
+LOOP_STOP = 7  # within a round, and one round after a snapshot
 
 
 def expected(release):
@@ -118,6 +123,12 @@ def meet(folder, prefix=""):
     config, options, runs = MEETINGS[folder]
     train = partial(script, config=HERE.parent / "configs" / config, folder=folder, **options)
     together(*(partial(train, f"{prefix}{run}", job=job) for job, run in enumerate(runs)))
+
+
+def train_loops(folder, stop_at=None):
+    """Trains or resumes two loops of `jd.Site`; returns the first step and the last weights of each."""
+    train = runpy.run_path(str(HERE.parent / "configs/031aeef/own_loop.py"))["train"]
+    return together(*(partial(train, folder, number, stop_at) for number in range(2)))
 
 
 def assert_same(then, now):

@@ -5,7 +5,9 @@ import json
 import jax
 import pytest
 from stored_runs import (
+    HERE,
     LAUNCH,
+    LOOP_STOP,
     MEETINGS,
     RELEASES,
     assert_same,
@@ -13,7 +15,9 @@ from stored_runs import (
     lines,
     meet,
     model_of,
+    script,
     shell,
+    train_loops,
     unpack,
     unpack_data,
 )
@@ -29,6 +33,8 @@ STOPPED = [
 ]
 JOINT = sorted({(x, JOBS[name]) for x in RELEASES for name in expected(x) if name in JOBS})
 LATER = sorted({release for release, _ in STOPPED})
+# These sites count the bytes that they write, and a restart does not count a message that is there already.
+STOPPED_AFTER_SENDING = ("in_flight", "sealed")
 
 
 @pytest.fixture(autouse=True)
@@ -83,5 +89,31 @@ def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tm
         then = expected(release)[name]
         # Without the line of an outer step at which a job was stopped: it is taken after the start.
         whole = [{k: v for k, v in x.items() if "outer" not in k} for x in then["lines"]]
+        if folder in STOPPED_AFTER_SENDING:
+            whole = [{k: v for k, v in x.items() if k != "bytes_sent"} for x in whole]
         assert_same(whole, lines(run))
         assert_same(then["end"], model_of(run))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("release", [x for x in RELEASES if "own_loop" in expected(x)])
+def test_stopped_loops_resume_like_uninterrupted_loops(release, tmp_path):
+    unpack(release, "own_loop", tmp_path)
+    for first_step, weights in train_loops("own_loop"):
+        assert first_step == LOOP_STOP
+        assert_same(expected(release)["own_loop"]["weights"], weights)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("release", [x for x in RELEASES if "private" in expected(x)])
+def test_a_ledger_still_counts_and_its_run_spends_the_rest(release, tmp_path):
+    config = HERE.parent / "configs/031aeef/features.py"
+    run, _ = unpack(release, "private", tmp_path)
+    unpack(release, "data.ledger", tmp_path)
+    then = expected(release)["private"]
+    assert_same(then["stopped_model"], model_of(run))
+    with pytest.raises(jd.Refused, match="has spent epsilon"):
+        script("another", config, feature="private")
+
+    assert script(run, config, feature="private") == 16
+    assert_same(then["epsilon"], lines(run)[-1]["epsilon"])
