@@ -35,7 +35,6 @@ from harness import blank_plots, forking
 from hypothesis import settings
 from jax.extend.backend import get_backend
 
-pytest_plugins = ["harness.ci_coverage", "harness.rotation"]
 collect_ignore = ["tests/harness/fork_server.py"]  # It is a script that imports its neighbors.
 
 # With the thresholds of Python, collecting garbage took 7 % of the time of all tests: JAX keeps many objects.

@@ -1,4 +1,4 @@
-# The quick checks, which any fork can run. `.ci/run` has all of them.
+# The quick checks for every change, and every test case once a week. Any fork can run them.
 name: CI
 
 on:
@@ -57,3 +57,21 @@ jobs:
           python-version: "3.13"
       - run: pip install '.[test]'
       - run: python -m pytest -n 2
+
+  full:
+    name: Every case, part ${{ matrix.part }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [1, 2, 3, 4, 5, 6, 7, 8]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: .ci/full ${{ matrix.part }}/${{ strategy.job-total }}

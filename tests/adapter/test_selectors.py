@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from flax import nnx
 
 import jaxdist as jd
@@ -118,7 +119,10 @@ def decay(mask):
 @pytest.mark.parametrize("stateful", [False, True])
 @pytest.mark.parametrize(
     "options",
-    [{}, {"frozen": nnx.LoRAParam}, {"personal": "out"}, {"algorithm": jd.sharded_all_reduce}],
+    one_in(
+        3,
+        [{}, {"frozen": nnx.LoRAParam}, {"personal": "out"}, {"algorithm": jd.sharded_all_reduce}],
+    ),
 )
 def test_select_picks_the_same_arrays_whatever_else_the_model_has(stateful, options):
     def make():

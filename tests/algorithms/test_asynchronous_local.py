@@ -94,7 +94,7 @@ def test_a_quorum_of_all_is_diloco_at_the_pace_of_the_slowest(x64):
     np.testing.assert_allclose(state.shared.params, diloco.shared.params, rtol=1e-12)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_single_steps_of_plain_sgd_are_downpour(x64):
     clock = jd.clock.lognormal(4, sigma=0.7, seed=0)
     local = jd.asynchronous_local(optax.sgd(0.1), optax.sgd(1.0), clock=clock, local_steps=1)

@@ -281,6 +281,7 @@ def test_power_sgd_sends_what_it_declares():
     assert algorithm.bytes_per_step(params, 5) == 4 * (2 * (6 + 4) + 3 + 2 * (8 + 9))
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_the_residual_follows_a_learning_rate_that_changes(x64, standard_promotion):
     """With the schedule given, it is error feedback with the learning rate inside the residual."""

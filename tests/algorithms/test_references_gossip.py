@@ -176,6 +176,7 @@ EXACT = [
 ]
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize(("name", "arguments"), sample(EXACT, EXACT[::3]))
 def test_exact_methods_reach_the_minimizer(name, arguments):
     assert far(REFERENCES[name](QUIET, 900, X0, **arguments), QUIET.minimiser) < 1e-8

@@ -68,6 +68,7 @@ def test_multi_krum_averages_the_best_messages(x64):
     assert_follows(jd.all_reduce(SGD, reducer=ours), "all_reduce", mean=theirs)
 
 
+@pytest.mark.essential
 @pytest.mark.medium
 @pytest.mark.parametrize("aggregator", sample([*AGGREGATORS], ["centered_clipping"]))
 def test_diloco_with_an_aggregator_equals_its_recursion(x64, aggregator):

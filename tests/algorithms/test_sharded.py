@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from trajectories import mesh_of
 
 import jaxdist as jd
@@ -262,7 +263,7 @@ NOT_ELEMENTWISE = {
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", NOT_ELEMENTWISE)
+@pytest.mark.parametrize("name", one_in(4, NOT_ELEMENTWISE))
 def test_sharded_all_reduce_equals_all_reduce_for_optimizers_that_see_more_than_an_element(
     x64, standard_promotion, name
 ):

@@ -143,7 +143,7 @@ def test_declared_bytes_are_those_of_the_program(names, compressor):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), sample([(2, 3), (6, 4), (3, 16)], [(2, 3)]))
 def test_a_resize_loses_nothing_of_the_optimizer(x64, old, new):
     def resized(algorithm):

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import sample
+from cases import one_in, sample
 from trajectories import mesh_of
 
 import jaxdist as jd
@@ -177,7 +177,7 @@ OPTIONS = {
 
 
 @pytest.mark.parametrize("optimizer", [ADAMW, MUON], ids=["adamw", "muon"])
-@pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.parametrize("name", one_in(3, OPTIONS))
 def test_totals_work_with_the_options_of_a_step(x64, name, optimizer):
     assert_equals_all_reduce(optimizer, "element", start(), **OPTIONS[name]())
 
@@ -195,7 +195,7 @@ BY_RANK = optax.chain(
 
 @pytest.mark.parametrize(
     ("optimizer", "by_leaf"),
-    [(BY_RANK, [False, True, False]), (MUON, [True] * 3), (ADAMW, [False] * 3)],
+    one_in(3, [(BY_RANK, [False, True, False]), (MUON, [True] * 3), (ADAMW, [False] * 3)]),
     ids=["by rank", "muon", "adamw"],
 )
 def test_checkpoints_and_resizes_lose_nothing(x64, tmp_path, optimizer, by_leaf):

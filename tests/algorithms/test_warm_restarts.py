@@ -49,6 +49,7 @@ def test_no_residual_grows_until_the_learning_rate_returns(standard_promotion, n
     assert max(away[-2:]) < bound
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_the_residuals_of_one_bit_adam_shrink_where_the_learning_rate_rises(
     x64, standard_promotion

@@ -19,7 +19,7 @@ def test_gossip_converges_at_the_rate_of_beyond_spectral_gap(graph, rate):
     assert spectral_gap.measured_rate(graph, runs=40)[0] == pytest.approx(rate, abs=0.003)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("figure", "name"), [key for key in relaysgd.PUBLISHED if key[1] != "gossip"]
 )

@@ -47,6 +47,11 @@ def sample(names, default):
     ]
 
 
+def essential_if(condition, *values):
+    """A case of a slow test, which `.ci/run` runs if the condition holds."""
+    return pytest.param(*values, marks=[pytest.mark.essential] if condition else [])
+
+
 def one_in(count, names):
     """Parameters: one in so many by default, the others in the slow lane."""
     return sample(names, [*names][::count])

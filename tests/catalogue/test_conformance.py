@@ -64,6 +64,7 @@ def check_reference(name, label, trainer, *, steps):
     np.testing.assert_allclose(readouts, np.stack(reference.readout), rtol=0, atol=1e-10)
 
 
+@pytest.mark.essential
 @by_default(COMPILED, cases.ALL)
 def test_a_method_equals_its_dense_matrix_recursion(x64, name, label):
     check_reference(name, label, shared_trainer(name, label, workers=6, devices=3), steps=13)

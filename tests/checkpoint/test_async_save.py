@@ -34,6 +34,7 @@ def bits(state):
     ]
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_a_save_holds_the_state_at_the_call_although_the_loop_continues(
     tmp_path, monkeypatch, standard_promotion

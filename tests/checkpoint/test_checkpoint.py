@@ -123,6 +123,7 @@ def test_the_target_decides_on_which_devices_a_state_is_placed(tmp_path):
             assert got.sharding.is_equivalent_to(want.sharding, got.ndim)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_a_run_resumes_on_other_devices(tmp_path):
     def loss(params, batch, key):

@@ -287,7 +287,7 @@ def test_a_folder_that_is_invalid_or_full_is_rejected(tmp_path, monkeypatch, she
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_existing_checkpoint_needs_no_more_disk_space(tmp_path, monkeypatch, shell):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     assert shell("train", config, "--workdir", folder, "--steps", "21")[0] == 0

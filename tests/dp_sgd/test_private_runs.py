@@ -38,6 +38,7 @@ def dying_at(step):
     return [jd.Callback(lambda model, step: joint_jobs.stops(), every=step)]
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_data_parallel_workers_add_the_noise_once_and_the_secret_is_in_no_file(
     tmp_path, monkeypatch, capsys
@@ -59,6 +60,7 @@ def test_data_parallel_workers_add_the_noise_once_and_the_secret_is_in_no_file(
         train(tmp_path, privacy=None)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_a_ledger_outlasts_a_run_and_more_steps_need_more_epsilon(tmp_path):
     run, counted = tmp_path / "run", partial(privacy, ledger=tmp_path / "a.ledger")
@@ -90,6 +92,7 @@ def site(root, number, sites, budget=(), **options):
     return train(root / str(number), algorithm=FEDERATED, joint=joint, **options)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_a_site_that_loses_its_run_folder_neither_repeats_noise_nor_forgets_steps(tmp_path):
     assert site(tmp_path, 0, 1, callbacks=dying_at(5)) is None

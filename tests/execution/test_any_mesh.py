@@ -57,6 +57,7 @@ def test_the_mesh_that_is_set_may_be_that_of_the_trainer(kind):
         jax.tree.map(np.testing.assert_array_equal, everything(mesh), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TYPES)
 def test_a_run_is_the_same_under_any_mesh(kind, tmp_path):
     def params(folder):

@@ -97,7 +97,7 @@ def test_a_line_search_requires_the_loss(x64):
 
 
 @pytest.mark.medium
-@cases.by_default(cases.FIRST, cases.FIRST_OF_FAMILIES)
+@cases.by_default(cases.FIRST_OF_FAMILIES, cases.FIRST)
 def test_workers_under_vmap_match_workers_on_devices(x64, name, label):
     case, data = cases.case(name, label), problem(W)
     points = [
@@ -143,7 +143,7 @@ CHANGED = {
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", CHANGED)
+@pytest.mark.parametrize("name", cases.one_in(3, CHANGED))
 def test_a_change_of_the_parameters_lasts_and_reaches_the_readout(x64, name):
     optimizer = jd.as_optax(CHANGED[name](), axis_name="batch")
     shifted = with_changes(optimizer, lambda x, t: jnp.where(t == 1, x + 5, x))
@@ -268,7 +268,7 @@ def scanned(optimizer, params, state, grads, change=lambda x: x):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", CHANGED)
+@pytest.mark.parametrize("name", cases.one_in(3, CHANGED))
 def test_a_shard_map_takes_a_stacked_state_and_one_that_it_has_just_made(x64, name):
     optimizer, start = jd.as_optax(CHANGED[name]()), jnp.ones((4, 5))
 

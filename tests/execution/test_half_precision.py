@@ -45,6 +45,7 @@ def test_gradients_summed_over_all_tokens_lose_no_terms(workers, dtype):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0.01), half, expected)
 
 
+@pytest.mark.slow
 def test_pooling_windows_lose_no_terms(standard_promotion):
     def pooled(params, batch, key):
         mean = flax.linen.avg_pool((params * batch)[None, :, :, None], (32, 32))

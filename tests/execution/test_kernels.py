@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from jax.experimental import pallas as pl
 from jax.sharding import PartitionSpec as P
 
@@ -68,7 +69,7 @@ def assert_equal(reached, expected):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6), reached, expected)
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", one_in(3, LAYOUTS))
 @pytest.mark.parametrize("method", METHODS)
 def test_a_kernel_with_a_gradient_of_its_own_trains_as_plain_jax(method, layout):
     draw = np.random.default_rng(0).normal

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from flax import nnx
 from jax.sharding import AxisType, PartitionSpec
 
@@ -77,7 +78,7 @@ def test_a_module_trains_as_a_plain_loop(devices):
         np.testing.assert_allclose(x, mean, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", one_in(3, METHODS))
 @pytest.mark.parametrize("options", [{}, {"accumulate": 2}, {"average_mutable": True}])
 def test_every_method_trains_a_module_on_any_layout(method, options):
     runs = [trained(Net(nnx.Rngs(0), dropout=0.5), method, devices=d, **options) for d in (1, 4)]
@@ -149,6 +150,7 @@ def test_module_state_goes_through_a_checkpoint(tmp_path):
     jax.tree.map(np.testing.assert_array_equal, *map(arrays, after))
 
 
+@pytest.mark.slow
 def test_a_run_that_is_stopped_ends_with_the_same_module(tmp_path):
     points = X.reshape(-1, 3)
 

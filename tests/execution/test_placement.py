@@ -94,7 +94,7 @@ def specs(tree):
     }
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("model", sample(["mlp", "resnet", "vit"], ["mlp"]))
 @pytest.mark.optimized
 def test_reproducible_losses_have_the_same_bits_on_any_number_of_devices(standard_promotion, model):

@@ -163,7 +163,7 @@ for donate in (True, False):
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_donated_state_frees_memory_for_the_new_one():
     """Old and new leaves are never all in memory together."""
     places = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from jax.sharding import PartitionSpec as P
 
 import jaxdist as jd
@@ -38,7 +39,7 @@ def loss_with(mixture):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("devices", [8, 4, 2])
+@pytest.mark.parametrize("devices", one_in(3, [8, 4, 2]))
 @pytest.mark.parametrize("name", METHODS)
 def test_experts_on_several_devices_learn_what_they_learn_on_one(name, devices, standard_promotion):
     draw = np.random.default_rng(0).normal

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from support.compilations import compilations
 
 import jaxdist as jd
@@ -31,7 +32,7 @@ def counted():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("workers", [2, 16])
-@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize("options", one_in(4, OPTIONS))
 def test_a_run_and_its_restart_trace_the_loss_once_each(tmp_path, monkeypatch, options, workers):
     loss, traces = counted()
     stream = jd.data.Stream(X, [*np.arange(16).reshape(workers, -1)], batch_size=2, seed=0)

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from jax import lax
 
 import jaxdist as jd
@@ -38,7 +39,7 @@ CASES = {
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", one_in(3, CASES))
 def test_convolutions_have_the_same_numbers_alone_and_for_each_worker_of_each_run(case):
     of_x, of_kernel, options, order = CASES[case]
     draw = np.random.default_rng(0).normal

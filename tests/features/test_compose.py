@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from numpy.testing import assert_allclose, assert_array_equal
 from trajectories import mesh_of
 
@@ -61,7 +62,7 @@ OTHER_READOUTS = {
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", OTHER_READOUTS)
+@pytest.mark.parametrize("name", one_in(3, OTHER_READOUTS))
 def test_an_ema_averages_a_readout_that_is_not_the_mean_of_the_workers_and_sends_nothing(name):
     plain = trainer_of(OTHER_READOUTS[name]())
     averaged = trainer_of(jd.averaged(OTHER_READOUTS[name](), decay=0.7))
@@ -194,7 +195,7 @@ def test_a_resize_within_a_round_keeps_a_byzantine_worker_out(poison):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("stop", "clients"), [(None, None), (31, None), (None, 12)])
+@pytest.mark.parametrize(("stop", "clients"), one_in(3, [(None, None), (31, None), (None, 12)]))
 def test_scaffold_finds_the_optimum_of_the_clients_that_are_there(stop, clients):
     algorithm = jd.federated(SGD, local_steps=3, correction=jd.scaffold(), clients=clients)
     four = trainer_of(jd.faulty(algorithm, jd.faults.workers_lost([3], start=7, stop=stop)))
@@ -280,7 +281,7 @@ def test_a_wrapper_that_sites_would_bypass_is_rejected():
     assert jd.Experiment(algorithm=algorithm._replace(name="mine"), **options).algorithm.outer_step
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_sites_run_a_wrapper_that_replaces_both_updates(tmp_path):
     def zeroed(update):
         return lambda grads, *x, **given: update(jax.tree.map(jnp.zeros_like, grads), *x, **given)

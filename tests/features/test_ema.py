@@ -76,7 +76,7 @@ def test_the_ema_of_an_absent_worker_does_not_count(x64):
     np.testing.assert_allclose(left, right, atol=1e-12)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_exports_the_ema(tmp_path):
     def trained(around):
         task = jd.tasks.digits(2)

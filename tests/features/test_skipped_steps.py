@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from trajectories import mesh_of
 
 import jaxdist as jd
@@ -60,7 +61,7 @@ def trainer_of(algorithm, **options):
     return jd.execute(algorithm, loss, workers=W, mesh=mesh_of(2), mutable="mean", **options)
 
 
-@pytest.mark.parametrize("name", [*TOGETHER, *OTHERS])
+@pytest.mark.parametrize("name", one_in(2, [*TOGETHER, *OTHERS]))
 def test_neither_a_nan_nor_a_spike_leaves_a_trace(name):
     optimizer = optax.apply_if_finite(jd.skip_spikes(SGD, window=8, deviations=30.0), 3)
     trainer = trainer_of((TOGETHER | OTHERS)[name](optimizer))

@@ -1,1 +1,1 @@
-"""How pytest runs the tests: the choice of cases, forked processes and the ledger of CI."""
+"""What makes the tests faster: forked processes, and plots that are not drawn."""

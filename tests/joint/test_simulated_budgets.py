@@ -94,6 +94,7 @@ def checked(seed):
     return Counter(retired=bool(retired), killed=bool(world.seen["kill"]))
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_no_site_sends_more_than_its_ledger_says_and_all_get_the_final_model():
     seen = sum(map(checked, range(SCHEDULES)), Counter())

@@ -101,6 +101,7 @@ def checked(seed):
     return world.seen + Counter(early=is_early, too_few=len(errors), late=late)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_all_sites_end_with_the_model_that_the_records_describe():
     seen = Counter()

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from jax.sharding import Mesh
 
 import jaxdist as jd
@@ -55,14 +56,17 @@ def gradient_of_gpt(*, axes=(), workers=2, length=512, **fields):
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("options", "kernels"),
-    [
-        ({}, 2),  # forward and backward
-        ({"workers": 4, "remat": True}, 3),
-        ({"axes": ("fsdp", "model"), "workers": 4}, 2),
-        ({"axes": ("of_the_user",)}, 0),  # which XLA splits as it likes
-        ({"length": 256}, 0),
-        ({"attention": "xla"}, 0),
-    ],
+    one_in(
+        3,
+        [
+            ({}, 2),  # forward and backward
+            ({"workers": 4, "remat": True}, 3),
+            ({"axes": ("fsdp", "model"), "workers": 4}, 2),
+            ({"axes": ("of_the_user",)}, 0),  # which XLA splits as it likes
+            ({"length": 256}, 0),
+            ({"attention": "xla"}, 0),
+        ],
+    ),
 )
 def test_the_platform_of_a_program_decides_about_its_attention(options, kernels):
     traced = gradient_of_gpt(**options)

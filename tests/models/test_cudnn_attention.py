@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import one_in
 from jax.sharding import AbstractMesh, Mesh
 from stand_ins import emulated_cudnn
 
@@ -74,7 +75,7 @@ def calls_for_gpus(program, *args):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", one_in(3, LAYOUTS))
 @pytest.mark.parametrize("causal", [True, False])
 def test_the_packed_layout_has_the_values_and_gradients_of_xla(layout, causal):
     program = in_workers(partial(by_jaxdist, causal=causal), LAYOUTS[layout])
@@ -85,7 +86,7 @@ def test_the_packed_layout_has_the_values_and_gradients_of_xla(layout, causal):
     assert_like_float32(reached, partial(by_xla, causal=causal), ARRAYS, DOCUMENTS)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_rows_are_packed_in_groups_and_get_a_mask_if_their_documents_do_not_fit():
     slots, segments = cudnn_attention.MOST_DOCUMENTS, DOCUMENTS.copy()
     segments[0, 1] = np.minimum(np.arange(LENGTH), slots)  # one document too many
@@ -100,7 +101,7 @@ def test_rows_are_packed_in_groups_and_get_a_mask_if_their_documents_do_not_fit(
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", one_in(3, LAYOUTS))
 @pytest.mark.parametrize("segments", [DOCUMENTS, None], ids=["documents", "whole rows"])
 @pytest.mark.parametrize("implementation", [None, "cudnn"])
 def test_an_a100_has_the_values_of_xla_in_one_forward_and_one_backward_pass(
@@ -116,7 +117,7 @@ def test_an_a100_has_the_values_of_xla_in_one_forward_and_one_backward_pass(
     assert_like_float32(reached, by_xla, ARRAYS, segments)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("capability", [8.0, 9.0])
 def test_the_kernel_runs_in_a_further_vmap_that_maps_only_some_arguments(capability):
     def by_row(attention, query, key, value, segments):

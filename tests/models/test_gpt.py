@@ -142,7 +142,7 @@ def products(jaxpr):
                 yield from products(getattr(value, "jaxpr", value))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_bfloat16_is_the_type_of_matrix_products_and_float32_that_of_logits(standard_promotion):
     params, x = parameters(scale=0.1), tokens()
     narrow = GPT(**SMALL, dtype=jnp.bfloat16)

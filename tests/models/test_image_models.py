@@ -56,7 +56,7 @@ def test_bfloat16_computes_in_bfloat16_over_float32_parameters(kind, standard_pr
     assert logits.dtype == jnp.float32
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @each_kind
 def test_one_example_does_not_see_the_others_in_its_batch(kind):
     x = images(3)

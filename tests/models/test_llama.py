@@ -49,7 +49,7 @@ def test_the_kernel_for_tpus_groups_queries_and_separates_documents_as_xla_does(
     np.testing.assert_allclose(by_kernel(query, key, value, segments), expected, atol=1e-5)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_generation_with_the_cache_takes_the_most_likely_tokens():
     model = KINDS["qwen3"]
     params = random_params(model)
@@ -176,7 +176,7 @@ def test_tiles_give_the_losses_and_gradients_of_whole_logits(vocabulary, axes):
         np.testing.assert_allclose(x, y, atol=1e-5 * np.abs(y).max())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_step_for_8192_tokens_and_152000_words_needs_less_than_a_gigabyte(tmp_path):
     """Whole logits would take 5 GB. The step is compiled, and not run."""
     np.save(tmp_path / "tokens.npy", np.arange(2000, dtype=np.uint32))

@@ -29,7 +29,7 @@ def trainer_of(model, **options):
     return jd.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=1, frozen=("base",))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_step_of_8b_in_float32_makes_no_copy_of_its_bfloat16_weights(standard_promotion):
     sizes = {"layers": 32, "heads": 32, "kv_heads": 8, "width": 4096, "hidden": 14336}
     model = jd.models.Llama(vocabulary=128256, tied=False, dtype=jnp.float32, **sizes)
@@ -40,7 +40,7 @@ def test_a_step_of_8b_in_float32_makes_no_copy_of_its_bfloat16_weights(standard_
     assert memory.temp_size_in_bytes < 0.2 * memory.argument_size_in_bytes
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_step_and_a_sample_of_lora_equal_those_of_the_merged_weights(
     standard_promotion, monkeypatch
 ):

@@ -47,7 +47,7 @@ def base(tmp_path):
     return tmp_path / "base"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_adapter_is_applied_exactly_once_wherever_it_lies(base, tmp_path):
     mesh = Mesh(np.array(jax.devices()[:4]).reshape(2, 2), ("fsdp", "model"))
     alone = write_adapter(tmp_path / "alone")

@@ -6,6 +6,7 @@ import pathlib
 import jax.numpy as jnp
 import optax
 import pytest
+from cases import one_in
 
 import jaxdist as jd
 from jaxdist.cli import main
@@ -72,7 +73,7 @@ def test_rows_are_sorted_and_those_without_a_prediction_are_last(monkeypatch):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", predict.METHODS)
+@pytest.mark.parametrize("name", one_in(4, predict.METHODS))
 def test_seconds_of_a_step_are_those_of_the_simulation(name):
     """Of a whole period; a simulated step takes as long as the slowest worker."""
     link, workers = PRESETS["ethernet_1g"], 4

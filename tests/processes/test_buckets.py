@@ -82,6 +82,7 @@ def shards(url, *arguments, processes, **more):
     return [json.loads(out.splitlines()[-1]) for _, out, _ in ends]
 
 
+@pytest.mark.essential
 def test_each_process_sends_and_fetches_its_shards_only():
     """Two processes with two workers each, and half of what all share."""
     traffic, slack = object_stores.Traffic(), SHARE / 10

@@ -46,6 +46,7 @@ def finished(processes):
         raise AssertionError([process.communicate() for process in processes]) from None
 
 
+@pytest.mark.essential
 def test_two_processes_are_one_run_with_the_same_examples(tmp_path):
     config, port = runs.small(tmp_path), runs.free_port()
     arguments = ["train", config, "--workdir"]
@@ -143,6 +144,7 @@ def from_to(folder, before, after):
     assert checkpoint.steps(folder / f"again{after[0]}" / "disk") == [7, 8]
 
 
+@pytest.mark.essential
 def test_a_run_of_two_processes_resumes_in_one(tmp_path):
     from_to(tmp_path, [2], [1])
 

@@ -6,7 +6,7 @@ import runs
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_does_not_wait_for_a_program_that_only_one_process_had(tmp_path):
     """With a cache of the user's, which JAX writes in process 0 only."""
     config, cache = runs.small(tmp_path), {"JAX_COMPILATION_CACHE_DIR": str(tmp_path / "cache")}

@@ -37,7 +37,7 @@ def threads(address="", processes=1, **variables):
     return [int(process.communicate(timeout=120)[0]) for process in started]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_simulated_devices_have_two_threads_each_unless_the_user_says_how_many():
     cores = len(os.sched_getaffinity(0))
     assert threads(JAX_NUM_CPU_DEVICES="6") == [max(cores, 12)]

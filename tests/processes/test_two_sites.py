@@ -15,6 +15,7 @@ import jaxdist as jd
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
+@pytest.mark.essential
 def test_two_sites_end_with_one_model_that_knows_the_digits_of_both(tmp_path):
     config, (x, label) = tmp_path / "sites.py", load_digits(return_X_y=True)
     config.write_text(

@@ -80,14 +80,8 @@ def test_the_commands_for_one_gpu_and_for_two_slices_are_among_them():
     assert {"h100:1", "v5litepod-16*2"} <= {target for target, *_ in OF_LLAMA}
 
 
-# CI runs one case of each function, and one of these commands is to be among them.
-@pytest.mark.parametrize("job", OF_LLAMA, ids=" ".join)
-def test_a_command_for_the_language_model_lowers_with_its_evaluation(job, tmp_path):
-    check("lower", job, tmp_path)
-
-
-@pytest.mark.parametrize("job", [job for job in JOBS if job not in OF_LLAMA], ids=" ".join)
-def test_any_other_command_lowers_with_its_evaluation(job, tmp_path):
+@pytest.mark.parametrize("job", JOBS, ids=" ".join)
+def test_a_command_lowers_with_its_evaluation(job, tmp_path):
     check("lower", job, tmp_path)
 
 

@@ -32,6 +32,7 @@ def assert_same(printed: str, shown: str) -> None:
     assert numbers[0] == pytest.approx(numbers[1], abs=0.02)
 
 
+@pytest.mark.essential
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=marks(name)) for name in sorted(SCRIPTS)]
@@ -48,6 +49,7 @@ def test_an_example_prints_what_its_docstring_shows(name, monkeypatch, capsys):
     assert_same(capsys.readouterr().out, shown.group(1))
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
 def test_a_notebook_prints_what_it_shows(path):

@@ -74,6 +74,7 @@ def case_of(page: str):
     return pytest.param(page, marks=[pytest.mark.interop] if needs else [])
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [case_of(page) for page in GUIDES if page not in OF_TWO_SITES])
 def test_a_guide_prints_what_it_shows(page, tmp_path):

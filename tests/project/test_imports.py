@@ -32,7 +32,7 @@ def imported(program, *arguments):
     return {name.removeprefix("jaxdist.") for name in names if name.startswith("jaxdist.")}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.fresh_interpreter
 def test_execute_imports_neither_the_supervisor_nor_the_file_readers():

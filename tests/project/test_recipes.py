@@ -73,7 +73,7 @@ def test_the_recipe_for_bare_scalar_works():
     assert_every_gradient_counts(trainer, loss_fn, start, targets, weights=np.eye(WORKERS))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model", [MLP(features=(32, 10)), pytest.param(ConvNet(features=(8,)), marks=pytest.mark.slow)]
 )

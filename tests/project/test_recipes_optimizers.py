@@ -26,6 +26,7 @@ def problem():
     return params, loss_fn, [stream.batch(t) for t in range(STEPS)]
 
 
+@pytest.mark.slow
 def test_the_recipe_for_schedule_clipping_and_weight_decay_works(standard_promotion):
     params, loss_fn, batches = problem()
 
@@ -77,7 +78,7 @@ def test_the_ema_lags_behind_the_weights(standard_promotion):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_sharded_muon_takes_the_steps_of_all_reduce(standard_promotion):
     params, loss_fn, batches = problem()
 

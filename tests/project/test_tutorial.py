@@ -8,6 +8,7 @@ PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 LIBRARY, COMMANDS = PAGE.split("## 6. A config")
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [LIBRARY, COMMANDS], ids=["library", "commands"])
 def test_the_blocks_print_what_the_page_shows(part, tmp_path):

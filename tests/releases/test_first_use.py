@@ -26,7 +26,10 @@ MODULES = [
     "names",
     [
         pytest.param(MODULES, id="modules"),
-        *(pytest.param(first_use.names()[i::8], id=f"part {i}") for i in range(8)),
+        *(
+            pytest.param(first_use.names()[i::8], id=f"part {i}", marks=pytest.mark.slow)
+            for i in range(8)
+        ),
     ],
 )
 def test_a_name_can_be_used_first(names):

@@ -71,7 +71,7 @@ def trained(tmp_path, text, *arguments):
     return out
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "method",

@@ -85,7 +85,7 @@ def finished(tmp_path_factory):
         return train(folder)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_model_is_loaded_from_any_checkpoint(finished, standard_promotion):
     experiment = made()
     trainer = jd.execute(
@@ -287,7 +287,7 @@ SQUARE = np.ones((1, 16, 16, 3), np.float32)
 VIT: Any = jd.models.ViT(8, 1, heads=1, width=4, classes=3, class_token=True)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -329,7 +329,7 @@ def test_programs_do_not_name_the_folders_of_their_sources(finished):
         assert home not in program
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_prediction_is_that_of_the_inputs_at_the_call(finished):
     model = jd.load_model(finished.folder)
     inputs = np.repeat(

@@ -44,7 +44,7 @@ def train(folder, algorithm):
     return runs.lines(folder), messages
 
 
-@cases.by_default(cases.FIRST, cases.FIRST_OF_FAMILIES)
+@cases.by_default(cases.FIRST_OF_FAMILIES, cases.FIRST)
 def test_counted_bytes_equal_declared_bytes(name, label, standard_promotion):
     algorithm = cases.case(name, label).make(8)
     trainer = jd.execute(undeclared(algorithm), loss, workers=8)
@@ -54,6 +54,7 @@ def test_counted_bytes_equal_declared_bytes(name, label, standard_promotion):
         assert {count_in_hlo(trainer, PARAMS)} == declared
 
 
+@pytest.mark.slow
 def test_a_run_counts_the_bytes_that_its_method_does_not_declare(tmp_path):
     gossip = jd.gossip(optax.sgd(0.1), jd.topology.ring(WORKERS))
     known, _ = train(tmp_path / "known", gossip)
@@ -62,6 +63,7 @@ def test_a_run_counts_the_bytes_that_its_method_does_not_declare(tmp_path):
     assert lines[0]["bytes_sent"] > 0
 
 
+@pytest.mark.slow
 def test_a_run_that_an_earlier_release_recorded_with_0_bytes_resumes_with_all_of_them(tmp_path):
     algorithm = jd.all_reduce(optax.sgd(0.1))
     train(tmp_path, algorithm._replace(bytes_per_step=lambda params, step: 0))

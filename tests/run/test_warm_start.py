@@ -181,7 +181,7 @@ def experiment(*, dropouts: int = 0, rate: float = 0.1) -> jd.Experiment:
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(0, 2), (2, 1)])
 def test_a_model_may_gain_or_lose_dropout(before, after, tmp_path, capsys):
     config, old, new = tmp_path / "dropout.py", tmp_path / "old", tmp_path / "new"

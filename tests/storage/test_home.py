@@ -118,7 +118,7 @@ def test_a_name_that_is_no_utf8_is_rejected_and_can_be_printed(tmp_path, monkeyp
     shutil.rmtree(folder)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_locale_without_utf8_is_enough_for_a_run_and_named_where_it_is_not(tmp_path):
     """As LC_ALL=C is, where the UTF-8 mode of Python is off."""

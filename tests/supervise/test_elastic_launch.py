@@ -53,6 +53,7 @@ def same_losses(calm, folder):
     return True
 
 
+@pytest.mark.essential
 def test_a_job_continues_with_the_launchers_that_are_left_and_grows_again(calm, tmp_path):
     config, folder = calm[0], tmp_path / "run"
     first, second = join(config, folder), join(config, folder, processes=2)

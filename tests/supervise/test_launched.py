@@ -143,6 +143,7 @@ def test_after_any_kill_all_processes_restart_at_once_without_compiling(tmp_path
     assert err.count("died of SIGKILL; restart") == 2
 
 
+@pytest.mark.essential
 def test_a_kill_during_a_save_restores_the_previous_step(whole, tmp_path):
     config, _ = whole
     folder = tmp_path / "run"

@@ -15,6 +15,8 @@ from topology_setups import SIZES, _cases, _check_permutations, _product, _steps
 from jaxdist import topology
 from jaxdist.topology import CATALOGUE
 
+pytestmark = pytest.mark.essential
+
 # Everything in the catalogue.
 
 

@@ -13,6 +13,8 @@ from topology_setups import _product, _steps
 from jaxdist import topology
 from jaxdist.topology.matcha import activation_probabilities, matchings
 
+pytestmark = pytest.mark.essential
+
 # Spectral gaps in closed form.
 
 

@@ -113,7 +113,7 @@ def test_the_metadata_are_enough_to_name_the_class_of_a_new_image(folder):
     assert [task.metadata["classes"][i] for i in logits.argmax(-1)] == [*CLASSES]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_config_mirrors_images_unless_left_and_right_differ(folder, tmp_path):
     prepared_sets.write_vit(tmp_path / "vit")
     experiment = runpy.run_path(str(runs.ROOT / "configs" / "image_folder.py"))["experiment"]

@@ -279,7 +279,7 @@ def trained(task, folder, steps=60):
     return str(folder)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_texts_are_rated_from_lines_and_from_a_column(tmp_path, standard_promotion):
     reviews = {
         "review": [f"{x} film {i}" for i in range(30) for x in ("good", "bad")],
@@ -316,7 +316,7 @@ def test_texts_are_rated_from_lines_and_from_a_column(tmp_path, standard_promoti
     assert "from the column link" in jd.tasks.predict_file(model, file).problems[0]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_expired_program_is_renewed_and_the_parameters_open_meanwhile(
     tmp_path, monkeypatch, standard_promotion
 ):
@@ -343,7 +343,7 @@ def test_an_expired_program_is_renewed_and_the_parameters_open_meanwhile(
     assert jd.load_model(run).predict(task.example) == before.predict(task.example)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_commands_predict_each_row_by_its_branch_s_head(tmp_path, standard_promotion, capsys):
     x = np.linspace(-2, 2, 100)
     old = {"x": [*x, *x], "branch": ["north"] * 100 + ["south"] * 100, "bad": [*(x > -1), *(x > 1)]}

@@ -82,7 +82,7 @@ def trainer_on(workers, fsdp, model):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes", [(2, 2, 2), *(pytest.param(n, marks=pytest.mark.slow) for n in [(2, 1, 4), (1, 4, 1)])]
 )

@@ -24,7 +24,7 @@ def recordings(tmp_path_factory):
     return jd.data.sounds.load(folder)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_loss_of_a_window_is_the_sum_of_those_of_its_recordings():
     spoken, lengths, starts = ["abba", "c", "add"], [15, 6, 20], [0, 16, 23]
     sounds = [np.ones(320 * n, np.int16) for n in lengths]
@@ -47,7 +47,7 @@ def test_the_loss_of_a_window_is_the_sum_of_those_of_its_recordings():
     assert float(packed[0]) == pytest.approx(float(alone.sum()), rel=1e-4)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_transcript_of_a_recording_does_not_depend_on_the_rest_of_its_batch(recordings):
     task = jd.tasks.speech(recordings, workers=1, seconds=2)
     params = task.init(jax.random.key(0))

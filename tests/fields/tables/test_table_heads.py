@@ -31,7 +31,7 @@ def answers(model):
     ]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", [(), pytest.param(("--hidden", "8"), marks=pytest.mark.slow)])
 def test_each_branch_has_its_head_and_a_new_one_gets_one(tmp_path, standard_promotion, hidden):
     file, run = written(tmp_path / "old.csv", {"north": -1, "south": 1}), tmp_path / "run"

@@ -26,7 +26,7 @@ def reported(folder, label, steps=150, **options):
     return (folder / "quality/text.txt").read_text(), last
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_hidden_layer_is_better_than_the_pooled_linear_model_where_it_is_needed(
     tmp_path, standard_promotion
 ):
@@ -51,7 +51,7 @@ def test_a_hidden_layer_is_better_than_the_pooled_linear_model_where_it_is_neede
     assert (tmp_path / "report.html").read_text().count('<img src="data:image/png') == 2
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_class_weights_and_a_threshold_find_a_rare_class(tmp_path, standard_promotion):
     rare = X[0] + np.random.default_rng(1).normal(size=600) > 1.4
 

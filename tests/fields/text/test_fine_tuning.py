@@ -45,7 +45,7 @@ def perplexity_of(params, windows):
     return np.exp(-np.log(right).mean())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_perplexity_is_reported_before_and_after_fine_tuning(task_of, params):
     task = task_of(test_windows=5)
     evaluation = task.evaluations["test"]

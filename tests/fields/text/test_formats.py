@@ -87,7 +87,7 @@ def rows_of(file, cache, **options):
     return rows.read(np.arange(rows.size))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(TEXTS, st.randoms(use_true_random=True))
 def test_the_same_data_give_the_same_tokens_in_every_form(tmp_path_factory, texts, random):

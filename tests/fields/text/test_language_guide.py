@@ -15,7 +15,7 @@ from support.source_tree import ROOT
 import jaxdist as jd
 from jaxdist.cli import main
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 PAGE = (ROOT / "docs" / "language_models.md").read_text("utf-8")
 PARAMS = random_params(MODEL)
 

@@ -43,7 +43,7 @@ def test_paragraphs_are_padded_and_each_of_their_bytes_is_predicted_once(tmp_pat
     assert bytes(windows[0]) == b"\naaa\n\0\0\0\0"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_loss_of_paragraphs_is_the_mean_over_all_their_bytes(tmp_path):
     """Of all workers, who have different numbers of bytes."""
     (tmp_path / "text").write_bytes(b"\n\n".join([b"a" * 3, b"b" * 17, b"c" * 8, b"d" * 9] * 30))

@@ -155,7 +155,7 @@ def test_a_largest_length_of_the_tokenizer_does_not_cut_a_text(tmp_path):
     assert short.truncation["max_length"] == 4
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_memory_for_a_text_does_not_grow_with_it(tmp_path, monkeypatch):
     monkeypatch.setattr(tokens, "CHARACTERS", 500)
     peaks = []

@@ -4,6 +4,7 @@ import json
 
 import jax
 import pytest
+from cases import essential_if
 from stored_runs import (
     HERE,
     LAUNCH,
@@ -48,7 +49,9 @@ def _as_users_have_it(tmp_path, monkeypatch, standard_promotion):
     jax.config.update("jax_numpy_rank_promotion", before)
 
 
-@pytest.mark.parametrize(("release", "name"), STOPPED)
+@pytest.mark.parametrize(
+    ("release", "name"), [essential_if(name == "parts", release, name) for release, name in STOPPED]
+)
 @pytest.mark.slow
 def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name, tmp_path):
     run, config = unpack(release, name, tmp_path)
@@ -77,7 +80,10 @@ def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
     assert [row["defaulted"] for row in predicted] == ["yes", "no"]
 
 
-@pytest.mark.parametrize(("release", "folder"), JOINT)
+@pytest.mark.parametrize(
+    ("release", "folder"),
+    [essential_if(folder in ("sites", "in_flight"), release, folder) for release, folder in JOINT],
+)
 @pytest.mark.slow
 def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tmp_path):
     jobs = {name: unpack(release, name, tmp_path)[0] for name in MEETINGS[folder][2]}

@@ -7,6 +7,7 @@ import time
 import jax
 import numpy as np
 import pytest
+from cases import essential_if
 from stored_runs import (
     FAMILIES,
     HERE,
@@ -50,7 +51,9 @@ def test_a_checkpoint_holds_the_parameters_that_it_held(release, place, tmp_path
 
 
 @pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(
+    "family", [essential_if(x in ("sharded", "federated"), x) for x in FAMILIES]
+)
 @pytest.mark.slow
 def test_a_killed_run_resumes_like_an_uninterrupted_run(release, family, tmp_path):
     run, config = unpack(release, family, tmp_path)

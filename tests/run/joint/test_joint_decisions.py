@@ -191,6 +191,7 @@ def keys_in(value):
     return set().union(*map(keys_in, value)) if isinstance(value, list) else set()
 
 
+@pytest.mark.essential
 def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, monkeypatch):
     """The tables are small, and have labels that look like classes, and an optimizer that holds the loss."""
     files, losses, root = {}, [], paths.folder(f"memory://{tmp_path.name}")

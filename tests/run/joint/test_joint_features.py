@@ -44,6 +44,7 @@ def expected(members):
     return diloco_with_absences(PROBLEM, members, np.zeros(2), period=PERIOD, **given)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_sealed_sites_ignore_a_forged_message_and_leave_nothing_to_read(tmp_path, capsys):
     root, file, lines = tmp_path / "joint", tmp_path / "sites.key", []

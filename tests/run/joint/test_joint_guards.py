@@ -29,6 +29,7 @@ def diloco(reducer):
     return jd.diloco(SGD, optax.sgd(1.0), period=PERIOD, reducer=reducer)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.parametrize(("aggregator", "given"), [("centered_clipping", (0.2, 2)), ("krum", (1,))])
 def test_sites_of_one_worker_take_the_robust_steps_of_one_run(tmp_path, aggregator, given):

@@ -162,6 +162,7 @@ def test_a_site_whose_last_steps_are_late_ends_the_training_by_a_round_without_s
     np.testing.assert_array_equal(job(1, steps, quorum=1, round_seconds=600)(), left)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_a_site_that_is_sixty_rounds_late_counts_again_from_its_next_update(tmp_path, job):
     """The rounds from which it has started are removed by then."""

@@ -131,6 +131,7 @@ def killed_and_resumed(site, made):
     return params
 
 
+@pytest.mark.essential
 def test_a_kill_with_messages_in_flight_changes_nothing_and_keeps_the_residual(tmp_path):
     made = experiment(streaming(3, merge="progress"), 2)
     site = partial(train, tmp_path, compressor=jd.compress.error_feedback(jd.compress.sign()))
@@ -138,6 +139,7 @@ def test_a_kill_with_messages_in_flight_changes_nothing_and_keeps_the_residual(t
     assert_models(results, reference(2, 3, compressed=lambda x: np.sign(x) * np.abs(x).mean()))
 
 
+@pytest.mark.essential
 def test_a_slice_is_compressed_again_with_the_feedback_of_its_owner_also_across_a_kill(
     tmp_path, monkeypatch
 ):

@@ -100,6 +100,7 @@ def test_sites_that_compress_what_they_write_keep_the_same_parameters(tmp_path, 
     assert 0 < np.abs(left - exact).max() < 0.01 * np.abs(exact).max()
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_training_with_absent_sites_equals_the_reference_recursion(tmp_path, job):
     """Jobs are really stopped and started; the recursion knows only who was there."""

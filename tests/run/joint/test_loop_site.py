@@ -146,6 +146,7 @@ def test_a_private_folder_keeps_the_residual_and_the_initial_model(tmp_path):
     np.testing.assert_allclose(loop(site(), saved=saved, step=3)["a"], unbroken["a"], rtol=1e-6)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_a_streaming_loop_and_a_run_equal_one_launch(tmp_path):
     root, trainer = tmp_path / "shared", jd.execute(streaming(INNER), loss, workers=2)
@@ -351,6 +352,7 @@ def test_a_loop_that_changes_a_frozen_array_is_stopped(tmp_path):
         loop(site_in(tmp_path, frozen="b"))
 
 
+@pytest.mark.slow
 def test_a_streaming_loop_keeps_its_unsent_steps_or_says_that_it_loses_them(tmp_path):
     saved, lines = {}, []
     site = partial(site_in, algorithm=streaming(), steps=8, log=lines.append)

@@ -64,7 +64,7 @@ def test_a_site_has_the_batches_of_its_workers():
         np.testing.assert_array_equal(share.batch(5, workers=[1]), stream.batch(5, workers=[3]))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_sites_train_together_on_data_that_only_they_have(tmp_path):
     def site(job):
         draw = np.random.default_rng(job)

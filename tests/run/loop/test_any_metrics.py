@@ -141,7 +141,7 @@ def test_a_resumed_run_keeps_its_cadences_and_its_numbers(density, tmp_path, mon
     assert (folder / "samples").exists()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_that_is_stopped_before_its_first_step_claims_no_checkpoint(
     density, tmp_path, monkeypatch, capsys
 ):

@@ -45,6 +45,7 @@ def parameters(config, folder):
     return [np.asarray(x).tobytes() for x in jax.tree.leaves(restored.state)]
 
 
+@pytest.mark.essential
 def test_a_run_killed_at_random_steps_ends_bit_identical(tmp_path):
     config = runs.small(tmp_path)
     finish(runs.start("train", config, "--slow", "0.01", "--workdir", str(tmp_path / "whole")))

@@ -15,7 +15,7 @@ def errors(w, x):
     return {"error": (x @ w - 1) ** 2}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_large_run_evaluates_like_a_small_one_and_announces_its_memory(tmp_path, monkeypatch):
     task = jd.tasks.Task(
         init=lambda key: jnp.zeros(250),

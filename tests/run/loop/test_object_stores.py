@@ -28,7 +28,7 @@ def folder(s3):
     return paths.folder(object_stores.fresh("s3"))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_folder_of_an_object_store_is_empty_until_there_is_an_object_in_it(folder):
     paths.make(folder)
     assert not folder.exists()

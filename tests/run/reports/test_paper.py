@@ -44,7 +44,7 @@ def drawn(monkeypatch):
     return figures
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_figure_has_a_line_and_a_band_for_each_setting_in_a_column(
     paper, compare, drawn, tmp_path
 ):

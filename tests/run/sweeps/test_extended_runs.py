@@ -51,6 +51,7 @@ def test_more_steps_give_the_curve_of_a_run_that_had_them_from_the_start(shell, 
     )
 
 
+@pytest.mark.slow
 def test_a_schedule_that_depends_on_the_steps_is_named(shell, tmp_path, standard_promotion):
     (tmp_path / "small.py").write_text(SCHEDULED)
     shell("sweep small.py --seeds 2 --steps 4 --workdir paper")
@@ -70,6 +71,7 @@ def test_a_script_resumes_with_more_steps(tmp_path):
     assert any("extended from 3 to 5 steps" in line and "schedule" in line for line in lines)
 
 
+@pytest.mark.slow
 def test_a_new_baseline_joins_a_finished_sweep_which_then_resumes(shell, tmp_path):
     config = tmp_path / "study.py"
     config.write_text(BEFORE)

@@ -37,7 +37,7 @@ def values():
     }
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_value_without_a_text_has_the_same_name_in_every_process():
     code = "import test_folder_names as t; print(t.folder_name(t.values()))"
     folders = [os.path.dirname(__file__), str(runs.ROOT / "tests"), str(runs.ROOT)]
@@ -83,7 +83,7 @@ def small(*, scale, optimizer, seed=0):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_sweep_over_functions_trains_each_run_once(tmp_path):
     def sweep_again():
         lines = []

@@ -79,7 +79,7 @@ def last_steps(folder):
     return {path.name: runs.lines(path)[-1]["step"] for path in sorted(folder.iterdir())}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_better_half_continues_with_twice_the_steps(whole):
     folder, ends, messages = whole
     assert {name: end.step for name, end in ends.items()} == {

@@ -23,7 +23,7 @@ def experiment(*, learning_rate=0.1, workers=2, seed=0):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_runs_are_grouped_by_their_values_and_a_finished_sweep_trains_nothing(tmp_path):
     def sweep(log):
         return jd.sweep(

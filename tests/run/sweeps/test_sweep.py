@@ -97,7 +97,7 @@ def experiment(*, rate: str = "low", seed: int = 0) -> jd.Experiment:
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_seeds_of_different_code_are_not_averaged(tmp_path, capsys, standard_promotion):
     """A new comment or entry of a dictionary changes nothing."""
     module, study = tmp_path / "rule_of_a_study.py", tmp_path / "study.py"
@@ -135,7 +135,7 @@ def test_seeds_of_different_code_are_not_averaged(tmp_path, capsys, standard_pro
     assert "module rule_of_a_study has changed between" in capsys.readouterr().err
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("extra", [[], ["--one-by-one"]], ids=["together", "one by one"])
 def test_a_run_that_has_diverged_is_not_the_best(tmp_path, capsys, extra):
     study = tmp_path / "study.py"

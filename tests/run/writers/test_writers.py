@@ -171,7 +171,7 @@ def test_a_writer_without_its_package_names_the_extra(monkeypatch, make, extra):
         make()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_the_run_knows_itself_is_not_given_to_wandb():
     pytest.importorskip("wandb", reason="the extra wandb is not installed")
     with pytest.raises(jd.Refused, match=r"jd\.writers\.wandb\(id='a'\)"):
@@ -418,7 +418,7 @@ def test_mlflow_has_every_record_once_after_a_resume(tmp_path, monkeypatch):
     assert run.data.params["steps"] == "12"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_what_was_deleted_in_mlflow_is_reported_with_the_command_that_restores_it(
     tmp_path, monkeypatch, capsys
 ):

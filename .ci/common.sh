@@ -1,0 +1,70 @@
+# What .ci/run and .ci/full share: a temporary folder, fresh environments, and the list of results.
+set -euo pipefail
+
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+trap 'exit 130' INT
+cd "$root"
+touch "$work/results"
+
+# Nothing of the caller's Python may leak in.
+unset PYTHONPATH PYTHONHOME VIRTUAL_ENV PYTHONDONTWRITEBYTECODE
+export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_QUIET=1 NO_GCE_CHECK=true
+# Python compiles only the files that it imports, which is faster than letting pip compile them all.
+export PIP_COMPILE=0
+
+# Many tests wait for processes or threads, so a third worker keeps two cores busy.
+pytest=(python -m pytest -n 3 --dist worksteal -ra)
+
+# Runs a command and notes how it ended: check NAME COMMAND...
+# A failure does not stop the script, so one run shows all failures.
+check() {
+  local name=$1 began=$SECONDS result=passed
+  shift
+  printf '\n=== %s: %s\n' "$name" "$*"
+  "$@" || result=FAILED
+  printf -- '--- %s: %s (%s s)\n' "$name" "$result" "$((SECONDS - began))" | tee -a "$work/results"
+}
+
+# Prints the result of every check, and fails if one has failed.
+summarize() {
+  printf '\n=== %s s in all\n' "$SECONDS"
+  cat "$work/results"
+  ! grep -q ': FAILED' "$work/results"
+}
+
+# Runs a command with the programs and the compilation cache of an environment: inside NAME COMMAND...
+inside() {
+  if [[ ! -x $work/$1/bin/python ]]; then
+    echo "the environment '$1' could not be made; see the first failure above" >&2
+    return 1
+  fi
+  PATH="$work/$1/bin:$PATH" VIRTUAL_ENV="$work/$1" TESTS_CACHE_DIR="$work/$1.compiled" "${@:2}"
+}
+
+# Makes an empty environment: make_environment NAME PYTHON_VERSION
+# pyenv builds Python without profile-guided optimization, and the tests spend half of their time in the interpreter.
+# So conda-forge's build of the same release is used if micromamba can install it.
+make_environment() {
+  local python release prefix=$work/python$2
+  python=$(.ci/python "$2") || return
+  release=$("$python" -c 'import platform; print(platform.python_version())')
+  if command -v micromamba >/dev/null && timeout --foreground 120 micromamba create --quiet --yes \
+    --root-prefix "$prefix.cache" --prefix "$prefix" --override-channels --channel conda-forge "python=$release"; then
+    python=$prefix/bin/python
+  fi
+  "$python" -m venv "$work/$1" && inside "$1" python -VV
+}
+
+# The environment for the versions of constraints.txt. The newest pip installs them in two thirds of the time.
+make_pinned_environment() {
+  make_environment pinned 3.11 && inside pinned pip install --upgrade pip
+}
+
+# These libraries change some of the pinned versions, so they come after the other tests.
+# The import makes sure that no test is skipped for want of them.
+install_interop() {
+  inside pinned pip install '.[interop]' &&
+    inside pinned python -c 'import datasets, equinox, haiku, opacus, torch, transformers'
+}
