@@ -20,7 +20,7 @@ import sys
 import warnings
 
 if __name__ == "__main__":
-    os.environ.update(JAX_PLATFORMS="cpu", JAX_NUM_CPU_DEVICES="256", NPROC="64")
+    os.environ.update(JAX_PLATFORMS="cpu", NPROC="64")
     os.environ.setdefault("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
 
@@ -42,6 +42,8 @@ LARGE = (6, 2048, 8192), (6, 8192, 2048), (32768, 2048)
 SMALL = (3, 64, 128), (3, 128, 64), (320, 64)
 ANNOTATIONS = jax.P(None, "fsdp"), jax.P(None, "fsdp"), jax.P(None, "fsdp")
 STEPS = 6
+# The tests turn these emitters off to compile faster. That changes what is fused, and with it the memory.
+USUAL_FUSIONS = {"xla_cpu_use_fusion_emitters": True} if jax.__version_info__ < (0, 11) else {}
 
 
 def loss_fn(params, batch, key):
@@ -113,7 +115,7 @@ def zeros_like(x):
 
 def megabytes(program):
     """The arguments, results and temporaries of one device."""
-    memory = program.compile().memory_analysis()
+    memory = program.compile(USUAL_FUSIONS).memory_analysis()
     held = memory.argument_size_in_bytes + memory.output_size_in_bytes - memory.alias_size_in_bytes
     return (held + memory.temp_size_in_bytes) / 1e6
 
@@ -144,6 +146,7 @@ def verdict(case, layout, check):
 
 
 def main():
+    jax.config.update("jax_num_cpu_devices", 256)
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("cases", nargs="+")
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=["default"])

@@ -1,28 +1,61 @@
 """The memory of every case falls with the devices of a worker, and its steps stay the same (`scaling.py`)."""
 
-import os
+import itertools
 import runpy
 import subprocess
 import sys
 
+import jax
 import pytest
+import runs
 import scaling
-from runs import ROOT
+from cases import essential_if
 from support import scaling_cases
 
 # The cases that cannot scale. They warn with the size instead, and docs/sharding.md lists them.
 WHOLE = {"random_k: all_reduce", "random_k: feedback"}
 
 
-def each_of(cases):
-    pairs = [(name, layout) for name in cases for layout in scaling.LAYOUTS]
-    return lambda test: pytest.mark.slow(pytest.mark.parametrize(("name", "layout"), pairs)(test))
+# These run in every layout, because they keep copies of the model in different parts of the state.
+IN_EVERY_LAYOUT = {
+    "diloco: nesterov",
+    "sharded_all_reduce: momentum",
+    "personal: a pool",
+    "ema: gossip",
+}
+ESSENTIAL = {("diloco: nesterov", "annotated"), ("sharded_all_reduce: momentum", "tensor")}
+
+
+def each_of(cases, *, variants_take_turns):
+    """Parametrizes a test with cases and their layouts.
+
+    The layout `tensor` asks the most: it splits two axes of each array, by a function of the user. The others
+    split one axis, and differ in how it is chosen. So whatever has code of its own is checked in `tensor`.
+    If `variants_take_turns`, the further cases of an algorithm or a compressor get the other layouts instead.
+    """
+    other_layouts = itertools.cycle(["default", "annotated", "gpt"])
+    subjects = set()
+    pairs = []
+    for name in cases:
+        subject = name.partition(":")[0]
+        if name in IN_EVERY_LAYOUT:
+            pairs += [(name, layout) for layout in scaling.LAYOUTS]
+        elif variants_take_turns and subject in subjects:
+            pairs.append((name, next(other_layouts)))
+        else:
+            pairs.append((name, "tensor"))
+        subjects.add(subject)
+    parameters = [essential_if(pair in ESSENTIAL, *pair) for pair in pairs]
+    return pytest.mark.parametrize(("name", "layout"), parameters)
 
 
 def check(name, layout):
     command = [sys.executable, scaling.__file__, name, "--layouts", layout]
-    # The flags that speed up the other tests would change what is fused, and with it the memory.
-    environment = {**os.environ, "XLA_FLAGS": ""}
+    # Many cases have the same programs for `init` and `readout`.
+    environment = runs.environment(
+        JAX_COMPILATION_CACHE_DIR=jax.config.jax_compilation_cache_dir,
+        JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS="0",
+    )
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     results = {x.split()[0]: "FAILS" not in x for x in done.stdout.split("\n")[0].split(" | ")[1:]}
     assert [*results] == [*scaling.CHECKS], done.stdout + done.stderr
@@ -31,28 +64,36 @@ def check(name, layout):
     assert ("warns:" in done.stdout) == (name in WHOLE), done.stdout
 
 
-@each_of(scaling_cases.ALGORITHMS)
+@pytest.mark.slow
+@pytest.mark.processes
+@each_of(scaling_cases.ALGORITHMS, variants_take_turns=True)
 def test_an_algorithm_scales_or_warns(name, layout):
     check(name, layout)
 
 
-@each_of(scaling_cases.COMPRESSORS)
+@pytest.mark.slow
+@pytest.mark.processes
+@each_of(scaling_cases.COMPRESSORS, variants_take_turns=True)
 def test_a_compressor_scales_or_warns(name, layout):
     check(name, layout)
 
 
-@each_of(scaling_cases.AGGREGATORS)
+@pytest.mark.slow
+@pytest.mark.processes
+@each_of(scaling_cases.AGGREGATORS, variants_take_turns=False)
 def test_an_aggregator_scales_or_warns(name, layout):
     check(name, layout)
 
 
-@each_of(scaling_cases.FEATURES)
+@pytest.mark.slow
+@pytest.mark.processes
+@each_of(scaling_cases.FEATURES, variants_take_turns=False)
 def test_a_feature_scales_or_warns(name, layout):
     check(name, layout)
 
 
 def test_every_feature_has_a_case():
-    features = runpy.run_path(str(ROOT / "tests/features/feature_pairs.py"))["FEATURES"]
+    features = runpy.run_path(str(runs.ROOT / "tests/features/feature_pairs.py"))["FEATURES"]
     covered = {name.split(":")[0] for name in scaling_cases.CASES}
     # Compressors are named after themselves, every case is resized, and sites have programs of their own.
     assert features.keys() - covered == {"compressor", "resize", "joint"}
