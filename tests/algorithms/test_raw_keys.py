@@ -83,8 +83,9 @@ def test_workers_draw_different_noise_and_nothing_else_is_taken_for_a_key(name, 
         np.testing.assert_array_equal(state.local.inner.counts, np.tile(COUNTS + 1, (4, 1)))
 
 
-def test_raw_keys_continue_over_rounds():
-    algorithm = jd.federated(noise(), local_steps=1)
+@pytest.mark.parametrize("schedule", ["global", "round"])
+def test_raw_keys_continue_over_rounds(schedule):
+    algorithm = jd.federated(noise(), local_steps=1, schedule=schedule)
     (_, once), (_, twice) = (trained(algorithm, 4, steps) for steps in (1, 2))
     first = np.asarray(once.shared.params)
     assert np.abs(np.asarray(twice.shared.params) - 2 * first).max() > 0.1

@@ -305,3 +305,14 @@ def test_the_shell_resumes_with_a_grain_data_set_and_rejects_a_generator(tmp_pat
         assert code == 0
         assert "step 10 of 12" in printed.out
         assert [line["loss"] for line in runs.lines(folder)] == whole
+
+
+def test_a_distributed_sampler_inside_a_batch_sampler_shuffles_each_epoch():
+    data = pytest.importorskip("torch").utils.data
+    sampler = data.DistributedSampler(range(12), num_replicas=1, rank=0)
+    loader = data.DataLoader(range(12), batch_sampler=data.BatchSampler(sampler, 12, True))
+    stream = jd.data.from_torch(loader, workers=1)
+    orders = [stream.batch(epoch)[0].tolist() for epoch in range(3)]
+    for epoch, order in enumerate(orders):
+        sampler.set_epoch(epoch)
+        assert order == list(sampler)

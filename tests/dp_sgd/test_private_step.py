@@ -130,6 +130,7 @@ def test_dropout_follows_the_secret_and_the_state_of_the_model_does_not():
     assert a[0].rngs.key[...] == b[0].rngs.key[...]
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_an_audit_stays_below_epsilon_only_with_clipping_and_noise():
     """Each of 2,000 workers is one training on two records, and half of them have a planted one."""
@@ -179,3 +180,10 @@ def test_clipped_gradients_and_epsilon_are_those_of_opacus():
             # Opacus adds its margin of error to its estimate.
             estimate = theirs.get_epsilon(1e-5, eps_error=0.01) - 0.01
             assert accounting.epsilon_of(steps, 1e-5) == pytest.approx(estimate, abs=2e-3)
+
+
+def test_a_worker_has_its_own_noise_in_whichever_process_it_runs():
+    batches = poisson(stream((20, 60), examples=np.arange(80)))
+    keys = batches.batch(7).keys
+    for worker in range(2):
+        np.testing.assert_array_equal(batches.batch(7, workers=[worker]).keys[0], keys[worker])

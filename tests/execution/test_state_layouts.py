@@ -76,7 +76,7 @@ def test_a_flat_share_that_the_devices_do_not_divide_is_named_with_advice_that_w
         (SIGN, 3, 2),
         (SIGN, 2, 4),
         (jd.lbfgs(memory=2), 3, 2),
-        (jd.sharded_all_reduce(optax.adagrad(0.1)), 3, 2),
+        pytest.param(jd.sharded_all_reduce(optax.adagrad(0.1)), 3, 2, marks=pytest.mark.essential),
     ],
 )
 def test_a_resize_to_another_mesh_equals_that_on_the_host(monkeypatch, algorithm, workers, fsdp):

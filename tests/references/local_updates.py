@@ -56,8 +56,9 @@ def slow_momentum(
 ):
     """SlowMo, Algorithm 1: u = b u + (z - mean x) / lr; z = z - a lr u; x <- z. (Wang et al. 2020.)
 
-    a = slow_learning_rate, b = slow_momentum, lr = learning_rate (the one inner uses). Of the
-    paper's three strategies for the state of inner this is "maintain". Readout is z.
+    a = slow_learning_rate, b = slow_momentum, lr = learning_rate (the one inner uses; a schedule is read
+    at the last step of the round). Of the paper's three strategies for the state of inner this is "maintain".
+    Readout is z.
     """
     X, z, u = copies(problem, x0), np.array(x0, np.float64), np.zeros(problem.dimension)
     states = begin(inner, X)
@@ -66,8 +67,9 @@ def slow_momentum(
         U, states = each(inner, problem.gradient(t, X), states, X)
         X = X + U
         if (t + 1) % period == 0:
-            u = slow_momentum * u + (z - X.mean(0)) / learning_rate
-            z = z - slow_learning_rate * learning_rate * u
+            rate = learning_rate(t) if callable(learning_rate) else learning_rate
+            u = slow_momentum * u + (z - X.mean(0)) / rate
+            z = z - slow_learning_rate * rate * u
             X = copies(problem, z)
         trace.record(X, z)
     return trace

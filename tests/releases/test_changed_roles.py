@@ -1,5 +1,6 @@
 """A stored run resumes after arrays have changed their role."""
 
+import shutil
 import tarfile
 from pathlib import Path
 
@@ -57,7 +58,7 @@ ALGORITHMS = {
 }
 
 
-def trained(folder, algorithm, steps, **roles):
+def trained(folder, algorithm, steps, keep_newest=2, **roles):
     """Each array follows the same quadratic, so its mean over workers does not depend on the algorithm."""
     task = jd.tasks.Task(
         init=lambda key: {name: jnp.zeros(3) for name in "abc"},
@@ -69,7 +70,13 @@ def trained(folder, algorithm, steps, **roles):
         **roles,
     )
     experiment = jd.Experiment(
-        algorithm=algorithm, task=task, steps=steps, workers=2, steps_per_call=1, writers=()
+        algorithm=algorithm,
+        task=task,
+        steps=steps,
+        workers=2,
+        steps_per_call=1,
+        writers=(),
+        keep=jd.checkpoint.Keep(newest=keep_newest),
     )
     return jd.train(experiment, folder, say=str).model
 
@@ -99,6 +106,17 @@ def test_other_selectors_keep_weights_and_momentum_also_after_a_crash(name, tmp_
     assert_steps(trained(tmp_path, algorithm, 5, **roles), a=3, b=2, c=5)
     assert_steps(jd.load_model(tmp_path, step=2).params, a=0, b=2, c=2)
     assert_steps(trained(tmp_path, algorithm, 6, **roles), a=4, b=2, c=6)
+
+
+@pytest.mark.essential
+def test_a_run_that_falls_back_to_an_earlier_step_gets_the_frozen_arrays_of_that_step(tmp_path):
+    algorithm = jd.all_reduce(MOMENTUM)
+    for steps, frozen in [(2, "a"), (3, "b"), (4, "a")]:
+        trained(tmp_path, algorithm, steps, keep_newest=3, frozen=frozen)
+    for step in ("3", "4"):
+        shutil.rmtree(tmp_path / "checkpoints" / step)
+    assert jd.load_model(tmp_path).step == 2
+    assert_steps(trained(tmp_path, algorithm, 4, frozen="a"), a=0, b=4, c=4)
 
 
 def test_a_retry_before_any_checkpoint_stores_its_own_frozen_arrays(tmp_path, monkeypatch):

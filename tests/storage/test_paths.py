@@ -89,6 +89,22 @@ def test_a_folder_named_like_a_pattern_is_removed_without_those_that_match_it(ur
 
 
 @pytest.mark.medium
+def test_a_flipped_bit_in_an_array_with_an_object_of_its_own_is_detected(url):
+    """Small arrays are stored in the index, and large ones are downloaded and verified separately."""
+    state = {"w": jnp.asarray(np.random.default_rng(0).normal(size=100_000), jnp.float32)}
+    for step in (1, 2):
+        checkpoint.save(url, step, state)
+    file = max(files_of(url, 2).values(), key=lambda file: len(file.read_bytes()))
+    content = bytearray(file.read_bytes())
+    content[len(content) // 2] ^= 1
+    file.write_bytes(bytes(content))
+
+    restored = checkpoint.restore(url, state)
+    assert restored.step == 1
+    assert file.name in restored.refused[0]
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["flipped", "cut", "deleted"])
 def test_any_damage_to_any_object_is_detected_and_the_older_step_is_taken(url, kind):
     for step in (1, 2):

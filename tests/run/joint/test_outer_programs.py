@@ -163,3 +163,22 @@ def test_a_message_is_encoded_in_less_than_twice_a_devices_share_of_the_model(co
     assert compiled.memory_analysis().temp_size_in_bytes < 2 * sum(4 * x.size for x in params) / 8
     for x in jax.tree.leaves(compiled.out_info[0].mean):
         assert x.sharding.shard_shape(x.shape) == tuple(n // 8 for n in x.shape)
+
+
+@pytest.mark.medium
+def test_random_rounding_differs_between_sites_and_repeats_after_a_restart():
+    algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=2)
+    slopes = np.random.default_rng(0).normal(size=(1, 256)).astype(np.float32)
+
+    def loss_fn(x, slope, key):
+        return slope @ x, {}
+
+    def encode_the_same_update(site):
+        trainer = run_with(algorithm, loss_fn, workers=1, execution=Execution(), first=site)
+        state, _ = trainer.step(trainer.init(jnp.zeros(256)), slopes)
+        message = outer_programs(trainer, jd.compress.ternary()).message(state)[0]
+        return [np.asarray(x).tobytes() for x in jax.tree.leaves(message.mean)]
+
+    payload = encode_the_same_update(site=0)
+    assert encode_the_same_update(site=0) == payload
+    assert encode_the_same_update(site=1) != payload
