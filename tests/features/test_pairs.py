@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+import itertools
 import re
 
 import feature_invariants
@@ -29,6 +30,20 @@ COMPRESSORS = {
     "ef21": jd.compress.ef21(jd.compress.top_k(0.5)),
 }
 COMBINED = [case for case in CASES if not errors(case[0], case[1:])]
+# These features act before or after the update of an algorithm, and cannot see which algorithm it is.
+OUTSIDE_THE_ALGORITHM = {"frozen", "accumulation", "compute_dtype"}
+
+
+def distinct_cases():
+    """All cases of `COMBINED`, but a pair with a feature outside the algorithm gets only one family."""
+    distinct = []
+    turns = itertools.count()
+    for pair in feature_pairs.PAIRS:
+        of_pair = [case for case in COMBINED if case[1:] == pair]
+        if of_pair and OUTSIDE_THE_ALGORITHM.intersection(pair):
+            of_pair = [of_pair[next(turns) % len(of_pair)]]
+        distinct += of_pair
+    return sorted(distinct, key=COMBINED.index)  # The cases of a family share many runs.
 
 
 @pytest.fixture(autouse=True)
@@ -41,10 +56,17 @@ def few_programs():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("family", "first", "second"), COMBINED)
+@pytest.mark.parametrize(("family", "first", "second"), distinct_cases())
 def test_a_pair_keeps_the_invariants_of_both_features(family, first, second):
     for feature in (first, second):
         getattr(feature_invariants, feature)(Setup(family, frozenset({first, second})))
+
+
+def test_every_feature_is_trained_with_every_family_that_takes_it():
+    def families_and_features(cases):
+        return {(family, feature) for family, *pair in cases for feature in pair}
+
+    assert families_and_features(distinct_cases()) == families_and_features(COMBINED)
 
 
 @pytest.mark.medium
