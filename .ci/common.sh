@@ -62,7 +62,7 @@ make_pinned_environment() {
   make_environment pinned 3.11 && inside pinned pip install --upgrade pip
 }
 
-# These libraries change some of the pinned versions, so they come after the other tests.
+# These libraries come after the other tests, which have to pass without them.
 # The import makes sure that no test is skipped for want of them.
 install_interop() {
   inside pinned pip install '.[interop]' &&
