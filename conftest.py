@@ -63,6 +63,24 @@ def pytest_addoption(parser):
     )
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionstart(session):
+    """Names a path that does not exist, for which pytest-xdist would only say that no tests ran."""
+    config = session.config
+    for argument in config.args:
+        path = config.invocation_params.dir / argument.partition("::")[0]
+        if not path.exists() and not config.option.pyargs:
+            raise pytest.UsageError(f"file or directory not found: {argument}")
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if config.option.markexpr == "not medium and not slow":  # the default of pyproject.toml
+        terminalreporter.line(
+            "Only quick tests were selected. Add -m '' to run medium and slow ones too.",
+            yellow=True,
+        )
+
+
 def pytest_unconfigure():
     forking.stop_servers()
 
