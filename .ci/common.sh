@@ -3,10 +3,21 @@ set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-trap 'exit 130' INT
 cd "$root"
 touch "$work/results"
+
+clean_up() {
+  trap '' HUP INT TERM PIPE
+  for group in $(jobs -rp); do
+    kill -KILL -- "-$group" || true
+  done
+  wait
+  rm -rf "$work"
+}
+trap 'clean_up 2>/dev/null' EXIT
+# pytest catches a Ctrl-C and exits normally, after which the shell would start the next check.
+trap 'exit 130' INT
+trap 'exit 129' HUP
 
 # Nothing of the caller's Python may leak in.
 unset PYTHONPATH PYTHONHOME VIRTUAL_ENV PYTHONDONTWRITEBYTECODE
@@ -22,9 +33,16 @@ pytest=(python -m pytest -n 3 --dist worksteal -ra)
 check() {
   local name=$1 began=$SECONDS result=passed
   shift
-  printf '\n=== %s: %s\n' "$name" "$*"
+  printf '\n=== %s\n' "$name"
   "$@" || result=FAILED
   printf -- '--- %s: %s (%s s)\n' "$name" "$result" "$((SECONDS - began))" | tee -a "$work/results"
+}
+
+# Starts a command in a process group of its own, which ends with this script: in_background LOG COMMAND...
+in_background() {
+  set -m
+  TMPDIR=$work "${@:2}" &>"$1" </dev/null &
+  set +m
 }
 
 # Prints the result of every check, and fails if one has failed.
@@ -40,6 +58,7 @@ inside() {
     echo "the environment '$1' could not be made; see the first failure above" >&2
     return 1
   fi
+  echo "\$$(printf ' %q' "${@:2}")"
   PATH="$work/$1/bin:$PATH" VIRTUAL_ENV="$work/$1" TESTS_CACHE_DIR="$work/$1.compiled" "${@:2}"
 }
 

@@ -1,11 +1,13 @@
-"""`.ci/run` has every case that holds a promise, and `.ci/full` rejects a part that does not exist."""
+"""`.ci/run` has every case that holds a promise, and the scripts of CI start and end cleanly."""
 
+import os
 import re
+import signal
 import subprocess
 import sys
 
 import pytest
-from runs import ROOT
+from runs import ROOT, alive, environment
 
 ALWAYS = [
     "tests/project/test_readme.py",
@@ -48,3 +50,35 @@ def test_a_wrong_part_is_rejected_before_anything_is_installed(part):
     done = subprocess.run([ROOT / ".ci" / "full", part], capture_output=True, text=True, timeout=30)
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr.startswith("usage: .ci/full PART/PARTS")
+
+
+# The check catches the signal and exits normally, as pytest does.
+INTERRUPTED_SCRIPT = """
+source .ci/common.sh
+in_background "$work/log" sleep 60
+check first "$0" -c 'import sys, time
+try:
+    print("background job", sys.argv[1], flush=True)
+    time.sleep(60)
+except KeyboardInterrupt:
+    sys.exit(2)' $!
+check second true
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
+def test_an_interrupt_ends_all_checks_and_leaves_nothing(number, tmp_path):
+    with subprocess.Popen(
+        ["bash", "-c", INTERRUPTED_SCRIPT, sys.executable],
+        cwd=ROOT,
+        env=environment(TMPDIR=str(tmp_path)),
+        stdout=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as script:
+        line = next(line for line in script.stdout if line.startswith("background job"))
+        os.killpg(script.pid, number)
+        assert script.wait(timeout=30) == 128 + number
+        assert "second" not in script.stdout.read()
+    assert not alive(int(line.split()[-1]))
+    assert not list(tmp_path.iterdir())
