@@ -36,6 +36,7 @@ from hypothesis import settings
 from jax.extend.backend import get_backend
 
 collect_ignore = ["tests/harness/fork_server.py"]  # It is a script that imports its neighbors.
+QUICK_TESTS = "not medium and not slow"  # what pyproject.toml selects by default
 
 # With the thresholds of Python, collecting garbage took 7 % of the time of all tests: JAX keeps many objects.
 gc.set_threshold(*forking.GC_THRESHOLDS)
@@ -73,8 +74,12 @@ def pytest_sessionstart(session):
             raise pytest.UsageError(f"file or directory not found: {argument}")
 
 
-def pytest_terminal_summary(terminalreporter, config):
-    if config.option.markexpr == "not medium and not slow":  # the default of pyproject.toml
+def pytest_terminal_summary(terminalreporter, exitstatus, config):
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and config.getoption("numprocesses", None):
+        terminalreporter.line(
+            "If a test's name is mistyped, pytest names it without -n.", yellow=True
+        )
+    if config.option.markexpr == QUICK_TESTS:
         terminalreporter.line(
             "Only quick tests were selected. Add -m '' to run medium and slow ones too.",
             yellow=True,
@@ -94,6 +99,13 @@ def pytest_configure(config):
     os.environ.setdefault("XLA_FLAGS", flags)
     if hasattr(config, "workerinput") or not config.getoption("numprocesses", None):
         _inherit_no_ignored_signal()
+    elif signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
+        # A closed terminal then removes the compilation cache, as a Ctrl-C does.
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
+
+    if config.getoption("lf", False) and config.option.markexpr == QUICK_TESTS:
+        config.option.markexpr = ""  # The test that has failed may be a slow one.
+        config.option.last_failed_no_failures = "none"
 
 
 def _inherit_no_ignored_signal():

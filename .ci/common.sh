@@ -1,6 +1,7 @@
 # What .ci/run and .ci/full share: a temporary folder, fresh environments, and the list of results.
 set -euo pipefail
 
+unset CDPATH
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 work=$(mktemp -d)
 cd "$root"
@@ -18,6 +19,7 @@ trap 'clean_up 2>/dev/null' EXIT
 # pytest catches a Ctrl-C and exits normally, after which the shell would start the next check.
 trap 'exit 130' INT
 trap 'exit 129' HUP
+trap 'exit 143' TERM
 
 # Nothing of the caller's Python may leak in.
 unset PYTHONPATH PYTHONHOME VIRTUAL_ENV PYTHONDONTWRITEBYTECODE
