@@ -85,6 +85,7 @@ from .mixing import mix as mix
 from .plan import targets as targets
 from .reduction import mean as mean
 from .reduction import robust as robust
+from .result_warnings import ResultWarning as ResultWarning
 from .run import writers as writers
 from .run.callback import Callback as Callback
 from .run.early_stopping import early_stopping as early_stopping

@@ -1,6 +1,5 @@
 """`jd.select`: optax masks and label functions from the selectors that `frozen=` takes."""
 
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -12,6 +11,7 @@ from jaxdist.adapter.leaves import Name, leaves_of, name_of, text_of
 from jaxdist.adapter.selectors import PARAMS, Selector
 from jaxdist.adapter.structure import Flat, flatten
 from jaxdist.errors import Refused
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import PyTree
 
 
@@ -59,7 +59,7 @@ def select(
         for label, given in labels.items():
             chosen = _selected(label, given, flat)
             if chosen and chosen <= values.keys() and given is not ...:
-                warnings.warn(
+                warn(
                     f"no array gets the label {label!r}, because the first label that matches counts; write "
                     f"it before {values[min(chosen)]!r}",
                     stacklevel=2,

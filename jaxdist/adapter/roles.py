@@ -1,6 +1,5 @@
 """Gives each array of a model its role, from `frozen=`, `mutable=` and `personal=`."""
 
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -9,6 +8,7 @@ from jaxdist.adapter.leaves import name_of, text_of
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.structure import Entry, Flat, Role
 from jaxdist.errors import Refused
+from jaxdist.result_warnings import warn
 
 
 class Untrained(NamedTuple):
@@ -73,7 +73,7 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
     for selector in untrained.mutable:
         mutable = selectors.select("mutable", selector, flat)
         if mutable and mutable <= frozen:
-            warnings.warn(
+            warn(
                 f"mutable={selectors.shown(selector)} has no effect, because frozen= also selects all of its "
                 "arrays, which then never change; leave them out of one of the two",
                 stacklevel=2,

@@ -1,7 +1,6 @@
 """Selects arrays of a model by paths, globs, NNX filters, boolean trees and predicates."""
 
 import inspect
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from fnmatch import fnmatchcase
 from typing import Any
@@ -12,6 +11,7 @@ import numpy as np
 from jaxdist.adapter.leaves import Name, is_box, leaves_of, name_of, path_of, text_of
 from jaxdist.adapter.structure import Flat
 from jaxdist.errors import Refused
+from jaxdist.result_warnings import warn
 
 # A path or a glob, a type, a predicate, a boolean tree, or a collection of these.
 Selector = Any
@@ -37,7 +37,7 @@ def as_tuple(argument: str, given: Selector) -> tuple[Selector, ...]:
     if given is ... or isinstance(given, str) or _is_boolean_tree(given):
         return (given,)
     if isinstance(given, Mapping) and any(isinstance(x, str) for x in jax.tree.leaves(given)):
-        warnings.warn(
+        warn(
             f"{_NO_LABELS.format(argument)}. All of {[*given]} are selected, whatever their labels are",
             stacklevel=2,
         )

@@ -1,7 +1,6 @@
 """`as_optax`: an `Algorithm` as an optax transformation, for your own training loop."""
 
 import functools
-import warnings
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -18,6 +17,7 @@ from jaxdist.execution.checks.outer_guards import skipped_by_another, warn_if_ch
 from jaxdist.execution.gradient import where_active
 from jaxdist.features.changed_params import holds_params, with_params
 from jaxdist.features.compose import compose
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
 from jaxdist.worker import devices, scope
 
@@ -190,7 +190,7 @@ def _warn_if_reduced(grads: Params, axis: str) -> None:
         return
     leaves = [(path, x) for path, x in jax.tree.leaves_with_path(grads) if x.size]
     if summed := [path for path, x in leaves if not devices.is_varying(x)]:
-        warnings.warn(
+        warn(
             f"grads{jax.tree_util.keystr(summed[0])} does not vary over {axis!r}. jax.shard_map sums the "
             f"gradient of replicated parameters, so it may be {worker.count()} times too large: take it at "
             f"jax.lax.pcast(params, {axis!r}, to='varying') and leave out any pmean, or write "

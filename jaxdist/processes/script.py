@@ -4,7 +4,6 @@ import atexit
 import os
 import sys
 import time
-import warnings
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
@@ -16,6 +15,7 @@ from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import environment, exits, protocol
 from jaxdist.processes import coordinator, signals, threads
+from jaxdist.result_warnings import warn
 
 FIRST = (
     "write jd.processes.initialize() before the script makes its first array or asks for devices"
@@ -58,7 +58,7 @@ def initialize() -> None:
 def warn_if_alone() -> None:
     """Warns the caller of `jd.execute` if this process is one of several, and not connected to the others."""
     if sign := _unconnected():
-        warnings.warn(
+        warn(
             f"{sign}, but this process is not connected to others, and trains a model of its own: {FIRST}; "
             f"if it is meant to be alone, set {protocol.PROCESS_COUNT}=1",
             stacklevel=4,

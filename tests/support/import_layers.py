@@ -4,13 +4,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
-EVERYWHERE = "deprecated", "error_texts", "limits", "patches", "type_aliases"
+EVERYWHERE = "deprecated", "error_texts", "limits", "patches", "result_warnings", "type_aliases"
 # Lowest first: a package may import those named after it, its own modules and those of `EVERYWHERE`.
 PACKAGES: dict[str, str] = {
     "deprecated": "",
     "errors": "",
     "error_texts": "",
     "patches": "",
+    "result_warnings": "",
     "type_aliases": "",
     "terminal": "",
     "limits": "errors",

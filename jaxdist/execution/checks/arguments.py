@@ -1,6 +1,5 @@
 """Checks of parameters, states and batches, before anything is compiled."""
 
-import warnings
 from collections.abc import Collection
 from typing import Any
 
@@ -14,6 +13,7 @@ from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import SplitModel, split
 from jaxdist.algorithms.base import Algorithm, State, check_real
 from jaxdist.errors import Refused
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params, PyTree
 
 
@@ -34,7 +34,7 @@ def warn_of_numbers(*, learning_rate: Any, gradient_norm: Any) -> None:
     )
     for name, value, fix in options:
         if not isinstance(value, bool | np.bool_ | None):
-            warnings.warn(
+            warn(
                 f"{name}={value!r} changes no update: expected True or False, for whether to report that "
                 f"metric; give the value to the optimizer: {fix}",
                 stacklevel=4,

@@ -2,7 +2,6 @@
 
 import contextlib
 import sys
-import warnings
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
@@ -20,6 +19,7 @@ from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import equations, variables_read
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import PyTree
 
 
@@ -173,7 +173,7 @@ def _warn_of_constant_randomness(name: str, program: Any) -> None:
     *others, key = program.jaxpr.invars
     has_key = key in variables_read(program) or any(keys.is_key(x.aval) for x in others)
     if not has_key and "random_bits" in map(name_of, equations(program)):
-        warnings.warn(
+        warn(
             f"{name} draws random numbers without its key: every worker draws the same at every step, and "
             'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
             "the module of Flax NNX itself to trainer.init",

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -16,6 +15,7 @@ from jaxdist.adapter.split_model import Layout
 from jaxdist.adapter.structure import Flat, Role, flatten
 from jaxdist.execution.loss.state_updates import by_path
 from jaxdist.patches import spy_on
+from jaxdist.result_warnings import warn
 
 UNSEEN = "so the next step does not see it"
 
@@ -37,7 +37,7 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
             *_of_attributes(before, attributes_of(model)),
         ]
         if messages:
-            warnings.warn(messages[0], stacklevel=2)
+            warn(messages[0], stacklevel=2)
         return result
 
     return loss

@@ -5,7 +5,6 @@ or in `['kernel']`, and may begin with `['params']`.
 """
 
 import contextlib
-import warnings
 from typing import Any
 
 import jax
@@ -14,6 +13,7 @@ import optax
 
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel, other_views, trained_part
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import PyTree
 
 
@@ -58,7 +58,7 @@ def warn_of_missed_names(optimizer: optax.GradientTransformation | None, shapes:
     used, matters = next(known, ({}, True))  # the first pytree that the optimizer takes
     if not matters and any(x for _, x in known):
         path = jax.tree_util.keystr(jax.tree.leaves_with_path(used)[-1][0])
-        warnings.warn(
+        warn(
             f"the optimizer picks arrays by their paths, but finds none in this module, where a path reads "
             f"{path}; write its mask or labels with jd.select, as in mask=jd.select(model, '**/kernel')",
             stacklevel=5,

@@ -5,7 +5,6 @@ A guard that skips steps sees the gradient of one worker, so that worker alone w
 
 import inspect
 import traceback
-import warnings
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,6 +13,7 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
 from jaxdist.worker import scope
 
@@ -31,7 +31,7 @@ def _callers(*names: str) -> Iterator[tuple[str, dict[str, Any]]]:
 def warn_if_chained() -> None:
     """Warns of a later transformation in `optax.chain`, for updates that also synchronize the workers."""
     if any(x.get("fn") in x.get("update_fns", ())[:-1] for _, x in _callers(CHAIN)):
-        warnings.warn(
+        warn(
             "optax.chain changes the updates of jd.as_optax, which also contain the averaging of the "
             "workers; put the learning rate and other transformations inside the algorithm",
             stacklevel=4,
@@ -55,7 +55,7 @@ def skipped_by_another(grads: Params) -> jax.Array | None:
     if is_vmap and guards == {FINITE}:
         is_finite = all_finite(grads)
         return is_finite & (worker.sum((~is_finite).astype(jnp.int32)) > 0)
-    warnings.warn(
+    warn(
         f"{max(guards)} around jd.as_optax lets one worker skip an exchange in which the others take part, "
         f"which hangs or spoils their models; put it inside: jd.all_reduce({max(guards)}(...)), or write "
         "jd.as_optax(algorithm, reduced='mean') if you have averaged the gradients",

@@ -1,6 +1,5 @@
 """Runs the user's `after_update`, which sets target networks and teachers from the updated weights."""
 
-import warnings
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from itertools import compress
@@ -25,6 +24,7 @@ from jaxdist.features import partition
 from jaxdist.features.statistics import cast_like
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.keys import is_key, wrapped_like
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
 from jaxdist.worker.sequential_vmap import isolated
 
@@ -100,7 +100,7 @@ def check(
     for i, entry in enumerate(params.layout.entries):
         is_named = entry.is_optional and not entry.is_state
         if is_named and i not in changed and i not in updated:
-            warnings.warn(
+            warn(
                 f"{text_of(entry.path)!r} is mutable, but neither the loss nor after_update changes it; "
                 "return its update in aux under that path, or name it in frozen=",
                 stacklevel=2,

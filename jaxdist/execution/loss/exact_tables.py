@@ -5,7 +5,6 @@ and constants alone stays in their dtype, and is rounded where it meets other va
 `compute_dtype`: a table in float32 would promote all activations after it, or fail in a convolution.
 """
 
-import warnings
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -19,6 +18,7 @@ from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.editing import run_equation
 from jaxdist.jaxprs.table import OF_ANY_DTYPE, is_known
 from jaxdist.jaxprs.traversal import Sources, interpret, nested, uses_of
+from jaxdist.result_warnings import warn
 
 # An array with so many columns is a matrix of weights, whose rows are activations.
 EMBEDDING_WIDTH = 16
@@ -96,7 +96,7 @@ def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
         results = jax.tree.leaves(primitive.bind(*wide, **options))
         return [Value(x, first.table if _is_float(x) else "") for x in results]
     if is_alone or nested(equation) or not is_known(equation):
-        warnings.warn(
+        warn(
             f"compute_dtype rounds the table {first.table!r} where the loss passes it to {primitive.name}; "
             f"to keep it exact, write compute_dtype=jd.MixedPrecision(dtype, keep={first.table!r})",
             stacklevel=2,

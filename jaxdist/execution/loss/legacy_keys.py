@@ -4,7 +4,6 @@ Such a key is an array of integers, so the state cannot tell it from a counter. 
 before the loss, and flips them back afterwards. Workers then also differ after a resize, and in stored runs.
 """
 
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
 from typing import Any
@@ -19,6 +18,7 @@ from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import Sources, equations, nested, uses_of
 from jaxdist.keys import is_key, may_be_raw_key
+from jaxdist.result_warnings import warn
 
 
 def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[int, jax.Array]:
@@ -71,7 +71,7 @@ def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
     left = [i for i, is_certain in legacy_keys(program, weights, inputs).items() if not is_certain]
     if left and inputs.layout:
         path = text_of(inputs.layout.entries[left[0]].path)
-        warnings.warn(
+        warn(
             f"the loss draws from {path!r}, a key of uint32 as from jax.random.PRNGKey, so all workers "
             "draw the same numbers; begin with jax.random.key(seed), which each worker folds with its "
             "index, or draw from the key that the loss is given",
@@ -88,7 +88,7 @@ def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -
         given.append(frozenset([i] * (is_key(x) or may_be_raw_key(x))))
     given += [None] * (len(program.in_avals) - len(given))
     if any(given) and (drawn := _drawn_from(program, given)):
-        warnings.warn(
+        warn(
             f"the loss draws from {text_of(layout.entries[min(drawn)].path)!r}, so with accumulate all "
             "microbatches of a step draw the same numbers; draw from the key that the loss is given",
             stacklevel=2,

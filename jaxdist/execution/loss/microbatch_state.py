@@ -5,7 +5,6 @@ over the examples, such as batch statistics.
 """
 
 import enum
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -19,6 +18,7 @@ from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import Literal
 from jaxdist.jaxprs.table import EXTREMES, SUMS, WRITES, name_of
 from jaxdist.jaxprs.traversal import propagate
+from jaxdist.result_warnings import warn
 
 
 class Dependence(enum.IntEnum):
@@ -74,7 +74,7 @@ def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -
     if spoiled := [
         repr(text_of(layout.entries[i].path)) for i, x in updates.items() if x > Dependence.MEAN
     ]:
-        warnings.warn(
+        warn(
             f"the update of {', '.join(spoiled[:5])} is not a mean over the examples, but with accumulate "
             "the next state is the mean of the microbatches' updates; to apply them in turn, write "
             "accumulate=1 with smaller batches and optax.MultiSteps",

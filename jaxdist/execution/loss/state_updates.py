@@ -1,6 +1,5 @@
 """Collects the mutable arrays that a loss has returned, or has changed in place."""
 
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,6 +11,7 @@ from jaxdist.adapter.leaves import Leaf, is_instance, is_module, leaves_of, text
 from jaxdist.adapter.split_model import Layout
 from jaxdist.errors import Refused
 from jaxdist.keys import is_key
+from jaxdist.result_warnings import warn
 
 
 def by_path(aux: Mapping[Any, Any]) -> dict[str, Any]:
@@ -100,7 +100,7 @@ def checked(function: str, path: str, old: jax.Array, new: Any) -> jax.Array:
         wide = jnp.result_type(old.dtype, new)
     # With 64-bit types enabled, a NumPy constant widens any result.
     if wide != old.dtype and not (wide.kind == old.dtype.kind and old.dtype.itemsize >= 4):
-        warnings.warn(
+        warn(
             f"{function} updates {path!r} to {new.dtype}, but it began as {old.dtype}, to which every update "
             f"is cut; begin with jnp.asarray(value, jnp.{wide}), or cast the update yourself",
             stacklevel=2,

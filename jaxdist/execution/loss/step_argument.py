@@ -1,9 +1,10 @@
 """A function of the user asks for the step number by a parameter `step`."""
 
 import inspect
-import warnings
 from functools import partial
 from typing import Any
+
+from jaxdist.result_warnings import warn
 
 
 def takes_step(function: Any, *, after: int = 3) -> bool:
@@ -33,7 +34,7 @@ def warn_of_default(loss: Any) -> None:
         return
     for x in _parameters(loss)[3:]:
         if x.name == "step" and (x.default is None or isinstance(x.default, int)):
-            warnings.warn(
+            warn(
                 f"the loss has the parameter step={x.default}, which keeps this value in every step; remove "
                 "the default to get the number of steps taken so far, or rename the parameter",
                 stacklevel=4,

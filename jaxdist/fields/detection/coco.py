@@ -4,7 +4,6 @@ Lin et al., Microsoft COCO: Common Objects in Context, ECCV 2014. arXiv:1405.031
 """
 
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +14,7 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.fields.detection import boxes
+from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 
 # The lists of a file, and what each entry needs.
@@ -250,4 +250,4 @@ def _is_box(value: Any) -> bool:
 
 
 def _warn(text: str) -> None:
-    warnings.warn(text, stacklevel=4)
+    warn(text, stacklevel=4)

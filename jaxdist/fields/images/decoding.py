@@ -3,7 +3,6 @@
 import contextlib
 import io
 import re
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
 from jaxdist import limits
 from jaxdist.errors import Refused
+from jaxdist.result_warnings import warn
 
 Box = tuple[float, float, float, float]
 BITS_PER_SAMPLE = 258  # a tag of TIFF
@@ -112,7 +112,7 @@ def _interpolable(image: Image.Image) -> Image.Image:
                 "number"
             )
         if 0 < brightest * DIM <= white:
-            warnings.warn(
+            warn(
                 f"a grayscale image is nearly black, because white is {white}: if all images are like this, "
                 f"multiply them by the same number, {DIM} if the brightest pixel has "
                 f"{white // DIM or white / DIM}",

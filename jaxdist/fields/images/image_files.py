@@ -2,7 +2,6 @@
 
 import os
 import unicodedata
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +11,7 @@ import numpy as np
 
 from jaxdist.data import split
 from jaxdist.errors import Refused
+from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 
 # The usual names of the folders of each split.
@@ -228,4 +228,4 @@ def _text(name: str) -> str:
 
 
 def _warn(text: str) -> None:
-    warnings.warn(text, stacklevel=4)
+    warn(text, stacklevel=4)

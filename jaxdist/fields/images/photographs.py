@@ -5,7 +5,6 @@ Krizhevsky et al., ImageNet Classification with Deep Convolutional Neural Networ
 """
 
 import os
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -21,6 +20,7 @@ from jaxdist.data.randomness import generator
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.fields.images.decoding import Box
+from jaxdist.result_warnings import warn
 
 # From Szegedy et al., section 6: the fraction of the area that a crop has, and its aspect ratio.
 AREA, RATIO = (0.08, 1.0), (3 / 4, 4 / 3)
@@ -263,7 +263,7 @@ def _decoded(
     for place in missing:
         image = examples[place]["image"]
         name = f"photograph {rows[place]}" if isinstance(image, bytes) else image
-        warnings.warn(f"{name} is left out: {reasons[place]}", stacklevel=3)
+        warn(f"{name} is left out: {reasons[place]}", stacklevel=3)
     targets = getattr(source, "targets", _labels)
     return {"image": images, **targets(examples, regions)}, missing
 

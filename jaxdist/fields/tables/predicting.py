@@ -1,7 +1,6 @@
 """Predicts the label of new rows with a trained model; the commands and the library share this code."""
 
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from pathlib import PurePath
@@ -16,6 +15,7 @@ from jaxdist.readers import table_files
 from jaxdist.readers.cells import Cells, plain, spelling
 from jaxdist.readers.sheet import Sheet, finder
 from jaxdist.readers.type_inference import Locale, as_names, without_marks
+from jaxdist.result_warnings import warn
 
 BATCH = 256
 FRACTION = re.compile(r"-?\d+e-\d+")
@@ -68,9 +68,7 @@ def predictions(
     made = []
     for read in table_files.read(rows, names, encoding=encoding, sheet=sheet):
         if missing := missing_branches(model, read.name, read.columns):
-            warnings.warn(
-                f"{missing}; write jd.load_model(RUN, worker=...) for one head", stacklevel=2
-            )
+            warn(f"{missing}; write jd.load_model(RUN, worker=...) for one head", stacklevel=2)
         outputs, remarks = predicted(model, columns, read)
         pairs = zip(label.predictions(outputs), remarks, strict=True)
         made += [row | ({"problem": remark} if remark else {}) for row, remark in pairs]

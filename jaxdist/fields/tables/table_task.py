@@ -1,7 +1,6 @@
 """Your own table: predicts a column from the others, with a worker for each branch that has rows."""
 
 import dataclasses
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -23,6 +22,7 @@ from jaxdist.fields.tables.goals import Goal, goal_of
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.report import report
 from jaxdist.processes import coordinator
+from jaxdist.result_warnings import warn
 from jaxdist.tasks.base import Site, Task
 from jaxdist.type_aliases import Params
 
@@ -257,7 +257,7 @@ def _task(
 ) -> Task:
     """Builds the task. `first` is the index of its first worker."""
     if loaded.notes:
-        warnings.warn("; ".join(loaded.notes), stacklevel=3)
+        warn("; ".join(loaded.notes), stacklevel=3)
     names = [name for site in loaded.sites for name in site["names"]]
     examples = {"features": loaded.features, "label": loaded.targets}
     stream: Any = weighted_stream(

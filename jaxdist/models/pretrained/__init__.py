@@ -5,7 +5,6 @@ Each family has a file that maps its tensors to the parameters of a model of jax
 
 import os
 import re
-import warnings
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -36,6 +35,7 @@ from jaxdist.models.pretrained import (
 )
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, read_json
 from jaxdist.models.pretrained.tensor_files import checked_dtype, files_in, read, tensors
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
 
 Pixels = tuple[Sequence[float], Sequence[float]]
@@ -225,7 +225,7 @@ def _name_unused(folders: Sequence[Path], tokenizer: Any) -> None:
         names += [hub.SENTENCEPIECE, *tokenizer_settings.FILES, tokenizer_settings.TEMPLATES]
         fix = f"; a tokenizer needs {hub.TOKENIZER}, which tokenizer.save_pretrained of transformers writes"
     if unused := [str(x / name) for x in folders for name in names if (x / name).exists()]:
-        warnings.warn(f"jaxdist neither uses nor exports {', '.join(unused)}{fix}", stacklevel=3)
+        warn(f"jaxdist neither uses nor exports {', '.join(unused)}{fix}", stacklevel=3)
 
 
 def about(model: GPT | Llama, tokenizer: Any) -> dict[str, Any]:

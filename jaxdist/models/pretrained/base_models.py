@@ -1,7 +1,6 @@
 """Keeps track of the base model to which a LoRA adapter belongs, so that no update is applied twice."""
 
 import hashlib
-import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -10,6 +9,7 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.models.pretrained import hub, peft
+from jaxdist.result_warnings import warn
 from jaxdist.storage import paths
 
 
@@ -54,7 +54,7 @@ def name_of(name: str, given: Path, adapter: Path | None, *, folder: Path) -> st
         return None if folder == given else _named_by(adapter)
     named = adapter and _named_by(adapter)
     if named and named != name and hub.local_folder(named) != given.resolve():
-        warnings.warn(
+        warn(
             f"the adapter in {adapter} was trained on {named}, but is applied to {name}. That is right only "
             "for a copy of the same weights: a model with this adapter merged in gets its update twice",
             stacklevel=3,

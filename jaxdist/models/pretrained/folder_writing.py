@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import re
-import warnings
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from jaxdist.errors import Refused
 from jaxdist.models.pretrained import hub, peft, tokenizer_settings
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, TOKENIZER
 from jaxdist.models.pretrained.tensor_files import INDEX, WEIGHTS
+from jaxdist.result_warnings import warn
 from jaxdist.storage import paths, tensor_writing, transfers
 from jaxdist.storage.tensor_writing import Tensor
 
@@ -69,7 +69,7 @@ def write_model(
     for name in [*sorted(stale), *([INDEX] if remaining == {WEIGHTS} else [])]:
         paths.unlink(folder / name, missing_ok=True)
     if "model.json" in present and present & COPIES:
-        warnings.warn(f"{OLD_COPY} from {folder}; jaxdist export replaces that too", stacklevel=3)
+        warn(f"{OLD_COPY} from {folder}; jaxdist export replaces that too", stacklevel=3)
 
 
 def write_adapter(folder: Path, tensors: Tensors, texts: Mapping[str, str]) -> None:
@@ -141,14 +141,12 @@ def _write_texts(
     for name in sorted(texts, key=last.__eq__):
         paths.write(folder / name, texts[name])
     if outdated:
-        warnings.warn(
-            f"removed {', '.join(outdated)} of the earlier model from {folder}", stacklevel=4
-        )
+        warn(f"removed {', '.join(outdated)} of the earlier model from {folder}", stacklevel=4)
     used = [hub.CUSTOM_GENERATE.partition("/")[0]]
     if TOKENIZER not in texts:
         used += [TOKENIZER, hub.VOCABULARY, hub.SENTENCEPIECE, *tokenizer_settings.FILES]
     if left := [name for name in used if name in present]:
-        warnings.warn(
+        warn(
             f"{folder} still has {', '.join(left)}, which transformers will use with the new model",
             stacklevel=4,
         )

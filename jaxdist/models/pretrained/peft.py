@@ -5,7 +5,6 @@ Kalajdzievski, A Rank Stabilization Scaling Factor for Fine-Tuning with LoRA, 20
 
 import math
 import re
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
@@ -21,6 +20,7 @@ from jaxdist.models.llama import Llama
 from jaxdist.models.lora import Factors
 from jaxdist.models.pretrained import gpt2, hub, llama
 from jaxdist.models.pretrained.tensor_files import Tensors, tensors_of
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
@@ -113,7 +113,7 @@ def read(folder: Path, model: Any, *, is_trained: bool) -> Params:
             f"in the model's {model.layers} blocks; check the base model, or {MERGE}"
         )
     if is_trained and (rate := config.get("lora_dropout")):
-        warnings.warn(
+        warn(
             f"lora_dropout={rate} in {folder / CONFIG}: jaxdist trains without dropout",
             stacklevel=3,
         )

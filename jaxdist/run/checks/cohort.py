@@ -1,13 +1,13 @@
 """Checks that a stream delivers the examples of the clients that the algorithm draws."""
 
 import math
-import warnings
 
 import numpy as np
 
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.data import Stream
 from jaxdist.errors import Refused
+from jaxdist.result_warnings import warn
 from jaxdist.tasks.base import Task
 
 
@@ -47,4 +47,4 @@ def check_cohort(algorithm: Algorithm, task: Task, *, is_new: bool = True) -> No
         if is_new and shares and (moves or len(stream.shards) >= pool.clients):
             raise Refused(message)
     if message:
-        warnings.warn(message, stacklevel=2)
+        warn(message, stacklevel=2)

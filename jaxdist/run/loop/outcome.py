@@ -1,7 +1,6 @@
 """The end of a run: draws its metrics, saves samples, and returns the last evaluation."""
 
 import contextlib
-import warnings
 from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,6 +14,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.loss.model_calls import on_split_model, to_evaluate
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import on_host
+from jaxdist.result_warnings import warn
 from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.context import RunContext
 from jaxdist.run.export.exported_model import load_model, shape_of
@@ -79,7 +79,7 @@ class Outcome(NamedTuple):
         if self.folder is None:
             raise Refused("the run has no folder from which its parameters could be read")
         if not self.finished:
-            warnings.warn(
+            warn(
                 f"the run in {self.folder} was stopped after step {self.step}: its parameters are not those "
                 "of its end; resume it by the same call of jd.train",
                 stacklevel=3,

@@ -1,7 +1,6 @@
 """Recordings in a folder, with a transcript next to each or with a table of transcripts."""
 
 import os
-import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from jaxdist.fields.speech.sounds.prepared import unpacked
 from jaxdist.fields.speech.sounds.recordings import Recordings
 from jaxdist.fields.speech.sounds.texts import normalized
 from jaxdist.fields.speech.sounds.transcript_table import Transcript, names_of, read_table, text_of
+from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 
 SOUNDS = (
@@ -83,7 +83,7 @@ def load(
     if not spoken:
         raise Refused(f"the transcripts of {root} are empty; {WRITE}")
     if silent := [file for i, file in enumerate(sounds) if i not in spoken]:
-        warnings.warn(
+        warn(
             f"{len(silent)} of {len(sounds)} audio files are left out, such as {silent[0]}: they have no "
             "transcript",
             stacklevel=2,

@@ -1,6 +1,5 @@
 """Reads recordings from disk when a batch needs them, packed into windows."""
 
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from jaxdist.fields.speech.sounds import reading
 from jaxdist.fields.speech.sounds.recordings import Recordings
 from jaxdist.fields.speech.sounds.texts import encoded
 from jaxdist.fields.speech.sounds.windows import Window, assembled, packed
+from jaxdist.result_warnings import warn
 
 THREADS = 8
 
@@ -38,7 +38,7 @@ def read_windows(
         sounds = [[*pool.map(sound, rows)] for rows in windows]
     for each in sounds:
         for reason in (x for x in each if isinstance(x, str)):
-            warnings.warn(reason, stacklevel=2)
+            warn(reason, stacklevel=2)
     read = [
         [(x, row) for x, row in zip(each, rows, strict=True) if not isinstance(x, str)]
         for each, rows in zip(sounds, windows, strict=True)
@@ -73,7 +73,7 @@ def windows_of(
         lengths = np.array([*pool.map(seconds, rows.tolist())])
     sizes = window.sizes(lengths, [recordings.texts[int(row)] for row in rows])
     if len(bad := rows[sizes > window.frames]):
-        warnings.warn(
+        warn(
             f"{len(bad)} of {len(rows)} recordings are left out, such as {recordings.files[int(bad[0])]}: "
             f"they are longer than {window.seconds} s, too short for their text, or damaged",
             stacklevel=4,
