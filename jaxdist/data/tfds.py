@@ -93,8 +93,8 @@ def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
     kind = limits.parsed_json((path / INFO).read_bytes(), path / INFO).get("fileFormat", "tfrecord")
     if kind != "array_record":
         raise Refused(
-            f"{path} is prepared as {kind}, which only TensorFlow can read: remove it and run jaxdist data "
-            f"prepare {folder}"
+            f"{path} is prepared as {kind}, which only TensorFlow can read: keep it, and prepare a copy in "
+            'another folder with file_format="array_record"'
         )
     return path
 
