@@ -34,6 +34,7 @@ def output(*command, folder, program=sys.executable):
     return ran.stdout
 
 
+@pytest.mark.fresh_interpreter  # Some programs set JAX's environment variables before they import it.
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda x: f"{x.parent.name}-{x.stem}")
 def test_a_program_runs_as_it_did(program, tmp_path):
     assert output(program, folder=tmp_path).endswith("OK\n")
