@@ -192,6 +192,8 @@ class Task(NamedTuple):
         number of its examples. Their sum is the weight of the site. Other runs reject it.
       not_private: why `jd.DPSGD` would not protect the records of this task, for example because its
         vocabulary comes from them. If it is not empty, `privacy=` is rejected with this text.
+      for_stored_run: `for_stored_run(task)` -> the task with the files and the split that jaxdist 0.4 gave
+        it, with which `jd.train` resumes a run of that time. None means that they are the same.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -233,6 +235,7 @@ class Task(NamedTuple):
     data_digest: Callable[[], str] | None = None
     worker_weights: Sequence[float] = ()
     not_private: str = ""
+    for_stored_run: Callable[["Task"], "Task"] | None = None
 
     @property
     def untrained(self) -> Untrained:

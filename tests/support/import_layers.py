@@ -4,7 +4,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
-EVERYWHERE = "deprecated", "error_texts", "limits", "patches", "result_warnings", "type_aliases"
+EVERYWHERE = (
+    "data_versions",
+    "deprecated",
+    "error_texts",
+    "limits",
+    "patches",
+    "result_warnings",
+    "type_aliases",
+)
 # Lowest first: a package may import those named after it, its own modules and those of `EVERYWHERE`.
 PACKAGES: dict[str, str] = {
     "deprecated": "",
@@ -15,6 +23,7 @@ PACKAGES: dict[str, str] = {
     "type_aliases": "",
     "terminal": "",
     "limits": "errors",
+    "data_versions": "errors",
     "compat": "",
     "any_mesh": "",
     "arguments": "errors",

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import limits
+from jaxdist import data_versions, limits
 from jaxdist.errors import Refused
 from jaxdist.run import site_experiment
 from jaxdist.run.config import command_line, flag_names
@@ -37,6 +37,7 @@ class Config(NamedTuple):
       arguments: the command line of the options, from which they can be parsed again with their types.
       function: the function of the file, whose parameters are the flags; None if there is no file.
       stop: the stopping criterion as the user wrote it. A sweep may add another one to `experiment.stop`.
+      data_version: the version with which its data were read; see `jaxdist/data_versions.py`.
     """
 
     experiment: Experiment
@@ -47,6 +48,7 @@ class Config(NamedTuple):
     arguments: tuple[str, ...] = ()
     function: Callable[..., Any] | None = None
     stop: Any = None
+    data_version: int = data_versions.NEWEST
 
 
 def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
@@ -63,11 +65,26 @@ def record_fields(config: Config) -> dict[str, Any]:
         "steps": config.experiment.steps,
         "source": config.source,
         "modules": config.modules,
+        "data_version": config.data_version,
     }
 
 
+def read_data_version(folder: Path) -> int | None:
+    """The data version that the run in a folder keeps; None if there is no run."""
+    if not paths.exists(folder / run_folder.RECORD):
+        return None
+    version = run_folder.read_record(folder).get("data_version", data_versions.FIRST)
+    if version not in (data_versions.FIRST, data_versions.NEWEST):
+        raise Refused(f"{folder} has the unknown data version {version!r:.20}: upgrade jaxdist")
+    return version
+
+
 def read(
-    path: str, arguments: Sequence[str] = (), *, keywords: Mapping[str, Any] | None = None
+    path: str,
+    arguments: Sequence[str] = (),
+    *,
+    keywords: Mapping[str, Any] | None = None,
+    data_version: int | None = None,
 ) -> Config:
     """Runs a config file and calls its function `experiment`.
 
@@ -75,6 +92,7 @@ def read(
       path: a Python file that defines `experiment(*, ...) -> Experiment` with typed keywords.
       arguments: command-line options for these keywords: `["--workers", "16"]`.
       keywords: values from the record of a run, which take precedence over `arguments`.
+      data_version: the result of `read_data_version` for the run's folder.
 
     Raises:
       Refused: the file or its function does not exist, a keyword is unknown or has the wrong type, a keyword
@@ -92,7 +110,11 @@ def read(
         raise Refused(f"{path}: no such config; {cure}")
     limits.check(limits.SMALL_FILE_BYTES, file.stat().st_size, path)
     # Restores the working directory: a config that changes it must not move the run's folder.
-    with contextlib.chdir("."), config_dependencies.recording_opened_files() as opened:
+    with (
+        contextlib.chdir("."),
+        config_dependencies.recording_opened_files() as opened,
+        data_versions.use_version(data_version) as version,
+    ):
         build = getattr(load(file), "experiment", None)
         if not callable(build):
             raise Refused(
@@ -113,7 +135,7 @@ def read(
     source = source_of(file)
     share = site_experiment.share_of_site(experiment)
     given = as_json(called), source, file, modules, tuple(arguments)
-    return Config(share, *given, function=build, stop=share.stop)
+    return Config(share, *given, function=build, stop=share.stop, data_version=version)
 
 
 def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
@@ -179,7 +201,9 @@ def read_recorded(
         )
     if config is None:
         _check_signed_by_user(folder, record)
-    made = read(path, _recorded_arguments(record), keywords=keywords)
+    made = read(
+        path, _recorded_arguments(record), keywords=keywords, data_version=read_data_version(folder)
+    )
     made = with_inputs_of(made, folder)
     now = {
         "source": made.source,
