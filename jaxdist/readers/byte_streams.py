@@ -28,6 +28,7 @@ FORMATS = {
     XZ: rb"\xfd7zXZ\x00",
     PARQUET: rb"PAR1[\x00-\x08\x15]",
     ARROW: rb"ARROW1\x00|\xff{4}...\x00\x10\x00{3}",
+    "a Feather file of version 1": rb"FEA1\x00{4}",
     "compressed with LZ4": rb"\x04\x22\x4d\x18",
     "a zip archive, such as .docx, .npz or .pt": rb"PK\x03\x04",
     "a 7z archive": rb"7z\xbc\xaf",
@@ -52,6 +53,43 @@ def format_of(start: bytes) -> str:
     ('compressed with gzip', '')
     """
     return next((name for name, magic in FORMATS.items() if re.match(magic, start, re.DOTALL)), "")
+
+
+def open_file(file: Path) -> io.BufferedReader:
+    """Opens a file for `unpacked`."""
+    try:
+        return file.open("rb")
+    except OSError as error:
+        raise Refused(f"{file} cannot be read: {error.strerror}") from None
+
+
+def read_content(file: Path, limit: limits.Limit = limits.FILE_BYTES) -> bytes:
+    """The whole decompressed content of a file, whose size is checked while it is read."""
+    content = io.BytesIO()
+    with open_file(file) as handle:
+        check_filled(handle.peek(), file)
+        limits.check(limit, file.stat().st_size, file)
+        for chunk in unpacked(file, handle):
+            if not content.tell():
+                check_filled(chunk, file)
+            content.write(chunk)
+            limits.check(limit, content.tell(), f"{file}, when unpacked,")
+    return content.getvalue()
+
+
+def check_filled(start: bytes, file: Path) -> None:
+    """Rejects a file that was allocated and never written."""
+    if start and not start.strip(b"\0"):
+        raise Refused(f"{file} begins with {len(start):,} zero bytes; copy or export it again")
+
+
+def strip_compression(path: str) -> Path:
+    """A path without the suffix of its compression.
+
+    >>> strip_compression("news.de.gz").suffix
+    '.de'
+    """
+    return Path(re.sub(r"(?i)\.(gz|zstd?|bz2|xz)$", "", path))
 
 
 def unpacked(file: Path, handle: io.BufferedReader) -> Iterator[bytes]:

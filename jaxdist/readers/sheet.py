@@ -25,12 +25,14 @@ class Sheet(NamedTuple):
       columns: the cells by the name of the column.
       place: `place(row)` returns where a row stands, for messages.
       left_out: what is not in the columns, and why.
+      path: the real path of the file; empty for a table in memory.
     """
 
     name: str
     columns: Mapping[str, Cells]
     place: Place
     left_out: Mapping[str, str] = MappingProxyType({})
+    path: str = ""
 
     @property
     def rows(self) -> int:

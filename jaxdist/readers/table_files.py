@@ -1,15 +1,13 @@
 """Reads tables from files of any kind, from data frames and from rows of Python."""
 
-import bz2
-import glob
-import gzip
 import io
+import itertools
 import lzma
 import os
-import re
 import zipfile
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,37 +15,38 @@ import numpy as np
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.readers import delimited, workbook
-from jaxdist.readers.cells import cell_text, from_arrow, from_objects
+from jaxdist.readers import byte_streams, data_folders, delimited, table_folders, workbook
+from jaxdist.readers.cells import as_written, cell_text, from_arrow, from_objects
+from jaxdist.readers.file_search import SIDE_FILE, Match, find_files, list_names
 from jaxdist.readers.sheet import (
     Fit,
     Rows,
     Sheet,
+    finder,
     header_row,
     made_of,
     no_column,
     without_empty_rows,
 )
-from jaxdist.storage import home
+from jaxdist.result_warnings import warn
 
-# The magic bytes of compression formats. They take precedence over the file's suffix.
-PACKED: dict[bytes, Callable[[io.BytesIO], Any]] = {
-    b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
-    b"\xfd7zXZ\x00": lzma.open,
-}
 # Arrow's errors are ValueErrors, and that of a zip file with a password is a RuntimeError.
 DAMAGED = (
     *(EOFError, OSError, RuntimeError, ValueError),
     *(zipfile.BadZipFile, lzma.LZMAError, zlib.error),
 )
 PARQUET, ZIP, OLD_EXCEL = b"PAR1", b"PK\x03\x04", b"\xd0\xcf\x11\xe0"
-BESIDE = re.compile(r"\.|~\$|_[^.]*$|(thumbs\.db|desktop\.ini|icon\r)$", re.IGNORECASE)
 WRITE = "write files='loans.csv', files='loans/*.csv' or files=frame"
 
 
 def read(
-    files: Any, wanted: Collection[str], *, encoding: str | None = None, sheet: str | None = None
+    files: Any,
+    wanted: Collection[str],
+    *,
+    encoding: str | None = None,
+    sheet: str | None = None,
+    is_test: bool = False,
+    test_files: Collection[str] = (),
 ) -> list[Sheet]:
     """Reads tables, each of which must have the `wanted` columns.
 
@@ -58,6 +57,8 @@ def read(
       encoding: the encoding of text files. None detects it, and rejects a file for which several are
         possible.
       sheet: the sheet of workbooks. None takes the one that has these columns.
+      is_test: whether to take the test split of a folder's subfolders, and not the training split.
+      test_files: the real paths of files that are not taken from subfolders.
 
     Returns:
       The table of each file. Strings are as they are written, and `type_inference` turns them into
@@ -71,8 +72,15 @@ def read(
     >>> {name: cells.values.tolist() for name, cells in made.columns.items()}
     {'age': [31.0, 45.0], 'purpose': [0, -1]}
     """
-    made = _read(files, wanted, encoding=encoding, sheet=sheet)
-    return [without_empty_rows(each) for each in made]
+    select = partial(table_folders.select_tables, is_test=is_test, test_files=test_files)
+    sheets: list[Sheet] = []
+    for are_paths, sources in itertools.groupby(_flatten(files), _is_path):
+        if are_paths:
+            matches = find_files(sources, select=select)
+            sheets += _read_matches(matches, wanted, encoding=encoding, sheet=sheet)
+        else:
+            sheets += [_read_object(source, wanted) for source in sources]
+    return [without_empty_rows(each) for each in sheets]
 
 
 def rows(
@@ -110,24 +118,60 @@ def _python_values(column: Any) -> list[Any]:
         return column.cast("string").to_pylist()
 
 
-def _read(
-    files: Any, wanted: Collection[str], *, encoding: str | None, sheet: str | None
+def _flatten(files: Any) -> list[Any]:
+    """The paths and the tables in nested lists."""
+    if isinstance(files, Sequence) and not _is_path(files) and not all(map(_is_row, files)):
+        return [source for each in files for source in _flatten(each)]
+    return [files]
+
+
+def _is_path(source: object) -> bool:
+    return isinstance(source, str | os.PathLike)
+
+
+def _read_object(table: Any, wanted: Collection[str]) -> Sheet:
+    if isinstance(table, Mapping):
+        return _of_rows([table], wanted) if _is_row(table) else _values(table, wanted)
+    if hasattr(table, "__arrow_c_stream__"):
+        return _frame(table, wanted)
+    if isinstance(table, Sequence) and table:
+        return _of_rows(table, wanted)
+    raise Refused(f"files={str(table)[:80]!r}: expected files, a data frame or rows; {WRITE}")
+
+
+def _read_matches(
+    matches: Sequence[Match], wanted: Collection[str], *, encoding: str | None, sheet: str | None
 ) -> list[Sheet]:
-    if isinstance(files, str | os.PathLike):
-        return [
-            _file(path, wanted, encoding=encoding, sheet=sheet) for path in _paths(os.fspath(files))
-        ]
-    if isinstance(files, Mapping):
-        return [_of_rows([files], wanted) if _is_row(files) else _values(files, wanted)]
-    if hasattr(files, "__arrow_c_stream__"):
-        return [_frame(files, wanted)]
-    if isinstance(files, Sequence) and files:
-        if all(map(_is_row, files)):
-            return [_of_rows(files, wanted)]
-        return [
-            made for each in files for made in _read(each, wanted, encoding=encoding, sheet=sheet)
-        ]
-    raise Refused(f"files={str(files)[:80]!r}: expected files, a data frame or rows; {WRITE}")
+    """Reads files. A folder with tables of its own may keep unrelated ones in its subfolders."""
+    folders_with_tables = {os.path.dirname(x.path) for x in matches if "/" not in x.name}
+    sheets = []
+    problems = []
+    for match in matches:
+        try:
+            sheets.append(_read_match(match, wanted, encoding=encoding, sheet=sheet))
+        except Refused as error:
+            folder = match.path.removesuffix(f"/{match.name}")
+            if "/" not in match.name or folder not in folders_with_tables:
+                raise
+            problems.append(f"{match.name} ({error})")
+    if problems:
+        warn(f"files in subfolders are left out: {list_names(problems, 3)}")
+    return sheets
+
+
+def _read_match(
+    match: Match, wanted: Collection[str], *, encoding: str | None, sheet: str | None
+) -> Sheet:
+    """Reads a file, and adds the columns of its partition."""
+    partition = data_folders.parse_partition(match.name)
+    wanted_in_file = [name for name in wanted if finder(partition)(name) is None]
+    table = _file(Path(match.path), match.name, wanted_in_file, encoding=encoding, sheet=sheet)
+
+    columns = dict(table.columns)
+    for name, value in partition.items():
+        if finder(columns)(name) is None:
+            columns[name] = as_written([value], np.zeros(table.rows, int))
+    return table._replace(columns=columns, path=os.path.realpath(match.path))
 
 
 def _is_row(value: Any) -> bool:
@@ -137,90 +181,72 @@ def _is_row(value: Any) -> bool:
     )
 
 
-def _paths(given: str) -> list[Path]:
-    """The files that a path names, in order."""
-    path = home.expanded(given)
-    if path.is_dir():
-        if inside := sorted(x for x in path.iterdir() if x.is_file() and _is_table(x.name)):
-            return inside
-        raise Refused(f"{path} has no files; {WRITE}")
-    if path.exists():
-        return [path]
-    matches = map(Path, sorted(glob.glob(str(path), recursive=True)))
-    matches = [x for x in matches if x.is_file() and _is_table(x.name)]
-    if not matches:
-        beside = path.parent if path.parent.is_dir() else Path()
-        near = sorted(x.name for x in beside.iterdir() if x.is_file() and x.name[0] != ".")[:5]
-        raise Refused(f"{given}: no such file; {beside.absolute()} has {', '.join(near) or 'none'}")
-    return matches
-
-
-def _is_table(name: str) -> bool:
-    """Whether a file is not one of the side files of Windows, macOS, Office or Spark."""
-    return not BESIDE.match(name)
-
-
 def _content(path: Path) -> Any:
-    """The unpacked bytes of a file, or its table if it is Parquet."""
+    """The unpacked bytes of a file, or its table if it is Parquet or Arrow."""
     try:
-        if path.is_file():
-            with path.open("rb") as file:
-                _check_filled(file.read(limits.MIB), path)
-        content = limits.file_bytes(path)
-    except OSError as error:
-        raise Refused(f"{path}: {error.strerror}") from None
-    try:
-        for start, unpack in PACKED.items():
-            if content.startswith(start):
-                content = _unpacked(content, unpack, path)
+        content = byte_streams.read_content(path)
         if content.startswith(ZIP):
             content = _unzipped(content, path)
         if content.startswith(PARQUET):
-            import pyarrow as pa
-            from pyarrow import parquet
-
-            about = parquet.read_metadata(pa.BufferReader(content))
-            limits.check(limits.COLUMNS, about.num_columns, path)
-            if (cells := about.num_rows * about.num_columns) > limits.RATIO * len(content):
-                limits.check(
-                    limits.PARQUET_CELLS, cells, f"{path}, a file of {len(content):,} bytes,"
-                )
-            groups = map(about.row_group, range(about.num_row_groups))
-            limits.check_unpacked(
-                path, packed=len(content), unpacked=sum(x.total_byte_size for x in groups)
-            )
-            return parquet.read_table(pa.BufferReader(content))
+            return _read_parquet(content, path)
+        kind = byte_streams.format_of(content)
+        if kind == byte_streams.ARROW:
+            return _read_feather(content, path)
     except Refused:
         raise
     except DAMAGED as error:
         raise Refused(f"{path} is damaged ({error}); download it again") from None
+    if kind and not content.startswith(ZIP):
+        raise Refused(f"{path} is not a table but {kind}; save the table as CSV or Parquet")
     return content
 
 
-def _unpacked(content: bytes, unpack: Callable[[io.BytesIO], Any], path: Path) -> bytes:
-    """Decompresses a file, and raises an error as soon as the output exceeds a size limit."""
-    packed, made = io.BytesIO(content), io.BytesIO()
-    with unpack(packed) as file:
-        while part := file.read(limits.MIB):
-            if not made.tell():
-                _check_filled(part, path)
-            made.write(part)
-            limits.check_unpacked(path, packed=packed.tell(), unpacked=made.tell())
-            limits.check(limits.FILE_BYTES, made.tell(), f"{path}, when unpacked,")
-    return made.getvalue()
+def _read_parquet(content: bytes, path: Path) -> Any:
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    metadata = parquet.read_metadata(pa.BufferReader(content))
+    limits.check(limits.COLUMNS, metadata.num_columns, path)
+    _check_cells(metadata.num_rows * metadata.num_columns, content, path)
+    groups = map(metadata.row_group, range(metadata.num_row_groups))
+    unpacked_bytes = sum(group.total_byte_size for group in groups)
+    limits.check_unpacked(path, packed=len(content), unpacked=unpacked_bytes)
+    return parquet.read_table(pa.BufferReader(content))
 
 
-def _check_filled(start: bytes, path: Path) -> None:
-    """Rejects a file that was allocated and never written."""
-    if start and not start.strip(b"\0"):
-        raise Refused(
-            f"{path} begins with {len(start):,} zero bytes, and is no table; copy or export it again"
-        )
+def _read_feather(content: bytes, path: Path) -> Any:
+    """Reads an Arrow file or stream."""
+    import pyarrow as pa
+
+    if content.startswith(b"ARROW1"):
+        reader = pa.ipc.open_file(content)
+        stream = map(reader.get_batch, range(reader.num_record_batches))
+    else:
+        reader = stream = pa.ipc.open_stream(content)
+    limits.check(limits.COLUMNS, len(reader.schema), path)
+
+    batches = []
+    unpacked_bytes = 0
+    for batch in stream:
+        batch.validate(full=True)
+        unpacked_bytes += batch.nbytes
+        limits.check_unpacked(path, packed=len(content), unpacked=unpacked_bytes)
+        batches.append(batch)
+    table = pa.Table.from_batches(batches, reader.schema)
+    _check_cells(table.num_rows * table.num_columns, content, path)
+    return table
 
 
-def _file(path: Path, wanted: Collection[str], *, encoding: str | None, sheet: str | None) -> Sheet:
+def _check_cells(cells: int, content: bytes, path: Path) -> None:
+    if cells > limits.RATIO * len(content):
+        limits.check(limits.PARQUET_CELLS, cells, f"{path}, a file of {len(content):,} bytes,")
+
+
+def _file(
+    path: Path, name: str, wanted: Collection[str], *, encoding: str | None, sheet: str | None
+) -> Sheet:
     """Reads a file by its content, because many text tables are named .xls."""
-    name, content = path.name, _content(path)
+    content = _content(path)
     if not isinstance(content, bytes):
         return _arrow(content, name, wanted)
     if not content.strip():
@@ -243,7 +269,7 @@ def _unzipped(content: bytes, path: Path) -> bytes:
             for name in archive.namelist()
             if not name.startswith("__MACOSX/")
             and (file := name.rpartition("/")[2])
-            and _is_table(file)
+            and not SIDE_FILE.match(file)
         ]
         if {"[Content_Types].xml", "mimetype"} & {*names}:
             return content
@@ -252,7 +278,7 @@ def _unzipped(content: bytes, path: Path) -> bytes:
                 f"{path} has the files {', '.join(names[:5])}; unpack it, and pass one of them"
             )
         content = archive.read(names[0])
-        _check_filled(content[: limits.MIB], path)
+        byte_streams.check_filled(content[: limits.MIB], path)
         return content
 
 

@@ -14,6 +14,7 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.fields.detection import boxes
+from jaxdist.readers.byte_streams import read_content
 from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 
@@ -168,8 +169,8 @@ def _content(file: Path) -> dict[str, list[dict[str, Any]]]:
         return row
 
     try:
-        limits.check(limits.JSON_BYTES, file.stat().st_size, file)
-        content = limits.parsed_json(file.read_text("utf-8-sig"), file, hook=without_outline)
+        text = read_content(file, limits.JSON_BYTES).decode("utf-8-sig")
+        content = limits.parsed_json(text, file, hook=without_outline)
     except Refused:
         raise
     except OSError as error:

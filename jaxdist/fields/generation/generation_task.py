@@ -15,6 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.fields.generation.frechet import frechet_distance
 from jaxdist.fields.generation.generative_models import Generator, diffusion, gan
 from jaxdist.fields.images.images_task import Split, shards_of
+from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import Params
 
@@ -60,6 +61,7 @@ class Numbered:
         return {**batch, "step": np.full(batch["image"].shape[:2], step, np.int32)}
 
 
+@support_stored_runs
 def generation(
     workers: int,
     *,

@@ -5,12 +5,13 @@ import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 
 from jaxdist.data import split
 from jaxdist.errors import Refused
+from jaxdist.readers.file_search import find_files, list_folder
 from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 
@@ -20,8 +21,6 @@ PARTS = {
     "test": ("test", "testing"),
     "validation": ("validation", "valid", "val", "dev"),
 }
-# Folders that archivers and file systems create, and that are not classes.
-OF_SYSTEMS = frozenset(("__MACOSX", "@eaDir", "lost+found", "$RECYCLE.BIN"))
 
 
 @dataclass(frozen=True, eq=False)
@@ -200,25 +199,12 @@ def _check_classes(
 
 def _subfolders(folder: Path) -> list[Path]:
     """The sorted subfolders of a folder, without hidden and system folders."""
-    try:
-        return sorted(x for x in folder.iterdir() if _is_visible(x.name) and x.is_dir())
-    except OSError as error:
-        _refuse(error)
+    return [folder / entry.name for entry in list_folder(folder) if os.path.isdir(entry)]
 
 
 def files_below(folder: Path) -> Iterator[str]:
     """The files below a folder in a fixed order, including those behind symbolic links."""
-    for place, inside, files in os.walk(folder, onerror=_refuse, followlinks=True):
-        inside[:] = sorted(filter(_is_visible, inside))
-        yield from (os.path.join(place, name) for name in sorted(files) if _is_visible(name))
-
-
-def _refuse(error: OSError) -> NoReturn:
-    raise Refused(f"{error.filename} cannot be read: {error.strerror}") from None
-
-
-def _is_visible(name: str) -> bool:
-    return not name.startswith(".") and name not in OF_SYSTEMS
+    return (match.path for match in find_files([folder]))
 
 
 def _text(name: str) -> str:

@@ -15,12 +15,14 @@ from jaxdist.fields.images.augment import Augmentation, flip
 from jaxdist.fields.images.classifier import classifier
 from jaxdist.fields.images.images_task import Split, shards_of
 from jaxdist.fields.images.pretrained_classifier import IMAGENET, pretrained_classifier
+from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
 
 Layers = Literal["all", "last"]
 
 
+@support_stored_runs
 def image_folder(
     folder: str | os.PathLike[str],
     *,

@@ -6,9 +6,9 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.readers import table_files
+from jaxdist.readers.byte_streams import read_content
 from jaxdist.readers.cells import Cells, from_objects, is_cell, plain
 from jaxdist.readers.encodings import as_utf8
 from jaxdist.readers.sheet import (
@@ -135,10 +135,7 @@ def read(
 
 def lines(path: Path, name: str, *, encoding: str | None) -> NewRows:
     """Reads a text as a table with one column of this name."""
-    try:
-        texts = as_utf8(limits.file_bytes(path), path.name, encoding).decode().rstrip().split("\n")
-    except OSError as error:
-        raise Refused(f"{path}: {error.strerror}") from None
+    texts = as_utf8(read_content(path), path.name, encoding).decode().rstrip().split("\n")
     problems = ["" if text.strip() else "blank" for text in texts]
     return NewRows(path.name, [*range(1, len(texts) + 1)], {name: texts}, problems)
 

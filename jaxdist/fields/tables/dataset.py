@@ -1,6 +1,7 @@
 """Reads and joins tables, splits them over workers, and fits the input encoding to the training rows."""
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -159,10 +160,11 @@ def load(
 
 def sheets_of(source: Any, test: Any, label: str, options: Options) -> tuple[list[Sheet], int]:
     """The tables without their totals, and how many of them, from the first on, are for training."""
-    sheets = files.read(source, [label], encoding=options.encoding, sheet=options.sheet)
+    read = partial(files.read, wanted=[label], encoding=options.encoding, sheet=options.sheet)
+    test_sheets = [] if test is None else read(test, is_test=True)
+    sheets = read(source, test_files={sheet.path for sheet in test_sheets})
     for_training = len(sheets)
-    if test is not None:
-        sheets += files.read(test, [label], encoding=options.encoding, sheet=options.sheet)
+    sheets += test_sheets
     return [without_totals(x, finder(x.columns)(label) or "") for x in sheets], for_training
 
 

@@ -13,6 +13,7 @@ import optax
 from jaxdist import data
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
+from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.fields.tables import dataset, declared
 from jaxdist.fields.tables import sites as among_sites
 from jaxdist.fields.tables.binary_classifier import Model, model, weighted_stream
@@ -27,6 +28,7 @@ from jaxdist.tasks.base import Site, Task
 from jaxdist.type_aliases import Params
 
 
+@support_stored_runs
 def table(
     files: Any,
     *,
@@ -257,7 +259,7 @@ def _task(
 ) -> Task:
     """Builds the task. `first` is the index of its first worker."""
     if loaded.notes:
-        warn("; ".join(loaded.notes), stacklevel=3)
+        warn("; ".join(loaded.notes), stacklevel=4)
     names = [name for site in loaded.sites for name in site["names"]]
     examples = {"features": loaded.features, "label": loaded.targets}
     stream: Any = weighted_stream(

@@ -10,6 +10,7 @@ from jaxdist import limits
 from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.readers.cells import Cells, from_texts
+from jaxdist.readers.data_folders import TEST, VALIDATION
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import MANY, as_names
 
@@ -46,7 +47,7 @@ def without_branches(sheets: Sequence[Sheet], by: str) -> tuple[list[Sheet], Cel
     """
     names = [finder(sheet.columns)(by) for sheet in sheets]
     if by == FILE and not any(names):
-        stems = [PurePath(sheet.name).stem for sheet in sheets]
+        stems = [_name_worker(sheet.name) for sheet in sheets]
         return [*sheets], from_texts(
             stems, np.repeat(np.arange(len(sheets)), [x.rows for x in sheets])
         )
@@ -61,6 +62,17 @@ def without_branches(sheets: Sequence[Sheet], by: str) -> tuple[list[Sheet], Cel
         kept = {other: x for other, x in sheet.columns.items() if other != name}
         rest.append(sheet._replace(columns=kept))
     return rest, from_texts(texts, np.concatenate(codes))
+
+
+def _name_worker(file: str) -> str:
+    """Names the worker of a file; train/north.csv and test/north.csv have the same one.
+
+    >>> _name_worker("train/north.csv"), _name_worker("north/loans.csv")
+    ('north', 'north/loans')
+    """
+    path = PurePath(file)
+    folders = [x for x in path.parent.parts if x.lower() not in {"train", *TEST, *VALIDATION}]
+    return "/".join([*folders, path.stem])
 
 
 def shares(

@@ -19,8 +19,9 @@ from jaxdist.fields.text import (
     tokens,
 )
 from jaxdist.fields.text.row_stream import Arrays, Rows, digest_of
-from jaxdist.fields.text.sources import Files, Source, listed
+from jaxdist.fields.text.sources import Files, Source
 from jaxdist.fields.text.special_tokens import Special
+from jaxdist.readers.file_search import list_names
 
 TEST_ROWS = 1024  # the most windows that are held out of a source, and evaluated by default
 
@@ -166,7 +167,7 @@ def of_chats(source: Source, how: Reading, *, packs: bool, template: str) -> Cor
     if not train or not (test or has_copies):
         fix = "give more chats, or write a larger context"
         if mine.totals["emptied"]:
-            fix = f"choose a chat_template that does not leave out the {listed([*mine.omitted], 5)}"
+            fix = f"choose a chat_template that does not leave out the {list_names([*mine.omitted], 5)}"
         raise Refused(
             f"{source.name} has {train} chats to train on and {test} to evaluate with an answer within "
             f"context={how.context} tokens: expected one or more of each; {fix}"
@@ -199,7 +200,7 @@ def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
             f"answer, and {totals['dropped']:,} without any answer in it are left out"
         )
     if omitted := [f"{count:,} {kind}" for kind, count in loaded.omitted.items()]:
-        lines.append(f"the chat template leaves out {listed(omitted, 20)}")
+        lines.append(f"the chat template leaves out {list_names(omitted, 20)}")
     meanings = {
         "emptied": "answers do not count, because the template leaves them empty",
         "unanswered": "chats are left out, because none of their answers counts",
@@ -261,4 +262,4 @@ def _check_disjoint(trained: Sequence[Any], held_out: Sequence[Any]) -> None:
 
 
 def _name(windows: shards.Windows) -> str:
-    return listed([shard.name for shard in windows.shards], 1)
+    return list_names([shard.name for shard in windows.shards], 1)

@@ -10,6 +10,7 @@ from jaxdist.errors import Refused
 from jaxdist.fields.text import chat_records, shards, sources
 from jaxdist.fields.text.chat_records import Chat
 from jaxdist.fields.text.sources import Source
+from jaxdist.readers.file_search import list_names
 from jaxdist.readers.records import PLAIN, Record
 from jaxdist.type_aliases import StrPath
 
@@ -97,7 +98,7 @@ class Reader:
             for (kind, columns), count in self.kinds.items()
         ]
         if unused := [f"{name!r:.40} ({count:,})" for name, count in self.unused.items()]:
-            lines.append(f"these fields of the records are not used: {sources.listed(unused, 20)}")
+            lines.append(f"these fields of the records are not used: {list_names(unused, 20)}")
         return lines
 
     def _records(self, *, keeps_bytes: bool = False) -> Iterator[Record]:
@@ -122,7 +123,7 @@ class Reader:
         names = [f"{name!r:.40}" for name, x in fields.items() if x is not None]
         wanted = " and ".join(f'"{x}"' for x in named) or '"text" and no chat'
         raise Refused(
-            f"it has no {wanted}, but {sources.listed(names, 10) or 'only nulls'}; write column='NAME' for "
+            f"it has no {wanted}, but {list_names(names, 10) or 'only nulls'}; write column='NAME' for "
             "a text or a list of messages, or column=['QUESTION', 'ANSWER']"
         )
 

@@ -1,33 +1,23 @@
 """Finds the data that an argument names: files, patterns, the folder of a data set, or dicts in Python."""
 
-import glob
-import json
 import os
-import re
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import terminal
+from jaxdist import data_versions, terminal
 from jaxdist.errors import Refused
-from jaxdist.readers import records
-from jaxdist.readers.byte_streams import CHUNK_BYTES
+from jaxdist.readers import data_folders, records
+from jaxdist.readers.byte_streams import CHUNK_BYTES, open_file
+from jaxdist.readers.file_search import SIDE_FILE, find_files, list_names
 from jaxdist.readers.records import Record
-from jaxdist.storage import home
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import StrPath
 
 Files = StrPath | Sequence[StrPath]
 Given = Files | Sequence[Mapping[str, Any]]
-# The files in the folder of a data set that describe it, or that a program has left there.
-NOT_DATA = re.compile(
-    r"(readme|licen[sc]e|citation)(\.\w+)?|(dataset_(infos?|dict)|state)\.json|cache-\w+\.arrow|_[^.]*"
-    r"|.*\.(py|ya?ml|lock|bak|orig|tmp)|.*~|thumbs\.db|desktop\.ini",
-    re.IGNORECASE,
-)
-VALIDATION = {"validation", "valid", "val", "dev", "eval", "evaluation", "heldout", "holdout"}
-TEST = {"test", "testset", "testing"}
 PROGRESS_SECONDS = 10
 
 
@@ -47,17 +37,7 @@ class Source(NamedTuple):
     @property
     def name(self) -> str:
         """What messages call it."""
-        return listed(self.files, 1) if self.files else f"the {type(self.rows).__name__}"
-
-
-def listed(names: Sequence[Any], most: int) -> str:
-    """The first of some names, for a message.
-
-    >>> listed(["a", "b", "c"], 2)
-    'a, b and 1 more'
-    """
-    more = f" and {len(names) - most:,} more" if names[most:] else ""
-    return ", ".join(map(str, names[:most])) + more
+        return list_names(self.files, 1) if self.files else f"the {type(self.rows).__name__}"
 
 
 def find(given: Any, *, option: str = "file") -> Source:
@@ -78,60 +58,44 @@ def find(given: Any, *, option: str = "file") -> Source:
             f"{option} is the {type(given).__name__} {' '.join(repr(given)[:60].split())}: expected one or "
             'more paths, or for texts a sequence of dicts, such as dataset["train"]'
         )
-    files, remarks = [], []
-    for path in (str(home.expanded(str(each))) for each in named):
-        if os.path.isdir(path):
-            taken, others = _in_folder(Path(path), option)
-            files += taken
-            remarks += [f"{option}={path!r} leaves out {listed(others, 5)}"] if others else []
-        elif os.path.exists(path) or not glob.has_magic(path):
-            files.append(Path(path))
-        elif matches := sorted(x for x in glob.glob(path, recursive=True) if not os.path.isdir(x)):
-            files += map(Path, matches)
-        else:
-            raise Refused(f"{option}={path[:200]!r} matches nothing: write the path of a file")
-    return Source(files, remarks=remarks)
+    remarks: list[str] = []
+
+    def select(folder: Path, names: list[str]) -> list[str]:
+        selected = _select_split(folder, sorted(names), option)
+        others = sorted(set(names) - set(selected))
+        if others:
+            remarks.append(f"{option}={str(folder)!r} leaves out {list_names(others, 5)}")
+        return selected
+
+    matches = find_files(named, select=select, is_wanted=_is_wanted)
+    return Source([Path(match.path) for match in matches], remarks=remarks)
 
 
-def _in_folder(folder: Path, option: str) -> tuple[list[Path], list[str]]:
-    """The files of the split that an option wants, and the names of all others that are not hidden."""
+def _is_wanted(name: str) -> bool:
+    return not SIDE_FILE.match(name) or data_versions.keeps_fault(f"it also reads {name!r}")
+
+
+def _select_split(folder: Path, names: list[str], option: str) -> list[str]:
+    """The files of the split that an option wants."""
     if option == "tokens":
         raise Refused(f"tokens={str(folder)!r} is a folder: write {str(folder / '*.bin')!r}")
-    visible = glob.glob("**", root_dir=folder, recursive=True)
-    names = sorted(x for x in visible if not (folder / x).is_dir())
-    data = [x for x in names if not NOT_DATA.fullmatch(Path(x).name)]
-    data = _as_saved(folder, data)
-    if not data:
+    names = [name for name in names if not data_folders.NOT_DATA.fullmatch(Path(name).name)]
+    names = [name for name in names if _is_wanted(Path(name).name)]
+    names = data_folders.drop_earlier_saves(folder, names)
+    if not names:
         raise Refused(f"{option}={str(folder)!r} is a folder without data: {records.EXPECTED}")
+
     splits: dict[str, list[str]] = {"train": [], "other": [], "validation": [], "test": []}
-    for name in data:
-        words = {x.lower() for x in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)}
-        split = "validation" if words & VALIDATION else "test" if words & TEST else "other"
-        # A book may have that word in its title.
-        is_title = name.endswith(".txt") and not re.search(
-            r"(?i)(^|/)train|train[\W\d_]*txt$", name
+    for name in names:
+        splits[data_folders.name_split(name)].append(name)
+    if option == "held_out":
+        return splits["validation"] or splits["test"] or names
+    if splits["train"] and splits["other"]:
+        warn(
+            f"only the files of {folder} with 'train' in their path are trained on, and not "
+            f"{list_names(splits['other'], 5)}; to read them too, name them"
         )
-        splits["train" if "train" in words and not is_title else split].append(name)
-    first, second = ("validation", "test") if option == "held_out" else ("train", "other")
-    wanted = splits[first] or splits[second]
-    return [folder / x for x in wanted or data], sorted({*names} - {*(wanted or data)})
-
-
-def _as_saved(folder: Path, names: list[str]) -> list[str]:
-    """Keeps the Arrow files that `Dataset.save_to_disk` has listed, which leaves those of earlier saves."""
-    for part in sorted({Path(x).parent for x in names if x.endswith(".arrow")}):
-        if not (state := folder / part / "state.json").exists():
-            continue
-        try:
-            saved = {
-                str(part / x["filename"]) for x in json.loads(state.read_bytes())["_data_files"]
-            }
-        except (ValueError, KeyError, TypeError):
-            raise Refused(f"{state} is damaged: save the data set again") from None
-        if lost := sorted(saved - {*names}):
-            raise Refused(f"{state} lists {listed(lost, 3)}, which the folder lacks: copy it again")
-        names = [x for x in names if x in saved or Path(x).parent != part]
-    return names
+    return splits["train"] or splits["other"] or names
 
 
 class Progress:
@@ -173,20 +137,10 @@ def read(source: Source, *, encoding: str | None, keeps_bytes: bool) -> Iterator
         value = records.without_nulls(row) if is_arrow else row
         yield Record(value, f"record {number} of {source.name}", "dicts")
     for number, file in enumerate(source.files, 1):
-        with opened(file) as handle:
+        with open_file(file) as handle:
             name = f"{file}, file {number:,} of {len(source.files):,}"
             each = records.read(file, handle, encoding=encoding, keeps_bytes=keeps_bytes)
             for record in progress.of_file(each, name, handle):
                 if record.format == records.PLAIN:
                     record = record._replace(value=progress.of_file(record.value, name, handle))
                 yield record
-
-
-def opened(file: Path) -> Any:
-    """A file that is open for reading bytes."""
-    try:
-        return file.open("rb")
-    except OSError as error:
-        raise Refused(
-            f"file={str(file)[:200]!r} cannot be read ({error.strerror}): write the path of a text file"
-        ) from error

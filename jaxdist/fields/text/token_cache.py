@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.fields.text import sources
 from jaxdist.fields.text.examples import Reader
 from jaxdist.fields.text.row_stream import Arrays
+from jaxdist.readers.byte_streams import open_file
 from jaxdist.storage import home, paths
 from jaxdist.storage.array_cache import cached
 from jaxdist.type_aliases import StrPath
@@ -97,7 +97,7 @@ def _state(path: Path) -> list[int]:
     """Values that change when a file does. It is always opened, so that a run's record always lists it."""
     if path.is_fifo():
         raise Refused(f"{path} is a pipe, which can be read only once: save it as a file")
-    with sources.opened(path) as file:
+    with open_file(path) as file:
         about = os.fstat(file.fileno())
     # Archives and `cp -p` set the modification time, but cannot set the time of the last change.
     return [about.st_size, about.st_mtime_ns, about.st_ctime_ns]

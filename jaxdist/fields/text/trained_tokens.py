@@ -8,9 +8,9 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.fields.text import chat_templates, special_tokens
 from jaxdist.fields.text.language_models import Lora, has_adapter
-from jaxdist.fields.text.sources import listed
 from jaxdist.models import GPT, Llama, lora
 from jaxdist.models.pretrained.tokenizer_settings import plain
+from jaxdist.readers.file_search import list_names
 from jaxdist.type_aliases import Params
 
 
@@ -59,7 +59,7 @@ def remarks(
     ]
     lines = []
     if names := [tokenizer.id_to_token(x) for x in sorted(trained)]:
-        lines.append(f"LoRA also trains the embeddings of {listed(names, 10)}")
+        lines.append(f"LoRA also trains the embeddings of {list_names(names, 10)}")
     if untrained:
         lines.append(
             f"answers end with {' or '.join(untrained)}, which the model may never have learned, and LoRA "

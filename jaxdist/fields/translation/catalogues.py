@@ -8,9 +8,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from jaxdist import limits
+from jaxdist import data_versions, limits
 from jaxdist.errors import Refused
 from jaxdist.readers.encodings import as_utf8
+from jaxdist.readers.file_search import walk_folder
 from jaxdist.storage import home
 
 KINDS = (".mo", ".po", ".json")
@@ -54,7 +55,11 @@ def find(path: str | os.PathLike[str]) -> Iterator[Catalogue]:
             limits.file_bytes(root, limits.SMALL_FILE_BYTES),
         )
         return
-    files = sorted(x for x in root.rglob("*") if x.is_file()) if root.is_dir() else [root]
+    # A language may be a link to another, so a catalog counts under each of its names.
+    files = sorted(root / name for name in walk_folder(root)) if root.is_dir() else [root]
+    if root.is_dir() and data_versions.get_version() == data_versions.FIRST:
+        files = sorted(root.rglob("*"))  # It has hidden folders, and no linked ones.
+    files = [file for file in files if file.is_file()]
     for file in files:
         if file.suffix in ARCHIVES:
             yield from _packed(file)

@@ -5,16 +5,20 @@ import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
-from jaxdist import limits
 from jaxdist.data import tfds
+from jaxdist.data_versions import keeps_fault
 from jaxdist.errors import Refused
 from jaxdist.fields.translation import catalogues
 from jaxdist.fields.translation.catalogues import Catalogue
 from jaxdist.readers import table_files as files
+from jaxdist.readers.byte_streams import read_content, strip_compression
 from jaxdist.readers.encodings import as_utf8
+from jaxdist.readers.file_search import find_files, list_names, walk_folder
+from jaxdist.readers.table_folders import TABLE_SUFFIX
 from jaxdist.readers.texts import texts_of
+from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
 
@@ -78,16 +82,37 @@ def load(
             )
         paths = [FOLDER]
     texts = [os.fspath(path) for path in paths]
-    endings = {Path(x).suffix for x in texts}
     if texts[0].startswith(tfds.PREFIX):
         translations = _prepared(texts[0], languages, source, data_dir)
-    elif f".{source}" in endings:
+        return ParallelTexts(translations, held_out(translations))
+
+    kind = _detect_kind(texts, source)
+    if kind == "aligned":
         translations = _aligned(texts, languages, source, encoding)
-    elif endings & {*catalogues.KINDS, *catalogues.ARCHIVES} or home.expanded(texts[0]).is_dir():
+    elif kind == "catalogs":
         translations = _programs(texts, languages, encoding)
     else:
         translations = _tables(texts, languages, source, encoding, sheet)
     return ParallelTexts(translations, held_out(translations))
+
+
+def _detect_kind(paths: Sequence[str], source: str) -> Literal["aligned", "catalogs", "tables"]:
+    """Tells from the suffixes of the files how they hold their translations."""
+    catalog_suffixes = {*catalogues.KINDS, *catalogues.ARCHIVES}
+    first = home.expanded(paths[0])
+    if first.is_dir():
+        names = list(walk_folder(first))
+        suffixes = {strip_compression(name).suffix for name in names}
+        if suffixes & catalog_suffixes:
+            return "catalogs"
+        if f".{source}" in suffixes:
+            return "aligned"
+        return "tables" if any(map(TABLE_SUFFIX.search, names)) else "catalogs"
+
+    names = [*paths, *(match.name for match in find_files([first]))]
+    if any(strip_compression(name).suffix == f".{source}" for name in names):
+        return "aligned"
+    return "catalogs" if any(Path(name).suffix in catalog_suffixes for name in paths) else "tables"
 
 
 def held_out(translations: Mapping[str, Mapping[str, str]]) -> list[str]:
@@ -156,11 +181,8 @@ def _nearest(language: str, known: Iterable[str]) -> str | None:
     return None
 
 
-def _read(path: str, encoding: str | None) -> str:
-    try:
-        return as_utf8(limits.file_bytes(home.expanded(path)), path, encoding).decode()
-    except OSError as error:
-        raise Refused(f"{path}: {error.strerror}") from None
+def _read_lines(path: str, encoding: str | None) -> list[str]:
+    return as_utf8(read_content(Path(path)), path, encoding).decode().split("\n")
 
 
 def _tables(
@@ -182,20 +204,46 @@ def _aligned(
     paths: Sequence[str], languages: Sequence[str], source: str, encoding: str | None
 ) -> dict[str, dict[str, str]]:
     """Reads parallel text files with one text per line."""
-    named = {Path(path).suffix[1:]: path for path in paths}
-    if missing := [x for x in languages if x not in named]:
-        raise Refused(f"there is no file in {missing[0]}: expected one that ends in .{missing[0]}")
-    lines = {x: _read(named[x], encoding).split("\n") for x in (source, *languages)}
-    made: dict[str, dict[str, str]] = {language: {} for language in languages}
+    by_language: dict[str, list[str]] = {}
+    for match in find_files(paths):
+        by_language.setdefault(strip_compression(match.name).suffix[1:], []).append(match.path)
+
+    translations: dict[str, dict[str, str]] = {language: {} for language in languages}
+    unused = set(by_language[source])
     for language in languages:
-        if len(lines[language]) != len(lines[source]):
-            raise Refused(
-                f"{named[language]} has {len(lines[language])} lines and {named[source]} has "
-                f"{len(lines[source])}: expected a translation for each line"
-            )
-        for text, translated in zip(lines[source], lines[language], strict=True):
-            _add(made, text, {language: translated})
-    return made
+        if language not in by_language:
+            raise Refused(f"there is no file in {language}: expected one that ends in .{language}")
+        for source_file, target_file in _pair_files(by_language[source], by_language[language]):
+            unused.discard(source_file)
+            texts = _read_lines(source_file, encoding)
+            targets = _read_lines(target_file, encoding)
+            if len(targets) != len(texts):
+                raise Refused(
+                    f"{target_file} has {len(targets)} lines and {source_file} has {len(texts)}: "
+                    "expected a translation for each line"
+                )
+            for text, target in zip(texts, targets, strict=True):
+                _add(translations, text, {language: target})
+    if unused:
+        warn(f"files without a translation are left out: {list_names(sorted(unused), 3)}")
+    return translations
+
+
+def _pair_files(sources: list[str], targets: list[str]) -> list[tuple[str, str]]:
+    """Pairs the files of two languages: news.en with news.de, and books.en with books.de."""
+    is_one_pair = len(sources) == len(targets) == 1
+    if is_one_pair or keeps_fault("it reads only the last file of each language"):
+        return [(sources[-1], targets[-1])]
+
+    by_stem = {strip_compression(path).with_suffix(""): path for path in sources}
+    pairs = []
+    for target in targets:
+        stem = strip_compression(target).with_suffix("")
+        if stem not in by_stem:
+            suffix = strip_compression(sources[0]).suffix
+            raise Refused(f"{target} translates none of the files: expected {stem}{suffix} too")
+        pairs.append((by_stem[stem], target))
+    return pairs
 
 
 def _prepared(

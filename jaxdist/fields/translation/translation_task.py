@@ -14,6 +14,7 @@ from jaxdist import data, limits
 from jaxdist.arguments import check_count
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
+from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.fields.tables.predicting import Model
 from jaxdist.fields.text import subwords
 from jaxdist.fields.text.placeholders import MARKS
@@ -26,6 +27,7 @@ from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import Params, StrPath
 
 
+@support_stored_runs
 def translation(
     file: StrPath | Sequence[StrPath] | None = None,
     *,

@@ -204,7 +204,7 @@ def test_a_truncated_download_is_rejected_by_name(ending, tmp_path):
     file.write_bytes(WHOLE[ending])
     assert [float(x) for x in columns(file)["rating"]] == [5, 3, 4]
     file.write_bytes(WHOLE[ending][: len(WHOLE[ending]) * 2 // 3])
-    with pytest.raises(jd.Refused, match=rf"table.{ending} is damaged .*download it again"):
+    with pytest.raises(jd.Refused, match=rf"table.{ending} .*is damaged .*download it again"):
         files.read(file, ["rating"])
 
 

@@ -120,7 +120,7 @@ def test_each_byte_that_is_written_follows_from_the_last_bytes_of_the_context():
 def test_invalid_training_data_is_rejected(tmp_path, file):
     with pytest.raises(jd.Refused, match="vocabulary=17.*vocabulary=256"):
         jd.tasks.text(2, model=GPT(vocabulary=17))
-    with pytest.raises(jd.Refused, match="nothing' cannot be read"):
+    with pytest.raises(jd.Refused, match="nothing: no such file"):
         jd.tasks.text(2, file=str(tmp_path / "nothing"))
     with pytest.raises(
         jd.Refused, match="1040 bytes, too few for context=128: expected at least 1290"

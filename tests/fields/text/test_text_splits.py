@@ -49,7 +49,9 @@ def test_a_held_out_shard_is_neither_named_twice_nor_a_copy(tmp_path):
     task = jd.tasks.text(1, model=MODEL, tokens=tmp_path / "*", context=8)
     assert [x["tokens"].tolist() for x in task.evaluations["test"].batches()] == [[[18] * 9]]
     with pytest.raises(jd.Refused, match="05.npy is held out and also among the training files"):
-        jd.tasks.text(1, model=MODEL, tokens=[tmp_path / "*", tmp_path / "05.npy"], context=8)
+        jd.tasks.text(
+            1, model=MODEL, tokens=tmp_path / "*", held_out=tmp_path / "05.npy", context=8
+        )
 
 
 def test_the_digest_of_records_changes_with_any_of_them(tmp_path):

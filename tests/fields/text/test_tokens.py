@@ -116,8 +116,8 @@ def test_a_non_text_file_is_rejected(tmp_path, load):
     refused('line 2 of .*a.jsonl: it has no "text"', "a.jsonl")
     refused("encoding='latin-17' is unknown", "a.txt", encoding="latin-17")
     refused("a.gz is compressed with gzip, and is damaged", "a.gz")
-    refused("nothing.txt' cannot be read", "nothing.txt")
-    refused("matches nothing", "*.md")
+    refused("nothing.txt: no such file", "nothing.txt")
+    refused("md: no such file", "*.md")
     with pytest.raises(
         jd.Refused, match="tokenizer='gpt2': expected one of the package tokenizers"
     ):

@@ -1,17 +1,20 @@
 """Recordings in a folder, with a transcript next to each or with a table of transcripts."""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
 from jaxdist.data import tfds
+from jaxdist.data_versions import keeps_fault
 from jaxdist.errors import Refused
 from jaxdist.fields.speech.sounds.prepared import unpacked
 from jaxdist.fields.speech.sounds.recordings import Recordings
 from jaxdist.fields.speech.sounds.texts import normalized
 from jaxdist.fields.speech.sounds.transcript_table import Transcript, names_of, read_table, text_of
+from jaxdist.readers.byte_streams import strip_compression
+from jaxdist.readers.file_search import find_files
 from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 
@@ -68,8 +71,14 @@ def load(
     root = unpacked(name, part) if name.startswith(tfds.PREFIX) else home.expanded(name)
     if not root.is_dir():
         raise Refused(f"{root} is not a folder; pass the folder that has the audio files")
-    files = [*_files(root)]
-    sounds = [file for file in files if file.suffix.lower() in SOUNDS]
+    files: list[Path] = []
+
+    def select_sounds(folder: Path, names: list[str]) -> list[str]:
+        # The other files keep all their names, because transcripts may be links to one text.
+        files.extend(folder / name for name in names)
+        return [name for name in names if name.lower().endswith(SOUNDS)]
+
+    sounds = [Path(match.path) for match in find_files([root], select=select_sounds)]
     if not sounds:
         raise Refused(_no_sounds(root, files))
     transcripts = _transcripts(
@@ -107,7 +116,7 @@ def _transcripts(
 ) -> dict[int, Transcript]:
     """The transcripts of the audio files, by their indices."""
     if texts is not None:
-        tables = [home.expanded(os.fspath(texts))]
+        tables = [Path(match.path) for match in find_files([texts])]
     else:
         known = {*files}
         beside = {
@@ -118,11 +127,7 @@ def _transcripts(
         }
         if beside and by is None:
             return {i: Transcript(text_of(file, encoding)) for i, file in beside.items()}
-        tables = [
-            file
-            for file in files
-            if file.suffix.lower() in TABLES and not file.stem.lower().startswith(JUDGED_WRONG)
-        ]
+        tables = _find_tables(files)
     if not tables:
         raise Refused(f"{root} has {len(sounds)} audio files and no transcripts; {WRITE}")
     names = names_of(root, sounds)
@@ -148,11 +153,17 @@ def _transcripts(
     return transcripts
 
 
-def _files(root: Path) -> Iterator[Path]:
-    """All files that are not hidden, in a fixed order, also those behind links."""
-    for place, inside, files in os.walk(root, followlinks=True):
-        inside[:] = sorted(name for name in inside if name[0] != ".")
-        yield from (Path(place, name) for name in sorted(files) if name[0] != ".")
+def _find_tables(files: Sequence[Path]) -> list[Path]:
+    """The files that may be tables of transcripts; compressed ones are used unless they were unpacked."""
+    present = set(files)
+    tables = []
+    for file in files:
+        plain = strip_compression(str(file))
+        if plain.suffix.lower() not in TABLES or plain.stem.lower().startswith(JUDGED_WRONG):
+            continue
+        if plain == file or (plain not in present and not keeps_fault(f"it ignores {file}")):
+            tables.append(file)
+    return tables
 
 
 def _no_sounds(root: Path, files: Sequence[Path]) -> str:

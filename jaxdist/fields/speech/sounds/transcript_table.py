@@ -9,6 +9,7 @@ from typing import NamedTuple
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.readers import table_files
+from jaxdist.readers.byte_streams import read_content
 from jaxdist.readers.encodings import as_utf8
 from jaxdist.readers.sheet import Rows, header_row, no_column, same_name
 
@@ -106,12 +107,7 @@ def read_table(
 
 def text_of(file: Path, encoding: str | None) -> str:
     """The text of a file, see `as_utf8`."""
-    try:
-        return as_utf8(
-            limits.file_bytes(file, limits.SMALL_FILE_BYTES), str(file), encoding
-        ).decode()
-    except OSError as error:
-        raise Refused(f"{file} cannot be read: {error.strerror}") from None
+    return as_utf8(read_content(file, limits.SMALL_FILE_BYTES), str(file), encoding).decode()
 
 
 def _header(above: Sequence[Sequence[str]], wanted: Sequence[str], file: Path) -> list[str]:

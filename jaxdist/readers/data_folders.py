@@ -1,0 +1,70 @@
+"""What the names in the folder of a data set say: which files are data, their split and their partition."""
+
+import json
+import re
+from pathlib import Path
+from typing import Literal
+from urllib.parse import unquote
+
+from jaxdist.errors import Refused
+from jaxdist.readers.file_search import list_names
+
+# The files in the folder of a data set that describe it, or that a program has left there.
+NOT_DATA = re.compile(
+    r"(readme|licen[sc]e|citation)(\.\w+)?|(dataset_(infos?|dict)|state)\.json|cache-\w+\.arrow|_[^.]*"
+    r"|.*\.(py|ya?ml|lock|bak|orig|tmp)|.*~|thumbs\.db|desktop\.ini",
+    re.IGNORECASE,
+)
+VALIDATION = {"validation", "valid", "val", "dev", "eval", "evaluation", "heldout", "holdout"}
+TEST = {"test", "testset", "testing"}
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
+
+
+def name_split(name: str) -> Literal["train", "validation", "test", "other"]:
+    """The split that the words in a path name.
+
+    >>> name_split("data/dev-00001.parquet"), name_split("The Night Train to Oslo.txt")
+    ('validation', 'other')
+    """
+    words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)}
+    is_title = name.endswith(".txt") and not re.search(r"(?i)(^|/)train|train[\W\d_]*txt$", name)
+    if "train" in words and not is_title:
+        return "train"
+    if words & VALIDATION:
+        return "validation"
+    return "test" if words & TEST else "other"
+
+
+def parse_partition(name: str) -> dict[str, str]:
+    """The columns that Hive, Spark and Arrow store in the names of folders; a missing value is empty.
+
+    >>> parse_partition("year=2024/city=New%20York/part-0.parquet")
+    {'year': '2024', 'city': 'New York'}
+    """
+    columns = {}
+    for folder in Path(name).parent.parts:
+        column, equals, value = folder.partition("=")
+        if column and equals:
+            columns[unquote(column)] = "" if value == HIVE_NULL else unquote(value)
+    return columns
+
+
+def drop_earlier_saves(folder: Path, names: list[str]) -> list[str]:
+    """Keeps the Arrow files that `Dataset.save_to_disk` has listed, which leaves those of earlier saves."""
+    for part in sorted({Path(name).parent for name in names if name.endswith(".arrow")}):
+        state = folder / part / "state.json"
+        if not state.exists():
+            continue
+        try:
+            entries = json.loads(state.read_bytes())["_data_files"]
+            saved = {str(part / entry["filename"]) for entry in entries}
+        except (ValueError, KeyError, TypeError):
+            raise Refused(f"{state} is damaged: save the data set again") from None
+
+        lost = sorted(saved - set(names))
+        if lost:
+            raise Refused(
+                f"{state} lists {list_names(lost, 3)}, which the folder lacks: copy it again"
+            )
+        names = [name for name in names if name in saved or Path(name).parent != part]
+    return names
