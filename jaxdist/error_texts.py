@@ -35,7 +35,6 @@ CREDENTIALS = "(?i)credential"
 # TensorStore begins with a status, such as OUT_OF_RANGE. The next two follow a failed save of Orbax.
 TENSORSTORE = "^[A-Z]+(_[A-Z]+)*: "
 CLOSED_LOOP = "^Event loop is closed$"
-EMPTY_SPLIT = "length"  # TensorFlow Datasets
 
 # Python. MISSING_EXTRA_ARGUMENT is from optax.
 MISSING_POSITIONAL = "required positional argument"

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 import tyro
 
 from jaxdist.cli import printing
-from jaxdist.cli.types import LOCAL_FOLDER
+from jaxdist.cli.types import FOLDER_OR_URL
 
 
 def run(
@@ -14,7 +14,7 @@ def run(
     name: str | None = None,
     /,
     *,
-    data_dir: Annotated[Path | None, LOCAL_FOLDER, tyro.conf.arg(aliases=("--workdir",))] = None,
+    data_dir: Annotated[Path | None, FOLDER_OR_URL, tyro.conf.arg(aliases=("--workdir",))] = None,
 ) -> None:
     """Prepare a data set of TensorFlow Datasets (TFDS), or list the prepared ones.
 

@@ -14,6 +14,7 @@ from jaxdist import patches
 from jaxdist.arguments import log_of
 from jaxdist.data import tfds as prepared_sets
 from jaxdist.errors import Refused
+from jaxdist.storage import paths
 
 # All other builders of TFDS use TensorFlow, if only to open a file.
 WITHOUT_TENSORFLOW = ("digits", "german_credit_numeric")
@@ -52,6 +53,11 @@ def prepare(
     if any(f"{prepared}:".startswith(f"{full}:") for prepared in prepared_sets.prepared(root)):
         log(f"already prepared: {prepared_sets.find(full, data_dir=root)}")
         return prepared_sets.find(full, data_dir=root)
+    if paths.is_remote(root):
+        raise Refused(
+            f"{name} cannot be prepared in {root}: run jaxdist data prepare {name} --data-dir FOLDER with a "
+            "local folder, and copy its content there"
+        )
     import tensorflow_datasets as tfds
     from tensorflow_datasets.core.download import downloader
     from tensorflow_datasets.core.download.download_manager import NonMatchingChecksumError

@@ -1,75 +1,135 @@
-"""Loads data sets that TFDS has prepared as arrays, and caches the decoded arrays on disk.
+"""Loads data sets that TFDS has prepared, as arrays or example by example, without TensorFlow.
 
-Reading array_record needs no TensorFlow; `data/preparing.py` prepares the data sets. Importing TFDS takes
-seconds, so it is imported only to decode a data set for the first time.
+The files may be TFRecord, ArrayRecord or Parquet, on a disk or in object storage. They are only read:
+indices, downloads and decoded arrays go into `~/.cache/jaxdist/tfds`.
 """
 
-import contextlib
-import logging
 import os
-import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
-import numpy as np
-
-from jaxdist import error_texts, limits, patches
+from jaxdist import result_warnings
+from jaxdist.data.tfds_reading import arrays, split_checks
+from jaxdist.data.tfds_reading.folder import Folder
 from jaxdist.errors import Refused
-from jaxdist.storage import home
-from jaxdist.storage.array_cache import cached
+from jaxdist.storage import paths
 
 PREFIX = "tfds:"
-ARRAYS = "jaxdist_arrays"
+ARRAYS = arrays.RELEASED_CACHE
 INFO = "dataset_info.json"
 
 
 def load(
     name: str,
-    split: str,
+    split: Any,
     *,
     features: Sequence[str] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
-) -> dict[str, np.ndarray]:
+) -> dict[str, Any]:
     """Loads a split of a prepared data set.
 
     The first call decodes every example, which takes seconds for 10,000 images, in one of several processes.
-    The arrays are cached in the folder of the data set, and mapped into memory: a process reads the rows that
-    it uses, and the processes of a host share them.
+    Numeric arrays are cached, and mapped into memory: a process reads the rows that it uses, and the
+    processes of a host share them. A `jd.ResultWarning` tells of labels that TFDS hides as -1.
 
     Args:
       name: `"tfds:mnist"`; with a config `"tfds:emnist/balanced"`, a version `"tfds:mnist:3.0.1"`.
-      split: as TFDS writes it: `"train"`, `"test"`, `"train[:80%]"`, `"train[1000:]"`, `"train+test"`.
-      features: the features to load; None loads all numeric features of a fixed shape.
-      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      split: as TFDS writes it: `"train"`, `"test"`, `"train[:80%]"`, `"train+test"`, or one of the splits
+        that `tfds.even_splits` returns.
+      features: the features to load, such as `["text", "objects/label"]`. None loads all that a
+        `jd.data.Stream` can batch, the numeric ones of a fixed shape, and names the others in a warning.
+      data_dir: the folder or URL of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Returns:
-      Read-only arrays by feature, `[examples, ...]`. int64, the type of all TFDS labels, becomes int32.
+      Read-only arrays `[examples, ...]` in dicts that are nested like the features. In numeric arrays int64,
+      the type of all TFDS labels, becomes int32 if the values fit; single numbers are int32, float64 or bool.
+      Texts and features whose shape varies are arrays of objects in memory, with a `str`, an array or a list
+      for each example.
 
     Raises:
-      Refused: the data set is not prepared as array_record (the message shows the command), the split or a
+      Refused: the data set is not prepared (the message shows the command), a file is damaged, the split or a
         feature does not exist, or the split is empty.
     """
-    path = find(name, data_dir=data_dir)
-    kept = path / ARRAYS / quote(split, safe="")
-    released = path / ARRAYS / f"{quote(split, safe='')}.npz"
-    arrays = cached(kept, lambda: _read_old_cache(released) or _decode(path, name, split))
-    missing = [feature for feature in features or () if feature not in arrays]
-    if missing:
-        raise Refused(
-            f"{name} has no numeric feature {missing[0]!r} of a fixed shape: "
-            f"write one or more of {', '.join(sorted(arrays))}"
+    if isinstance(features, str):
+        raise Refused(f"features={features!r}: expected a list; write features=[{features!r}]")
+    names = list(features or ())
+    folder = Folder(find(name, data_dir=data_dir), name)
+    columns, left_out, hidden_labels, nesting = arrays.load_dense(folder, split, names)
+
+    if left_out and names:
+        columns |= arrays.load_objects(folder, split, list(left_out))
+    elif left_out:
+        listing = ", ".join(f"{feature} ({reason})" for feature, reason in left_out.items())
+        result_warnings.warn(
+            f"these features of {name} are left out: {listing}; name those that you want in features=[...]",
+            stacklevel=2,
         )
-    return {feature: arrays[feature] for feature in features or arrays}
+
+    for label, count in hidden_labels.items():
+        if count:
+            result_warnings.warn(
+                f"{label!r} is hidden (-1) in {count:,} of the {len(columns[label]):,} examples in the split "
+                f"{split!r} of {name}; leave these out, or {split_checks.USE_LABELED_SPLIT}",
+                stacklevel=2,
+            )
+    return _nest_columns(columns, nesting)
+
+
+def _nest_columns(columns: dict[str, Any], nesting: dict[str, list[str]]) -> dict[str, Any]:
+    tree: dict[str, Any] = {}
+    for feature, (*parents, key) in nesting.items():
+        if feature not in columns:
+            continue
+        node = tree
+        for parent in parents:
+            node = node.setdefault(parent, {})
+        node[key] = columns[feature]
+    return tree
+
+
+def data_source(
+    name: str, split: Any, *, decoders: Any = None, data_dir: str | os.PathLike[str] | None = None
+) -> Any:
+    """Opens a split as `tfds.data_source` does, but also in TFRecord files and in object storage.
+
+    Args:
+      name: see `load`.
+      split: see `load`.
+      decoders: TFDS decoders, to leave some features encoded.
+      data_dir: see `load`.
+
+    Returns:
+      A sequence of examples, which TFDS decodes when they are read. It is a source for Grain, a data set for
+      PyTorch's `DataLoader`, or the `file` of `jd.tasks.text`.
+
+    Raises:
+      Refused: see `load`.
+    """
+    return open_split(find(name, data_dir=data_dir), name, split, decoders=decoders)
+
+
+def warn_of_overlap(
+    name: str, *, train: Any, test: Any, data_dir: str | os.PathLike[str] | None = None
+) -> None:
+    """Issues a `jd.ResultWarning` if two splits share examples, as `"train"` and `"train[90%:]"` do.
+
+    It compares their positions in the files, and reads no example.
+
+    Args:
+      name: see `load`.
+      train: the training split.
+      test: the test split.
+      data_dir: see `load`.
+    """
+    split_checks.warn_of_overlap(Folder(find(name, data_dir=data_dir), name), train, test)
 
 
 def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
     """The folder of a prepared data set; the newest version unless the name has one.
 
     Raises:
-      Refused: the data set is not prepared, or in a format that only TensorFlow can read. The message shows
-        the command that prepares it.
+      Refused: the data set is not prepared. The message shows the command that prepares it.
     """
     folder, version = _parse(name)
     root = directory(data_dir)
@@ -82,6 +142,8 @@ def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
                 f"{name} is prepared with the configs {', '.join(configs)}: "
                 f"write {PREFIX}{folder}/{configs[0]}"
             )
+        if paths.is_remote(root):
+            raise Refused(f"{name} is not prepared in {root}: copy its folder to {root / folder}")
         where = "" if data_dir is None else f" --data-dir {root}"
         short = name.removeprefix(PREFIX)
         extra = "" if short == "digits" else "pip install 'jaxdist[prepare]' and "
@@ -89,20 +151,14 @@ def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
             f"{name} is not prepared in {root}: run {extra}jaxdist data prepare {short}{where}, or "
             "set TFDS_DATA_DIR to the folder that has it"
         )
-    path = versions[-1]
-    kind = limits.parsed_json((path / INFO).read_bytes(), path / INFO).get("fileFormat", "tfrecord")
-    if kind != "array_record":
-        raise Refused(
-            f"{path} is prepared as {kind}, which only TensorFlow can read: keep it, and prepare a copy in "
-            'another folder with file_format="array_record"'
-        )
-    return path
+    return versions[-1]
 
 
 def directory(data_dir: str | os.PathLike[str] | None = None) -> Path:
     """The folder of all prepared data sets."""
     given = data_dir or os.environ.get("TFDS_DATA_DIR") or "~/tensorflow_datasets"
-    return home.expanded(os.fspath(given)).absolute()
+    is_url = "://" in str(given)
+    return paths.folder(str(given)) if is_url else paths.folder(os.fspath(given)).absolute()
 
 
 def prepared(data_dir: str | os.PathLike[str] | None = None) -> list[str]:
@@ -138,7 +194,9 @@ def _parse(name: str) -> tuple[str, str]:
 
 
 def _folders(path: Path) -> list[Path]:
-    return sorted(p for p in path.iterdir() if p.is_dir()) if path.is_dir() else []
+    if not paths.is_folder(path):
+        return []
+    return sorted(entry for entry in paths.children(path) if paths.is_folder(entry))
 
 
 def _versions(path: Path) -> list[Path]:
@@ -146,11 +204,11 @@ def _versions(path: Path) -> list[Path]:
     return [
         p
         for p in _folders(path)
-        if (p / INFO).is_file() and all(part.isdecimal() for part in p.name.split("."))
+        if all(part.isdecimal() for part in p.name.split(".")) and paths.exists(p / INFO)
     ]
 
 
-def open_split(path: Path, name: str, split: str, *, decoders: Any = None) -> Any:
+def open_split(path: Path, name: str, split: Any, *, decoders: Any = None) -> Any:
     """The examples of a split by index, decoded when they are read.
 
     Args:
@@ -162,59 +220,6 @@ def open_split(path: Path, name: str, split: str, *, decoders: Any = None) -> An
     Raises:
       Refused: the split does not exist or is empty.
     """
-    import tensorflow_datasets as tfds
+    from jaxdist.data.tfds_reading import description  # importing TFDS takes seconds
 
-    builder: Any = tfds.builder_from_directory(path)
-    sizes = ", ".join(f"{part} ({info.num_examples})" for part, info in builder.info.splits.items())
-    try:
-        with _quiet():
-            source = builder.as_data_source(split=split, decoders=decoders)
-            len(source)
-    except ValueError as error:
-        message = " ".join(str(error).split())
-        if error_texts.search(error_texts.EMPTY_SPLIT, error):
-            message = "it has no examples"
-        raise Refused(f"split={split!r} of {name}: {message}; there are: {sizes}") from None
-    return source
-
-
-def _read_old_cache(file: Path) -> dict[str, np.ndarray]:
-    """The arrays in a cache of release 357d14c; empty if there is none, or its checksums do not match."""
-    try:
-        with np.load(file, allow_pickle=False) as arrays:
-            return {name.removeprefix("feature "): arrays[name] for name in arrays}
-    except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
-        return {}
-
-
-def _decode(path: Path, name: str, split: str) -> dict[str, np.ndarray]:
-    source = open_split(path, name, split)
-    count = len(source)
-    with _quiet():
-        first = source[0] if count else {}
-    arrays = {}
-    for feature, value in first.items():
-        value = np.asarray(value)
-        if value.dtype.kind in "biuf":
-            arrays[feature] = np.empty((count, *value.shape), value.dtype)
-    for begin in range(0, count, 256):
-        rows = range(begin, min(begin + 256, count))
-        for row, example in zip(rows, source.__getitems__(list(rows)), strict=True):
-            for feature in [f for f, a in arrays.items() if np.shape(example[f]) != a.shape[1:]]:
-                del arrays[feature]  # the shape varies, for example of sentences and photographs
-            for feature, array in arrays.items():
-                array[row] = example[feature]
-    return {feature: _narrow(array) for feature, array in arrays.items()}
-
-
-def _narrow(array: np.ndarray) -> np.ndarray:
-    """Converts int64 to int32, as JAX would, if all values fit."""
-    limits = np.iinfo(np.int32)
-    if array.dtype == np.int64 and limits.min <= array.min() and array.max() <= limits.max:
-        return array.astype(np.int32)
-    return array
-
-
-def _quiet() -> contextlib.AbstractContextManager[None]:
-    """Silences a recommendation to install OpenCV, which TFDS logs for every image."""
-    return patches.log_filter("absl", lambda record: record.levelno >= logging.ERROR)
+    return description.open_source(Folder(paths.folder(path), name), split, decoders=decoders)

@@ -41,21 +41,21 @@ def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
       ...     cached(Path(folder, "a"), dict)["x"].tolist()
       [0, 1, 2]
     """
-    if arrays := _read(folder):
+    if arrays := read(folder):
         return arrays
-    with _exclusive(folder):
-        if arrays := _read(folder):  # another process has made them meanwhile
+    with exclusive(folder):
+        if arrays := read(folder):  # another process has made them meanwhile
             return arrays
         arrays = make()
         with contextlib.suppress(OSError):
             _write(folder, arrays)
-            return _read(folder) or arrays
+            return read(folder) or arrays
     for array in arrays.values():
         array.setflags(write=False)
     return arrays
 
 
-def _read(folder: Path) -> Arrays:
+def read(folder: Path) -> Arrays:
     """Maps the arrays into memory; empty if there are none, or if a file is damaged."""
     try:
         record = limits.parsed_json((folder / RECORD).read_bytes(), folder / RECORD)
@@ -103,7 +103,7 @@ def _checksum(file: Path) -> int:
 
 
 @contextlib.contextmanager
-def _exclusive(folder: Path) -> Iterator[None]:
+def exclusive(folder: Path) -> Iterator[None]:
     """Excludes other processes from this block. Does nothing where files cannot be locked."""
     with contextlib.ExitStack() as held:
         with contextlib.suppress(OSError):

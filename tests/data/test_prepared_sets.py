@@ -1,6 +1,5 @@
 """Data sets of TFDS: prepared, found, decoded once; and what is said where they are not there."""
 
-import json
 import shutil
 import subprocess
 import sys
@@ -10,9 +9,19 @@ import numpy as np
 import pytest
 from stand_ins import prepared_sets
 
-from jaxdist import data, tasks
+from jaxdist import ResultWarning, data, tasks
 from jaxdist.data import preparing
+from jaxdist.data.tfds_reading import arrays
 from jaxdist.storage import array_cache
+
+NUMERIC = ["image", "label"]
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path_factory, monkeypatch):
+    folder = tmp_path_factory.mktemp("cache")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(folder))
+    return folder
 
 
 @pytest.fixture(scope="module")
@@ -94,33 +103,38 @@ def test_a_missing_data_set_is_named_with_a_suggested_fix(digits, name, split, m
 @pytest.mark.medium
 def test_images_are_decoded_once(mnist, monkeypatch):
     images, labels = prepared_sets.drawn(prepared_sets.TRAIN, seed=0)
-    first = data.tfds.load("tfds:mnist", "train", data_dir=mnist)
+    with pytest.warns(ResultWarning, match=r"left out: name \(text\)"):
+        first = data.tfds.load("tfds:mnist", "train", data_dir=mnist)
     assert sorted(first) == ["image", "label"], "text is left out"
     np.testing.assert_array_equal(first["image"], images)
     np.testing.assert_array_equal(first["label"], labels)
     assert first["label"].dtype == np.int32
     with pytest.raises(ValueError, match="read-only"):
         first["image"][0] = 0
-    monkeypatch.setattr(data.tfds, "_decode", None)  # what is kept does not need it
-    again = data.tfds.load("tfds:mnist", "train", features=("label",), data_dir=mnist)
-    assert list(again) == ["label"]
+    assert list(data.tfds.load("tfds:mnist", "train", features=["label"], data_dir=mnist)) == [
+        "label"
+    ]
+    with pytest.raises(ValueError, match="no feature 'title'.*image, label, name"):
+        data.tfds.load("tfds:mnist", "train", features=["title"], data_dir=mnist)
+
+    monkeypatch.setattr(arrays, "_decode", lambda *_: pytest.fail("decoded again"))
+    with pytest.warns(ResultWarning, match="left out: name"):
+        again = data.tfds.load("tfds:mnist", "train", data_dir=mnist)
     np.testing.assert_array_equal(again["label"], labels)
-    with pytest.raises(ValueError, match="no numeric feature 'name'.*image, label"):
-        data.tfds.load("tfds:mnist", "train", features=("name",), data_dir=mnist)
 
 
 @pytest.mark.parametrize("spoil", ["cut", "flip"])
-def test_arrays_that_were_spoiled_are_decoded_again(mnist, spoil):
+def test_arrays_that_were_spoiled_are_decoded_again(mnist, spoil, cache):
     # A copy, because the file itself is mapped into memory.
-    wanted = data.tfds.load("tfds:mnist", "test", data_dir=mnist)["image"].copy()
-    file = mnist / "mnist" / "3.0.1" / data.tfds.ARRAYS / "test" / "image.npy"
+    wanted = data.tfds.load("tfds:mnist", "test", features=NUMERIC, data_dir=mnist)["image"].copy()
+    (file,) = cache.rglob("image.npy")
     content = bytearray(file.read_bytes())
     if spoil == "cut":
         content = content[:1000]
     else:
         content[5000] ^= 1
     file.write_bytes(content)
-    again = data.tfds.load("tfds:mnist", "test", data_dir=mnist)
+    again = data.tfds.load("tfds:mnist", "test", features=NUMERIC, data_dir=mnist)
     np.testing.assert_array_equal(again["image"], wanted)
     assert file.read_bytes() != content, "and kept again"
 
@@ -130,11 +144,12 @@ import sys
 from pathlib import Path
 import numpy as np
 from jaxdist import data
-decode = data.tfds._decode
+from jaxdist.data.tfds_reading import arrays
+decode = arrays._decode
 def counted(*given):
     Path(sys.argv[2], str(len([*Path(sys.argv[2]).iterdir()]))).touch()
     return decode(*given)
-data.tfds._decode = counted
+arrays._decode = counted
 images = data.tfds.load("tfds:mnist", "train[:99]", data_dir=sys.argv[1])["image"]
 print(int(images.sum(dtype=int)))
 """
@@ -155,13 +170,15 @@ def test_arrays_that_a_release_has_cached_are_read(mnist):
     folder.mkdir(exist_ok=True)
     labels = np.arange(3, dtype=np.int32)
     np.savez(folder / "train%5B%3A3%5D.npz", **{"feature label": labels, "feature file": labels})
-    arrays = data.tfds.load("tfds:mnist", "train[:3]", data_dir=mnist)
-    assert {name: array.tolist() for name, array in arrays.items()} == {
+    with pytest.warns(ResultWarning, match="earlier release"):
+        loaded = data.tfds.load("tfds:mnist", "train[:3]", data_dir=mnist)
+    assert {name: array.tolist() for name, array in loaded.items()} == {
         "label": [0, 1, 2],
         "file": [0, 1, 2],
     }
     (folder / "test%5B%3A3%5D.npz").write_bytes(b"PK broken")
-    assert data.tfds.load("tfds:mnist", "test[:3]", data_dir=mnist).keys() == {"image", "label"}
+    with pytest.warns(ResultWarning, match="left out: name"):
+        assert data.tfds.load("tfds:mnist", "test[:3]", data_dir=mnist).keys() == {"image", "label"}
 
 
 def test_a_folder_that_was_copied_is_used_and_one_that_cannot_be_written_does_no_harm(tmp_path):
@@ -178,14 +195,6 @@ def test_a_folder_that_was_copied_is_used_and_one_that_cannot_be_written_does_no
     (tmp_path / "file").touch()
     kept = array_cache.cached(tmp_path / "file" / "c", make)["x"]
     assert not kept.flags.writeable
-
-
-def test_a_set_in_a_format_for_tensorflow_is_rejected(tmp_path):
-    path = tmp_path / "mnist" / "3.0.1"
-    path.mkdir(parents=True)
-    (path / "dataset_info.json").write_text(json.dumps({"fileFormat": "tfrecord"}))
-    with pytest.raises(ValueError, match="prepared as tfrecord, which only TensorFlow can read"):
-        data.tfds.load("tfds:mnist", "train", data_dir=tmp_path)
 
 
 def test_the_newest_version_and_the_configs_are_found(tmp_path):

@@ -10,8 +10,12 @@ import numpy as np
 import tensorflow_datasets as tfds
 from PIL import Image
 from tensorflow_datasets.core.registered import skip_registration
+from tensorflow_datasets.core.utils import gcs_utils
 
 import jaxdist as jd
+
+# TFDS would otherwise look for every data set in its public bucket.
+gcs_utils._is_gcs_disabled = True
 
 TRAIN, TEST = 512, 40
 
@@ -124,7 +128,13 @@ def png(image: np.ndarray) -> io.BytesIO:
 
 
 def prepare(
-    data_dir: Path, name: str, features: dict[str, Any], examples: dict[str, list[dict[str, Any]]]
+    data_dir: Path,
+    name: str,
+    features: dict[str, Any],
+    examples: dict[str, list[dict[str, Any]]],
+    *,
+    file_format: str = "array_record",
+    shards: int | None = None,
 ) -> Path:
     """Prepares the examples of each split as TFDS does; returns the path of the set."""
     with skip_registration():
@@ -148,9 +158,30 @@ def prepare(
                 yield from enumerate(rows)
 
     Prepared.name = name
-    builder = Prepared(data_dir=data_dir, file_format="array_record")
-    builder.download_and_prepare()
-    return data_dir / name / "3.0.1"
+    is_tfrecord = file_format == "tfrecord"
+    builder = Prepared(
+        data_dir=data_dir, file_format="array_record" if is_tfrecord else file_format
+    )
+    builder.download_and_prepare(download_config=tfds.download.DownloadConfig(num_shards=shards))
+    path = data_dir / name / "3.0.1"
+    if is_tfrecord:
+        convert_to_tfrecord(path)
+    return path
+
+
+def convert_to_tfrecord(path: Path) -> None:
+    """Rewrites a set in TFDS's default format, which TFDS itself writes only with TensorFlow."""
+    from array_record.python.array_record_data_source import ArrayRecordDataSource
+    from tensorboardX.record_writer import RecordWriter
+
+    for file in sorted(path.glob("*.array_record-*")):
+        writer = RecordWriter(str(path / file.name.replace("array_record", "tfrecord")))
+        for record in ArrayRecordDataSource([file]):
+            writer.write(record)
+        writer.close()
+        file.unlink()
+    info = path / "dataset_info.json"
+    info.write_text(info.read_text().replace("array_record", "tfrecord"))
 
 
 def write_german_credit(folder: Path) -> None:

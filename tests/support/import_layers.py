@@ -44,7 +44,7 @@ PACKAGES: dict[str, str] = {
     "features": "errors keys arguments adapter worker simulation reduction algorithms",
     "audit": "errors jaxprs text_tables",
     "models": "errors any_mesh storage compat lazy_names worker",
-    "data": "errors compat keys lazy_names arguments storage",
+    "data": "errors compat keys lazy_names arguments terminal storage",
     "dp_sgd": "errors storage data",
     "lifecycle": "errors compat terminal storage",
     "supervise": "errors terminal storage lifecycle",

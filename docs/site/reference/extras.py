@@ -18,8 +18,7 @@ PURPOSES = {
     "mlflow": "Logging to MLflow.",
     "pretrained": "Loading and saving pretrained models and their tokenizers.",
     "privacy": "Differential privacy for each record, with `jd.DPSGD`.",
-    "prepare": "Preparing most TensorFlow Datasets, and reading their audio and TFRecord files. A data set "
-    "that is already prepared as ArrayRecord does not need it.",
+    "prepare": "Preparing most TensorFlow Datasets. Reading a prepared data set does not need it.",
     "table": "Reading Excel and LibreOffice workbooks, and writing predictions as a workbook.",
     "speech": "Reading audio files and computing error rates of transcripts (`jd.tasks.speech`).",
     "translation": "Reading gettext catalogs and scoring translations (`jd.tasks.translation`).",

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist import data
+from jaxdist.data.tfds_reading import split_checks
 from jaxdist.fields.images.augment import Augmentation, flip
 from jaxdist.fields.images.classifier import classifier
 from jaxdist.tasks import evaluation
@@ -62,13 +63,18 @@ def photographs(
     Raises:
       Refused: the data set is not prepared (the message shows the command), or a number is not positive.
     """
-    load = partial(data.photographs.load, name, data_dir=data_dir)
+    train_source = data.photographs.load(name, train, data_dir=data_dir)
+    test_source = data.photographs.load(name, test, data_dir=data_dir)
+    for source in (train_source, test_source):
+        split_checks.check_sampled_labels(source, name=name)
+    data.tfds.warn_of_overlap(name, train=train, test=test, data_dir=data_dir)
+
     functions = classifier(
         model, (side, side, 3), field="image", white=255, mean=mean, std=std, augment=augment
     )
-    central = data.photographs.central_batches(load(test), side=side, batch_size=test_batch_size)
+    central = data.photographs.central_batches(test_source, side=side, batch_size=test_batch_size)
     stream = data.photographs.PhotographStream(
-        load(train), workers=workers, batch_size=batch_size, side=side, seed=seed
+        train_source, workers=workers, batch_size=batch_size, side=side, seed=seed
     )
     return Task(
         init=functions.init,

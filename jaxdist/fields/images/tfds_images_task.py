@@ -5,6 +5,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from jaxdist import data
+from jaxdist.data.tfds_reading import arrays, split_checks
+from jaxdist.data.tfds_reading.folder import Folder
+from jaxdist.errors import Refused
 from jaxdist.fields.images.augment import Augmentation
 from jaxdist.fields.images.images_task import Split, images
 from jaxdist.tasks.base import Task
@@ -61,14 +64,12 @@ def tfds_images(
       Its evaluation `test` has the metric `accuracy`.
 
     Raises:
-      Refused: the data set is not prepared (the message shows the command), its images differ in size, or see
-        `tasks.digits`.
+      Refused: the data set is not prepared (the message shows the command), its images differ in size, the
+        labels of a split are hidden, or see `tasks.digits`.
     """
-    loaded = [
-        data.tfds.load(name, part, features=("image", label), data_dir=data_dir)
-        for part in (train, test)
-    ]
-    examples = [{"image": arrays["image"], "label": arrays[label]} for arrays in loaded]
+    folder = Folder(data.tfds.find(name, data_dir=data_dir), name)
+    examples = [_load_images(folder, part, label=label) for part in (train, test)]
+    split_checks.warn_of_overlap(folder, train, test)
     return images(
         *examples,
         workers=workers,
@@ -85,3 +86,16 @@ def tfds_images(
         top=top,
         test_batch_size=test_batch_size,
     )
+
+
+def _load_images(folder: Folder, split: Any, *, label: str) -> dict[str, Any]:
+    dense = arrays.load_dense(folder, split, ["image", label])
+    for feature in ("image", label):
+        if feature not in dense.arrays:
+            reason = dense.left_out.get(feature, "it contains other features")
+            raise Refused(
+                f"{folder.name} has no numeric feature {feature!r} of a fixed shape ({reason}): expected "
+                "images of one size, each with a class; for images of any size write jd.tasks.photographs"
+            )
+    split_checks.check_labels(dense.arrays[label], name=folder.name, split=split)
+    return {"image": dense.arrays["image"], "label": dense.arrays[label]}

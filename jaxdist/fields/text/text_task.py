@@ -18,6 +18,7 @@ from jaxdist.fields.text import (
     sources,
     special_tokens,
     text_data,
+    tfds_texts,
     trained_tokens,
 )
 from jaxdist.fields.text.chat_templates import PLAIN
@@ -101,6 +102,8 @@ def text(
       file: a path, a pattern, the folder of a data set, several of these, or a sequence of dicts such as a
         Hugging Face `Dataset`. Files may be plain text, JSON or Parquet, and may be compressed. None means
         the Python language reference, which depends on the version of Python (see `jd.data.text.load`).
+        `"tfds:NAME"` is the split `train` of a prepared data set; for another split pass a
+        `jd.data.tfds.data_source`.
       paragraphs: train on single paragraphs, which are padded to whole windows, instead of windows that run
         through the text. Each byte has the same weight then, for any number of workers and microbatches
         (`jd.data.mask_weights`). These weights need four times the memory of the text.
@@ -123,6 +126,7 @@ def text(
       held_out: the files for the evaluation, of the same kind as those for training. None means one chat in
         ten, or the last tenth of the windows, but at most 1,024 of them except for a `GPT` on text files.
         Examples that are also trained on are left out, and if none remains, there is no evaluation.
+        `"tfds:NAME"` is the split `validation`, or else `test`.
       end_token: the token after each document, and the `eos_token` of a chat template. None means the
         tokenizer's `eos_token`, or else the model's `eos_token_id`.
       forward: `forward(params, tokens, ...)` -> the logits, where `params` may be a module. It gets those of
@@ -172,6 +176,8 @@ def text(
         raise Refused(
             f"{'column' if file is None else 'file'} and tokens={tokens!r}: expected one of them"
         )
+    file = tfds_texts.resolve(file, encoding=encoding)
+    held_out = tfds_texts.resolve(held_out, encoding=encoding, splits=("validation", "test"))
     source = None if file is None else sources.find(file)
     options = examples.Options(column, encoding, cache)
     is_gpt, is_bytes = isinstance(model, GPT), tokenizer is None and tokens is None

@@ -10,12 +10,16 @@ The experiment itself does not show a changed file: optax keeps a learning rate 
 import contextlib
 import hashlib
 import os
+import re
 import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from jaxdist.storage.home import cache_folder
+
+TFDS_VERSION = re.compile(r"\d+\.\d+\.\d+")
 MOST_BYTES = 2**20  # Larger files are taken to be data, not settings.
 CODE = {".py", ".pyc", ".so"}  # imported modules are recorded by `provenance.modules`
 BESIDE = "./"  # The prefix of all names in `checksums`, which tells them from the names of modules.
@@ -54,10 +58,22 @@ def checksums(opened: list[str], config: Path) -> dict[str, str]:
         if path.suffix in CODE or not any(_is_visible_in(place, path) for place in places):
             continue
         with contextlib.suppress(OSError):
-            if path.is_file() and path.stat().st_size <= MOST_BYTES:
+            if path.is_file() and path.stat().st_size <= MOST_BYTES and not _is_prepared_data(path):
                 name = f"{BESIDE}{os.path.relpath(path, home)}"
                 texts[name] = hashlib.sha256(path.read_bytes()).hexdigest()
     return texts
+
+
+def _is_prepared_data(path: Path) -> bool:
+    """Whether a file belongs to a data set of TFDS or to jaxdist's cache.
+
+    Which of these files a process opens depends on whether it is the one that fills the cache.
+    """
+    cache = cache_folder()
+    if cache is not None and path.is_relative_to(cache):
+        return True
+    versions = (folder for folder in path.parents if TFDS_VERSION.fullmatch(folder.name))
+    return any((folder / "dataset_info.json").is_file() for folder in versions)
 
 
 def _is_visible_in(place: Path, path: Path) -> bool:

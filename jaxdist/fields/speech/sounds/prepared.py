@@ -10,6 +10,8 @@ from urllib.parse import quote
 import numpy as np
 
 from jaxdist.data import tfds
+from jaxdist.data.tfds_reading.folder import Folder, make_key
+from jaxdist.data.tfds_reading.progress import track
 from jaxdist.errors import Refused
 from jaxdist.fields.speech.sounds import reading
 from jaxdist.storage import paths
@@ -22,7 +24,7 @@ SOUNDS, TEXTS, SPEAKER = ("speech", "audio"), ("text", "sentence", "label"), "sp
 def unpacked(name: str, part: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
     """Returns a folder with the audio of a split as FLAC, and a table of transcripts and speakers.
 
-    It is written once, inside the data set's folder, and needs about as much space as LibriSpeech itself.
+    It is written once, into jaxdist's cache, and needs about as much space as LibriSpeech itself.
 
     Args:
       name: the name of the data set; see `jd.data.tfds.load`.
@@ -30,35 +32,37 @@ def unpacked(name: str, part: str, *, data_dir: str | os.PathLike[str] | None = 
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Raises:
-      Refused: it is not prepared (the message has the command), TensorFlow is missing, or it has no speech.
+      Refused: it is not prepared (the message has the command), or it has no speech.
     """
     path = tfds.find(name, data_dir=data_dir)
-    folder = path / FOLDER / quote(part, safe="")
+    released = path / FOLDER / quote(str(part), safe="")  # where releases up to 0.4 wrote
+    if not paths.is_remote(path) and os.path.isdir(released):
+        return released
+    prepared = Folder(path, name)
+    folder = prepared.cache / "sounds" / make_key(part)
     if folder.is_dir():
         return folder
-    try:
-        source = tfds.open_split(path, name, part)
-    except ImportError:
-        raise Refused(
-            f"TFDS reads the audio files of {name} with TensorFlow: run pip install 'jaxdist[prepare]'"
-        ) from None
+    from jaxdist.data.tfds_reading import description  # importing TFDS takes seconds
+
+    source = description.open_source(prepared, part)
     features: Any = source.dataset_info.features
     sound, text = (next((x for x in names if x in features), None) for names in (SOUNDS, TEXTS))
     if sound is None or text is None:
         raise Refused(
             f"{name} has {', '.join(features)}: expected recordings with texts, as tfds:librispeech has"
         )
-    rate = getattr(features[sound], "sample_rate", None) or 16000
+    rate = getattr(features[sound], "sample_rate", None)
+    rate = rate or description.read_sample_rate(prepared, sound) or 16000
     classes = getattr(features[text], "names", None)
     with paths.explain_os_errors(folder.parent, folder.name):
-        folder.parent.mkdir(exist_ok=True)
+        folder.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=folder.parent) as unfinished:
             made = Path(unfinished, "made")
             made.mkdir()
             with (made / TABLE).open("w", encoding="utf-8", newline="") as file:
                 table = csv.writer(file, delimiter="\t", quoting=csv.QUOTE_NONE, quotechar=None)
                 table.writerow(["file", "text", "speaker"])
-                for number in range(len(source)):
+                for number in track(range(len(source)), f"unpacking {name}"):
                     example = source[number]
                     samples = np.asarray(example[sound]).astype(np.int16)
                     spoken = classes[example[text]] if classes else example[text].decode()

@@ -1,0 +1,1 @@
+"""Reads what TFDS has prepared, without TensorFlow; `jaxdist.data.tfds` is the public interface."""

@@ -1,0 +1,85 @@
+"""Caches the numeric features of a split, so that later starts do not even import TFDS."""
+
+import json
+import zipfile
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+import numpy as np
+
+from jaxdist.data.tfds_reading.folder import Folder, make_key
+from jaxdist.storage import array_cache, paths
+from jaxdist.storage.array_cache import Arrays
+
+RELEASED_CACHE = "jaxdist_arrays"  # where releases up to 0.4 wrote, in the folder of the data set
+SUMMARY = "/summary"  # no feature has this name
+HIDDEN_LABEL = -1
+
+
+class DenseFeatures(NamedTuple):
+    """The features of a split that are numeric and of one shape.
+
+    Attributes:
+      arrays: these features by their paths.
+      left_out: the other features that were asked for, each with the reason.
+      hidden_labels: for each class label, the number of examples in which TFDS hides it.
+      nesting: the keys that lead to each feature; a key may itself contain a slash.
+    """
+
+    arrays: Arrays
+    left_out: dict[str, str]
+    hidden_labels: dict[str, int]
+    nesting: dict[str, list[str]]
+
+
+def load_dense(folder: Folder, split: Any, names: Sequence[str]) -> DenseFeatures:
+    """Loads the named features, or all; they are decoded once, by one of several processes."""
+    cache = folder.cache / "arrays" / make_key(split, names)
+    arrays = array_cache.cached(cache, partial(_decode, folder, split, names))
+    summary = json.loads(arrays.pop(SUMMARY).tobytes())
+    return DenseFeatures(arrays, **summary)
+
+
+def load_objects(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
+    """Loads features of any kind into memory, as one Python object per example."""
+    from jaxdist.data.tfds_reading import columns, description
+
+    source = description.open_source(folder, split)
+    leaves = columns.select_leaves(source, names, folder=folder)
+    return columns.decode_objects(source, leaves, folder=folder)
+
+
+def _decode(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
+    from jaxdist.data.tfds_reading import columns, description
+
+    source = description.open_source(folder, split)
+    leaves = columns.select_leaves(source, names, folder=folder)
+    # Those releases loaded no nested features, and their runs resume only with the same batches.
+    arrays = {} if names else _read_released_cache(folder.path, split)
+    if arrays:
+        reason = "not loaded by the earlier release that cached this split"
+        left_out = {leaf.name: reason for leaf in leaves if leaf.name not in arrays}
+    else:
+        arrays, left_out = columns.decode_dense(source, leaves, folder=folder)
+
+    labels = [leaf.name for leaf in leaves if leaf.is_label and leaf.name in arrays]
+    hidden_labels = {name: int(np.sum(arrays[name] == HIDDEN_LABEL)) for name in labels}
+    nesting = {leaf.name: leaf.keys for leaf in leaves}
+    nesting |= {name: [name] for name in arrays if name not in nesting}
+    summary = json.dumps({"left_out": left_out, "hidden_labels": hidden_labels, "nesting": nesting})
+    return {**arrays, SUMMARY: np.frombuffer(summary.encode(), np.uint8)}
+
+
+def _read_released_cache(path: Path, split: Any) -> Arrays:
+    """Reads the arrays that an earlier release has cached; empty if there are none, or they are damaged."""
+    if paths.is_remote(path) or not isinstance(split, str):
+        return {}
+    cache = path / RELEASED_CACHE / quote(split, safe="")
+    try:
+        with np.load(f"{cache}.npz", allow_pickle=False) as arrays:
+            return {name.removeprefix("feature "): arrays[name] for name in arrays}
+    except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
+        return array_cache.read(cache)

@@ -1,0 +1,65 @@
+"""Checks that a split is fit for testing: it has labels, and no examples of the training split."""
+
+from collections import defaultdict
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from jaxdist import result_warnings
+from jaxdist.data.tfds_reading.arrays import HIDDEN_LABEL
+from jaxdist.data.tfds_reading.folder import Folder, make_key
+from jaxdist.errors import Refused
+from jaxdist.storage.array_cache import Arrays, cached
+
+SAMPLED_EXAMPLES = 64
+USE_LABELED_SPLIT = 'use a split with labels, such as "validation" or a part of "train"'
+
+
+def warn_of_overlap(folder: Folder, train: Any, test: Any) -> None:
+    """Warns if two splits select some of the same records."""
+    cache = folder.cache / "overlaps" / make_key(train, test)
+    shared, total = cached(cache, partial(_count_overlap, folder, train, test))["counts"]
+    if shared:
+        result_warnings.warn(
+            f"{shared:,} of the {total:,} examples in the test split {test!r} of {folder.name} are also in "
+            f"the training split {train!r}, so the test metrics will be too good; write splits that do not "
+            'overlap, such as "train[:90%]" and "train[90%:]"',
+            stacklevel=3,
+        )
+
+
+def check_labels(labels: Any, *, name: str, split: Any) -> None:
+    """Rejects a split in which TFDS hides labels."""
+    if np.any(np.asarray(labels) == HIDDEN_LABEL):
+        raise Refused(
+            f"the split {split!r} of {name} has hidden labels ({HIDDEN_LABEL}): {USE_LABELED_SPLIT}"
+        )
+
+
+def check_sampled_labels(source: Any, *, name: str) -> None:
+    """Does `check_labels` for evenly spread examples of a data source, which may be too large to read."""
+    rows = np.unique(np.linspace(0, len(source) - 1, SAMPLED_EXAMPLES, dtype=int))
+    examples = source.__getitems__(rows.tolist())
+    if "label" not in examples[0]:
+        raise Refused(f"{name} has {', '.join(examples[0])}: expected the features image and label")
+    check_labels([example["label"] for example in examples], name=name, split=source.split)
+
+
+def _count_overlap(folder: Folder, train: Any, test: Any) -> Arrays:
+    from jaxdist.data.tfds_reading import description
+
+    info = description.read_info(folder)
+    trained_rows = defaultdict(list)
+    for part in description.resolve_split(info, train, name=folder.name):
+        trained_rows[part.filename].append(slice(part.skip, part.skip + part.take))
+
+    shared = 0
+    total = 0
+    for part in description.resolve_split(info, test, name=folder.name):
+        is_trained = np.zeros(part.examples_in_shard, bool)
+        for rows in trained_rows[part.filename]:
+            is_trained[rows] = True
+        shared += is_trained[part.skip : part.skip + part.take].sum()
+        total += part.take
+    return {"counts": np.array([shared, total])}
