@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, NoReturn
 
-from jaxdist import limits
+from jaxdist import data_versions, limits
 from jaxdist.errors import Refused
 from jaxdist.fields.text.chat_records import REASONING, Chat, Message
 from jaxdist.fields.text.special_tokens import Special
@@ -134,14 +134,17 @@ def _in_form(message: Message, has_texts: bool, defaults: Message) -> Message:
 def with_template(tokenizer: Any, choice: StrPath | None, special: Special) -> tuple[Any, str]:
     """A copy of a tokenizer that has the chosen chat template, and what the log calls that template."""
     copy = tokenizer_settings.copy_of(tokenizer)
+    first = "".join(map(copy.id_to_token, special.first))
     if choice is not None:
-        first = "".join(map(copy.id_to_token, special.first))
         copy.chat_template = _chosen(os.fspath(choice), copy, first)
         name = "the chosen chat template"
     elif copy.chat_template:
         name = "the model's chat template"
     else:
-        copy.chat_template, name = PLAIN, "a plain chat template, because the model has none"
+        if first and data_versions.keeps_fault(f"its chats do not begin with {first}"):
+            first = ""
+        copy.chat_template = first + PLAIN
+        name = "a plain chat template, because the model has none"
     end = None if special.last is None else copy.id_to_token(special.last)
     uses_end = "eos_token" in str(copy.chat_template)
     if special.origin == "end_token" and not (end and (uses_end or end in str(copy.chat_template))):

@@ -11,6 +11,7 @@ import optax
 import pytest
 from jax.sharding import Mesh
 from stand_ins.small_llama import MODEL, TEMPLATE, chat, random_params, tokenizer, write_chats
+from tokenizers import processors
 
 import jaxdist as jd
 from jaxdist.fields.text.chat_records import chat_of
@@ -307,3 +308,20 @@ def test_no_part_of_a_prompt_is_doubled_and_other_names_of_a_weight_are_read():
         assert chat_of(record, columns).messages == [system, *chat("Who?", "Me.")]
     record["chosen"][1]["train"] = False
     assert chat_of(record, ["chosen"]).messages[-1]["weight"] == 0
+
+
+def test_a_chat_without_a_template_begins_with_the_first_token_of_every_text(tmp_path, monkeypatch):
+    words = tokenizer(None)
+    words.post_processor = processors.TemplateProcessing(
+        "<|im_start|> $A", special_tokens=[("<|im_start|>", 287)]
+    )
+    file = write_chats(tmp_path / "a.jsonl", [CHAT, HELD_OUT])
+
+    def find_first_tokens():
+        task = jd.tasks.text(1, model=MODEL, tokenizer=words, file=file, cache=tmp_path)
+        return np.flatnonzero(task.stream.batch(0)["tokens"][0, 0] == 287).tolist()
+
+    assert find_first_tokens() == [0]
+    monkeypatch.setenv("JAXDIST_DATA_VERSION", "1")
+    with pytest.warns(jd.ResultWarning, match="its chats do not begin with"):
+        assert find_first_tokens() == []
