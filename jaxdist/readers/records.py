@@ -36,11 +36,13 @@ class Record(NamedTuple):
       value: what JSON or Arrow holds. A plain text is one record, whose value iterates over its chunks.
       place: where it is, such as "line 3 of a.jsonl".
       format: the name of the file's format.
+      file_number: the position of its file among those that are read together, from 0.
     """
 
     value: Any
     place: str
     format: str
+    file_number: int = 0
 
 
 def read(

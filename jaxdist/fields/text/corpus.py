@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,12 +18,12 @@ from jaxdist.fields.text import (
     text_windows,
     tokens,
 )
+from jaxdist.fields.text.file_split import TEST_ROWS, Split, split_files
 from jaxdist.fields.text.row_stream import Arrays, Rows, digest_of
 from jaxdist.fields.text.sources import Files, Source
 from jaxdist.fields.text.special_tokens import Special
 from jaxdist.readers.file_search import list_names
-
-TEST_ROWS = 1024  # the most windows that are held out of a source, and evaluated by default
+from jaxdist.result_warnings import warn
 
 
 class Reading(NamedTuple):
@@ -70,20 +70,27 @@ def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
         )
     groups = [_windows(given if key is None else key, how) for key in weights]
     train, lines = [], []
+    held_indices = []
     for windows, weight in zip(groups, weights.values(), strict=True):
-        train.append(Rows(_training_size(windows, how), windows.read, digest=windows.digest))
+        rows, indices = _split_shards(windows, how)
+        train.append(rows)
+        held_indices.append(indices)
         kinds = "; ".join(dict.fromkeys(shard.kind for shard in windows.shards))
         share = f", {weight / sum(weights.values()):.1%} of the batches" if len(weights) > 1 else ""
         lines.append(f"{_name(windows)}: {windows.offsets[-1]:,} tokens ({kinds}){share}")
     if unused := sum(windows.unused for windows in groups):
         lines.append(f"{unused:,} tokens at the ends of files fill no row, and are not used")
     trained = [shard for windows in groups for shard in windows.shards]
+    lines += _warn_of_zeros(trained)
     if how.held_out is None:
-        held = [_unseen(x, rows.size, trained) for x, rows in zip(groups, train, strict=True)]
+        held = [
+            _unseen(x, indices, trained) for x, indices in zip(groups, held_indices, strict=True)
+        ]
     else:
         windows = _windows(how.held_out, how)
         _training_size(windows, how)
-        held = [_unseen(windows, 0, trained)]
+        lines += _warn_of_zeros(windows.shards)
+        held = [_unseen(windows, range(windows.size), trained)]
     lines += left_out(sum(copies for _, copies in held), "files")
     test = [rows for rows, _ in held]
     return Corpus(train, [*map(float, weights.values())], test, lines, how.special.separators)
@@ -94,15 +101,40 @@ def _windows(files: Any, how: Reading) -> shards.Windows:
     return shards.Windows(opened, context=how.context, vocabulary=how.vocabulary)
 
 
+def _warn_of_zeros(files: Sequence[shards.Shard]) -> list[str]:
+    names = [shard.name for shard in files if shards.has_unfilled_block(shard)]
+    if not names:
+        return []
+    message = (
+        f"{list_names(names, 3)}: {shards.BLOCK_TOKENS:,} or more tokens in a row are zero, as in a file "
+        "that was allocated and not filled; unless they are padding, write it again"
+    )
+    warn(message)
+    return [message]
+
+
+def _split_shards(windows: shards.Windows, how: Reading) -> tuple[Rows, Sequence[int]]:
+    """The training rows, and the indices of the held-out windows."""
+    size = _training_size(windows, how)
+    split = split_files(windows.locate_files(), how.context, training_size=size, may_shift=False)
+    if split is None:
+        split = Split(0, np.arange(size, windows.size), size)
+
+    def read(rows: np.ndarray) -> Arrays:
+        return windows.read(split.locate_training(rows))
+
+    return Rows(split.training_size, read, digest=windows.digest), split.held_out.tolist()
+
+
 def _unseen(
-    windows: shards.Windows, start: int, trained: Sequence[shards.Shard]
+    windows: shards.Windows, indices: Sequence[int], trained: Sequence[shards.Shard]
 ) -> tuple[Rows, int]:
-    """The windows from `start` on that lie in no copy of a training shard, and the number of such copies."""
-    first, _ = next(windows.parts(start))
+    """Those of some windows that lie in no copy of a training shard, and the number of such copies."""
+    first, _ = next(windows.parts(indices[0]))
     copies = shards.copies(windows.shards[first:], trained)
     for shard, other in copies.items():
         _check_disjoint([other.name], [shard.name])
-    kept: Sequence[int] = range(start, windows.size)
+    kept = indices
     if copies:
         kept = [
             i for i in kept if not any(windows.shards[n] in copies for n, _ in windows.parts(i))
@@ -122,32 +154,62 @@ def of_text(source: Source | None, how: Reading) -> Corpus:
     size = _training_size(windows(name, whole), how)
     unit = "bytes" if how.tokenizer is None else "tokens"
     lines = [f"{name}: {len(whole.tokens):,} {unit}", *whole.remarks]
-    if how.held_out is None:
-        held, copies = tokens.unseen(whole, size * how.context, whole)
+    has_several = len(whole.ends) > 1 or whole.remarks or how.special.origin == "end_token"
+    separators = how.special.separators if has_several else ()
+    split = split_files(whole.files, how.context, training_size=size, may_shift=True)
+
+    def locate(indices: np.ndarray) -> np.ndarray:
+        return indices[:, None] * how.context + np.arange(how.context + 1)
+
+    if split is None:
+        train = _rows(whole, size, locate, separators)
     else:
+        train = _rows(
+            whole,
+            split.training_size,
+            lambda rows: split.offset + locate(split.locate_training(rows)),
+            separators,
+        )
+    train = train._replace(digest=lambda: digest_of([whole.digests]))
+
+    if how.held_out is not None:
         other = _held_out_source(source, how)
         given = text_windows.documents(other, how.options, how.tokenizer, how.special)
         _training_size(windows(other.name, given), how)
         held, copies = tokens.unseen(given, 0, whole)
         lines.append(f"held out: {other.name}, {len(given.tokens):,} {unit}")
-    has_several = len(whole.ends) > 1 or whole.remarks or how.special.origin == "end_token"
-    separators = how.special.separators if has_several else ()
-    train, test = (_rows(windows(name, x), x.inner, separators) for x in (whole, held))
-    train = train._replace(size=size, digest=lambda: digest_of([whole.digests]))
+        test = _rows(held, windows(name, held).size, locate, separators)
+    elif split is None:
+        held, copies = tokens.unseen(whole, size * how.context, whole)
+        test = _rows(held, windows(name, held).size, locate, separators)
+    else:
+        positions, copies = text_windows.locate_held_out(whole, split, how.context)
+        test = _rows(whole, len(positions), lambda rows: positions[rows], separators)
     return Corpus([train], [1.0], [test], lines + left_out(copies, "documents"), separators)
 
 
-def _rows(windows: shards.Windows, inner: np.ndarray, separators: Sequence[int]) -> Rows:
-    """Rows of documents. They have `segments` if their tokens alone do not tell where the records end."""
+def _rows(
+    documents: tokens.Documents,
+    size: int,
+    locate: Callable[[np.ndarray], np.ndarray],
+    separators: Sequence[int],
+) -> Rows:
+    """Rows of documents, whose tokens are at the positions `locate(indices)`.
+
+    They have `segments` if their tokens alone do not tell where the records end.
+    """
+    inner = documents.inner
 
     def read(indices: np.ndarray) -> Arrays:
-        rows = windows.read(indices)
-        places = indices[:, None] * windows.context + np.arange(windows.context)
-        is_inner = inner.take(inner.searchsorted(places), mode="clip") == places
-        begins = np.isin(rows["tokens"][:, :-1], separators) & ~is_inner
-        return {**rows, "segments": 1 + np.cumsum(begins, axis=1, dtype=np.int32)}
+        positions = locate(indices)
+        rows = np.asarray(documents.tokens[positions], np.int32)
+        if not len(inner):
+            return {"tokens": rows}
+        is_inner = inner.take(inner.searchsorted(positions), mode="clip") == positions
+        begins = np.isin(rows, separators) & ~is_inner
+        return {"tokens": rows, "segments": 1 + np.cumsum(begins[:, :-1], axis=1, dtype=np.int32)}
 
-    return Rows(windows.size, read if len(inner) else windows.read)
+    return Rows(size, read)
 
 
 def of_chats(source: Source, how: Reading, *, packs: bool, template: str) -> Corpus:

@@ -35,10 +35,11 @@ class Options(NamedTuple):
 
 
 class Document(NamedTuple):
-    """A text in chunks, and whether it is a record and not a whole file."""
+    """A text in chunks, whether it is a record and not a whole file, and the number of its file."""
 
     chunks: Iterable[str]
     is_record: bool
+    file_number: int
 
 
 class Reader:
@@ -63,7 +64,7 @@ class Reader:
         """The documents; see `byte_streams.decoded` for `keeps_bytes`."""
         for record in self._records(keeps_bytes=keeps_bytes):
             if record.format == PLAIN and not self.options.columns:
-                yield Document(record.value, is_record=False)
+                yield Document(record.value, is_record=False, file_number=record.file_number)
                 continue
             with _naming(record):
                 columns = self._columns(record, (TEXT, *CHATS))
@@ -78,7 +79,8 @@ class Reader:
                     raise Refused(f'its "{columns[0]}" is {text!r:.40}; expected a text')
                 check_characters(text)
             self._count(record, columns, ())
-            yield Document(sources.Progress().of_text(text, record.place), is_record=True)
+            chunks = sources.Progress().of_text(text, record.place)
+            yield Document(chunks, is_record=True, file_number=record.file_number)
 
     def chats(self, convert: Callable[[Chat], Any]) -> Iterator[Any]:
         """The result of `convert` for each chat. Its errors get the place of the record."""

@@ -10,6 +10,7 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
+from jaxdist.fields.text.file_split import FileSpans
 from jaxdist.fields.text.row_stream import Arrays, digest_of
 from jaxdist.fields.text.sources import find
 from jaxdist.readers.byte_streams import format_of
@@ -99,6 +100,14 @@ class Windows:
         self.starts = np.concatenate([[0], np.cumsum(counts)])
         self.size, self.unused = int(counts.sum()), int(rests.sum())
 
+    def locate_files(self) -> FileSpans:
+        """Where the shards lie if each window follows the one before without a gap."""
+        names = [shard.name for shard in self.shards]
+        if len(self.starts) != len(self.offsets):
+            return FileSpans(names, self.offsets)
+        bounds = self.starts * self.context
+        return FileSpans(names, bounds + (bounds == bounds[-1]))
+
     def parts(self, index: int) -> Iterator[tuple[int, slice]]:
         """The numbers of the shards that a window lies in, and its place in each."""
         group = self.starts.searchsorted(index, side="right") - 1
@@ -150,6 +159,13 @@ def _sample(shard: Shard) -> np.ndarray:
         return shard.tokens()
     starts = np.linspace(0, shard.size - BLOCK_TOKENS, BLOCKS).astype(np.int64)
     return np.concatenate([shard.tokens()[x : x + BLOCK_TOKENS] for x in starts])
+
+
+def has_unfilled_block(shard: Shard) -> bool:
+    """Whether one of some blocks, which include the last, has only zeros."""
+    sample = _sample(shard)
+    blocks = sample[len(sample) % BLOCK_TOKENS :].reshape(-1, BLOCK_TOKENS)
+    return not blocks.any(axis=1).all()
 
 
 def holds_tokens(file: Path) -> bool:

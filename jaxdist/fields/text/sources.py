@@ -143,4 +143,4 @@ def read(source: Source, *, encoding: str | None, keeps_bytes: bool) -> Iterator
             for record in progress.of_file(each, name, handle):
                 if record.format == records.PLAIN:
                     record = record._replace(value=progress.of_file(record.value, name, handle))
-                yield record
+                yield record._replace(file_number=number - 1)

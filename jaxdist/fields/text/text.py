@@ -8,6 +8,8 @@ from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.fields.text import examples, sources, special_tokens, text_windows
 from jaxdist.fields.text.tokens import Documents
+from jaxdist.readers.file_search import list_names
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import StrPath
 
 
@@ -80,6 +82,13 @@ def load(
     train, test, _ = text_windows.split(
         whole, int(context), paragraphs=paragraphs, has_tokens=tokenizer is not None
     )
+    starved = whole.files.find_starved(len(whole.tokens) * 9 // 10)
+    if starved:
+        warn(
+            f"the last tenth of the text is held out, which is most or all of {list_names(starved, 5)}; "
+            "name the longest file last, or use jd.tasks.text, which trains on every file",
+            stacklevel=2,
+        )
     return Text(train, test)
 
 

@@ -56,7 +56,7 @@ def of_windows(source: Source | None, how: Reading, order: Order, *, paragraphs:
     """The windows or paragraphs of a text, of which each worker has a fixed share."""
     is_bytes, special = how.tokenizer is None, how.special._replace(first=())
     whole = text_windows.documents(source, how.options, how.tokenizer, special)
-    train, test, copies = text_windows.split(
+    train, rows, test, copies = text_windows.split_each_file(
         whole, how.context, paragraphs=paragraphs, has_tokens=not is_bytes
     )
 
@@ -65,12 +65,12 @@ def of_windows(source: Source | None, how: Reading, order: Order, *, paragraphs:
         weights = {"weight": data.mask_weights(windows[:, 1:] != 0)} if paragraphs else {}
         return {"bytes" if is_bytes else "tokens": windows, **weights}
 
-    shares = data.split.iid(len(train), order.workers, seed=order.seed)
+    shares = [rows[share] for share in data.split.iid(len(rows), order.workers, seed=order.seed)]
     return Data(
         stream=data.Stream(arrays(train), shares, batch_size=order.batch_size, seed=order.seed),
         test=arrays(_spread(test, order.test_windows) if len(test) else train[:1]),
         is_held_out=len(test) > 0,
-        epoch_steps=[len(train) / (order.workers * order.batch_size)],
+        epoch_steps=[len(rows) / (order.workers * order.batch_size)],
         digest=lambda: digest_of([whole.digests]),
         tokenizer=how.tokenizer,
         read=[*whole.remarks, *corpus.left_out(copies, "documents"), *_ending(how)],

@@ -1,4 +1,4 @@
-"""Cuts documents into windows or paragraphs, of which the last tenth is held out."""
+"""Cuts documents into windows or paragraphs, of which a tenth is held out."""
 
 from collections.abc import Iterator
 from functools import lru_cache
@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.fields.text import examples, tokens
+from jaxdist.fields.text import examples, file_split, tokens
 from jaxdist.fields.text.sources import Source
 from jaxdist.fields.text.special_tokens import Special
 
@@ -49,6 +49,57 @@ def split(
         )
     unseen, copies = tokens.unseen(whole, cut, whole)
     return train, rows(unseen.tokens) if copies else test, copies
+
+
+def split_each_file(
+    whole: tokens.Documents, context: int, *, paragraphs: bool, has_tokens: bool
+) -> tuple[np.ndarray, np.ndarray, np.ndarray, int]:
+    """Like `split`, but trains on every file. The second result has the rows of the first to train on."""
+    train, test, copies = split(whole, context, paragraphs=paragraphs, has_tokens=has_tokens)
+    training_size = (len(whole.tokens) * 9 // 10 - 1) // context
+    by_file = file_split.split_files(
+        whole.files, context, training_size=training_size, may_shift=True
+    )
+    if by_file is None:
+        return train, np.arange(len(train)), test, copies
+
+    positions, copies = locate_held_out(whole, by_file, context)
+    if not paragraphs:
+        # Without its held-out windows the text would be no view, and would have to fit in memory.
+        windows = _windows(whole.tokens[by_file.offset :], context)
+        rows = by_file.locate_training(np.arange(by_file.training_size))
+        return windows, rows, whole.tokens[positions], copies
+
+    starts = by_file.offset + by_file.held_out * context
+    training_parts = np.split(whole.tokens, np.stack([starts, starts + context], axis=1).ravel())[
+        ::2
+    ]
+    positions = positions[:, :-1].ravel()
+    test_parts = np.split(whole.tokens[positions], np.flatnonzero(np.diff(positions) > 1) + 1)
+    train = _padded_paragraphs(b"\n\n".join(map(bytes, training_parts)), context)
+    test = _padded_paragraphs(b"\n\n".join(map(bytes, test_parts)), context)
+    return train, np.arange(len(train)), test, copies
+
+
+def locate_held_out(
+    whole: tokens.Documents, by_file: file_split.Split, context: int
+) -> tuple[np.ndarray, int]:
+    """The positions [rows, context + 1] to evaluate, and the number of repeated documents left out."""
+    rows = by_file.offset + by_file.held_out[:, None] * context + np.arange(context + 1)
+    positions = np.unique(rows)
+    owners = whole.ends.searchsorted(positions, side="right")
+    held, held_sizes = np.unique(owners, return_counts=True)
+    starts = np.where(held > 0, whole.ends[held - 1], 0)
+    is_partly_trained = held_sizes < whole.ends[held] - starts
+
+    trained = np.delete(whole.digests, held[~is_partly_trained])
+    trained.sort()
+    digests = whole.digests[held]
+    occurrences = trained.searchsorted(digests, side="right") - trained.searchsorted(digests)
+    is_copy = (occurrences > is_partly_trained) & (digests != 0)
+    if is_copy.any():
+        rows = _windows(positions[~np.repeat(is_copy, held_sizes)], context)
+    return rows, int(is_copy.sum())
 
 
 def _windows(text: np.ndarray, context: int) -> np.ndarray:

@@ -20,7 +20,7 @@ from jaxdist.storage import home, paths
 from jaxdist.storage.array_cache import cached
 from jaxdist.type_aliases import StrPath
 
-FORMAT = 2  # increase it when the cached arrays are made differently
+FORMAT = 3  # increase it when the cached arrays are made differently
 
 
 def kept(reader: Reader, parts: Callable[[], Iterator[Arrays]], *, about: Sequence[Any]) -> Arrays:

@@ -13,6 +13,7 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.fields.text import token_cache
 from jaxdist.fields.text.examples import Document, Reader
+from jaxdist.fields.text.file_split import FileSpans
 from jaxdist.fields.text.row_stream import Arrays
 from jaxdist.fields.text.special_tokens import Special, plain_copy
 
@@ -31,6 +32,7 @@ class Documents(NamedTuple):
       digests: a hash of each document, uint64; 0 for an empty one.
       inner: the positions of the separators that are inside of a record, and so do not end a document.
       remarks: log messages about the records; empty for plain text.
+      files: where the files lie that are not empty.
     """
 
     tokens: np.ndarray
@@ -38,6 +40,7 @@ class Documents(NamedTuple):
     digests: np.ndarray
     inner: np.ndarray
     remarks: Sequence[str] = ()
+    files: FileSpans = FileSpans((), np.zeros(1, int))
 
 
 class _Piece(NamedTuple):
@@ -46,14 +49,18 @@ class _Piece(NamedTuple):
     text: str
     overlap: int
     is_last: bool
-    is_record: bool
+    document: Document
 
 
 def load(reader: Reader, tokenizer: Any, special: Special) -> Documents:
     """The documents of a source: as tokens in the cache, or without a tokenizer as bytes in memory."""
     arrays = _bytes(reader, special) if tokenizer is None else _tokens(reader, tokenizer, special)
     tokens, ends, digests, inner = (arrays.get(x, np.zeros(0, int)) for x in Documents._fields[:4])
-    return Documents(tokens, ends, digests, inner, json.loads(arrays["remarks"].tobytes()))
+    remarks = json.loads(arrays["remarks"].tobytes())
+    numbers, starts = arrays.get("file_starts", np.zeros(0, int)).reshape(-1, 2).T
+    names = reader.source.files or [reader.source.name]
+    files = FileSpans([str(names[number]) for number in numbers], np.append(starts, len(tokens)))
+    return Documents(tokens, ends, digests, inner, remarks, files)
 
 
 def _tokens(reader: Reader, tokenizer: Any, special: Special) -> Arrays:
@@ -80,13 +87,13 @@ def _bytes(reader: Reader, special: Special) -> Arrays:
         limits.check(limits.FILE_BYTES, file.stat().st_size if os.path.isfile(file) else 0, file)
 
     def encoded() -> Iterator[tuple[_Piece, np.ndarray]]:
-        for chunks, is_record in reader.documents(keeps_bytes=True):
-            texts = filter(None, chunks)
+        for document in reader.documents(keeps_bytes=True):
+            texts = filter(None, document.chunks)
             for text, following in itertools.pairwise(
                 itertools.chain([next(texts, "")], texts, [""])
             ):
                 ids = np.frombuffer(text.encode(errors="surrogateescape"), np.uint8).astype(dtype)
-                yield _Piece(text, 0, not following, is_record), ids
+                yield _Piece(text, 0, not following, document), ids
 
     buffers: dict[str, tuple[bytearray, np.dtype]] = {}  # a bytearray grows in place
     subject = f"{reader.source.name}, without a tokenizer,"
@@ -107,8 +114,12 @@ def _joined(
 ) -> Iterator[Arrays]:
     """The arrays of `Documents` in parts. A document that has its special tokens does not get them again."""
     position, is_first, digest, gap = 0, True, hashlib.sha256(), ()
+    file_number = None
     for piece, ids in encoded:
         before, after, part = [], [], {}
+        if len(ids) and piece.document.file_number != file_number:
+            file_number = piece.document.file_number
+            part["file_starts"] = np.array([file_number, position])
         if is_first:
             before = [*gap, *special.first]
             if tuple(ids[: len(special.first)].tolist()) == special.first:
@@ -116,7 +127,7 @@ def _joined(
         if piece.is_last and special.last is not None:
             after = [special.last]
             ids = ids[:-1] if ids[-1:].tolist() == after else ids
-        if piece.is_record and special.separators:
+        if piece.document.is_record and special.separators:
             is_separator = np.equal.outer(special.separators, ids).any(0)
             part["inner"] = position + len(before) + np.flatnonzero(is_separator)
         digest.update(ids.tobytes())
@@ -153,11 +164,11 @@ def _pieces(document: Document, encode: Callable[..., Any], end: str | None) -> 
             text += chunk[start : start + CHARACTERS]
             if len(text) > size:
                 cut, repeated = _cut(text, size - MARGIN, encode)
-                yield _Piece(text[:cut], overlap, False, document.is_record)
+                yield _Piece(text[:cut], overlap, False, document)
                 text, overlap = text[cut - MARGIN if repeated else cut :], repeated
     # Chat templates put a line break after the last token.
     is_closed = document.is_record and end and text.rstrip().endswith(end)
-    yield _Piece(text.rstrip() if is_closed else text, overlap, True, document.is_record)
+    yield _Piece(text.rstrip() if is_closed else text, overlap, True, document)
 
 
 def _cut(text: str, last: int, encode: Callable[..., Any]) -> tuple[int, int]:

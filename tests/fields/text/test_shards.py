@@ -120,6 +120,7 @@ def test_a_token_file_as_text_gets_a_message_that_names_tokens(tmp_path, name, o
         jd.tasks.text(2, file=tmp_path / name, **options)
 
 
+@pytest.mark.filterwarnings("ignore:.*tokens in a row are zero")
 def test_a_host_of_many_reads_its_rows_of_a_terabyte_without_an_index(tmp_path):
     with (tmp_path / "a.bin").open("wb") as file:
         file.write(COUNTING.astype("<u2").tobytes())

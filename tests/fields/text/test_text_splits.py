@@ -1,5 +1,6 @@
 """Held-out examples are never trained on, and a resumed run notices other data."""
 
+import json
 import re
 
 import jax.numpy as jnp
@@ -45,9 +46,10 @@ def test_different_chats_keep_the_split_of_earlier_releases(tmp_path):
 
 def test_a_held_out_shard_is_neither_named_twice_nor_a_copy(tmp_path):
     for number, token in enumerate([*range(19), 0]):
-        np.save(tmp_path / f"{number:02}.npy", np.full(9, token))
+        np.save(tmp_path / f"{number:02}.npy", np.full(81, token))
     task = jd.tasks.text(1, model=MODEL, tokens=tmp_path / "*", context=8)
-    assert [x["tokens"].tolist() for x in task.evaluations["test"].batches()] == [[[18] * 9]]
+    (batch,) = task.evaluations["test"].batches()
+    assert batch["tokens"].tolist() == [[token] * 9 for token in range(1, 19)]
     with pytest.raises(jd.Refused, match="05.npy is held out and also among the training files"):
         jd.tasks.text(
             1, model=MODEL, tokens=tmp_path / "*", held_out=tmp_path / "05.npy", context=8
@@ -87,3 +89,98 @@ def test_a_resumed_run_notices_one_changed_token(tmp_path):
         jd.train(experiment, tmp_path / "run", log=log.append)
     assert re.search("changed after step 1.*: the training data", "\n".join(log))
     assert "in 2 steps the model sees the training data 0.00139 times" in log
+
+
+def write_numbers(folder, *groups):
+    """Writes a file of documents for each group of numbers."""
+    for index, group in enumerate(groups):
+        records = [json.dumps({"text": f"({number})"}) + "\n" for number in group]
+        (folder / f"{index:03}.jsonl").write_text("".join(records))
+    return folder / "*.jsonl"
+
+
+def make_task(model, files, **options):
+    options = {"context": 32, "batch_size": 400, "cache": files.parent, **options}
+    return jd.tasks.text(1, model=model, tokenizer=tokenizer(), file=files, **options)
+
+
+@pytest.mark.parametrize("model", [MODEL, GPT], ids=["llama", "gpt"])
+def test_a_small_last_file_is_trained_on_and_evaluated(model, tmp_path, monkeypatch):
+    own = range(900, 950)
+    files = write_numbers(tmp_path, range(100, 700), [], own)
+    train, test = numbers(make_task(model, files))
+    assert len(train & set(own)) > 35
+    assert test & set(own)
+    assert 50 < len(test) < 70
+    assert not train & test
+
+    monkeypatch.setenv("JAXDIST_DATA_VERSION", "1")
+    with pytest.warns(jd.ResultWarning, match="most or all of .*002.jsonl"):
+        train, test = numbers(make_task(model, files))
+    assert max(train) < min(test) < 700
+
+
+@pytest.mark.parametrize("model", [MODEL, GPT], ids=["llama", "gpt"])
+def test_a_last_file_that_fills_no_row_is_trained_on(model, tmp_path):
+    for count in range(100, 106):
+        files = write_numbers(tmp_path, range(100, 100 + count), [998, 999])
+        for held_out in (None, [{"text": "other " * 40}]):
+            train, _ = numbers(make_task(model, files, held_out=held_out))
+            assert train & {998, 999}
+
+
+@pytest.mark.parametrize("model", [MODEL, GPT], ids=["llama", "gpt"])
+def test_the_end_of_a_file_is_not_evaluated_if_another_file_repeats_it(model, tmp_path):
+    files = write_numbers(tmp_path, range(100, 700), range(650, 700, 2))
+    train, test = numbers(make_task(model, files))
+    assert len(test) > 20
+    assert not train & test
+
+
+def test_files_of_similar_size_keep_the_last_tenth(tmp_path):
+    train, test = numbers(
+        make_task(MODEL, write_numbers(tmp_path, range(100, 400), range(400, 700)))
+    )
+    assert max(train) < min(test)
+
+
+def test_files_that_are_held_out_whole_are_named(tmp_path):
+    files = write_numbers(tmp_path, *([number] for number in range(100, 160)))
+    with pytest.warns(jd.ResultWarning, match="are not trained on") as caught:
+        _, test = numbers(make_task(MODEL, files))
+    named = {100 + int(x) for x in re.findall(r"(\d+)\.jsonl", str(caught[0].message))}
+    assert len(named & test) >= 4
+    with pytest.warns(jd.ResultWarning, match="held out, which is most or all of .*055.jsonl"):
+        jd.data.text.load(files, context=8)
+
+
+def test_paragraphs_and_shards_of_a_small_last_file_are_trained_on(tmp_path):
+    files = write_numbers(tmp_path, range(100, 700), range(900, 950))
+    task = jd.tasks.text(1, file=files, paragraphs=True, context=32)
+    (batch,) = task.evaluations["test"].batches()
+    train = set(re.findall(rb"\(9\d\d\)", task.stream.examples["bytes"].tobytes()))
+    test = set(re.findall(rb"\(9\d\d\)", batch["bytes"].tobytes()))
+    assert len(train) > 35 > len(test) > 0
+    assert not train & test
+
+    np.save(tmp_path / "a.npy", np.arange(261))
+    np.save(tmp_path / "b.npy", np.arange(262, 283))
+    task = jd.tasks.text(1, model=MODEL, tokens=tmp_path / "*.npy", context=2, batch_size=126)
+    (batch,) = task.evaluations["test"].batches()
+    assert batch["tokens"][:, 0].tolist() == [*range(234, 260, 2), 280]
+    assert sorted(task.stream.batch(0)["tokens"][0, :, 0]) == [
+        *range(0, 234, 2),
+        *range(262, 280, 2),
+    ]
+
+
+@pytest.mark.parametrize("hole", [slice(97_000, None), slice(40_000, 50_000)])
+@pytest.mark.parametrize("option", ["tokens", "held_out"])
+def test_a_shard_that_was_not_filled_gets_a_warning(option, hole, tmp_path):
+    tokens = np.arange(100_000) % 200
+    np.save(tmp_path / "full.npy", tokens)
+    tokens[hole] = 0
+    np.save(tmp_path / "unfilled.npy", tokens)
+    files = {"tokens": tmp_path / "full.npy", option: tmp_path / "unfilled.npy"}
+    with pytest.warns(jd.ResultWarning, match="unfilled.npy: .* are zero"):
+        jd.tasks.text(1, model=MODEL, context=8, **files)
