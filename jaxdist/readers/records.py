@@ -17,6 +17,7 @@ from jaxdist.readers.byte_streams import ARROW, PARQUET
 
 PLAIN = "plain text"
 EXPECTED = "expected plain text, JSON lines, a JSON array or Parquet"
+INVALID = "it is not valid JSON ({}); correct it, or copy the file again"
 STRING = r'"(?:[^"\\\n]|\\.)*+"'
 # An object with a key, or an array of objects or strings. Prose may begin with "[1]" or "{{Infobox".
 JSON = re.compile(rf'[\s\[]*+\{{\s*{STRING}\s*:|\s*\[\s*{STRING}\s*,\s*"')
@@ -37,12 +38,14 @@ class Record(NamedTuple):
       place: where it is, such as "line 3 of a.jsonl".
       format: the name of the file's format.
       file_number: the position of its file among those that are read together, from 0.
+      problem: why a line cannot be parsed; it has no value then.
     """
 
     value: Any
     place: str
     format: str
     file_number: int = 0
+    problem: str = ""
 
 
 def read(
@@ -149,7 +152,10 @@ class _JsonReader:
     def records(self) -> Iterator[Record]:
         if not self._takes("["):
             while self._next_character():
-                yield self._record(f"line {self.line} of {self.file}", "JSON lines")
+                record = self._record(f"line {self.line} of {self.file}", "JSON lines")
+                yield record
+                if record.problem:
+                    self._skip_line()
             return
         for number in itertools.count(1):
             if self._takes("]"):
@@ -158,7 +164,12 @@ class _JsonReader:
                 place = f"after record {number - 1} in line {self.line} of {self.file}"
                 raise _invalid(place, "Expecting ',' or ']'")
             self._next_character()
-            yield self._record(f"record {number} in line {self.line} of {self.file}", "JSON array")
+            record = self._record(
+                f"record {number} in line {self.line} of {self.file}", "JSON array"
+            )
+            if record.problem:  # Nothing tells where the next element begins.
+                raise Refused(f"{record.place}: {record.problem}")
+            yield record
         if self._next_character():
             raise _invalid(f"line {self.line} of {self.file}", "Extra data after the array")
 
@@ -177,11 +188,18 @@ class _JsonReader:
                 is_cut, reason = False, "A number has too many digits"
             limits.check(limits.LINE, len(self.text) - self.position, f"the beginning of {place}")
             if not is_cut or not self._reads_more():
-                raise _invalid(place, reason)
+                return Record(None, place, kind, problem=INVALID.format(reason))
         limits.check(limits.LINE, end - self.position, place)
         limits.check_nesting(value, place)
         self._advance(end)
         return Record(value, place, kind)
+
+    def _skip_line(self) -> None:
+        while self.text.find("\n", self.position) < 0:
+            self.position = len(self.text)
+            if not self._reads_more():
+                return
+        self.position = self.text.index("\n", self.position)
 
     def _takes(self, character: str) -> bool:
         is_next = self._next_character() == character
@@ -212,4 +230,4 @@ class _JsonReader:
 
 
 def _invalid(place: str, reason: str) -> Refused:
-    return Refused(f"{place}: it is not valid JSON ({reason}); correct it, or copy the file again")
+    return Refused(f"{place}: {INVALID.format(reason)}")

@@ -61,13 +61,15 @@ def _exchange(record: Mapping[str, Any], columns: Sequence[str]) -> list[Message
     """A prompt and its answer, each as texts or as messages. Answers inside of the prompt do not count."""
     *asked, answer = (name for name in columns if record.get(name) is not None)
     for name in (*asked, answer):
-        if not (is_list(value := record[name]) or isinstance(value, str)):
+        value = record[name]
+        is_message = name == answer and isinstance(value, Mapping) and {"role", "from"} & {*value}
+        if not (is_list(value) or isinstance(value, str) or is_message):
             raise Refused(f'its "{name}" is {value!r:.40}; expected a text or a list of messages')
     if any(is_list(record[name]) for name in asked):
         prompt = [{**x, "weight": 0} for name in asked for x in _objects(record, name)]
     else:
         prompt = [{"role": "user", "content": "\n\n".join(record[x] for x in asked if record[x])}]
-    if is_list(record[answer]):
+    if not isinstance(record[answer], str):
         messages = _objects(record, answer)
         # Preference data often repeat the prompt at the start of the answer.
         first = [x.get("content") for x in messages[: len(prompt)]]

@@ -9,11 +9,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist import data_versions
 from jaxdist.fields.text import chat_omissions, chat_templates, chat_turns, token_cache, tokens
 from jaxdist.fields.text.chat_records import Chat
 from jaxdist.fields.text.examples import Reader, check_characters
 from jaxdist.fields.text.row_stream import Arrays, Rows, digest_of
 from jaxdist.fields.text.special_tokens import plain_copy
+from jaxdist.readers.file_search import list_names
 
 # The flags of a token: it counts for the loss; it begins a chat or the padding.
 COUNTS, BEGINS = 1, 2
@@ -29,10 +31,12 @@ class Chats(NamedTuple):
       digests: a hash of each chat in `train`, uint64.
       totals: the numbers of chats in `train` and `test`, of those that were `cut` to the context or
         `dropped` because no answer was left in it, of those that are `unanswered` at any length, and of
-        `copies` of training chats; and the numbers of answers that are `blank`, or `emptied` by the template.
+        `copies` of training chats; and the numbers of answers that are `blank`, `marked_bad`, or `emptied`
+        by the template.
       omitted: the number of each kind of part that the template has left out.
       closing: the tokens that close an answer.
       remarks: log messages about the records.
+      warnings: messages about the records and files that are left out.
     """
 
     train: Rows
@@ -42,11 +46,13 @@ class Chats(NamedTuple):
     omitted: dict[str, int]
     closing: list[int]
     remarks: list[str]
+    warnings: list[str]
 
 
 class _Rendered(NamedTuple):
     text: str
     spans: list[chat_turns.Span]
+    file_number: int
 
 
 def load(
@@ -79,7 +85,9 @@ def load(
         packers = {x: _Packer(x, context + 1, dtype, packs=packs) for x in ("train", "test")}
         totals = renderer.totals
         sides: dict[int, str] = dict.fromkeys(trained.digests.tolist(), "copies") if trained else {}
-        for ids, flags, is_cut in _tokenized(reader.chats(renderer.render), plain, context + 1):
+        untrained_files = {} if trained else dict(enumerate(reader.source.files))
+        rendered = reader.chats(renderer.render)
+        for ids, flags, is_cut, file_number in _tokenized(rendered, plain, context + 1):
             if not (flags & COUNTS).any():
                 totals["dropped" if is_cut else "unanswered"] += 1
                 continue
@@ -87,20 +95,30 @@ def load(
             is_test = trained or (holds_out and _is_held_out(totals["train"], totals["test"]))
             side = sides.setdefault(digest.item(), "test" if is_test else "train")
             totals.update({side: 1, "cut": int(is_cut)})
+            if side == "train":
+                untrained_files.pop(file_number, None)
             if side in packers:
                 yield {f"{side}_digests": digest}
                 yield from packers[side].add(ids, flags)
         for packer in packers.values():
             yield from packer.finish()
         closing = sorted(map(plain.token_to_id, renderer.closing))
-        yield {
-            "summary": token_cache.as_array([totals, renderer.omitted, closing, reader.remarks()])
-        }
+        totals["marked_bad"] = reader.bad_answers
+        warnings = reader.list_warnings()
+        if untrained_files:
+            warnings.append(
+                f"no chat of {list_names([*untrained_files.values()], 5)} is trained on, because each is "
+                "held out or left out; with held_out= no chat of these files is held out"
+            )
+        summary = [totals, renderer.omitted, closing, reader.remarks(), warnings]
+        yield {"summary": token_cache.as_array(summary)}
 
     about = plain.to_str(), tokenizer.chat_template, tokenizer.special_tokens_map, context, packs
     split = trained.train.digest() if trained else holds_out
     arrays = token_cache.kept(reader, parts, about=(*about, split))
     totals, *summary = json.loads(arrays["summary"].tobytes())
+    if totals["marked_bad"]:
+        data_versions.keeps_fault("it learns answers that are marked as bad")
     train, test = (_rows(arrays, name, context) for name in ("train", "test"))
     return Chats(train, test, arrays.get("train_digests", np.zeros(0)), Counter(totals), *summary)
 
@@ -117,7 +135,7 @@ class _Renderer:
         self.omitted: Counter[str] = Counter()
         self.closing = {self.default.closing} - {""}
 
-    def render(self, chat: Chat) -> _Rendered:
+    def render(self, chat: Chat, file_number: int) -> _Rendered:
         template = self.for_tools if "tools" in chat.variables else self.default
         chat = chat._replace(messages=[*map(template.adapted, chat.messages)])
         omitted, emptied = chat_omissions.of(template, chat)
@@ -133,7 +151,9 @@ class _Renderer:
         for turn in (text[begin:end].rstrip() for begin, end in spans):
             if not turn.endswith((*self.closing,)):
                 self.closing.update(filter(turn.endswith, self.special))
-        return _Rendered(text, chat_turns.without(template, chat, text, spans, skipped))
+        return _Rendered(
+            text, chat_turns.without(template, chat, text, spans, skipped), file_number
+        )
 
 
 def _rows(arrays: Arrays, name: str, context: int) -> Rows:
@@ -198,8 +218,8 @@ class _Packer:
 
 def _tokenized(
     chats: Iterator[_Rendered], tokenizer: Any, length: int
-) -> Iterator[tuple[np.ndarray, np.ndarray, bool]]:
-    """The first `length` tokens of each chat, their flags, and whether an answer goes on after them."""
+) -> Iterator[tuple[np.ndarray, np.ndarray, bool, int]]:
+    """The first `length` tokens of each chat, their flags, whether an answer is cut, and its file number."""
     enough = length + tokens.MARGIN
     for some in tokens.batches(chats):
         starts = [chat.text[: 8 * enough] for chat in some]
@@ -214,4 +234,9 @@ def _tokenized(
                 flags[ends.searchsorted(begin, side="right") : begins.searchsorted(end)] = COUNTS
             flags[:1] = BEGINS  # nothing of its own chat comes before the first token
             is_cut = flags[length:].any() or any(end > len(start) for _, end in chat.spans)
-            yield np.array(made.ids[:length], np.uint32), flags[:length], bool(is_cut)
+            yield (
+                np.array(made.ids[:length], np.uint32),
+                flags[:length],
+                bool(is_cut),
+                chat.file_number,
+            )

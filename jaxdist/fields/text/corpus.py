@@ -91,7 +91,7 @@ def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
         _training_size(windows, how)
         lines += _warn_of_zeros(windows.shards)
         held = [_unseen(windows, range(windows.size), trained)]
-    lines += left_out(sum(copies for _, copies in held), "files")
+    lines += report_copies(sum(copies for _, copies in held), "files", how)
     test = [rows for rows, _ in held]
     return Corpus(train, [*map(float, weights.values())], test, lines, how.special.separators)
 
@@ -185,7 +185,9 @@ def of_text(source: Source | None, how: Reading) -> Corpus:
     else:
         positions, copies = text_windows.locate_held_out(whole, split, how.context)
         test = _rows(whole, len(positions), lambda rows: positions[rows], separators)
-    return Corpus([train], [1.0], [test], lines + left_out(copies, "documents"), separators)
+    return Corpus(
+        [train], [1.0], [test], lines + report_copies(copies, "documents", how), separators
+    )
 
 
 def _rows(
@@ -228,34 +230,40 @@ def of_chats(source: Source, how: Reading, *, packs: bool, template: str) -> Cor
     has_copies = held.totals["copies"] if held is not mine else train > 1
     if not train or not (test or has_copies):
         fix = "give more chats, or write a larger context"
+        if mine.totals["marked_bad"]:
+            fix = f"{mine.totals['marked_bad']:,} answers are marked as bad, so {fix}"
         if mine.totals["emptied"]:
             fix = f"choose a chat_template that does not leave out the {list_names([*mine.omitted], 5)}"
         raise Refused(
             f"{source.name} has {train} chats to train on and {test} to evaluate with an answer within "
             f"context={how.context} tokens: expected one or more of each; {fix}"
         )
+    if not mine.closing:
+        remarks.append(
+            "no special token closes an answer, so the model will not learn to stop; write "
+            "chat_template='plain', or a template whose tokens the tokenizer has"
+        )
+    for message in remarks:
+        warn(message)
+
     assert mine.train.counted is not None
     lines = [
         f"{source.name}: {train:,} chats in {mine.train.size:,} rows of {how.context:,} tokens, and "
         f"{test:,} held-out chats",
         f"the loss counts the assistant's {int(mine.train.counted.sum()):,} tokens, with {template}",
         *remarks,
-        *left_out(held.totals["copies"], "chats"),
+        *report_copies(held.totals["copies"], "chats", how),
         *mine.remarks,
     ]
     if "strftime_now" in str(how.tokenizer.chat_template):
         lines.append(f"the chat template gets the date {chat_templates.DATE:%Y-%m-%d} on every day")
-    if not mine.closing:
-        lines.append(
-            "no special token closes an answer, so the model will not learn to stop; write "
-            "chat_template='plain', or a template whose tokens the tokenizer has"
-        )
     return Corpus([mine.train], [1.0], [held.test], lines, closing=mine.closing)
 
 
 def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
-    """Log messages about the parts of chats that the model will not learn."""
-    totals, lines = loaded.totals, []
+    """Warnings about the parts of chats that the model will not learn."""
+    totals = loaded.totals
+    lines = [*loaded.warnings]
     if totals["cut"] or totals["dropped"]:
         lines.append(
             f"context={how.context} is too short for some chats: {totals['cut']:,} lose the end of an "
@@ -271,10 +279,14 @@ def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
     return lines + [f"{totals[name]:,} {what}" for name, what in meanings.items() if totals[name]]
 
 
-def left_out(copies: int, kind: str) -> list[str]:
-    """The log message about held-out examples that are also trained on, if there are any."""
-    line = f"the evaluation leaves out {copies:,} {kind} that are also in the training data"
-    return [line] if copies else []
+def report_copies(copies: int, kind: str, how: Reading) -> list[str]:
+    """The log message about held-out examples that are also trained on; a warning if the user chose them."""
+    if not copies:
+        return []
+    message = f"the evaluation leaves out {copies:,} {kind} that are also in the training data"
+    if how.held_out is not None:
+        warn(message)
+    return [message]
 
 
 def held_out_rows(corpus: Corpus, count: int | None) -> Arrays:

@@ -31,6 +31,7 @@ def load(
     encoding: str | None = None,
     cache: StrPath | None = None,
     column: str | None = None,
+    skip_bad_records: int = 0,
 ) -> Text:
     """Cuts a text into windows of `context + 1` bytes or tokens, for the prediction of the next one.
 
@@ -60,6 +61,7 @@ def load(
         or UTF-8. With a tokenizer, a file in another encoding raises an error that lists the likely ones.
       cache: the folder for the tokens, two or four bytes each. None means `~/.cache/jaxdist/tokens`.
       column: the field of the records that has the text. None means `text`.
+      skip_bad_records: the most records that are skipped, with a warning, because they cannot be used.
 
     Returns:
       A `Text`.
@@ -78,7 +80,8 @@ def load(
         raise Refused(
             f"context={context!r}: expected a positive number of bytes; write context=128"
         )
-    whole = _documents(file, tokenizer, examples.Options(column, encoding, cache), begins=False)
+    options = examples.Options(column, encoding, cache, skip_bad_records)
+    whole = _documents(file, tokenizer, options, begins=False)
     train, test, _ = text_windows.split(
         whole, int(context), paragraphs=paragraphs, has_tokens=tokenizer is not None
     )

@@ -73,7 +73,7 @@ def of_windows(source: Source | None, how: Reading, order: Order, *, paragraphs:
         epoch_steps=[len(rows) / (order.workers * order.batch_size)],
         digest=lambda: digest_of([whole.digests]),
         tokenizer=how.tokenizer,
-        read=[*whole.remarks, *corpus.left_out(copies, "documents"), *_ending(how)],
+        read=[*whole.remarks, *corpus.report_copies(copies, "documents", how), *_ending(how)],
         is_bytes=is_bytes,
         ends=[] if special.last is None else [special.last],
     )

@@ -20,7 +20,7 @@ from jaxdist.storage import home, paths
 from jaxdist.storage.array_cache import cached
 from jaxdist.type_aliases import StrPath
 
-FORMAT = 3  # increase it when the cached arrays are made differently
+FORMAT = 4  # increase it when the cached arrays are made differently
 
 
 def kept(reader: Reader, parts: Callable[[], Iterator[Arrays]], *, about: Sequence[Any]) -> Arrays:
@@ -35,6 +35,10 @@ def kept(reader: Reader, parts: Callable[[], Iterator[Arrays]], *, about: Sequen
     for row in reader.source.rows:
         content.update(json.dumps(row, default=_as_json, skipkeys=True).encode())
     names = [*map(os.path.abspath, files), content.hexdigest()]
+    if options.skip_bad_records:
+        about = [*about, int(options.skip_bad_records)]
+    if not reader.follows_marks:
+        about = [*about, "ignores marks"]
     key = _digest(names, options.columns, options.encoding, *about)
     # The cache of a changed file replaces the old one.
     place = _folder(options.cache) / f"{files[0].name[:60] if files else 'records'}-{key}"

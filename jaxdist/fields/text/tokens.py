@@ -16,6 +16,7 @@ from jaxdist.fields.text.examples import Document, Reader
 from jaxdist.fields.text.file_split import FileSpans
 from jaxdist.fields.text.row_stream import Arrays
 from jaxdist.fields.text.special_tokens import Special, plain_copy
+from jaxdist.result_warnings import warn
 
 # A tokenizer needs about 100 bytes for each character, so it gets a long text in pieces of this length.
 CHARACTERS = 1 << 16
@@ -56,11 +57,14 @@ def load(reader: Reader, tokenizer: Any, special: Special) -> Documents:
     """The documents of a source: as tokens in the cache, or without a tokenizer as bytes in memory."""
     arrays = _bytes(reader, special) if tokenizer is None else _tokens(reader, tokenizer, special)
     tokens, ends, digests, inner = (arrays.get(x, np.zeros(0, int)) for x in Documents._fields[:4])
-    remarks = json.loads(arrays["remarks"].tobytes())
+    remarks, warnings = json.loads(arrays["remarks"].tobytes())
+    for message in warnings:
+        warn(message)
+
     numbers, starts = arrays.get("file_starts", np.zeros(0, int)).reshape(-1, 2).T
     names = reader.source.files or [reader.source.name]
     files = FileSpans([str(names[number]) for number in numbers], np.append(starts, len(tokens)))
-    return Documents(tokens, ends, digests, inner, remarks, files)
+    return Documents(tokens, ends, digests, inner, remarks + warnings, files)
 
 
 def _tokens(reader: Reader, tokenizer: Any, special: Special) -> Arrays:
@@ -139,7 +143,7 @@ def _joined(
             digest, gap = hashlib.sha256(), between
         is_first = piece.is_last
         yield part
-    yield {"remarks": token_cache.as_array(reader.remarks())}
+    yield {"remarks": token_cache.as_array([reader.remarks(), reader.list_warnings()])}
 
 
 def batches(items: Iterable[Any]) -> Iterator[list[Any]]:

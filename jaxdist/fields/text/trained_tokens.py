@@ -11,6 +11,7 @@ from jaxdist.fields.text.language_models import Lora, has_adapter
 from jaxdist.models import GPT, Llama, lora
 from jaxdist.models.pretrained.tokenizer_settings import plain
 from jaxdist.readers.file_search import list_names
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
 
 
@@ -65,6 +66,7 @@ def remarks(
             f"answers end with {' or '.join(untrained)}, which the model may never have learned, and LoRA "
             f"freezes the embeddings; so that the model learns to stop, write lora_tokens={untrained!r}"
         )
+        warn(lines[-1])
     return lines
 
 

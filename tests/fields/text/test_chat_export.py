@@ -69,7 +69,8 @@ def test_a_closing_token_that_lora_would_freeze_is_named(tmp_path):
             task_of((model, PARAMS, tokenizer()), tmp_path, lora_rank=2, **options).read
         )
 
-    assert "write lora_tokens=['<|im_end|>']" in log(BASE)
+    with pytest.warns(jd.ResultWarning, match="freezes the embeddings"):
+        assert "write lora_tokens=['<|im_end|>']" in log(BASE)
     assert "lora_tokens" not in log(MODEL) + log(BASE, lora_tokens=["<|im_end|>"])
     with pytest.raises(jd.Refused, match="expected tokens of the tokenizer"):
         log(BASE, lora_tokens=["<|im_stop|>"])

@@ -62,6 +62,7 @@ def counted(batch):
 
 
 @pytest.mark.parametrize("name", TEMPLATES)
+@pytest.mark.filterwarnings("ignore:no special token closes")
 def test_only_the_answers_count_with_the_token_that_ends_them(tmp_path, name):
     template, answers = TEMPLATES[name]
     task = task_of(write_chats(tmp_path / "a.jsonl", [CHAT, HELD_OUT]), template=template)
@@ -154,7 +155,8 @@ def test_every_chat_is_in_one_row_and_those_that_are_cut_are_reported(tmp_path):
         chat("?", "x" * 99),
         chat("?" * 99, "y"),
     ]
-    task = task_of(write_chats(tmp_path / "a.jsonl", chats), context=79)
+    with pytest.warns(jd.ResultWarning, match="too short for some chats"):
+        task = task_of(write_chats(tmp_path / "a.jsonl", chats), context=79)
     rows = task.stream.sources[0].size
     train = "".join(counted(task.stream.batch(step)) for step in range(rows))
     test = "".join(map(counted, task.evaluations["test"].batches()))
@@ -248,6 +250,7 @@ def with_call(encode):
     }
 
 
+@pytest.mark.filterwarnings("ignore:the chat template leaves out")
 def test_tools_and_arguments_are_encoded_once_whatever_the_data_and_the_template_do(tmp_path):
     for encode, written in itertools.product((json.dumps, copy.copy), ("| tojson", "")):
         template = (
@@ -262,6 +265,7 @@ def test_tools_and_arguments_are_encoded_once_whatever_the_data_and_the_template
         assert "will not learn to stop" in log
 
 
+@pytest.mark.filterwarnings("ignore::jaxdist.ResultWarning")
 def test_what_a_template_drops_is_counted_and_no_empty_answer_is_learned(tmp_path):
     template = TEMPLATE.replace("in messages", "in messages if m.role != 'system'")
     text, log = answers(tmp_path, with_call(json.dumps), template=template)
@@ -288,6 +292,7 @@ def test_a_template_can_be_chosen_and_gets_no_clock(tmp_path):
         task_of(tmp_path / "a", end_token=0)
 
 
+@pytest.mark.filterwarnings("ignore:.*too short for some chats")
 def test_the_rendered_messages_grow_linearly_with_the_turns(tmp_path, monkeypatch):
     render, sizes = ChatTemplate.render, []
 

@@ -24,6 +24,7 @@ def numbers(task):
     return [{*map(int, re.findall(r"\((\d+)\)", text))} for text in texts]
 
 
+@pytest.mark.filterwarnings("ignore:the evaluation leaves out")
 def test_no_copy_of_a_held_out_record_is_trained_on(tmp_path):
     texts = [f"({x})" for x in np.random.default_rng(0).integers(100, 500, 400)]
     options = {"tokenizer": tokenizer(), "context": 32, "batch_size": 400, "cache": tmp_path}
