@@ -71,7 +71,8 @@ def prepared_reviews(folder):
     examples = [{"label": i % 2, "text": text} for i, text in enumerate(TEXTS)]
     splits = {"train": examples[:80], "test": examples[70:]}
     prepared_sets.write_texts(folder, "imdb_reviews", features, splits)
-    return texts_of(rated_texts.prepared("tfds:imdb_reviews", data_dir=folder))
+    with pytest.warns(jd.ResultWarning, match="10 training texts .* are left out"):
+        return texts_of(rated_texts.prepared("tfds:imdb_reviews", data_dir=folder))
 
 
 def rows_of(task, *names):

@@ -21,6 +21,7 @@ from jaxdist.fields.detection.prepared_boxes import PreparedBoxes
 from jaxdist.fields.images.classifier import classifier
 from jaxdist.fields.images.images_task import Split, shards_of
 from jaxdist.fields.images.pretrained_classifier import pretrained_classifier
+from jaxdist.fields.images.shared_images import warn_of_copies
 from jaxdist.tasks.base import Evaluation, Stream, Task
 from jaxdist.type_aliases import Params
 
@@ -190,7 +191,14 @@ def own_images(
         )
     train = data.coco.load(folder, annotations)
     if test_annotations is not None:
-        return train, data.coco.load(folder, test_annotations, classes=train.classes)
+        test = data.coco.load(folder, test_annotations, classes=train.classes)
+        if not len(test.box):
+            raise Refused(
+                f"{test_annotations} has no boxes, as if they were hidden: give annotations with boxes, such "
+                "as those of a validation split"
+            )
+        warn_of_copies(train.folder, train.files, test.folder, test.files)
+        return train, test
     held_out = data.split.held_out(train.kinds(), one_in=5, seed=0)
     held_out = np.isin(train.files, np.array(train.files)[held_out])  # some are listed twice
     if held_out.all():

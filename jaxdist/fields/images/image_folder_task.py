@@ -15,6 +15,7 @@ from jaxdist.fields.images.augment import Augmentation, flip
 from jaxdist.fields.images.classifier import classifier
 from jaxdist.fields.images.images_task import Split, shards_of
 from jaxdist.fields.images.pretrained_classifier import IMAGENET, pretrained_classifier
+from jaxdist.fields.images.shared_images import warn_of_copies
 from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
@@ -97,6 +98,8 @@ def image_folder(
     data.photographs.check_side(side)
     parts = dict(data.image_files.load(folder, classes=classes))
     train = parts.pop("train")
+    for part in parts.values():
+        warn_of_copies(train.folder, train.files, part.folder, part.files)
     mine = workers // jax.process_count() if local else workers
     params, (mean, std), body = None, IMAGENET, ()
     if pretrained is not None:

@@ -25,6 +25,7 @@ from jaxdist.readers import table_files as files
 from jaxdist.readers.cells import Cells, plain
 from jaxdist.readers.sheet import Sheet, finder
 from jaxdist.readers.type_inference import Locale, as_text, infer_types
+from jaxdist.result_warnings import warn
 
 DOWNLOAD = "pip download --no-deps --no-binary :all: vaderSentiment"
 # The paper's file for each source, in an archive inside the package's archive.
@@ -205,12 +206,23 @@ def prepared(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Ra
                 raise Refused(f"{name} has {', '.join(example)}: expected features text and label")
             texts.append(example["text"].decode("utf-8", "replace"))
             targets.append(int(example["label"]))
+        if min(targets, default=0) < 0:
+            raise Refused(
+                f"the split {part!r} of {name} has hidden labels ({min(targets)}): pass the texts that have "
+                "labels as a table"
+            )
     classes = tuple(map(str, range(max(targets) + 1)))
     classes = ("negative", "positive") if len(classes) == 2 else classes
     test = np.arange(len(texts)) >= sizes[0]
     source = np.zeros(len(texts), np.int32)
     about, numbers = Label("label", classes), np.array(targets, np.int32)
-    return _apart(RatedTexts(texts, about, numbers, 0.0, (), source, test))
+    disjoint = _apart(RatedTexts(texts, about, numbers, 0.0, (), source, test))
+    copies = len(texts) - len(disjoint.texts)
+    if copies:
+        warn(
+            f"{copies:,} training texts of {name} are left out, because its test split has them too"
+        )
+    return disjoint
 
 
 def held_out(groups: Sequence[str], source: np.ndarray) -> np.ndarray:

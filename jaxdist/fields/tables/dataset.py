@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.fields.tables import fitting, summary
+from jaxdist.fields.tables import fitting, held_out_checks, summary
 from jaxdist.fields.tables import label as labels
 from jaxdist.fields.tables.columns import Columns
 from jaxdist.fields.tables.joined import (
@@ -22,9 +22,11 @@ from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.workers import Shares, shares, strata_of, without_branches
 from jaxdist.readers import table_files as files
 from jaxdist.readers.cells import Kind, from_texts
+from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.totals import without_totals
 from jaxdist.readers.type_inference import MANY, Column, Locale, common_style, infer_types
+from jaxdist.tasks.overlap import warn_of_overlap
 
 # `exchange(name, value)` all-gathers a JSON value from the processes that read files of their own.
 Exchange = Callable[[str, Any], list[Any]]
@@ -120,6 +122,9 @@ def load(
         where = joined.place(int(nameless.argmax()))
         raise Refused(f"{where}: {by} is empty; write the name of the worker in every row")
     held_out = None if test is None else joined.file >= for_training
+    if held_out is not None:
+        is_reported = held_out_checks.find_shared_files(sheets, for_training)
+        held_out_checks.check_rows(joined, name, held_out, compares=not is_reported)
     mine = shares(branches, strata_of(cells), held_out, workers=workers, seed=seed)
     train = np.concatenate(mine.train)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
@@ -148,6 +153,8 @@ def load(
             f"{joined.place(int(unknown[0]))}: {name} is none of the classes of the sites that began the "
             f"training, {', '.join(predicted.classes)}; start all sites together in a new folder"
         )
+    if test is not None:
+        held_out_checks.check_targets(joined, predicted, targets, np.concatenate(mine.test))
     if predicted.classes:  # a class of a single row may be only among the test rows
         mine = mine._replace(test=[rows[targets[rows] >= 0] for rows in mine.test])
         if not any(map(len, mine.test)):
@@ -165,6 +172,10 @@ def sheets_of(source: Any, test: Any, label: str, options: Options) -> tuple[lis
     sheets = read(source, test_files={sheet.path for sheet in test_sheets})
     for_training = len(sheets)
     sheets += test_sheets
+
+    shared_files = held_out_checks.find_shared_files(sheets, for_training)
+    if shared_files:
+        warn_of_overlap(f"the test rows of {list_names(shared_files, 3)}")
     return [without_totals(x, finder(x.columns)(label) or "") for x in sheets], for_training
 
 

@@ -21,6 +21,10 @@ from jaxdist.run.entry import train as loop
 from jaxdist.run.joint import input_encoding
 from jaxdist.run.site_experiment import share_of_site
 
+# Many tests pass a table as its own test rows, so that all its rows are trained on.
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:.*also in the training data", "ignore:.*in all test rows"
+)
 AGES = [np.random.default_rng(job).normal(40 + 30 * job, 15, 40).round() for job in range(3)]
 
 

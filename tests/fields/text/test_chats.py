@@ -250,7 +250,7 @@ def with_call(encode):
     }
 
 
-@pytest.mark.filterwarnings("ignore:the chat template leaves out")
+@pytest.mark.filterwarnings("ignore:the chat template leaves out", "ignore:no special token closes")
 def test_tools_and_arguments_are_encoded_once_whatever_the_data_and_the_template_do(tmp_path):
     for encode, written in itertools.product((json.dumps, copy.copy), ("| tojson", "")):
         template = (

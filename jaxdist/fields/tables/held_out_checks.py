@@ -1,0 +1,48 @@
+"""Checks the rows that a user gives as `test=`: they need usable labels, and must not be trained on."""
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from jaxdist.errors import Refused
+from jaxdist.fields.tables.joined import Joined
+from jaxdist.fields.tables.label import Label
+from jaxdist.readers.file_search import list_names
+from jaxdist.readers.sheet import Sheet
+from jaxdist.result_warnings import warn
+from jaxdist.tasks import overlap
+
+USE_LABELS = "give test rows with their labels, or none, so that training rows are held out"
+FEWEST_FOR_CONSTANT = 10  # Fewer test rows may have one label by chance.
+
+
+def find_shared_files(sheets: Sequence[Sheet], for_training: int) -> list[str]:
+    """The names of the test files that are also among the first `for_training` tables."""
+    trained = {sheet.path for sheet in sheets[:for_training] if sheet.path}
+    return [sheet.name for sheet in sheets[for_training:] if sheet.path in trained]
+
+
+def check_rows(joined: Joined, label: str, is_test: np.ndarray, *, compares: bool) -> None:
+    """Rejects test rows without any label, and with `compares` warns of those that are training rows."""
+    if joined.columns[label].missing()[is_test].all():
+        raise Refused(f"{label} is empty in all test rows: {USE_LABELS}")
+    if compares:
+        columns = [cells.values for cells in joined.columns.values()]
+        train = overlap.hash_rows(columns, np.flatnonzero(~is_test))
+        test = overlap.hash_rows(columns, np.flatnonzero(is_test))
+        overlap.warn_of_equal_rows(train, test, name="the test table")
+
+
+def check_targets(joined: Joined, label: Label, targets: np.ndarray, rows: np.ndarray) -> None:
+    """Checks that the labels of the test `rows` are neither unknown classes nor a placeholder."""
+    unknown = rows[targets[rows] < 0] if label.classes else rows[:0]
+    if len(unknown):
+        problem = (
+            f"in {len(unknown):,} of {len(rows):,} test rows, such as {joined.place(int(unknown[0]))}, "
+            f"{label.name} is none of the classes of the training rows ({list_names(label.classes, 5)})"
+        )
+        if len(unknown) == len(rows):
+            raise Refused(f"{problem}, as if the labels were hidden: {USE_LABELS}")
+        warn(f"{problem}; the evaluation leaves them out")
+    elif len(rows) >= FEWEST_FOR_CONSTANT and np.ptp(targets[rows]) == 0:
+        warn(f"{label.name} is the same in all test rows; if it is a placeholder, {USE_LABELS}")

@@ -1,0 +1,56 @@
+"""Finds test examples that are also training examples."""
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+
+import numpy as np
+
+from jaxdist.result_warnings import warn
+
+# Of a larger set, a random sample is compared.
+COMPARED_ROWS = 200_000
+COMPARED_BYTES = 1 << 28
+CHUNK_BYTES = 1 << 22
+
+
+def hash_rows(arrays: Sequence[np.ndarray], rows: np.ndarray) -> list[int]:
+    """Hashes some examples, each of which is one row of all arrays; the hashes hold within this process."""
+    row_bytes = max(1, sum(array[:1].nbytes for array in arrays))
+    most = min(COMPARED_ROWS, 1 + COMPARED_BYTES // row_bytes)
+    if len(rows) > most:
+        rows = np.sort(np.random.default_rng(0).choice(rows, most, replace=False))
+
+    hashes: list[int] = []
+    chunk_rows = 1 + CHUNK_BYTES // row_bytes
+    for start in range(0, len(rows), chunk_rows):
+        chunk = rows[start : start + chunk_rows]
+        parts = [np.ascontiguousarray(array[chunk]).reshape(len(chunk), -1) for array in arrays]
+        joined = np.concatenate([part.view(np.uint8) for part in parts], axis=1)
+        hashes += [hash(row.tobytes()) for row in joined]
+    return hashes
+
+
+def warn_of_equal_rows(train: Sequence[int], test: Sequence[int], *, name: str) -> None:
+    """Warns if more test rows equal a training row than chance explains; both are from `hash_rows`.
+
+    Different examples with few features are often equal. How often shows among the training rows.
+    """
+    counts = Counter(train)
+    shared = sum(row in counts for row in test)
+    if not shared:
+        return
+    chance = sum(count for count in counts.values() if count > 1) / len(train)
+    expected = chance * len(test)
+    # The second term is the uncertainty of `chance`, whose equal rows come in pairs.
+    variance = (1 + expected * (1 - chance)) * (1 + 2 * len(test) / len(train))
+    if shared > expected + 3 * math.sqrt(variance):
+        warn_of_overlap(f"at least {shared:,} examples of {name}")
+
+
+def warn_of_overlap(examples: str) -> None:
+    """Warns that the test examples which a phrase names are trained on."""
+    warn(
+        f"{examples} are also in the training data, so the test metrics will be too good; remove the "
+        "overlap from one of the two"
+    )
