@@ -90,6 +90,7 @@ def rows_of(file, cache, **options):
 @pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(TEXTS, st.randoms(use_true_random=True))
+@pytest.mark.filterwarnings("ignore::jaxdist.ResultWarning")  # random texts may be empty or equal
 def test_the_same_data_give_the_same_tokens_in_every_form(tmp_path_factory, texts, random):
     folder, (question, answer) = tmp_path_factory.mktemp("forms"), texts
     with mock.patch.object(byte_streams, "CHUNK_BYTES", random.randrange(40, 80)):
