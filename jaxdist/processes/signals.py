@@ -123,6 +123,7 @@ def _signal_thread(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[in
             signal.signal(number, handler)
         if tell_jax:
             libc.signal(signal.SIGTERM, of_jax)
+        sender.shutdown(socket.SHUT_WR)  # a forked process may have the socket open too
         sender.close()
         thread.join()
         receiver.close()

@@ -54,7 +54,8 @@ def held(
       Refused: another process holds the lock, the file cannot be created, or the file system has no locks.
     """
     made = [folder for folder in file.parents if not folder.exists()]
-    mine = f"process {os.getpid()} on {socket.gethostname()}\n{TOKEN}\n"
+    owner_pid = os.getpid()
+    mine = f"process {owner_pid} on {socket.gethostname()}\n{TOKEN}\n"
     handle, created = None, False
 
     def assert_lock_held() -> None:
@@ -97,6 +98,10 @@ def held(
         raise
     finally:
         if handle is not None:
+            # A forked process shares the lock: it must neither keep it nor release it.
+            if os.getpid() == owner_pid:
+                with contextlib.suppress(OSError):
+                    fcntl.flock(handle, fcntl.LOCK_UN)
             os.close(handle)
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from jaxdist.errors import Refused
 
-# Blocks until its input ends: the kernel closes the pipe when the parent process ends.
-REMOVE = "import shutil, sys; sys.stdin.read(); shutil.rmtree(sys.argv[1], ignore_errors=True)"
+# Blocks until it gets a byte or its input ends: the kernel closes the pipe when the parent process ends.
+REMOVE = "import shutil, sys; sys.stdin.read(1); shutil.rmtree(sys.argv[1], ignore_errors=True)"
 
 
 @contextlib.contextmanager
@@ -47,4 +47,4 @@ def folder() -> Iterator[Path]:
         try:
             yield Path(made)
         finally:
-            remover.communicate()
+            remover.communicate(b".")  # a forked process may keep the pipe open
