@@ -27,7 +27,7 @@ BY_REQUEST = (
     *("compiled", "processes", "frameworks", "language_model", "lora", "gpu"),
     *("less_communication", "site_tuning", "four_sites"),
     *("sites", "site_fine_tuning", "second_compression", "simulated_sites"),
-    *("private_sites", "private_step"),
+    *("private_sites", "private_step", "torch_loader"),
 )
 BENCHMARKS = (*SELF_CONTAINED, *BY_REQUEST)
 

@@ -12,6 +12,7 @@ from typing import Any
 from jaxdist import result_warnings
 from jaxdist.data.tfds_reading import arrays, split_checks
 from jaxdist.data.tfds_reading.folder import Folder
+from jaxdist.data_versions import keeps_fault
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
 
@@ -56,6 +57,10 @@ def load(
     names = list(features or ())
     folder = Folder(find(name, data_dir=data_dir), name)
     columns, left_out, hidden_labels, nesting = arrays.load_dense(folder, split, names)
+
+    nested = [feature for feature in columns if len(nesting[feature]) > 1]
+    if nested and not names and keeps_fault(f"{', '.join(nested)} of {name} are left out"):
+        columns = {feature: array for feature, array in columns.items() if feature not in nested}
 
     if left_out and names:
         columns |= arrays.load_objects(folder, split, list(left_out))

@@ -1,4 +1,4 @@
-"""The usual evaluations, over examples that fit in memory: means, the accuracy, and binary metrics."""
+"""The usual evaluations, over arrays or a data loader: means, the accuracy, and binary metrics."""
 
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -9,9 +9,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.arguments import is_count
+from jaxdist.data.adapters import evaluation_loader
 from jaxdist.errors import Refused
-from jaxdist.tasks import binary_metrics, pooling
+from jaxdist.tasks import binary_metrics, evaluation_labels, pooling
 from jaxdist.tasks.base import Direction, Evaluation, Pooling
+from jaxdist.tasks.evaluation_labels import check_keys
 from jaxdist.type_aliases import Params, PyTree
 
 
@@ -20,7 +22,7 @@ def mean(
     examples: PyTree,
     *,
     better: Direction | Mapping[str, Direction] | None = None,
-    weight: str | None = None,
+    weight: str | int | None = None,
     batch_size: int | None = None,
     per_worker: bool = False,
     every: int | None = None,
@@ -33,8 +35,8 @@ def mean(
       function: `function(params, batch)` -> a dict of metrics, each an array `[examples]` with one number per
         example: bool, integer or floating point.
       examples: arrays with the same leading axis, `[examples, ...]`; with `per_worker`
-        `[workers, examples, ...]`. Or a function that returns their batches, for data that do not fit in
-        memory, see `Evaluation.batches`.
+        `[workers, examples, ...]`. For data that do not fit in memory, a loader of batches, such as a
+        PyTorch `DataLoader` or a Grain data set, or a function that returns batches; see `batched`.
       better: whether higher or lower values are better, see `Evaluation`.
       weight: the key in `examples` of the weights of a weighted mean. Weight 0 excludes an example, for
         instance the padding of workers with fewer examples.
@@ -56,8 +58,8 @@ def mean(
       {'error': 0.75, 'hits': 0.75}
     """
 
-    if weight is not None and not callable(examples):
-        _check_keys("mean", examples, weight)
+    if weight is not None and _are_arrays(examples):
+        check_keys("mean", examples, weight)
 
     def measure(params: Params, batch: PyTree, key: jax.Array) -> PyTree:
         values = function(params, batch)
@@ -90,7 +92,9 @@ def mean(
     batches = batched(examples, batch_size, axis=int(per_worker))
 
     def summarize(merged: PyTree) -> tuple[int, dict[str, Any]]:
-        count = sum(np.count_nonzero(x[weight]) for x in batches()) if weight else merged["weight"]
+        count = merged["weight"]
+        if weight is not None:
+            count = sum(np.count_nonzero(batch[weight]) for batch in batches())
         return int(count), merged
 
     return Evaluation(
@@ -108,9 +112,9 @@ def accuracy(
     logits: Callable[[Params, PyTree], jax.Array],
     examples: PyTree,
     *,
-    label: str = "label",
+    label: str | int = "label",
     top: int = 1,
-    weight: str | None = None,
+    weight: str | int | None = None,
     batch_size: int | None = None,
     per_worker: bool = False,
     every: int | None = None,
@@ -119,8 +123,9 @@ def accuracy(
 
     Args:
       logits: `logits(params, batch)` -> `[examples, classes]`.
-      examples: a dict of arrays, see `mean`.
-      label: the key in `examples` of the integer labels.
+      examples: a dict or tuple of arrays, or a loader, see `mean`.
+      label: the key in `examples` of the integer labels, or their position: 1 for `(inputs, labels)`.
+        Negative labels, which mark hidden ones, get a warning; arrays with no others are rejected.
       top: if at least 2, there is another metric. For 5 it is `top_5_accuracy`: how often the label is among
         the 5 classes with the largest logits.
       weight: see `mean`.
@@ -136,11 +141,18 @@ def accuracy(
       0.667
     """
 
-    if not callable(examples):
-        _check_keys("accuracy", examples, label, weight)
+    if _are_arrays(examples):
+        evaluation_labels.check_class_labels(examples, label=label, weight=weight)
+    elif evaluation_loader.is_loader(examples):
+        examples = functools.partial(
+            evaluation_labels.watch_class_labels,
+            batched(examples, batch_size),
+            label=label,
+            weight=weight,
+        )
 
     def correct(params: Params, batch: PyTree) -> dict[str, jax.Array]:
-        _check_keys("accuracy", batch, label, weight)
+        check_keys("accuracy", batch, label, weight)
         scores = logits(params, batch)
         if getattr(scores, "ndim", 0) != batch[label].ndim + 1:
             returned = getattr(scores, "shape", None)
@@ -177,8 +189,8 @@ def binary(
     logits: Callable[[Params, PyTree], jax.Array],
     examples: PyTree,
     *,
-    label: str = "label",
-    mask: str | None = None,
+    label: str | int = "label",
+    mask: str | int | None = None,
     calibration_bins: int = 10,
     batch_size: int | None = None,
     per_worker: bool = False,
@@ -197,8 +209,8 @@ def binary(
 
     Args:
       logits: `logits(params, batch)` -> `[examples]`, the log-odds of a positive example.
-      examples: a dict of arrays, see `mean`.
-      label: the key in `examples` of the labels, 0 or 1.
+      examples: a dict or tuple of arrays, or a loader, see `mean`.
+      label: the key or position in `examples` of the labels, 0 or 1.
       mask: the key in `examples` of an array that is 0 for examples to leave out, such as the padding of
         `jd.data.deal`.
       calibration_bins: the number of bins of equal width for the calibration error.
@@ -225,18 +237,21 @@ def binary(
         raise Refused(
             f"calibration_bins={calibration_bins!r}: expected one or more; write calibration_bins=10"
         )
-    _check_keys("binary", examples, label, mask)
-    if not np.isin(examples[label], (0, 1)).all():
-        raise Refused(
-            f"the examples of evaluation.binary have labels {np.unique(examples[label])[:5]}: expected 0 and "
-            "1; for more classes write jd.tasks.evaluation.accuracy(logits, examples)"
-        )
-    # The worker of each example, so that `compute` can separate them.
-    shape = np.shape(examples[label]) if per_worker else (1, len(examples[label]))
-    first = first_worker or 0
-    owner = np.broadcast_to(np.arange(first, first + shape[0], dtype=np.int32)[:, None], shape)
-    if worker_names is not None:
-        _check_worker_names(worker_names, shape[0], first_worker, per_worker)
+
+    def add_owners(rows: PyTree) -> tuple[PyTree, np.ndarray]:
+        """Adds the worker of each example, so that `compute` can separate them."""
+        evaluation_labels.check_binary_labels(rows, label=label, mask=mask)
+        shape = np.shape(rows[label]) if per_worker else (1, len(rows[label]))
+        first = first_worker or 0
+        owner = np.broadcast_to(np.arange(first, first + shape[0], dtype=np.int32)[:, None], shape)
+        if worker_names is not None:
+            _check_worker_names(worker_names, shape[0], first_worker, per_worker)
+        return rows, owner if per_worker else owner[0]
+
+    if _are_arrays(examples):
+        batches = batched(add_owners(examples), batch_size, axis=int(per_worker))
+    else:
+        batches = functools.partial(_map_batches, add_owners, batched(examples, batch_size))
 
     def measure(params: Params, batch: PyTree, key: jax.Array) -> PyTree:
         rows, owners = batch
@@ -271,9 +286,7 @@ def binary(
         )
 
     return Evaluation(
-        batches=batched(
-            (examples, owner if per_worker else owner[0]), batch_size, axis=int(per_worker)
-        ),
+        batches=batches,
         measure=measure,
         compute=compute,
         merge="stack",
@@ -303,10 +316,13 @@ def _check_worker_names(
 def batched(
     examples: PyTree, batch_size: int | None = None, *, axis: int = 0
 ) -> Callable[[], Iterable[PyTree]]:
-    """Makes `Evaluation.batches` from arrays that fit in memory.
+    """Makes `Evaluation.batches` from arrays that fit in memory, or from a data loader.
+
+    A loader is iterated over once in each evaluation, and its last batch may be short. A PyTorch `DataLoader`
+    keeps its worker processes, and is read in order even if it shuffles.
 
     Args:
-      examples: arrays with the same leading axis; a function is returned as it is.
+      examples: arrays with the same leading axis, or a loader of batches; a function is returned as it is.
       batch_size: examples per batch, the last one may be smaller. None means all at once.
       axis: the axis of the examples: 0, or 1 after an axis of workers.
 
@@ -320,6 +336,12 @@ def batched(
     batches_of_user: Any = examples
     if callable(examples):
         return batches_of_user
+    if evaluation_loader.is_loader(examples):
+        if batch_size is not None:
+            raise Refused(
+                f"batch_size={batch_size!r} of an evaluation, whose loader forms the batches: leave it out"
+            )
+        return evaluation_loader.make_batches(examples)
     shapes = {
         jax.tree_util.keystr(path) or "the array": np.shape(x)
         for path, x in jax.tree_util.tree_leaves_with_path(examples)
@@ -348,22 +370,14 @@ def _batches(examples: PyTree, *, count: int, size: int, axis: int) -> Iterable[
         yield jax.tree.map(lambda x, rows=rows: x[rows], examples)
 
 
-def _check_keys(evaluation: str, examples: PyTree, *names: str | None) -> None:
-    """Rejects examples that are not a dict with these keys; names that are None are ignored."""
-    keys = [name for name in names if name is not None]
-    if isinstance(examples, Mapping) and examples.keys() >= {*keys}:
-        return
-    given = (
-        f"the keys {[*examples]}"
-        if isinstance(examples, Mapping)
-        else f"the type {type(examples).__name__}"
-    )
-    wanted = ", ".join(f'"{key}": ...' for key in ("x", *keys))
-    raise Refused(
-        f"the examples of evaluation.{evaluation} have {given}: expected a dict of arrays with "
-        f"{' and '.join(map(repr, keys))}; write {{{wanted}}}, of which the function reads "
-        'batch["x"]'
-    )
+def _map_batches(
+    function: Callable[[PyTree], PyTree], batches: Callable[[], Iterable[PyTree]]
+) -> Iterable[PyTree]:
+    yield from map(function, batches())
+
+
+def _are_arrays(examples: PyTree) -> bool:
+    return not callable(examples) and not evaluation_loader.is_loader(examples)
 
 
 def _sum(name: str, value: jax.Array, weights: jax.Array | None) -> jax.Array:

@@ -11,6 +11,7 @@ import tensorflow_datasets as tfds
 from stand_ins import object_stores, prepared_sets
 
 import jaxdist as jd
+from jaxdist import data_versions
 from jaxdist.data.tfds_reading import progress
 from jaxdist.fields.text import tfds_texts
 from jaxdist.run.record import config_dependencies
@@ -160,6 +161,11 @@ def test_a_split_that_a_release_has_cached_keeps_its_features(wines):
     assert list(jd.data.tfds.load(NAME, "train", features=["measures/acid"])["measures"]) == [
         "acid"
     ]
+
+
+def test_a_run_of_an_earlier_release_gets_no_nested_features(wines):
+    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
+        assert list(jd.data.tfds.load(NAME, "train")) == ["image", "label", "number"]
 
 
 def test_the_original_is_untouched_and_progress_is_shown(wines, monkeypatch, capsys):

@@ -56,7 +56,7 @@ PACKAGES: dict[str, str] = {
     "testing": "errors compat keys any_mesh text_tables arguments topology worker compress reduction "
     "algorithms audit processes checkpoint execution",
     "plan": "errors jaxprs text_tables topology simulation compress algorithms audit",
-    "tasks": "errors lazy_names arguments adapter execution",
+    "tasks": "errors lazy_names arguments adapter data execution",
     "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "
     "dp_sgd jaxprs adapter reduction algorithms features "
     "execution audit plan data tasks storage terminal lifecycle supervise processes checkpoint joint",

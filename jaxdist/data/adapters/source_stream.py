@@ -15,6 +15,18 @@ from jaxdist.type_aliases import PyTree
 Read = Callable[[int], PyTree]
 
 
+class Share(NamedTuple):
+    """Some examples of some of the `parts` workers among which a batch is divided."""
+
+    parts: int
+    workers: slice | list[int]
+    examples: slice
+
+    def select_rows(self, rows: int) -> np.ndarray:
+        """Their positions in a batch of so many rows: integers `[workers, examples]`."""
+        return np.arange(rows).reshape(self.parts, -1)[self.workers, self.examples]
+
+
 class Indexed(NamedTuple):
     """Reads a source whose batches are made example by example, so that a part of a batch can be read alone.
 
@@ -22,14 +34,23 @@ class Indexed(NamedTuple):
       indices: `indices(step)` -> the indices of the examples of that step, in order.
       load: `load(indices)` -> these examples, leaves `[examples, ...]`. The row of an example must not depend
         on the others.
+      parallel_reader: a `ParallelReader` that loads the shares of coming steps, in place of `load`.
     """
 
     indices: Callable[[int], Sequence[Any]]
     load: Callable[[Sequence[Any]], PyTree]
+    parallel_reader: Any = None
 
     def __call__(self, step: int) -> PyTree:
         """The whole batch of a step."""
+        if self.parallel_reader is not None:
+            return self.parallel_reader(step)
         return self.load(self.indices(step))
+
+    def close(self) -> None:
+        """Ends the processes that load examples, if there are any."""
+        if self.parallel_reader is not None:
+            self.parallel_reader.close()
 
 
 @dataclass(frozen=True, eq=False)
@@ -88,6 +109,13 @@ class SourceStream:
             if getattr(readers[name], "is_stored", False):
                 readers[name].restore(state[name])
 
+    def close(self) -> None:
+        """Ends the worker processes of indexed DataLoaders, as a run does; a later batch starts new ones."""
+        for read in self.reads:
+            close = getattr(read, "close", None)
+            if close is not None:
+                close()
+
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> PyTree:
@@ -117,8 +145,12 @@ class SourceStream:
         """Some rows of the workers that share a source: leaves `[workers, examples, ...]`."""
         read, taken = self.reads[source], (_as_slice(workers), examples or slice(None))
         if isinstance(read, Indexed) and len(indices := read.indices(step)) % self.parts == 0:
-            places = np.arange(len(indices)).reshape(self.parts, -1)[taken]
-            part = read.load([indices[i] for i in places.ravel().tolist()])
+            share = Share(self.parts, *taken)
+            places = share.select_rows(len(indices))
+            if read.parallel_reader is None:
+                part = read.load([indices[i] for i in places.ravel().tolist()])
+            else:
+                part = read.parallel_reader(step, share)
             batch = arrays(part, step=step, name=self.name)
             self._check_shapes(batch, step, source, missing=len(indices) - places.size)
             return jax.tree.map(lambda x: _read_only(x.reshape(*places.shape, *x.shape[1:])), batch)

@@ -9,12 +9,16 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data.adapters import loader_processes
+from jaxdist.data.adapters.parallel_loading import ParallelReader
 from jaxdist.data.adapters.reading import Reader, epochs
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, sources
 from jaxdist.data.randomness import generator
+from jaxdist.data_versions import keeps_fault
 from jaxdist.errors import Refused
 
 NAME = "jd.data.from_torch"
+AUGMENTATION = 2**32 - 1  # no epoch has this number, so augmentations are independent of the order
 SEEDED = "write DataLoader(..., shuffle=True, generator=torch.Generator().manual_seed(0))"
 
 
@@ -25,15 +29,19 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
     sampler, `batch_size`, `drop_last` and `collate_fn`, and loads the examples of a step by index, so
     resuming at any step is free. The order of an epoch depends on the generator's seed and the epoch (and on
     `set_epoch`, if the sampler has it), so it differs from that of `for batch in loader`. Without
-    `drop_last`, batches continue across epochs. `num_workers` is ignored: the prefetching thread loads the
-    examples.
+    `drop_last`, batches continue across epochs.
+
+    The loader's `num_workers` processes load the coming steps, with its `prefetch_factor`, `worker_init_fn`,
+    `timeout` and `multiprocessing_context`. They end with the run, with `stream.close()`, or when this
+    process dies.
 
     A loader that shuffles without a seeded generator, or whose data set is an IterableDataset, cannot be
     positioned. It is iterated over, epoch by epoch, and resuming at a later step than 0 raises an error
-    before anything is compiled.
+    before anything is compiled. Its processes live as long as the stream.
 
-    `dataset[i]` should be deterministic, since random augmentations would differ in a resumed run. Augment in
-    the loss instead, with its key.
+    In these processes, the global generators of PyTorch, NumPy and `random` are seeded for each example (for
+    each batch, if the data set has `__getitems__`), so a resumed run repeats random augmentations. With
+    `num_workers=0` nothing is seeded, and `dataset[i]` should be deterministic.
 
     With `workers`, one loader feeds all workers: its batches have workers x examples rows, and worker i gets
     the i-th slice. If the data set is sorted or sharded by class, let the loader shuffle. Without `workers`,
@@ -62,11 +70,12 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
       [[4, 5], [0, 1]]
     """
     given, parts = sources(loader, workers, name=NAME)
-    return SourceStream([_read(each) for each in given], parts=parts, name=NAME)
+    reads = [_read(each, source) for source, each in enumerate(given)]
+    return SourceStream(reads, parts=parts, name=NAME)
 
 
-def _read(loader: Any) -> Read:
-    """The function step -> batch for a loader."""
+def _read(loader: Any, source: int) -> Read:
+    """The function step -> batch for the loader with the number `source`."""
     missing = [x for x in ("dataset", "sampler", "collate_fn") if not hasattr(loader, x)]
     batch_size = getattr(loader, "batch_size", None)
     batches = getattr(loader, "batch_sampler", None)
@@ -80,26 +89,44 @@ def _read(loader: Any) -> Read:
     sampler = loader.sampler if batch_size is not None else batches
     draws = getattr(sampler, "sampler", sampler)  # a batch sampler wraps the sampler that draws
     if refusal := _refusal(loader, draws):
-        return Reader(lambda: epochs(lambda epoch: loader, name=NAME), name=NAME, refusal=refusal)
+        return _read_in_order(loader, refusal)
     order = Order(sampler, draws)
     if order.draw(0) != list(order.epoch(0)):
         unsteady = f"its {type(draws).__name__} draws another order each time; {SEEDED}"
-        return Reader(lambda: epochs(lambda epoch: loader, name=NAME), name=NAME, refusal=unsteady)
+        return _read_in_order(loader, unsteady)
     if not (size := len(order.epoch(0))):
         raise Refused(
             f"{NAME}: the sampler draws no example from a {type(loader.dataset).__name__}: expected at "
             "least one; write DataLoader(dataset, ...) with a data set that is not empty"
         )
+    seed = (_find_seed(loader, draws), AUGMENTATION, source)
     if batch_size is None:
-        return _indexed(loader, lambda step: _listed(order, step, size))
+        return _indexed(loader, lambda step: _listed(order, step, size), seed=seed)
     if not getattr(loader, "drop_last", False):
-        return _indexed(loader, lambda step: _straddling(order, step, batch_size, size))
+        return _indexed(loader, lambda step: _straddling(order, step, batch_size, size), seed=seed)
     if not (batches := size // batch_size):
         raise Refused(
             f"{NAME}: batch_size={batch_size} with {size} examples and drop_last=True gives no batch; "
             f"write batch_size={size} or less, or drop_last=False"
         )
-    return _indexed(loader, lambda step: _within(order, step, batch_size, batches))
+    return _indexed(loader, lambda step: _within(order, step, batch_size, batches), seed=seed)
+
+
+def _read_in_order(loader: Any, refusal: str) -> Reader:
+    """Iterates over a loader that cannot be positioned, epoch by epoch."""
+    if loader_processes.has_processes(loader):
+        loader = loader_processes.copy_loader(loader)
+    open_epochs = partial(epochs, lambda epoch: loader_processes.iterate(loader), name=NAME)
+    return Reader(open_epochs, name=NAME, refusal=refusal)
+
+
+def _find_seed(loader: Any, draws: Any) -> int:
+    """Finds the seed of the loader's generator, or else that of its sampler; 0 if neither has one."""
+    for owner in (loader, draws):
+        if getattr(owner, "generator", None) is not None:
+            return int(owner.generator.initial_seed()) % 2**64
+    seed = getattr(draws, "seed", None)
+    return seed % 2**64 if isinstance(seed, int) else 0
 
 
 def _refusal(loader: Any, draws: Any) -> str | None:
@@ -188,14 +215,21 @@ def _listed(order: Order, step: int, size: int) -> list[Any]:
     return list(lists[place])
 
 
-def _indexed(loader: Any, indices: Callable[[int], list[Any]]) -> Read:
+def _indexed(loader: Any, indices: Callable[[int], list[Any]], *, seed: Sequence[int]) -> Read:
     """Reads the examples with the indices of a step, or of some workers only if `collate_fn` stacks rows.
 
     Any other function may look at the whole batch, for example to pad it to its longest sentence.
     """
+    parallel_reader = None
+    # Random augmentations are seeded differently in the processes, which would change a stored run's batches.
+    if loader_processes.has_processes(loader) and not keeps_fault(f"{NAME} ignores num_workers"):
+        parallel_reader = ParallelReader(loader, indices, seed=seed)
+
     torch: Any = sys.modules.get("torch.utils.data")
     if loader.collate_fn in (np.stack, getattr(torch, "default_collate", np.stack)):
-        return Indexed(indices, partial(_collated, loader))
+        return Indexed(indices, partial(_collated, loader), parallel_reader)
+    if parallel_reader is not None:
+        return parallel_reader
     return lambda step: _collated(loader, indices(step))
 
 

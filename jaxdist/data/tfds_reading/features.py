@@ -128,7 +128,7 @@ def _decode_item(connector: Any, item: Any) -> Any:
         return _decode_image(connector, item)
     if isinstance(connector, tfds.features.Text) and isinstance(item, bytes):
         return item.decode()
-    if isinstance(item, np.uint64):
+    if type(item) is np.uint64:
         return item
     if isinstance(item, np.generic):
         item = item.item()  # as in TFDS's data sources

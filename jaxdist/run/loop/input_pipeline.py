@@ -13,6 +13,7 @@ from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from jaxdist import data
 from jaxdist.data import aligned_arrays
+from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading
@@ -88,7 +89,8 @@ def batches_of_run(
     """Yields `batches_from(step)`, which starts prefetching at a step and stops the previous prefetcher."""
     experiment, size = run.experiment, run.cadence.steps_per_call
     stream, resident = stream or experiment.task.stream, experiment.resident
-    with contextlib.ExitStack() as opened:
+    # The prefetcher stops first, because its next batch would start the processes again.
+    with _close_loaders(stream), contextlib.ExitStack() as opened:
 
         def batches_from(step: int) -> Iterator[tuple[range, Any]]:
             opened.close()
@@ -98,6 +100,18 @@ def batches_of_run(
             )
 
         yield batches_from
+
+
+@contextlib.contextmanager
+def _close_loaders(stream: Any) -> Iterator[None]:
+    """Ends the worker processes of a stream's DataLoaders after the block."""
+    if isinstance(stream, data.ProcessLocal):
+        stream = stream.stream
+    try:
+        yield
+    finally:
+        if isinstance(stream, SourceStream):
+            stream.close()
 
 
 def local_batches(stream: Any, trainer: Trainer) -> Callable[[range], Parts]:

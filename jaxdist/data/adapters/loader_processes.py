@@ -1,0 +1,85 @@
+"""Starts the worker processes of a PyTorch DataLoader so that they end with their parent, and only then.
+
+Ctrl-C and schedulers signal every process of a job. A run then finishes its step and saves, which PyTorch
+would interrupt with an error if a worker process had died.
+"""
+
+import copy
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+JOB_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGXCPU,
+)
+POLL_SECONDS = 0.05
+
+
+def is_data_loader(loader: Any) -> bool:
+    """Whether an object is a `torch.utils.data.DataLoader`; PyTorch is not imported for this."""
+    module = sys.modules.get("torch.utils.data")
+    return module is not None and isinstance(loader, module.DataLoader)
+
+
+def has_processes(loader: Any) -> bool:
+    """Whether an object is a DataLoader with worker processes."""
+    return is_data_loader(loader) and loader.num_workers > 0
+
+
+def copy_loader(loader: Any, **attributes: Any) -> Any:
+    """Copies a DataLoader for `iterate`, with other values for some attributes."""
+    duplicate = copy.copy(loader)
+    # A DataLoader rejects the assignment of a sampler. `_iterator` holds its persistent processes.
+    vars(duplicate).update(attributes, _iterator=None)
+    duplicate.worker_init_fn = partial(_initialize_process, loader.worker_init_fn)
+    return duplicate
+
+
+def iterate(loader: Any) -> Iterator[Any]:
+    """Returns `iter(loader)`; a DataLoader must come from `copy_loader`."""
+    if not has_processes(loader):
+        return iter(loader)
+
+    # New processes inherit the mask, which protects them while they start.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
+    try:
+        with warnings.catch_warnings():
+            # JAX and Python warn of every fork, but these processes do not use JAX's threads.
+            warnings.filterwarnings("ignore", r".*\bfork\(\)")
+            return iter(loader)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+
+
+def _initialize_process(worker_init_fn: Callable[[int], None] | None, number: int) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
+    threading.Thread(target=_exit_with_parent, name="jaxdist-parent", daemon=True).start()
+    if worker_init_fn is not None:
+        worker_init_fn(number)
+
+
+def _exit_with_parent() -> None:
+    """Ends this process when its parent dies or terminates it.
+
+    PyTorch notices a dead parent only after five idle seconds. A forked process would hold the lock of the
+    run's folder for that long.
+    """
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    first_parent_id = os.getppid()
+    while parent.is_alive() and os.getppid() == first_parent_id:
+        received = signal.sigtimedwait([signal.SIGTERM], POLL_SECONDS)
+        if received is not None and received.si_pid == parent.pid:
+            break
+    os._exit(0)
