@@ -30,6 +30,7 @@ def run(
     from jaxdist.execution.sent_bytes import sent_bytes
     from jaxdist.execution.sharding import state_sharding
     from jaxdist.run import experiment
+    from jaxdist.run.checks.evaluation_data import check_evaluation_data
     from jaxdist.run.checks.task import check_next_step, check_start
     from jaxdist.run.config import config_file, data_summary
     from jaxdist.run.identity import changed_runs, options
@@ -40,6 +41,7 @@ def run(
     with printing.memory_explained(), config_file.naming_flags(made):
         trainer = experiment.trainer_of(planned)
         checked = check_start(planned.task, trainer, seed=planned.seed, is_new=True)
+        check_evaluation_data(planned.task, checked, is_private=planned.privacy is not None)
         params, batch = checked.params, checked.batch
         state = trainer.abstract_state(checked.initial)
         check_next_step(batch, trainer, state)

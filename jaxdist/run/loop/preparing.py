@@ -15,6 +15,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run.batch_loading import resumed_batch
+from jaxdist.run.checks.evaluation_data import check_evaluation_data
 from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.checks.task import Checked, check_next_step, check_start
 from jaxdist.run.config.config_file import Config, record_fields
@@ -102,6 +103,8 @@ def prepare(
         config, folder, record, checked, has_begun=has_begun
     )
     check_first_data(task.evaluations)
+    if is_new:
+        check_evaluation_data(task, checked, is_private=experiment.privacy is not None)
     for hook in hooks:
         hook.check(checked.trained, is_new=not record)
     evaluator = compiled.evaluations if compiled else evaluator_of(experiment, trainer)

@@ -1,0 +1,163 @@
+"""Checks the data of evaluations as those for training are checked, and that the two do not overlap."""
+
+import contextlib
+import re
+from collections.abc import Mapping
+from functools import partial
+
+import jax
+import numpy as np
+
+from jaxdist.data import Stream, check_batch
+from jaxdist.data.checks import LABELS
+from jaxdist.errors import Refused
+from jaxdist.keys import is_key
+from jaxdist.readers.data_folders import name_split
+from jaxdist.result_warnings import warn
+from jaxdist.run.checks.task import Checked
+from jaxdist.tasks import overlap
+from jaxdist.tasks.base import Evaluation, Task
+from jaxdist.tasks.evaluation import batched
+from jaxdist.type_aliases import PyTree
+
+Arrays = dict[str, np.ndarray]
+WEIGHT = re.compile("weight|mask|valid")
+COMPARED_SHARDS = 4096
+# These tasks compare their records when they read them.
+SELF_CHECKING = ("jaxdist.fields.tables", "jaxdist.fields.text", "jaxdist.fields.sentiment")
+
+
+def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> None:
+    """Checks the examples of each evaluation that are in memory, or else its first batch.
+
+    Args:
+      task: the task.
+      checked: the result of `check_start`.
+      is_private: whether no count of training examples may reach the record of the run.
+
+    Raises:
+      Refused: all labels of an evaluation are hidden. Other findings are warnings, because a `measure` may
+        handle values that the loss cannot.
+    """
+    training = _name_arrays(checked.loaded)
+    checks_itself = str(getattr(task.loss_fn, "__module__", "")).startswith(SELF_CHECKING)
+    for name, evaluation in task.evaluations.items():
+        examples = _collect_examples(evaluation, checked.evaluations[name].batch)
+        rows = _find_counted_rows(examples)
+        if not len(rows):
+            continue
+
+        _check_labels(name, examples, rows, training)
+        try:
+            with contextlib.chdir("."):  # A check that changes the directory must not move the run.
+                _apply_check(task, examples, rows, checked.loaded)
+        except Refused as error:
+            reason = str(error).replace(" in the rows of worker 0", "")
+            warn(
+                f"the data of the evaluation {name!r} fail the check of the training data: {reason}"
+            )
+
+        is_held_out = name_split(name.replace("held_out", "heldout")) in ("validation", "test")
+        if is_held_out and not is_private and not checks_itself:
+            _compare_with_training(name, examples, rows, task.stream)
+
+
+def _name_arrays(tree: PyTree) -> Arrays:
+    """The leaves by their paths; empty unless all are arrays that this process holds."""
+    arrays = {}
+    for path, leaf in jax.tree.leaves_with_path(tree):
+        is_local = isinstance(leaf, jax.Array) and leaf.is_fully_addressable and not is_key(leaf)
+        if not (is_local or isinstance(leaf, np.ndarray)):
+            return {}
+        arrays[jax.tree_util.keystr(path, simple=True, separator="/")] = np.asarray(leaf)
+    return arrays
+
+
+def _collect_examples(evaluation: Evaluation, first_batch: PyTree) -> Arrays:
+    """The arrays [examples, ...] of an evaluation; empty if they have no common axis of examples."""
+    examples = first_batch
+    batches = evaluation.batches
+    # `batched` keeps arrays in memory as the first argument of a partial.
+    if (
+        isinstance(batches, partial)
+        and getattr(batches.func, "__module__", "") == batched.__module__
+    ):
+        has_arrays = jax.tree.structure(batches.args[0]) == jax.tree.structure(first_batch)
+        examples = batches.args[0] if has_arrays else first_batch
+    if isinstance(examples, tuple) and examples and isinstance(examples[0], Mapping):
+        examples = examples[0]  # `evaluation.binary` adds the worker of each example.
+
+    arrays = _name_arrays(examples)
+    axes = 2 if evaluation.per_worker else 1
+    shapes = {array.shape[:axes] for array in arrays.values()}
+    if len(shapes) != 1 or any(x.ndim < axes or not x.size for x in arrays.values()):
+        return {}
+    return {name: array.reshape(-1, *array.shape[axes:]) for name, array in arrays.items()}
+
+
+def _find_counted_rows(examples: Arrays) -> np.ndarray:
+    """The indices of the examples that are not padding."""
+    counts = np.ones(max(map(len, examples.values()), default=0), bool)
+    for name, array in examples.items():
+        if array.ndim == 1 and WEIGHT.search(name):
+            counts &= array != 0
+    return np.flatnonzero(counts)
+
+
+def _check_labels(name: str, examples: Arrays, rows: np.ndarray, training: Arrays) -> None:
+    for key, labels in examples.items():
+        if key not in training or labels.ndim != 1 or labels.dtype.kind != "i":
+            continue
+        # Labels of -1 and 1 are two classes.
+        are_classes_from_zero = (training[key] >= 0).all() and (training[key] != 1).any()
+        if not are_classes_from_zero or (labels[rows] >= 0).any():
+            continue
+        message = (
+            f"the evaluation {name!r} has only negative values in {key!r}, as hidden labels are, and the "
+            "training data have none; use examples with labels, such as a validation split"
+        )
+        if key in LABELS:
+            raise Refused(message)
+        warn(message)
+
+
+def _apply_check(task: Task, examples: Arrays, rows: np.ndarray, training_batch: PyTree) -> None:
+    check = task.check or check_batch
+    if getattr(check, "func", check) is check_batch:
+        for name, array in examples.items():
+            if name not in LABELS and array.dtype.kind in "biu":
+                continue
+            checked = rows[: 1 + overlap.COMPARED_BYTES // array[:1].nbytes]
+            chunk_rows = 1 + overlap.CHUNK_BYTES // array[:1].nbytes
+            for start in range(0, len(checked), chunk_rows):
+                check({name: array[checked[start : start + chunk_rows]][None]})
+        return
+
+    # The user's check may rely on the structure and the shapes of a training batch.
+    leaves = []
+    for name, array in _name_arrays(training_batch).items():
+        if name not in examples or examples[name].shape[1:] != array.shape[2:]:
+            return
+        leaves.append(examples[name][np.resize(rows, array.shape[:2])])
+    if leaves:
+        check(jax.tree.unflatten(jax.tree.structure(training_batch), leaves))
+
+
+def _compare_with_training(name: str, examples: Arrays, rows: np.ndarray, stream: object) -> None:
+    if not isinstance(stream, Stream):
+        return
+    training = _name_arrays(stream.examples)
+    keys = [key for key in training if not WEIGHT.search(key)]
+    if not keys or any(key not in examples for key in keys):
+        return
+    if all(examples[key].__array_interface__ == training[key].__array_interface__ for key in keys):
+        return  # Whoever passes the very same arrays to both has made no split.
+
+    is_trained = np.zeros(len(training[keys[0]]), bool)
+    for shard in stream.shards[:COMPARED_SHARDS]:
+        is_trained[shard] = True
+    overlap.warn_of_equal_rows(
+        overlap.hash_rows([training[key] for key in keys], np.flatnonzero(is_trained)),
+        overlap.hash_rows([examples[key] for key in keys], rows),
+        name=f"the evaluation {name!r}",
+    )

@@ -1,0 +1,75 @@
+"""A new run checks the data of its evaluations before anything is compiled."""
+
+from functools import partial
+
+import numpy as np
+import optax
+import pytest
+
+import jaxdist as jd
+from jaxdist.run.checks.evaluation_data import check_evaluation_data
+from jaxdist.run.checks.task import check_start
+from jaxdist.run.experiment import trainer_of
+
+
+def make_examples(start=100, stop=140):
+    numbers = np.arange(start, stop, dtype=np.int32)
+    return {"x": numbers.astype(np.float32), "label": numbers % 3}
+
+
+def make_experiment(examples, *, name="test", check=None):
+    """An experiment that trains on the first 100 of 140 examples."""
+    evaluation = jd.tasks.evaluation.mean(
+        lambda _, batch: {"x": batch["x"]}, examples, batch_size=8
+    )
+    shards = jd.data.split.iid(100, 2, seed=0)
+    task = jd.tasks.Task(
+        init=lambda key: np.zeros((), np.float32),
+        loss_fn=lambda params, batch, key: ((params * batch["x"]).mean(), {}),
+        stream=jd.data.Stream(make_examples(0, 140), shards, batch_size=4, seed=0),
+        evaluations={name: evaluation},
+        check=check,
+    )
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+    return jd.Experiment(algorithm=algorithm, task=task, steps=1, workers=2)
+
+
+def start_run(examples, *, is_private=False, **options):
+    experiment = make_experiment(examples, **options)
+    checked = check_start(experiment.task, trainer_of(experiment), seed=0)
+    check_evaluation_data(experiment.task, checked, is_private=is_private)
+
+
+def test_hidden_labels_are_rejected_in_arrays_and_in_batches(tmp_path):
+    hidden = {**make_examples(), "label": np.full(40, -1, np.int32)}
+    for examples in (hidden, lambda: [hidden]):
+        with pytest.raises(jd.Refused, match="'test' has only negative values in 'label'"):
+            jd.train(make_experiment(examples), tmp_path)
+
+
+@pytest.mark.parametrize(("key", "value"), [("x", np.nan), ("label", 3), ("label", -1)])
+def test_a_bad_value_in_the_last_batch_gets_a_warning_unless_it_is_padding(key, value):
+    examples = make_examples()
+    examples[key][-1] = value
+    check = partial(jd.data.check_batch, classes=3)
+    with pytest.warns(jd.ResultWarning, match=f"'test' fail the check .*{key}.* holds {value}"):
+        start_run(examples, check=check)
+    start_run({**examples, "weight": np.arange(40) < 39}, check=check)
+
+
+def test_the_check_of_a_user_gets_evaluation_data_in_the_shape_of_a_training_batch():
+    def check(batch):
+        assert batch["x"].shape == (2, 4)
+        if batch["x"].max() >= 100:
+            raise jd.Refused("x is not scaled")
+
+    with pytest.warns(jd.ResultWarning, match="x is not scaled"):
+        start_run(make_examples(), check=check)
+
+
+def test_only_held_out_examples_that_are_trained_on_get_a_warning():
+    with pytest.warns(jd.ResultWarning, match="10 examples of the evaluation 'test' are also in"):
+        start_run(make_examples(90, 140))
+    start_run(make_examples(100, 140))
+    start_run(make_examples(90, 140), name="train")
+    start_run(make_examples(90, 140), is_private=True)
