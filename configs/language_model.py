@@ -99,6 +99,7 @@ def experiment(
     min_sites: int | None = None,
     key_file: str | None = None,
     decay_to: float = 0.1,
+    skip_bad_records: int = 0,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -164,6 +165,7 @@ def experiment(
       min_sites: no outer step has fewer sites (default: 1)
       key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
       decay_to: the last learning rate, as a share of the peak
+      skip_bad_records: the most records that are skipped because they cannot be used
     """
     has_lora, is_random = bool(lora or adapter), model is None or from_scratch
     lora_options = {
@@ -255,6 +257,7 @@ def experiment(
         column=column or None,
         chat_template=chat_template,
         lora_tokens=lora_tokens or None,
+        skip_bad_records=skip_bad_records,
     )
     if epochs is not None:
         multiple = max(1, period) if method.endswith("diloco") else 1

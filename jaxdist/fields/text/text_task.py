@@ -10,6 +10,7 @@ import numpy as np
 
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
+from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.fields.text import (
     chat_templates,
     corpus,
@@ -28,6 +29,7 @@ from jaxdist.fields.text.special_tokens import plain_copy
 from jaxdist.fields.text.text_data import Data
 from jaxdist.fields.text.text_samples import BYTES, continued, preview, written
 from jaxdist.models import GPT, Llama, pretrained
+from jaxdist.result_warnings import warn
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.perplexity import perplexity
@@ -45,6 +47,7 @@ NO_EVALUATION = (
 )
 
 
+@support_stored_runs
 def text(
     workers: int,
     *,
@@ -72,6 +75,7 @@ def text(
     column: str | Sequence[str] | None = None,
     chat_template: StrPath | None = None,
     lora_tokens: Sequence[str] | None = None,
+    skip_bad_records: int = 0,
 ) -> Task:
     """Predicts the next token of texts, chats or token shards; by default the bytes of Python's reference.
 
@@ -125,6 +129,7 @@ def text(
         patterns by weights: `{"web_*.bin": 0.8, "code_*.bin": 0.2}`.
       held_out: the files for the evaluation, of the same kind as those for training. None means one chat in
         ten, or the last tenth of the windows, but at most 1,024 of them except for a `GPT` on text files.
+        If that would take most of a file, up to 1,024 windows come from the ends of all files instead.
         Examples that are also trained on are left out, and if none remains, there is no evaluation.
         `"tfds:NAME"` is the split `validation`, or else `test`.
       end_token: the token after each document, and the `eos_token` of a chat template. None means the
@@ -150,6 +155,8 @@ def text(
         plain one if there is none. It is exported with the model.
       lora_tokens: tokens whose embeddings are trained with LoRA: `["<|im_end|>"]`. None means the token that
         closes an answer in `chat_template=`, unless the model stops at it already.
+      skip_bad_records: the most records of `file`, and of `held_out`, that are skipped with a warning because
+        they cannot be used.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [workers, batch_size, context + 1]; for a `GPT` on bytes their
@@ -176,10 +183,12 @@ def text(
         raise Refused(
             f"{'column' if file is None else 'file'} and tokens={tokens!r}: expected one of them"
         )
+    if tokens is not None and skip_bad_records:
+        raise Refused("skip_bad_records is for records, and not for tokens: leave it out")
     file = tfds_texts.resolve(file, encoding=encoding)
     held_out = tfds_texts.resolve(held_out, encoding=encoding, splits=("validation", "test"))
     source = None if file is None else sources.find(file)
-    options = examples.Options(column, encoding, cache)
+    options = examples.Options(column, encoding, cache, skip_bad_records)
     is_gpt, is_bytes = isinstance(model, GPT), tokenizer is None and tokens is None
     special = special_tokens.of(tokenizer, None if is_bytes else model, end_token)
     reader, template = source and examples.Reader(source, options), ""
@@ -212,6 +221,8 @@ def text(
     else:
         loaded = text_data.of_documents(source, tokens, how, order, separates=network.separates)
     loaded.read.extend(source.remarks if source else ())
+    if not loaded.is_held_out:
+        warn(NO_EVALUATION, stacklevel=3)
     task = _task(model, network, loaded, batch_size, is_trained=params is not None)
     if not adapter.rank:
         return task
@@ -294,7 +305,9 @@ def _meaning(loaded: Data, vocabulary: int) -> dict[str, Any]:
         return {"vocabulary": f"{vocabulary} tokens of an unknown tokenizer"}
     # A site with texts has the model's template too, and may train with one that has chats.
     template = getattr(loaded.tokenizer, "chat_template", None) or PLAIN
-    return meaning_of(loaded.tokenizer) | ({} if template == PLAIN else {"chat template": template})
+    # The plain template may begin with the tokens that come before every text.
+    is_plain = str(template).endswith(PLAIN)
+    return meaning_of(loaded.tokenizer) | ({} if is_plain else {"chat template": template})
 
 
 def _context(model: Any, context: int | None) -> int:

@@ -113,3 +113,11 @@ def test_a_file_whose_only_chat_is_held_out_is_named(tmp_path):
     files = [write_chats(tmp_path / f"{name}.jsonl", [chat("?", name)]) for name in "abc"]
     with pytest.warns(jd.ResultWarning, match=r"no chat of \S*b.jsonl is trained on"):
         assert learn_answers(files, tmp_path) == {"a", "c"}
+
+
+def test_bad_chats_are_skipped_even_if_the_first_record_is_one(tmp_path):
+    records = [{"id": 1}, {"messages": chat("?")}, *({"messages": chat(x, "good")} for x in "abc")]
+    with pytest.raises(jd.Refused, match="record 1 of .*record 2 of .*skip_bad_records=2"):
+        learn_answers(records, tmp_path)
+    with pytest.warns(jd.ResultWarning, match="2 bad records are skipped"):
+        assert learn_answers(records, tmp_path, skip_bad_records=2) == {"good"}

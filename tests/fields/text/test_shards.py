@@ -180,6 +180,7 @@ def test_the_order_of_an_epoch_is_a_permutation_without_a_trend(count):
 
 
 @pytest.mark.medium
+@pytest.mark.filterwarnings("ignore:nothing is evaluated")
 def test_the_loss_of_packed_documents_is_that_of_each_alone(tmp_path):
     """Every document begins with the token that Llama's tokenizers put before a text."""
     words, params = tokenizer(), random_params(MODEL)

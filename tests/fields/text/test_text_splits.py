@@ -34,7 +34,8 @@ def test_no_copy_of_a_held_out_record_is_trained_on(tmp_path):
             train, test = numbers(jd.tasks.text(1, model=model, **files, **options))
             assert len(train) > len(test) > 5
             assert not train & test
-    task = jd.tasks.text(1, model=MODEL, file=documents * 2, **options)
+    with pytest.warns(jd.ResultWarning, match="nothing is evaluated"):
+        task = jd.tasks.text(1, model=MODEL, file=documents * 2, **options)
     assert not task.evaluations
     assert task.read[-1].startswith("nothing is evaluated")
 
@@ -185,3 +186,13 @@ def test_a_shard_that_was_not_filled_gets_a_warning(option, hole, tmp_path):
     files = {"tokens": tmp_path / "full.npy", option: tmp_path / "unfilled.npy"}
     with pytest.warns(jd.ResultWarning, match="unfilled.npy: .* are zero"):
         jd.tasks.text(1, model=MODEL, context=8, **files)
+
+
+def test_a_task_can_be_rebuilt_with_the_split_of_a_stored_run(tmp_path):
+    task = make_task(MODEL, write_numbers(tmp_path, range(100, 700), range(900, 950)))
+    with pytest.warns(jd.ResultWarning, match="as jaxdist 0.4 read them"):
+        stored = task.for_stored_run(task._replace(samples=None))
+    assert max(numbers(stored)[0]) < 700
+    assert stored.samples is None
+    with pytest.raises(jd.Refused, match="set JAXDIST_DATA_VERSION=1"):
+        task.for_stored_run(task._replace(evaluations={}))

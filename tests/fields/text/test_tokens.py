@@ -51,6 +51,7 @@ def test_a_text_in_pieces_has_the_tokens_of_the_whole(tmp_path, monkeypatch, tex
         assert tokens_of(given, other, cache=tmp_path).tolist() == other.encode(text).ids
 
 
+@pytest.mark.filterwarnings("ignore:nothing is evaluated")
 def test_a_record_is_one_document_with_the_special_tokens_of_the_settings_once(tmp_path):
     words = Tokenizer(models.WordLevel({"a": 0, "</s>": 1}, "a"))
     words.add_special_tokens(["<b>", "<e>"])
