@@ -199,13 +199,23 @@ loss_fn(params, batch, key); write def loss_fn(params, batch, key)
         ) from None
 
 
-def log_of(log: Any, say: Callable[[str], None]) -> Callable[[str], Any]:
+def log_nothing(message: str) -> None:
+    """The log of `verbose=False`. A run with this log shows no progress either."""
+
+
+def log_of(log: Any, say: Callable[[str], None], *, verbose: bool = True) -> Callable[[str], Any]:
     """The function for messages, which may be given under its earlier name.
 
     >>> log_of("run.log", print)
     Traceback (most recent call last):
     jaxdist.Refused: log='run.log': expected a function; write for example log=logger.info
     """
+    if not verbose:
+        if log is not None or say is not print:
+            raise Refused(
+                "verbose=False shows no messages, so log would get none: write only one of them"
+            )
+        return log_nothing
     if log is None:
         return say
     if not callable(log):

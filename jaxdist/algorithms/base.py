@@ -149,6 +149,7 @@ class Features(NamedTuple):
       not_joint: why it has no outer step, if there is a particular reason.
       rebuild: `rebuild(change)` -> the same wrappers around `change(algorithm)` of the algorithm inside them.
         None means it is not the result of a built-in wrapper.
+      readout_period: the readout takes in the workers' progress only after multiples of this many steps.
     """
 
     is_robust: bool = False
@@ -156,6 +157,7 @@ class Features(NamedTuple):
     eval_params: Callable[[PyTree, Params], Params] | None = None
     not_joint: str = ""
     rebuild: Callable[..., Any] | None = None
+    readout_period: int = 1
 
 
 REPLACED = (

@@ -15,12 +15,15 @@ from typing import Any
 
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_period
+from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.reading import Restored as Restored
 from jaxdist.checkpoint.reading import read as read
 from jaxdist.checkpoint.writing import Ready as Ready
 from jaxdist.checkpoint.writing import ready as ready
 from jaxdist.checkpoint.writing import write as write
 from jaxdist.errors import NothingIntact as NothingIntact
+from jaxdist.processes import coordinator
+from jaxdist.result_warnings import warn
 from jaxdist.storage import paths
 from jaxdist.type_aliases import PyTree
 
@@ -38,7 +41,7 @@ def save(
 
     With several processes, all must call this function, with a `directory` that all hosts share. The remains
     of interrupted saves are removed first. If the step exists but is damaged, its directory is renamed to
-    `<step>.refused-<n>`.
+    `<step>.refused-<n>`. If the directory has a later step, a warning says that `restore` will take that one.
 
     Args:
       directory: holds one directory per step; created if missing. A path, or a URL such as `gs://bucket/run`.
@@ -67,6 +70,12 @@ def save(
         keep = check_period("keep", keep)
     paths.check_for_checkpoints(paths.folder(directory))
     write(directory, step, ready(state, extra=extra), keep=keep)
+    newest = max(step_folders.steps(directory), default=step) if coordinator.is_first() else step
+    if newest > step:
+        warn(
+            f"step {step} is saved, but {directory} also has step {newest}, which a restore will take "
+            f"instead; write restore(..., step={step}), or save a new training in another folder"
+        )
 
 
 @under_any_mesh

@@ -8,6 +8,7 @@ from tyro.conf import Suppress
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
+from jaxdist.result_warnings import warn
 
 
 def run(
@@ -32,10 +33,14 @@ def run(
     from jaxdist.run import experiment
     from jaxdist.run.checks.evaluation_data import check_evaluation_data
     from jaxdist.run.checks.task import check_next_step, check_start
-    from jaxdist.run.config import config_file, data_summary
-    from jaxdist.run.identity import changed_runs, options
+    from jaxdist.run.config import config_file, data_summary, flag_names
+    from jaxdist.run.identity import changed_runs
+    from jaxdist.run.identity.existing_run import read_matching_record
+    from jaxdist.run.loop.history import is_run_finished
+    from jaxdist.run.loop.unused_steps import describe_unused_steps
 
-    made = config_file.read(config, arguments)
+    data_version = config_file.read_data_version(workdir) if workdir else None
+    made = config_file.read(config, arguments, data_version=data_version)
     made = config_file.with_inputs_of(made, workdir) if workdir else made
     planned = made.experiment
     with printing.memory_explained(), config_file.naming_flags(made):
@@ -47,8 +52,20 @@ def run(
         check_next_step(batch, trainer, state)
         trainer.compiled.lower(state, trainer.put_batch(batch))
         if workdir:
-            record = options.checked_record(made, workdir)
-            changed_runs.compare_in_all_processes(made, workdir, record, checked, has_begun=True)
+            record = read_matching_record(made, workdir)
+            differences = changed_runs.compare_in_all_processes(
+                made,
+                workdir,
+                record,
+                checked,
+                has_begun=True,
+                is_finished=lambda: is_run_finished(planned, workdir),
+            )
+            if differences.describe_result():
+                warn(f"the run would continue with a change: {differences.describe_result()}")
+    unused_steps = describe_unused_steps(planned)
+    if unused_steps:
+        warn(flag_names.as_flags(unused_steps, made.keywords))
     for name, value in made.keywords.items():
         printing.row(name, value)
     for line in data_summary.lines(planned.task, made.keywords):

@@ -102,8 +102,11 @@ def examine(workdir: Path, *, network: bool = False) -> Iterator[tuple[str, str]
         yield "network", f"{HOST} {'answers' if answers else 'does not answer'}"
     else:
         yield "network", f"not tried; --network connects to {HOST}"
-    yield "data sets", ", ".join(tfds.prepared()) or "none prepared"
-    yield "  in", str(tfds.directory())
+    try:
+        yield "data sets", ", ".join(tfds.prepared()) or "none prepared"
+        yield "  in", str(tfds.directory())
+    except Refused as error:  # TFDS_DATA_DIR may name a bucket that does not answer.
+        yield "data sets", str(error)
 
 
 def _devices() -> Iterator[tuple[str, str]]:

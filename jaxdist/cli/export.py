@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import os
 import re
 import tempfile
 import warnings
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.errors import Refused
-from jaxdist.storage import paths
+from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import as_text
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ def run(
     adapter: bool = False,
     bfloat16: bool = False,
     shard_bytes: float | None = None,
+    overwrite: bool = False,
 ) -> None:
     """Export the model of a run, for use without the program that trained it.
 
@@ -77,6 +79,7 @@ def run(
       adapter: write only the LoRA matrices and the tokenizer of a language model, in PEFT's format
       bfloat16: write a language model or its adapter in bfloat16, without the copy for jd.load_model
       shard_bytes: the largest size of a file of a language model's weights (default: 5e9)
+      overwrite: replace the model that the run has started from, unless it is the base model of LoRA
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist export WORKDIR --to model.safetensors")
     serving = Serving(transformers, adapter, bfloat16, shard_bytes)
@@ -88,9 +91,12 @@ def run(
 
     if not _is_file(to) and not (transformers or adapter or bfloat16):
         model_folder.check_folder(to)
-    _check_base(read_record(folder, near=config), to)
+    record = read_record(folder, near=config)
+    _check_base(record, to)
+    if not overwrite:
+        _check_not_initial_model(record, to)
     if config is None and not int8 and (worker is not None or exported_model.is_in(folder)):
-        steps = read_record(folder)["steps"]
+        steps = record["steps"]
         _export(_load(folder, to, serving, step=step, worker=worker), to, serving, steps=steps)
         return
     _export_by_config(folder, to, serving, step=step, config=config, int8=int8)
@@ -135,6 +141,27 @@ def _check_base(record: Mapping[str, Any], to: Path) -> None:
         from jaxdist.models.pretrained import base_models
 
         base_models.check_target({"base_model": options["model"]}, to)
+
+
+def _check_not_initial_model(record: Mapping[str, Any], to: Path) -> None:
+    """Protects the models that were loaded before a run began, and a file that one of its options names."""
+    options = record["keywords"]
+    names = []
+    if _is_file(to):
+        names = list(options.values())
+    elif loaded_models.FIELD not in record:  # Earlier releases recorded only the options.
+        names = [options.get(name) for name in ("model", "adapter", "head_for")]
+    digests = [
+        loaded_models.digest_folder(Path(name))
+        for name in names
+        if isinstance(name, str) and os.path.exists(name)
+    ]
+    digests += record.get(loaded_models.FIELD, ())
+    if paths.exists(to) and loaded_models.digest_folder(to) in digests:
+        raise Refused(
+            f"--to {to} has the model that this run has started from: choose another place, or write "
+            "--overwrite to replace it"
+        )
 
 
 def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Serving) -> bool:

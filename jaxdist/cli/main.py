@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import metadata
 
-from jaxdist import deprecated, terminal
+from jaxdist import deprecated, result_warnings, terminal
 from jaxdist.cli import (
     accelerators,
     advise,
@@ -82,7 +82,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     accelerators.use_cpu_without_chips()
     terminal.accept_all_text()
     try:
-        with accelerators.short_plugin_errors(), config_module.starting_processes():
+        with (
+            accelerators.short_plugin_errors(),
+            config_module.starting_processes(),
+            result_warnings.show_as_lines(),
+        ):
             return _run(given[0] if given else "", given[1:])
     except KeyboardInterrupt:
         return protocol.INTERRUPTED

@@ -13,7 +13,8 @@ from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.lifecycle import goodput, heartbeats
-from jaxdist.run.reports import privacy_status, progress
+from jaxdist.run.reports import progress
+from jaxdist.storage import privacy_status
 from jaxdist.supervise import health, server, status, trace_request
 
 

@@ -13,6 +13,7 @@ from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import LOCAL_FOLDER
 from jaxdist.storage import paths
+from jaxdist.type_aliases import SweepResume
 
 
 def run(
@@ -29,6 +30,7 @@ def run(
     until: str | None = None,
     one_by_one: bool = False,
     workdir: Annotated[Path | None, LOCAL_FOLDER] = None,
+    resume: SweepResume = "auto",
     arguments: Suppress[Sequence[str]] = (),
 ) -> int:
     """Train a config with several values and seeds, and compare the results.
@@ -45,6 +47,7 @@ def run(
         needed
       one_by_one: train the runs one after another instead of together, which needs less memory
       workdir: the folder for all runs (default: runs/CONFIG_sweep)
+      resume: overwrite trains the runs again whose experiment has changed, and keeps the others
       arguments: the options of the config, the same for all runs
 
     Returns:
@@ -71,9 +74,11 @@ def run(
     with sweep.sweep_lock(folder):
         given = (config, arguments, folder, runs)
         if halving:
-            ends = successive_halving.run_all(*given, metric=metric, one_by_one=one_by_one, log=log)
+            ends = successive_halving.run_all(
+                *given, metric=metric, one_by_one=one_by_one, log=log, resume=resume
+            )
             text = successive_halving.table(ends, folder, runs) if ends else None
-        elif sweep.run_all(*given, until=target, one_by_one=one_by_one, log=log):
+        elif sweep.run_all(*given, until=target, one_by_one=one_by_one, log=log, resume=resume):
             text = results_table.table(runs, folder, until=target)
     if text is None:
         options = [word for text in values for word in ("--set", text)]

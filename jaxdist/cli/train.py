@@ -34,7 +34,8 @@ def run(
     Args:
       config: a config file, such as one created by jaxdist new; CONFIG --help shows its options
       workdir: the run folder, which can be a gs://, s3:// or file:// URL (default: runs/CONFIG)
-      resume: auto resumes if there is a checkpoint; must fails if there is none; never fails if there is one
+      resume: auto resumes if there is a checkpoint; must fails if there is none; never fails if there is
+        one; overwrite replaces the run in the folder
       init_from: start from the checkpoint of another run, which may have other workers or another algorithm
       init_config: the config of that run, as for jaxdist eval --config
       arguments: the options of the config
@@ -104,20 +105,22 @@ def _train_joined(
     from jaxdist.run.config import config_file
     from jaxdist.run.entry.train import train
     from jaxdist.run.identity import handshake
+    from jaxdist.run.loop.overwrite import choose_resume
     from jaxdist.run.state import warm_start
 
     handshake.compare_processes("start", handshake.facts_of_process)
     watch.enter("read", 0)
-    config = config_file.read(path, arguments)
+    first = coordinator.is_first()  # only the first process prints
+    log = (lambda line: terminal.print_line(line, sys.stdout)) if first else lambda line: None
+    resume = choose_resume(for_this_attempt(resume), log)
+    data_version = config_file.read_data_version(folder, resume)
+    config = config_file.read(path, arguments, data_version=data_version)
     handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
     spread = state_sharding.devices_per_worker(config.experiment.execution.model_axes)
-    first = coordinator.is_first()  # only the first process prints
     if first:
         world_sizes.report(
             world_sizes.Layout(config.experiment.workers, spread, jax.local_device_count())
         )
-    log = (lambda line: terminal.print_line(line, sys.stdout)) if first else lambda line: None
-    resume = for_this_attempt(resume)
     with printing.memory_explained(), config_file.naming_flags(config):
         outcome = train(
             config,

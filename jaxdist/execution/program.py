@@ -1,6 +1,5 @@
 """The jitted programs of all workers on a mesh, and the shardings of their states."""
 
-import warnings
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -27,6 +26,7 @@ from jaxdist.execution.step import (
     step_of_any_variant,
 )
 from jaxdist.processes import coordinator
+from jaxdist.result_warnings import ignore_warnings
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.scope import Link
 from jaxdist.worker.sequential_vmap import isolated
@@ -199,7 +199,7 @@ def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annota
     def probe() -> tuple[Annotations, State] | None:
         try:
             others, of_others = mirrors.told_apart(params, layouts(spec, mesh))
-            with warnings.catch_warnings(action="ignore"):
+            with ignore_warnings():
                 return of_others, jax.eval_shape(begin, others)
         except Exception:  # An optimizer that was made for certain shapes may raise any exception.
             return None

@@ -172,14 +172,14 @@ def check_training(
             "site with a new --workdir"
         )
     is_another = known.get(TRAINING) != mine.get(TRAINING) if mine else is_new
-    if known and is_another and _has_sent(opened(root, key)[0], site):
+    if known and is_another and has_sent(opened(root, key)[0], site):
         raise Refused(
             f"site {site} of the training in {root} was another run than {run}: resume that one, or choose "
             f"another folder for a new training; if that run is lost, copy {root / RECORD} to {run}"
         )
 
 
-def _has_sent(shared: Shared, site: int) -> bool:
+def has_sent(shared: Shared, site: int) -> bool:
     """Whether a site has a valid message. A forged message must not lock the real site out."""
     folder = message_metadata.message_folder(site)
     return any(

@@ -121,12 +121,12 @@ def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
     assert outer is not None, "see check_joint"
     if algorithm.features.eval_params is not None and not outer.averages_memory and joint.sites > 1:
         lines.append(
-            "warning: the sites end with different models, because jd.with_eval_params reads the state "
+            "the sites end with different models, because jd.with_eval_params reads the state "
             'of the optimizer, which each site keeps to itself; write jd.local_sgd(..., memory="averaged")'
         )
     if outer.reducer is not None and "median" in str(outer.reducer) and joint.sites < 3:
         lines.append(
-            f"warning: jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
+            f"jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
         )
     return lines
 

@@ -5,6 +5,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
+from jaxdist.processes import coordinator
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Log
 
 
@@ -29,3 +31,9 @@ class RunContext(NamedTuple):
     def heartbeat(self) -> None:
         """Reports progress within a long phase, so that the watchdog does not take it for a hang."""
         self.watch.heartbeat()
+
+
+def warn_in_first_process(message: str) -> None:
+    """Issues a result warning of something that all processes notice, so that it is shown once."""
+    if coordinator.is_first():
+        warn(message)

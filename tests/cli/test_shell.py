@@ -253,7 +253,7 @@ def test_a_folder_with_another_experiment_stays_as_it_is(finished, shell):
     before = {p: p.read_bytes() for p in folder.rglob("*") if p.is_file()}
     code, _, err = shell("train", config, "--rate", 0.01, "--workdir", folder)
     assert code == 2
-    assert "--rate is 0.05 there and 0.01 here" in err
+    assert "--rate was 0.05 and is 0.01" in err
     code, _, err = shell("train", config, "--resume", "never", "--workdir", folder)
     assert code == 2
     assert "has a checkpoint of step 40" in err
@@ -271,7 +271,7 @@ def test_eval_and_check_take_the_folder_by_name(finished, shell):
     assert shell("check", config, "--workdir", folder)[0] == 0
     code, _, err = shell("check", config, "--rate", 0.01, "--workdir", folder)
     assert code == 2
-    assert "--rate is 0.05 there and 0.01 here" in err
+    assert "--rate was 0.05 and is 0.01" in err
 
 
 def test_a_folder_that_is_invalid_or_full_is_rejected(tmp_path, monkeypatch, shell):

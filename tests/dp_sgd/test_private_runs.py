@@ -18,7 +18,11 @@ import jaxdist as jd
 from jaxdist.cli import status
 from jaxdist.dp_sgd import ledger, sampling
 
-pytestmark = pytest.mark.usefixtures("standard_promotion")
+# The loss of `NOISE` is zero, so that the model is the sum of the noise.
+pytestmark = [
+    pytest.mark.usefixtures("standard_promotion"),
+    pytest.mark.filterwarnings("ignore:the loss is zero for all"),
+]
 FEDERATED = jd.federated(optax.sgd(1.0), local_steps=2)
 # The model is the sum of all noise.
 NOISE = jd.tasks.Task(
@@ -62,6 +66,7 @@ def test_data_parallel_workers_add_the_noise_once_and_the_secret_is_in_no_file(
 
 @pytest.mark.essential
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:changed after step 8. privacy.epsilon was")
 def test_a_ledger_outlasts_a_run_and_more_steps_need_more_epsilon(tmp_path):
     run, counted = tmp_path / "run", partial(privacy, ledger=tmp_path / "a.ledger")
     first = train(run, privacy=counted())
@@ -225,7 +230,8 @@ def test_weights_that_cancel_and_gradients_that_are_not_finite_get_warnings(tmp_
         weights = abs(batch["y"][:, 0])
         return (weights * batch["x"][:, 0] ** 2).sum() / weights.sum() + 0 * jnp.linalg.norm(w), {}
 
-    train(tmp_path, NOISE._replace(loss_fn=loss), lines := [], steps=1)
+    with pytest.warns(jd.ResultWarning, match="not finite|not the mean"):
+        train(tmp_path, NOISE._replace(loss_fn=loss), lines := [], steps=1)
     assert any("not the mean of those of its records" in line for line in lines)
     assert any("have gradients that are not finite" in line for line in lines)
 
@@ -238,7 +244,11 @@ def test_packed_documents_are_rejected():
 
 @pytest.mark.slow
 def test_a_gradient_whose_norm_overflows_gets_a_warning(tmp_path):
-    train(
-        tmp_path, NOISE._replace(loss_fn=lambda w, x, key: (1e20 * w[0], {})), lines := [], steps=1
-    )
+    with pytest.warns(jd.ResultWarning, match="not finite|loss is zero"):
+        train(
+            tmp_path,
+            NOISE._replace(loss_fn=lambda w, x, key: (1e20 * w[0], {})),
+            lines := [],
+            steps=1,
+        )
     assert any("have gradients that are not finite" in line for line in lines)

@@ -8,6 +8,7 @@ from site_simulation import PERIOD, Site, World, change
 
 from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, SNAPSHOTS, ReduceSlice, Send
 from jaxdist.joint.protocol.rules import Rules
+from jaxdist.result_warnings import WarningMessage
 
 
 def started(sites=3, rounds=5, *, late=(), speeds=(), kind=Site, **options):
@@ -24,7 +25,11 @@ def members(world):
 
 
 def lines(world, site):
-    return [line for _, number, line in world.lines if number == site]
+    return [
+        f"warning: {line}" if isinstance(line, WarningMessage) else line
+        for _, number, line in world.lines
+        if number == site
+    ]
 
 
 @pytest.mark.parametrize("options", [{}, {"round_seconds": 4.5}], ids=str)

@@ -86,4 +86,4 @@ def test_a_script_saves_its_run_and_begins_another_only_after_ctrl_c(tmp_path, n
     assert (tmp_path / "second").exists() == (code == 0)
     # Nobody takes the parameters for those of a whole run.
     assert "the same call resumes the run" in ended.stdout
-    assert "UserWarning: the run in" in ended.stderr
+    assert "ResultWarning: the run in" in ended.stderr

@@ -13,7 +13,11 @@ import pytest
 import jaxdist as jd
 from jaxdist.run.loop.training_loop import TrainingLoop
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("standard_promotion")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("standard_promotion"),
+    pytest.mark.filterwarnings("ignore:changed after step"),
+]
 
 
 @pytest.mark.parametrize(

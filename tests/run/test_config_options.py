@@ -90,7 +90,7 @@ def test_another_value_of_any_type_is_another_experiment(config, tmp_path):
     folder = tmp_path / "run"
     train(config_file.read(str(config)), folder, log=lambda line: None)
     for words in (["--path", "z"], ["--model.depth", "4"], ["--color", "BLUE"], ["--chosen", "2"]):
-        with pytest.raises(jd.Refused, match="holds another experiment"):
+        with pytest.raises(jd.Refused, match="finished run of another experiment"):
             train(config_file.read(str(config), words), folder, log=lambda line: None)
 
 
@@ -142,5 +142,6 @@ def experiment() -> jd.Experiment:
     assert "first batch" not in capsys.readouterr().out
     record = tmp_path / "run" / run_folder.RECORD
     record.write_text(record.read_text().replace('"data": "', '"data": "0'))
-    assert main.main(words) == 0
+    with pytest.warns(jd.ResultWarning, match="the first batch differs"):
+        assert main.main(words) == 0
     assert "the first batch differs from the one that this run began" in capsys.readouterr().out

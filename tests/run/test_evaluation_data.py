@@ -11,6 +11,9 @@ from jaxdist.run.checks.evaluation_data import check_evaluation_data
 from jaxdist.run.checks.task import check_start
 from jaxdist.run.experiment import trainer_of
 
+# Other tests ignore the warning of an overlap.
+pytestmark = pytest.mark.filterwarnings("error::jaxdist.ResultWarning")
+
 
 def make_examples(start=100, stop=140):
     numbers = np.arange(start, stop, dtype=np.int32)

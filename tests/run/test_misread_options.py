@@ -64,9 +64,9 @@ def test_a_stored_run_with_other_clients_resumes_with_a_warning(tmp_path, monkey
         return jd.train(made, tmp_path, log=str)
 
     with pytest.raises(jd.Refused, match="the same clients and seed"):
-        train(1)
+        train(5)
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr("jaxdist.run.checks.task.check_cohort", lambda *_, **__: None)
-        train(1)
+        train(5)
     with pytest.warns(UserWarning, match="the same clients and seed"):
-        assert train(2).step == 2
+        assert train(10).step == 10

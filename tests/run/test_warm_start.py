@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 import runs
 
+import jaxdist as jd
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.cli import main
 from jaxdist.execution.execute import execute
@@ -45,7 +46,8 @@ def test_other_workers_resume_at_the_same_step(finished, tmp_path, capsys):
     code, _, err = shell(capsys, *arguments, "--steps", 14)
     assert code == 2
     assert "is at step 14, and the new run has 14 steps" in err
-    code, out, err = shell(capsys, *arguments, "--steps", 15)
+    with pytest.warns(jd.ResultWarning, match="may repeat"):
+        code, out, err = shell(capsys, *arguments, "--steps", 15)
     assert code == 0, err
     assert f"from step 14 of {source}, 4 workers, 6 from now on: shared state is kept" in out
     assert "resuming: step 14 of 15, 6 workers" in out
@@ -57,12 +59,14 @@ def test_other_workers_resume_at_the_same_step(finished, tmp_path, capsys):
     assert step_folders.steps(tmp_path / "checkpoints") == [14, 15]
     assert {p: p.read_bytes() for p in source.rglob("*") if p.is_file()} == before
     # Once it has checkpoints it goes on from its own.
-    code, out, _ = shell(capsys, *arguments, "--steps", 15)
+    with pytest.warns(jd.ResultWarning, match="may repeat"):
+        code, out, _ = shell(capsys, *arguments, "--steps", 15)
     assert code == 0
     assert "already complete: step 15 of 15" in out
 
 
 @pytest.mark.medium
+@pytest.mark.filterwarnings("ignore:with 6 workers instead of 4")
 def test_a_tuple_is_the_same_when_it_is_read_back(tmp_path, capsys):
     config = tmp_path / "tuple.py"
     config.write_text(
@@ -104,6 +108,7 @@ def test_another_method_begins_at_the_parameters(finished, tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:with 6 workers instead of 4")
 def test_a_run_that_was_killed_before_its_first_checkpoint_inherits_again(
     finished, tmp_path, capsys, monkeypatch
 ):
@@ -142,10 +147,7 @@ def test_an_impossible_warm_start_gives_a_one_line_error(finished, tmp_path, cap
         assert not (tmp_path / "run" / "experiment.json").exists()
     code, _, err = shell(capsys, "train", config, "--workers", 6, "--workdir", source)
     assert code == 2
-    assert (
-        "--workers is 4 there and 6 here): resume it with the recorded workers, choose another folder, or "
-        "start a new run from its checkpoint" in err
-    )
+    assert "--workers was 4 and is 6): choose another folder" in err
     assert f"--workdir NEW --init-from {source}" in err
     text = config.read_text()
     config.write_text(text.replace("momentum=0.9", "momentum=0.8"))

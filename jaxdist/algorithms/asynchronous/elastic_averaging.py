@@ -20,6 +20,7 @@ from jaxdist.algorithms.asynchronous.arrivals import (
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
     Algorithm,
+    Features,
     Resize,
     State,
     apply,
@@ -187,6 +188,7 @@ def elastic_averaging(
         bytes_per_step=bytes_per_step,
         resize=AVERAGED,
         synchronization=waiting.everyone(period=period),
+        features=Features(readout_period=period),
         rooms=(ElasticAveragingShared, ElasticAveragingLocal),
         inner=inner,
     )

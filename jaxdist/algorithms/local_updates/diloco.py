@@ -185,7 +185,7 @@ def diloco(
         if compressor or isinstance(reducer, PowerSGD)
         else with_aggregator(parts, reducer),
         inner=inner,
-        features=Features(is_robust=is_robust),
+        features=Features(is_robust=is_robust, readout_period=period),
     )
 
 

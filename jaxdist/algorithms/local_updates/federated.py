@@ -288,7 +288,7 @@ def _federated(
         else parts._replace(update=lambda *args, **given: local_step(*args, **given)[0]),
         inner=inner,
         bank=clients.pool(local_steps, controlled=controlled),
-        features=Features(is_robust=parts.reducer is not None),
+        features=Features(is_robust=parts.reducer is not None, readout_period=local_steps),
     )
 
 

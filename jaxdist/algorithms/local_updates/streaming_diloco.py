@@ -11,6 +11,7 @@ import optax
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
+    Features,
     State,
     Variants,
     apply,
@@ -285,6 +286,7 @@ def _streaming(
         variants=Variants(turns.fragments + 1, turns.sent) if turns.delay else None,
         rooms=(StreamingDilocoShared, StreamingDilocoLocal),
         inner=inner,
+        features=Features(readout_period=turns.spacing),
     )
 
 

@@ -62,7 +62,7 @@ def resolve_split(info: Any, split: Any, *, name: str) -> Sequence[Any]:
     try:
         instructions = info.splits[split].file_instructions
         if not instructions:
-            raise ValueError("it has no examples")
+            raise Refused("it has no examples")
     except (ValueError, KeyError) as error:
         sizes = ", ".join(f"{part} ({each.num_examples})" for part, each in info.splits.items())
         raise Refused(

@@ -108,7 +108,7 @@ def _index_tfrecord(file: Path) -> Arrays:
             for record in TFRecordIterDataset(str(file)):
                 end = start + len(record)
                 if os.pread(handle.fileno(), CHECKSUM_BYTES, end) != _compute_checksum(record):
-                    raise ValueError("wrong checksum")
+                    raise Refused("wrong checksum")
                 spans.append((start, end))
                 start = end + CHECKSUM_BYTES + HEADER_BYTES
         except (ValueError, OverflowError, MemoryError):  # a damaged length may be huge

@@ -6,6 +6,7 @@ from jaxdist.joint.protocol.narration import listed
 from jaxdist.joint.protocol.records import Report, Round, Verdict
 from jaxdist.joint.protocol.requests import REPORTS, VERDICTS, Procedure
 from jaxdist.joint.protocol.rules import Rules, poll_intervals
+from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
 
 # A running site has at least this long for its evaluation, whatever the deadline.
@@ -60,7 +61,7 @@ class Verdicts:
                 awaited = (yield from requests.running(awaited)) if waited < LEAST_SECONDS else []
             if not awaited:
                 if missing:
-                    self._log(f"warning: the evaluation of {listed(missing)} is missing")
+                    self._log(WarningMessage(f"the evaluation of {listed(missing)} is missing"))
                 return dict(sorted(reports.items()))
             if waited >= QUIET_SECONDS and not is_reported:
                 is_reported = True

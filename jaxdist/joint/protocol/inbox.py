@@ -14,6 +14,7 @@ from jaxdist.joint.protocol.records import (
 )
 from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, Numbers, Procedure, Read, Summed
 from jaxdist.joint.protocol.rules import Rules
+from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
 
 
@@ -166,6 +167,8 @@ class Inbox:
         if len(without) in (0, len(counting)):
             return counting
         self._log(
-            f"warning: no weights apply in this round, because site {without[0]} declares none"
+            WarningMessage(
+                f"no weights apply in this round, because site {without[0]} declares none"
+            )
         )
         return {place: x._replace(weight=0.0) for place, x in counting.items()}

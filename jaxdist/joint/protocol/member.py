@@ -28,6 +28,7 @@ from jaxdist.joint.protocol.records import (
 )
 from jaxdist.joint.protocol.requests import MESSAGES, RETIRED, ROUNDS, Interrupted, Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
+from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
 
 # A site that has missed its return so often in a row asks the others to wait for it after all.
@@ -391,7 +392,7 @@ class Member:
                 f"{line}: compare their outer optimizers, versions and devices; if this site is started "
                 "again, it takes over the model of the other"
             )
-        self._say(f"warning: {line}, and takes over the model of the others")
+        self._say(WarningMessage(f"{line}, and takes over the model of the others"))
         return True
 
     def _recover(self, unusable: int = 0) -> Procedure[None]:
@@ -439,5 +440,7 @@ class Member:
         self._metrics = metrics | self._metrics  # A further round without steps changes none.
 
     def _say(self, line: str) -> None:
-        warning = "warning: " * line.startswith("warning: ")
-        self._log(f"{warning}step {self._step}: {line.removeprefix(warning)}")
+        message = f"step {self._step}: {line}"
+        if isinstance(line, WarningMessage):
+            message = WarningMessage(message)
+        self._log(message)

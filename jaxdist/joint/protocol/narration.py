@@ -6,6 +6,7 @@ from jaxdist.joint.protocol.records import Round, Totals
 from jaxdist.joint.protocol.requests import RETIRED, Announced, Procedure
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.protocol.weights import shares
+from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
 
 # The warning of an unfair weight needs this many updates of the site, or fewer at the end of a training.
@@ -65,8 +66,10 @@ class Narrator:
         self._expected |= {*record.members(), *record.absent}
         if record.totals and len(record.members()) < rules.min_sites:
             self._log(
-                f"warning: site {record.by} has decided round {number} with fewer sites than "
-                f"min_sites={rules.min_sites}; write the same min_sites at all sites"
+                WarningMessage(
+                    f"site {record.by} has decided round {number} with fewer sites than "
+                    f"min_sites={rules.min_sites}; write the same min_sites at all sites"
+                )
             )
         self._now = now = record.totals or [Totals()] * rules.sites
         if self._judged is None:
@@ -82,8 +85,10 @@ class Narrator:
         if late and weight < FAIR * work and not (self._has_warned or rules.has_votes):
             self._has_warned = True
             self._log(
-                f"warning: this site does {work:.0%} of the work and has {weight:.0%} of the weight, because "
-                f"{late} of its last {updates} updates were late; {self._remedy()}"
+                WarningMessage(
+                    f"this site does {work:.0%} of the work and has {weight:.0%} of the weight, because "
+                    f"{late} of its last {updates} updates were late; {self._remedy()}"
+                )
             )
 
     def gained(self) -> float:
@@ -108,15 +113,19 @@ class Narrator:
         self._log(f"the model has learned{since} from the data of {', '.join(each)}")
         if never := [site for site in self._expected if not totals[site].rounds]:
             self._log(
-                f"warning: the model has not seen the data of {listed(never)}{since}; to wait for every "
-                f"site, write min_sites={len(self._expected)}"
+                WarningMessage(
+                    f"the model has not seen the data of {listed(never)}{since}; to wait for every "
+                    f"site, write min_sites={len(self._expected)}"
+                )
             )
         if rare := [site for site, x in enumerate(totals) if 0 < 2 * x.rounds < record.summed]:
-            self._log(f"warning: {listed(rare)} counted in fewer than half of the rounds")
+            self._log(WarningMessage(f"{listed(rare)} counted in fewer than half of the rounds"))
         if rules.round_seconds and number < min(FEWEST_ROUNDS, record.step / rules.period / 2):
             self._log(
-                f"warning: the sites averaged their models only {number} time{'s' * (number > 1)}; write "
-                "a smaller round_seconds, or leave it out"
+                WarningMessage(
+                    f"the sites averaged their models only {number} time{'s' * (number > 1)}; write "
+                    "a smaller round_seconds, or leave it out"
+                )
             )
 
     def _remedy(self) -> str:

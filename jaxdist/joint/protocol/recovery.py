@@ -18,6 +18,7 @@ from jaxdist.joint.protocol.requests import (
     Summed,
 )
 from jaxdist.joint.protocol.rules import Position, Rules, poll_intervals
+from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
 
 # After waiting this long for a snapshot, a site tries the damaged files again, and says what else helps.
@@ -209,7 +210,7 @@ class Recovery:
         if distance(summed.sketch, record.sketch) <= self._tolerance:
             yield from self._adopt(newest, record)
             return True
-        self._log(f"warning: site {rules.site} gets other parameters than site {record.by}")
+        self._log(WarningMessage(f"site {rules.site} gets other parameters than site {record.by}"))
         self._unusable = newest
         self._bad_snapshots |= {(begin, site) for site in sites or [None]}
         return False

@@ -36,6 +36,7 @@ from jaxdist.models.pretrained import (
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, read_json
 from jaxdist.models.pretrained.tensor_files import checked_dtype, files_in, read, tensors
 from jaxdist.result_warnings import warn
+from jaxdist.storage import loaded_models
 from jaxdist.type_aliases import Params
 
 Pixels = tuple[Sequence[float], Sequence[float]]
@@ -137,6 +138,7 @@ def load_pretrained(
     folder = _base_folder(given, weights=weights)
     config = read_json(folder / CONFIG)
     folders = [*dict.fromkeys(x for x in (trained, given, folder) if x)]
+    loaded_models.remember(*folders)
     generation = next((read_json(x / GENERATION) for x in folders if (x / GENERATION).exists()), {})
     kind = config.get("model_type", "" if "architecture" in config else "unknown")
     family = FAMILIES.get(kind)

@@ -15,6 +15,7 @@ import tyro
 from tyro.constructors import ConstructorRegistry, PrimitiveConstructorSpec, PrimitiveTypeInfo
 
 from jaxdist.errors import Refused
+from jaxdist.run.config.repeated_flags import merge_flags
 
 HELP = {"-h", "--help"}
 SHOWN = (tyro.conf.PositionalMetavarFromFieldName,)
@@ -76,7 +77,7 @@ def _parse_integer(text: str) -> int:
 
 
 def read(
-    function: Callable[..., Any], words: Sequence[str], *, program: str
+    function: Callable[..., Any], words: Sequence[str], *, program: str, is_recorded: bool = False
 ) -> inspect.BoundArguments:
     """Parses a command line into the arguments of a function, without calling it.
 
@@ -84,6 +85,7 @@ def read(
       function: every parameter has a type; those before a `/` are positional, all others options.
       words: the command line without the program.
       program: the program's name, for messages.
+      is_recorded: whether the words are those of a stored run, in which two names of an option may disagree.
 
     Raises:
       Refused: an unknown option, a value of the wrong type, or a missing argument. `--help` prints the help
@@ -97,6 +99,8 @@ def read(
       ...
     jaxdist.Refused: Unrecognized options: --sise, 4; Perhaps you meant: --size INT (default: 8); ...
     """
+    second_names = {} if is_recorded else aliases(inspect.signature(function).parameters)
+    words = merge_flags(function, words, second_names)
     with _refused_in_one_line(words, program):
         return tyro.cli(_binding(function), args=words, prog=program, config=SHOWN, registry=TYPES)
 
@@ -122,6 +126,7 @@ def read_with_config(
     <BoundArguments (config='a.py', workdir='b', arguments=['--resident', '--steps', '9'])>
     """
     # The config is bound already: tyro would take an unknown option that precedes the config for it.
+    words = merge_flags(function, words, {})
     options = functools.partial(_binding(function), "")
     with _refused_in_one_line(words, program):
         bound, unknown = tyro.cli(

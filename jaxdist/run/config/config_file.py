@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import data_versions, limits
+from jaxdist import data_versions, limits, result_warnings
 from jaxdist.errors import Refused
 from jaxdist.run import site_experiment
 from jaxdist.run.config import command_line, flag_names
@@ -22,7 +22,7 @@ from jaxdist.run.record import (
 )
 from jaxdist.run.record.as_json import as_json
 from jaxdist.storage import home, paths
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, Resume
 
 
 class Config(NamedTuple):
@@ -38,6 +38,7 @@ class Config(NamedTuple):
       function: the function of the file, whose parameters are the flags; None if there is no file.
       stop: the stopping criterion as the user wrote it. A sweep may add another one to `experiment.stop`.
       data_version: the version with which its data were read; see `jaxdist/data_versions.py`.
+      warnings: the result warnings that were issued while the experiment was made.
     """
 
     experiment: Experiment
@@ -49,6 +50,7 @@ class Config(NamedTuple):
     function: Callable[..., Any] | None = None
     stop: Any = None
     data_version: int = data_versions.NEWEST
+    warnings: tuple[str, ...] = ()
 
 
 def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
@@ -69,11 +71,14 @@ def record_fields(config: Config) -> dict[str, Any]:
     }
 
 
-def read_data_version(folder: Path) -> int | None:
-    """The data version that the run in a folder keeps; None if there is no run."""
-    if not paths.exists(folder / run_folder.RECORD):
+def read_data_version(folder: Path, resume: Resume = "auto") -> int | None:
+    """The data version that the run in a folder keeps; None if there is no run, or it is being replaced."""
+    if resume == "overwrite" or not paths.exists(folder / run_folder.RECORD):
         return None
-    version = run_folder.read_record(folder).get("data_version", data_versions.FIRST)
+    record = run_folder.read_record(folder)
+    if record.get(run_folder.OVERWRITTEN):
+        return None
+    version = record.get("data_version", data_versions.FIRST)
     if version not in (data_versions.FIRST, data_versions.NEWEST):
         raise Refused(f"{folder} has the unknown data version {version!r:.20}: upgrade jaxdist")
     return version
@@ -109,18 +114,22 @@ def read(
         )
         raise Refused(f"{path}: no such config; {cure}")
     limits.check(limits.SMALL_FILE_BYTES, file.stat().st_size, path)
+    warnings: list[str] = []
     # Restores the working directory: a config that changes it must not move the run's folder.
     with (
         contextlib.chdir("."),
         config_dependencies.recording_opened_files() as opened,
         data_versions.use_version(data_version) as version,
+        result_warnings.report_to(warnings.append),
     ):
         build = getattr(load(file), "experiment", None)
         if not callable(build):
             raise Refused(
                 f"{path} defines no experiment(); write def experiment(*, workers: int = 8)"
             )
-        called = command_line.read(build, arguments, program=f"jaxdist train {path}").arguments
+        called = command_line.read(
+            build, arguments, program=f"jaxdist train {path}", is_recorded=keywords is not None
+        ).arguments
         if keywords is not None:
             called = _as_recorded(called, keywords)
         # A user who did not write this command line has no flags to change.
@@ -135,7 +144,14 @@ def read(
     source = source_of(file)
     share = site_experiment.share_of_site(experiment)
     given = as_json(called), source, file, modules, tuple(arguments)
-    return Config(share, *given, function=build, stop=share.stop, data_version=version)
+    return Config(
+        share,
+        *given,
+        function=build,
+        stop=share.stop,
+        data_version=version,
+        warnings=tuple(warnings),
+    )
 
 
 def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,18 +1,25 @@
 """`jd.train`: trains an experiment that was built in a script or a notebook, without a config file."""
 
 import contextlib
+import dataclasses
 import os
+import secrets
+import time
 from collections.abc import Callable
+from pathlib import Path
 
+from jaxdist import data_versions
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
+from jaxdist.run.config.config_file import read_data_version
 from jaxdist.run.entry import train as loop
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import handshake
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.loop.outcome import Outcome
+from jaxdist.run.loop.overwrite import choose_resume
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Resume
@@ -21,11 +28,12 @@ from jaxdist.type_aliases import Resume
 @under_any_mesh
 def train(
     experiment: Experiment,
-    workdir: str | os.PathLike[str],
+    workdir: str | os.PathLike[str] | None = None,
     *,
     resume: Resume = "auto",
     say: Callable[[str], None] = print,
     log: Callable[[str], None] | None = None,
+    verbose: bool = True,
 ) -> Outcome:
     """Trains an experiment, or resumes it from the newest checkpoint in its folder. Ctrl-C saves and stops.
 
@@ -37,21 +45,23 @@ def train(
     differ: there is no watchdog, since it would end the process of a notebook, and `jaxdist eval` shows the
     recorded evaluation, unless it gets a config (`--config FILE`).
 
-    With more `steps` a run continues in its folder; a schedule that depends on them jumps there. A folder
-    that holds another experiment is rejected. The comparison covers the name of the algorithm, all numbers
-    and strings in the experiment, the shapes of the parameters, the first batch of worker 0, and the names of
-    the evaluations. A run resumes with another loss or another learning rate, but it announces the change,
-    and records it with its step in `experiment.json`.
+    A run resumes with other devices, gradient accumulation, saving or logging, and more `steps` extend it. A
+    finished run is never returned for an experiment that would give another result. An unfinished one
+    continues with another loss or learning rate, with a `jd.ResultWarning`. docs/resuming.md has the details.
 
     With several processes, all call this function after `jd.processes.initialize()`.
 
     Args:
       experiment: the experiment to train.
-      workdir: the run's folder, created if missing; or a URL, see `jaxdist train --workdir`.
-      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
+      workdir: the run's folder, created if missing; or a URL, see `jaxdist train --workdir`. None takes a
+        new folder in `runs/` at each call, which suits a notebook; `Outcome.folder` names it.
+      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
+        replaces the run in the folder, and keeps your own files there. A restart by `jaxdist launch` or SLURM
+        resumes instead.
       say: the earlier name of `log`.
       log: called with each message for the user, on the first process. By default they are printed.
         Progress is shown by `Experiment.writers` instead.
+      verbose: False shows neither messages nor progress. A `jd.ResultWarning` is shown in any case.
 
     Returns:
       An `Outcome`: the last step, whether the run is finished, and the newest record with an evaluation. A
@@ -68,7 +78,7 @@ def train(
       ...     algorithm=jd.all_reduce(optax.sgd(0.1)), task=jd.tasks.digits(4), steps=2, workers=4
       ... )
       >>> with tempfile.TemporaryDirectory() as folder:
-      ...     outcome = jd.train(experiment, folder, log=lambda line: None)
+      ...     outcome = jd.train(experiment, folder, verbose=False)
       >>> outcome.step, outcome.finished
       (2, True)
     """
@@ -78,19 +88,31 @@ def train(
             "defines a function that returns one: write jd.train(experiment(), workdir)"
         )
     first = coordinator.is_first()
-    log = log_of(log, say)
+    log = log_of(log, say, verbose=verbose)
     log = log if first else lambda line: None
     signals.check_not_stopped(log)
     home.check_current()
+    folder = _name_new_folder() if workdir is None else paths.folder(workdir)
+    resume = choose_resume(resume, log)
+    data_version = read_data_version(folder, resume) or data_versions.get_version()
     # Restores the working directory: a function of the task that changes it must not move the run's folder.
     with contextlib.chdir("."):
-        config = as_config(share_of_site(experiment))
+        task = experiment.task
+        if data_version == data_versions.FIRST and task.for_stored_run is not None:
+            experiment = dataclasses.replace(experiment, task=task.for_stored_run(task))
+        config = as_config(share_of_site(experiment))._replace(data_version=data_version)
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
-    outcome = loop.train(config, paths.folder(workdir), resume=resume, log=log)
+    outcome = loop.train(config, folder, resume=resume, log=log)
     # The first process writes last, and the others may read `outcome.model` next.
-    barriers.wait_for_all("end", outcome.step, folder=paths.folder(workdir))
+    barriers.wait_for_all("end", outcome.step, folder=folder)
     if not outcome.finished:
-        log(
-            f"stopped after step {outcome.step} of {experiment.steps}: the same call resumes the run"
-        )
+        call = "the same call"
+        if workdir is None or resume != "auto":
+            call = f"jd.train(experiment, {str(folder)!r})"
+        log(f"stopped after step {outcome.step} of {experiment.steps}: {call} resumes the run")
     return outcome
+
+
+def _name_new_folder() -> Path:
+    name = f"{time.strftime('%Y-%m-%d_%H-%M-%S')}_{secrets.token_hex(3)}"
+    return Path("runs", coordinator.broadcast_json("new folder", name))

@@ -4,12 +4,14 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
+from jaxdist import result_warnings
 from jaxdist.errors import Refused
 from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.processes import signals
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
-from jaxdist.run.loop import input_pipeline, outcome
+from jaxdist.run.identity.existing_run import suggest_fixes
+from jaxdist.run.loop import input_pipeline, outcome, overwrite
 from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.outcome import Outcome
@@ -18,9 +20,9 @@ from jaxdist.run.loop.tracker import tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.metrics import throughput
 from jaxdist.run.record import compiled_programs, folder_lock, run_folder
-from jaxdist.run.reports import privacy_status
+from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
-from jaxdist.storage import paths
+from jaxdist.storage import paths, privacy_status
 from jaxdist.type_aliases import Log, Resume
 
 
@@ -39,7 +41,8 @@ def train(
       config: the result of `config_file.read`.
       folder: the run's folder (see `jaxdist/storage/paths.py`), created if missing. Its files are listed in
         `jaxdist/run/record/run_folder.py`.
-      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
+      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
+        replaces the run in the folder; see `overwrite.choose_resume`.
       log: shows a message to the user.
       watch: is notified of each phase of the loop.
       init_from: another run, from whose newest checkpoint a new run starts.
@@ -51,32 +54,56 @@ def train(
         Earlier checkpoints are kept.
       NoRoom: the disk is full, or the folder was removed.
     """
+    warnings = RunWarnings(folder, config.warnings)
     with contextlib.ExitStack() as stack:
+        stack.enter_context(result_warnings.report_to(warnings.add))
         assert_lock_held = stack.enter_context(folder_lock.locked(folder, log=log, now=watch.now))
         context = RunContext(folder, log, watch, assert_lock_held)
-        private = stack.enter_context(_privacy(config, context, init_from))
+        if resume != "must" and overwrite.is_interrupted(folder):
+            resume = "overwrite"
+        private = stack.enter_context(_privacy(config, context, init_from, resume))
         hooks: list[Hook] = [private] if private else []
+        site = None
         if (joint := config.experiment.joint) is not None:
             from jaxdist.run.joint.site import joining
 
             site = stack.enter_context(
-                joining(joint, config, context, lambda: private and private.budget)
+                joining(
+                    joint,
+                    config,
+                    context,
+                    lambda: private and private.budget,
+                    overwrites=resume == "overwrite",
+                )
             )
             config, hooks = site.config, [site, *hooks]
         stop_requested = stack.enter_context(signals.stop_requested(log))
         store_programs = stack.enter_context(compiled_programs.cached_in(folder))
         stack.enter_context(run_folder.marking_divergence(folder))
 
-        run = prepare(config, context, hooks, resume=resume, init_from=init_from)
+        run = prepare(
+            config,
+            context,
+            hooks,
+            resume=resume,
+            init_from=init_from,
+            after_removal=site and site.move_into_run_folder,
+        )
+        stack.enter_context(warnings.recording())
+        if run.is_complete:
+            warnings.reissue_earlier()
+
+        def after_write() -> None:
+            store_programs()
+            warnings.store()
+
         if run.experiment.callbacks:
             hooks.append(CallbackHook(run))
         hooks = [] if run.is_complete else hooks
         watch, seconds = throughput.phase_seconds(watch)
         context = context._replace(watch=watch, stop_requested=stop_requested)
         with contextlib.ExitStack() as training:
-            tracker = training.enter_context(
-                tracking(run, context, hooks, after_write=store_programs)
-            )
+            tracker = training.enter_context(tracking(run, context, hooks, after_write=after_write))
             load = private.batches_of_run if private else input_pipeline.batches_of_run
             batches = training.enter_context(load(run, loaded=watch.loaded))
             for hook in hooks:
@@ -91,20 +118,22 @@ def train(
         store_programs()
     if loop.step > run.first_step:
         log(throughput.phase_summary(tracker.seconds(), seconds()))
+    for line in warnings.format_lines():
+        log(line)
     return result
 
 
 def _privacy(
-    config: Config, context: RunContext, init_from: InitFrom
+    config: Config, context: RunContext, init_from: InitFrom, resume: Resume
 ) -> contextlib.AbstractContextManager[Any]:
     """The hook of a private run, or None."""
     if (settings := config.experiment.privacy) is not None:
         from jaxdist.run.privacy.hook import keeping_budget
 
         return keeping_budget(settings, config.experiment, context, init_from)
-    if paths.exists(context.folder / privacy_status.STATUS_FILE):
+    if resume != "overwrite" and paths.exists(context.folder / privacy_status.STATUS_FILE):
         raise Refused(
             f"{context.folder} holds a run with differential privacy, and this experiment has none: turn it "
-            "on again, or choose another folder"
+            f"on again, {suggest_fixes(config, context.folder)}"
         )
     return contextlib.nullcontext()

@@ -42,7 +42,7 @@ from jaxdist.run.export import expired_readout, readout_ir
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
-from jaxdist.storage import paths
+from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.tensor_writing import TYPES
 from jaxdist.type_aliases import PyTree
 
@@ -167,7 +167,7 @@ def load_model(
       ...     algorithm=jd.all_reduce(optax.adam(0.01)), task=task, steps=2, workers=2
       ... )
       >>> with tempfile.TemporaryDirectory() as folder:
-      ...     _ = jd.train(experiment, folder, log=lambda line: None)
+      ...     _ = jd.train(experiment, folder, verbose=False)
       ...     model = jd.load_model(folder)
       >>> model.predict(task.example).shape, sorted(model.params)
       ((1, 10), ['Dense_0', 'Dense_1'])
@@ -179,6 +179,7 @@ def load_model(
             )
         step = best_step(paths.folder(folder))
     model = stored_model(paths.folder(folder), step, worker)
+    loaded_models.remember(paths.folder(folder))
     if like is None:
         return model
     stored = dict(zip(map(name_of, model.names), model.data, strict=True))

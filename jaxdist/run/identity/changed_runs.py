@@ -1,264 +1,390 @@
-"""Compares fingerprints to decide whether an experiment still matches the run in a folder.
+"""Decides whether the run in a folder may continue with an experiment, or be returned as its result.
 
-| what has changed                 | the run computes the same     | it computes something else          |
-|----------------------------------|-------------------------------|-------------------------------------|
-| the config, a module or a file   | the record takes the new code | refused                             |
-| nothing that a record holds      | nothing to do                 | announced, recorded with its step   |
-| only versions                    | nothing to do                 | the record takes the new fingerprint|
-
-An experiment of `jd.train` has no config, so the second row applies. A sweep rejects a change in that row
-too, because it compares runs with each other.
+`field_classes.py` has the classes of the fields, and `policies.py` those of the parts of a fingerprint. A
+finished run and the run of a sweep reject every change of the result. Any other run rejects one that comes
+from an option or an edit of its config, and continues with a warning if it comes from a script or from
+something that no record holds, such as an environment variable.
 """
 
-import itertools
-import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
-
-import jax
-import numpy as np
+from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.checks.task import Checked, check_start
+from jaxdist.run.checks.evaluations import directions
+from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.experiment import initializer, trainer_of
-from jaxdist.run.identity import fingerprint
-from jaxdist.run.identity.fingerprint import UNTRACED, Fingerprint
-from jaxdist.run.identity.policies import LONGER, UPGRADED, allows, differences
-from jaxdist.run.record import config_diff, extend_run, provenance, run_folder
-from jaxdist.run.record.run_folder import CHANGES, FINGERPRINT, Record
+from jaxdist.run.identity import changed_computation, fingerprint
+from jaxdist.run.identity.changed_computation import Comparison
+from jaxdist.run.identity.changed_settings import Change, describe_changes, find_changes
+from jaxdist.run.identity.existing_run import suggest_fixes
+from jaxdist.run.identity.field_classes import (
+    ADJUSTABLE,
+    EXECUTION,
+    LENGTH,
+    MONITORING,
+    RESULT,
+    describe_fields,
+)
+from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, UNTRACED, Fingerprint
+from jaxdist.run.identity.policies import UNFINISHED, UPGRADED, allows
+from jaxdist.run.record import config_diff, provenance, run_folder
+from jaxdist.run.record.run_folder import (
+    ADJUSTMENTS,
+    CHANGES,
+    EXTENDED,
+    FIELDS,
+    FINGERPRINT,
+    Record,
+)
 from jaxdist.storage import retries
-from jaxdist.storage.metric_records import stream_metrics
 
-REPEATED_STEPS, MOST_REPEATED_STEPS = 20, 500
 RESHARDED = "the initial parameters cannot be compared, because they are sharded differently now"
 
 
-class Verdict(NamedTuple):
-    """The result of comparing an experiment with the record of a run.
+@dataclass
+class Differences:
+    """How an experiment differs from the run in a folder.
 
     Attributes:
       fingerprint: the fingerprint of the experiment; None if the record keeps its own.
-      changed: the parts that the experiment computes differently from the run; empty if there are none.
-      has_new_code: whether the config or its modules were edited, and compute the same.
-      is_resharded: see `RESHARDED`.
+      harmless: the changed fields and options that leave the result as it is, or only change the length.
+      of_result: describes each change of the result.
+      of_length: describes what has changed with the number of steps, such as a schedule.
+      doubts: warnings of what may have changed.
+      notes: says what cannot be compared.
+      has_new_code: whether the config or its modules were edited.
+      hyperparameters: the new values of injected hyperparameters, by their paths in the state.
     """
 
     fingerprint: Fingerprint | None = None
-    changed: str = ""
+    harmless: list[Change] = field(default_factory=list)
+    of_result: list[str] = field(default_factory=list)
+    of_length: str = ""
+    doubts: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
     has_new_code: bool = False
-    is_resharded: bool = False
+    hyperparameters: dict[str, float] = field(default_factory=dict)
+
+    def describe_result(self) -> str:
+        """Why the result is not that of an uninterrupted run of the experiment; empty if it is."""
+        return "; ".join(filter(None, [*self.of_result, self.of_length]))
 
 
 def compare_in_all_processes(
-    config: Config, folder: Path, record: Record, checked: Checked, *, has_begun: bool
-) -> Verdict:
+    config: Config,
+    folder: Path,
+    record: Record,
+    checked: Checked,
+    *,
+    has_begun: bool,
+    is_finished: Callable[[], bool],
+) -> Differences:
     """Runs `compare_with_record` in process 0, which alone has the record; all processes raise its error."""
     with barriers.refusing_together("fingerprint"):
-        if not coordinator.is_first() or is_unchanged_restart(config, record):
-            return Verdict()
-        now = fingerprint.of(config, checked)
-        return compare_with_record(config, folder, record, now, has_begun=has_begun)
+        if not coordinator.is_first() or is_unchanged_restart(config, folder, record):
+            return Differences()
+        return compare_with_record(
+            config, folder, record, checked, has_begun=has_begun, is_finished=is_finished
+        )
 
 
-def is_unchanged_restart(config: Config, record: Record) -> bool:
-    """Whether a launcher has restarted the same code, which the first attempt has already compared."""
-    is_recorded = FINGERPRINT in record and bool(config.source)
-    return is_recorded and retries.is_restarted() and not _edits(config, record)
-
-
-def fingerprint_of(config: Config) -> Fingerprint:
-    """The fingerprint of a config whose task has not been checked yet."""
-    made = config.experiment
-    return fingerprint.of(config, check_start(made.task, trainer_of(made), seed=made.seed))
+def is_unchanged_restart(config: Config, folder: Path, record: Record) -> bool:
+    """Whether a launcher has restarted the same command, which the first attempt has already compared."""
+    if not (FINGERPRINT in record and config.source and retries.is_restarted()):
+        return False
+    return not _find_edits(config, record) and not find_changes(config, folder, record)
 
 
 def compare_with_record(
     config: Config,
     folder: Path,
     record: Record,
-    now: Fingerprint,
+    checked: Checked,
     *,
-    has_begun: bool = True,
+    has_begun: bool,
+    is_finished: Callable[[], bool],
     is_swept: bool = False,
-) -> Verdict:
-    """Compares an experiment with the record of a run, which `checked_record` has accepted.
+) -> Differences:
+    """Compares an experiment with a record that `read_matching_record` has returned.
 
     Args:
       record: the record of the run; empty if the run is new.
-      now: the fingerprint of the experiment.
       has_begun: whether the run has a checkpoint.
+      is_finished: returns whether the run would take no further step with this experiment.
       is_swept: whether the run belongs to a sweep.
 
     Raises:
-      Refused: see the table above.
+      Refused: see the top of this file.
     """
-    edits, then = _edits(config, record), record.get(FINGERPRINT)
-    if not isinstance(then, Mapping):  # The run is new, or an earlier release has recorded it.
-        return Verdict(None if edits else now)
+    new = fingerprint.of(config, checked)
+    differences = Differences(new)
+    if UNTRACED in new:
+        differences.doubts.append(
+            "changes to the training step cannot be detected, because its fingerprint fails with "
+            f"{new[UNTRACED]}"
+        )
+    if not record:
+        return differences
+
+    edits = _find_edits(config, record)
+    changes = find_changes(config, folder, record)
+    _sort_fields(differences, changes, checked)
     is_same_text = config_diff.same_source(record["source"], config.source)
-    if not has_begun and is_same_text:
-        return Verdict(now, has_new_code=bool(edits))
-    is_upgraded = then.get("versions") != now["versions"]
-    # With fsdp the initial parameters are traced, and without it they are sampled.
-    is_resharded = not is_upgraded and type(then.get("parameters")) is not type(now["parameters"])
-    if is_resharded and (edits or is_swept):
-        cure = (
-            "keep the sharding of this sweep"
-            if is_swept
-            else "resume once with only one of the two changes"
+    if not has_begun and is_same_text and all(change.field for change in changes):
+        return Differences(new, harmless=changes, has_new_code=bool(edits))
+
+    if isinstance(record.get(FINGERPRINT), Mapping):
+        differences.has_new_code = bool(edits)
+        comparison = changed_computation.compare_fingerprints(
+            config, folder, record, checked, new, changes
         )
-        edited = f", and the code has changed ({edits[0]})" if edits else ""
-        raise Refused(f"{folder}: {RESHARDED}{edited}; {cure}, or choose another folder")
-    parts = differences("fingerprint", then, now)
-    parts = [x for x in parts if not (is_resharded and x == "parameters")]
-    is_longer = extend_run.recorded_steps(record, config.keywords)
-    of_steps = [x for x in parts if is_longer and allows("fingerprint", x, LONGER)]
-    if edits and is_upgraded and config.experiment.joint is not None:
-        # A site cannot repeat its losses alone. The shared folder compares its model and its optimizers.
-        return Verdict(now, f"the versions and the code ({edits[0]})", has_new_code=True)
-    if edits:
-        _check_edits(config, folder, record, now, edits, is_swept=is_swept)
-        parts = of_steps
-    if is_upgraded:
-        # Two versions may trace to different jaxprs. Without source code to compare, the constants are the
-        # better evidence.
-        is_same = (config.source and not is_longer) or then.get("constants") == now["constants"]
-        parts = [] if is_same else [x for x in parts if x == "step"]
-    parts = _repeatable(config, parts, now)
-    if is_swept and not is_upgraded and (left := [x for x in parts if x not in of_steps]):
-        raise Refused(_refusal(folder, fingerprint.described(left, then, now), is_swept=True))
-    return Verdict(now, fingerprint.described(parts, then, now), bool(edits), is_resharded)
-
-
-def renewed_fields(
-    verdict: Verdict, config: Config, record: Record, *, begin: int, is_over: bool
-) -> dict[str, Any]:
-    """The fields of a record that change when its run resumes from step `begin`."""
-    if verdict.fingerprint is None or (verdict.changed and is_over):
-        return {}
-    new: dict[str, Any] = {FINGERPRINT: verdict.fingerprint}
-    if verdict.has_new_code:
-        new |= config_file.record_fields(config)
-    if verdict.changed:
-        change = {"step": begin, "changed": verdict.changed}
-        new[CHANGES] = [*run_folder.recorded_changes(record), change]
-    return {name: value for name, value in new.items() if record.get(name) != value}
-
-
-def may_predict_otherwise(verdict: Verdict, config: Config, record: Record) -> bool:
-    """Whether a run's fingerprint is unchanged, but its `predict` or its metadata may have been edited."""
-    is_edited = verdict.has_new_code or not config.source
-    return is_edited and FINGERPRINT in record and not verdict.changed
-
-
-def announcements(verdict: Verdict, *, begin: int, is_over: bool) -> Iterator[str]:
-    """Tells the user what has changed, and what cannot be compared."""
-    if why := (verdict.fingerprint or {}).get(UNTRACED):
-        yield f"changes to the training step cannot be detected, because its fingerprint fails with {why}"
-    if verdict.is_resharded:
-        yield f"{RESHARDED}; the run keeps the weights of its checkpoint, also the frozen ones"
-    if verdict.changed and is_over:
-        yield (
-            f"changed since this run was trained: {verdict.changed}. Its results date from before that; to "
-            "train the changed experiment, choose another folder, or write more steps"
+        _check_resharding(differences, comparison, folder, edits, is_swept=is_swept)
+        _sort_parts(differences, comparison, config, folder, record, changes, is_swept=is_swept)
+        files = [edit for edit in edits if edit.startswith("file ")]
+        if files and "examples" not in new and "data" not in new:
+            differences.doubts.append(
+                f"{files[0]}; the run is kept, because its first batch is the same, but later batches "
+                "cannot be compared"
+            )
+    elif edits:  # The run is older than fingerprints, and gets none from other code than its own.
+        differences.fingerprint = None
+        differences.doubts.append(f"the results so far may be those of other code: {edits[0]}")
+    elif any(change.field_class is LENGTH for change in changes):
+        differences.notes.append(
+            "a schedule that depends on the steps jumps where the run is extended"
         )
-    elif verdict.changed:
-        yield f"changed after step {begin}, as recorded in {run_folder.RECORD}: {verdict.changed}"
+
+    if is_swept and differences.of_result:
+        raise _make_error(config, folder, differences.describe_result(), is_swept=True)
+    if differences.describe_result() and is_finished():
+        raise Refused(
+            f"{folder} holds a finished run of another experiment ({differences.describe_result()}): "
+            f"{suggest_fixes(config, folder)}"
+        )
+    return differences
 
 
-def _edits(config: Config, record: Record) -> list[str]:
-    now = {"source": config.source, "modules": config.modules}
-    return provenance.edits(record, now) if record else []
+def _sort_fields(differences: Differences, changes: list[Change], checked: Checked) -> None:
+    """Enters the changed fields by their classes."""
+    for change in changes:
+        reason = ""
+        if change.field == "execution.accumulate":
+            reason = fingerprint.explain_microbatch_effect(checked)
+        if reason:
+            differences.of_result.append(f"{describe_changes([change])}, and {reason}")
+        elif change.field_class in (ADJUSTABLE, RESULT):
+            differences.of_result.append(describe_changes([change]))
+        elif change.field:
+            differences.harmless.append(change)
 
 
-def _check_edits(
-    config: Config,
+def _check_resharding(
+    differences: Differences,
+    comparison: Comparison,
     folder: Path,
-    record: Record,
-    now: Fingerprint,
     edits: list[str],
     *,
     is_swept: bool,
 ) -> None:
-    """Rejects edited code unless it computes what the run has computed."""
-    then, steps = record[FINGERPRINT], record.get("steps")
-    if type(steps) is int and config.experiment.steps < steps:
-        raise Refused(
-            f"--workdir {folder} holds a longer run, of {steps} steps: write {steps} steps or more, or "
-            "choose another folder"
-        )
-    parts = differences("fingerprint", then, now)
-    if parts and (earlier := extend_run.recorded_steps(record, config.keywords)):
-        # A schedule may depend on the number of steps, which the edit has not changed.
-        config = _read_again(config, steps=earlier)
-        now = fingerprint_of(config) if jax.process_count() == 1 else now
-        parts = differences("fingerprint", then, now)
-    parts = _repeatable(config, parts, now)
-    if "step" in then and "step" in now and not parts:
+    """Rejects another sharding where it could hide a change of the initial parameters."""
+    if not comparison.is_resharded or comparison.is_upgraded:
         return
-    is_upgraded = then.get("versions") != now["versions"]
-    has_same_numbers = then.get("numbers") == now["numbers"]
-    if is_upgraded and has_same_numbers and all(allows("fingerprint", x, UPGRADED) for x in parts):
-        # Another JAX traces the same step to other equations, with the same constants and results.
-        is_alike = {*parts} <= {"step"} and then.get("constants") == now["constants"]
-        if is_alike and not record.get("init_from") and _repeats_losses(config, folder):
-            return
+    if edits:
+        raise Refused(
+            f"{folder}: {RESHARDED}, and the code has changed ({edits[0]}); resume once with only one of the "
+            "two changes, or choose another folder"
+        )
+    if is_swept:
+        raise Refused(
+            f"{folder}: {RESHARDED}; keep the sharding of this sweep, or choose another folder"
+        )
+    differences.notes.append(
+        f"{RESHARDED}; the run keeps the weights of its checkpoint, also the frozen ones"
+    )
+
+
+def _sort_parts(
+    differences: Differences,
+    comparison: Comparison,
+    config: Config,
+    folder: Path,
+    record: Record,
+    changes: list[Change],
+    *,
+    is_swept: bool,
+) -> None:
+    """Enters or rejects the differing parts of a fingerprint, and the options that set no field."""
+    edits = _find_edits(config, record)
+    if edits and comparison.is_upgraded and config.experiment.joint is not None:
+        # A site cannot repeat its losses alone. The shared folder compares its model and its optimizers.
+        differences.doubts.append(f"the versions and the code have changed ({edits[0]})")
+        edits = []
+    options = [change for change in changes if not change.field]
+    are_explained = len(options) <= _count_explanations(changes, comparison)
+    of_length = []
+    if are_explained:
+        of_length = changed_computation.find_parts_of_length(
+            config, folder, record, comparison, changes, is_edited=bool(edits)
+        )
+
+    parts = comparison.parts
+    is_suspect = bool(edits) or not are_explained
+    if comparison.is_upgraded and is_suspect:
+        if _is_only_upgraded(comparison, config, folder, record, edits):
+            parts = []
+        of_length = []
+    elif comparison.is_upgraded:
+        trusts_step = bool(config.source) and not of_length
+        parts, doubtful = changed_computation.split_parts_after_upgrade(
+            comparison, trusts_step=trusts_step
+        )
+        if options:  # An option is the likelier cause.
+            parts += doubtful
+        elif doubtful:
+            differences.doubts.append(
+                f"the run differs from this experiment in {comparison.describe(doubtful)}, either because "
+                "of a change of yours or because the versions have changed"
+            )
+    of_length = [part for part in of_length if part in parts]
+    parts = [part for part in parts if part not in of_length]
+
+    # Other evaluations leave the model as it is, unless they decide when to stop.
+    of_model = [
+        x for x in parts if config.stop is not None or not allows("fingerprint", x, UNFINISHED)
+    ]
+    is_traced = "step" in comparison.old and "step" in comparison.new
+    causes = [change for change in changes if config.source and _may_cause_difference(change)]
+    if (of_model and (edits or causes)) or (is_suspect and not is_traced):
+        what = comparison.describe(parts) or "the training step cannot be compared"
+        reasons = filter(None, [describe_changes(causes), what, *edits[:1]])
+        raise _make_error(config, folder, "; ".join(reasons), is_swept=is_swept)
+
+    if not are_explained:
+        differences.of_result.append(
+            f"{describe_changes(options)}, with an effect that jaxdist cannot see"
+        )
+    elif parts and options:
+        differences.of_result.append(describe_changes(options))
+    else:
+        differences.harmless += options
+    if parts:
+        differences.of_result.append(comparison.describe(parts))
+    if of_length:
+        lengths = describe_changes(change for change in changes if change.field_class is LENGTH)
+        differences.of_length = f"{comparison.describe(of_length)}, while {lengths}"
+    if comparison.has_other_remat and not options and not comparison.is_upgraded:
+        differences.notes.append(
+            "activation checkpointing has changed, which leaves the result as it is"
+        )
+    if HYPERPARAMETERS in comparison.parts:
+        differences.hyperparameters = fingerprint.find_new_hyperparameters(
+            comparison.old, comparison.new
+        )
+
+
+def _count_explanations(changes: list[Change], comparison: Comparison) -> int:
+    """Counts the visible effects for which no option has been found, such as the steps of `--epochs`.
+
+    A fingerprint does not see everything. So an option is harmless only if there is an effect that explains
+    it, and not merely because it seems to have none.
+    """
+    matched_values = [(x.old, x.new) for x in changes if x.field and x.option]
+    unmatched = [x for x in changes if not x.option and (x.old, x.new) not in matched_values]
+    # The sharding follows from the mesh axes, and intervals often follow from the steps.
+    unmatched = [x for x in unmatched if x.field != "execution.sharding"]
+    classes = {change.field_class for change in unmatched}
+    if any(change.field_class is LENGTH for change in changes):
+        classes.discard(MONITORING)
+    has_other_evaluations = any(allows("fingerprint", x, UNFINISHED) for x in comparison.parts)
+    if comparison.is_upgraded:  # Digests of programs then differ by themselves.
+        return len(classes)
+    return len(classes) + comparison.has_other_remat + has_other_evaluations
+
+
+def _may_cause_difference(change: Change) -> bool:
+    """Whether an option is to blame if the computation differs, as `--accumulate` is for a larger batch.
+
+    The length, the sharding, the sites and the privacy budget have always been free to change along with
+    something that no record holds.
+    """
+    if not change.option or change.field.startswith(("joint.", "privacy.", "execution.fsdp")):
+        return False
+    return change.field_class is not LENGTH
+
+
+def _is_only_upgraded(
+    comparison: Comparison, config: Config, folder: Path, record: Record, edits: list[str]
+) -> bool:
+    """Whether an upgrade explains all differing parts. Rejects an edit if that remains open."""
+    has_same_numbers = comparison.old.get("numbers") == comparison.new["numbers"]
+    may_be_upgrade = all(allows("fingerprint", part, UPGRADED) for part in comparison.parts)
+    if not (comparison.parts and has_same_numbers and may_be_upgrade):
+        return False
+    if changed_computation.is_same_after_upgrade(config, folder, record, comparison):
+        return True
+    if edits:
         raise Refused(
             f"--workdir {folder} holds a run of other versions or devices whose code has changed since then "
             f"({edits[0]}), and may compute something else now: repeat the command once with the earlier "
             f"code (see {run_folder.SOURCE} in that folder) and edit it then, or choose another folder"
         )
-    what = fingerprint.described(parts, then, now) or "the training step cannot be compared"
-    raise Refused(_refusal(folder, f"{what}; {edits[0]}", is_swept=is_swept))
+    return False
 
 
-def _repeats_losses(config: Config, folder: Path) -> bool:
-    """Whether the first two periods of an experiment reproduce the recorded losses of a run."""
-    experiment, count = config.experiment, REPEATED_STEPS
-    if synchronization := experiment.algorithm.synchronization:
-        count = min(count + 2 * synchronization.period, MOST_REPEATED_STEPS)
-    lines = itertools.takewhile(lambda line: line["step"] <= count, stream_metrics(folder))
-    losses = {line["step"]: line.get("loss", math.nan) for line in lines}
-    if not losses or jax.process_count() > 1:
-        return False
-    trainer = trainer_of(experiment)
-    state = trainer.init(initializer(experiment))
-    for step in range(max(losses)):
-        state, metrics = trainer.step(state, experiment.task.stream.batch(step))
-        each, active = jax.device_get((metrics["workers"]["loss"], metrics.get("active", True)))
-        loss = float(np.mean(each, dtype=np.float64, where=active)) if np.any(active) else None
-        if loss is not None and not math.isclose(loss, losses.get(step + 1, loss), rel_tol=1e-4):
-            return False
-    return True
+def _find_edits(config: Config, record: Record) -> list[str]:
+    return provenance.edits(record, {"source": config.source, "modules": config.modules})
 
 
-def _read_again(config: Config, **keywords: Any) -> Config:
-    """Reads the config with other options, except with several processes, where that could deadlock."""
-    if config.path is None or jax.process_count() > 1:
-        return config
-    return config_file.read(
-        str(config.path), config.arguments, keywords={**config.keywords, **keywords}
-    )
+def _make_error(config: Config, folder: Path, changed: str, *, is_swept: bool) -> Refused:
+    fixes = suggest_fixes(config, folder)
+    if is_swept:
+        overwrite = "--resume overwrite" if config.source else 'resume="overwrite"'
+        fixes = (
+            f"choose another folder, or train the changed runs of this sweep again with {overwrite}"
+        )
+    return Refused(f"{folder} holds another experiment ({changed}): undo the change, {fixes}")
 
 
-def _repeatable(config: Config, parts: list[str], now: Fingerprint) -> list[str]:
-    """Drops a difference in the initial parameters if they are unseeded, and so differ at every start."""
-    if parts != ["parameters"] or jax.process_count() > 1:
-        return parts
-    again = fingerprint_of(_read_again(config))
-    return [] if differences("fingerprint", now, again) == parts else parts
+def renew_fields(
+    differences: Differences, config: Config, record: Record, *, step: int, is_finished: bool
+) -> dict[str, Any]:
+    """The fields of a record that change when its run resumes from a step."""
+    if (
+        is_finished
+        and (differences.harmless or differences.doubts)
+        and not differences.has_new_code
+    ):
+        return {}  # The record says how the run was trained.
+    fields: dict[str, Any] = {FIELDS: describe_fields(config.experiment)}
+    if differences.fingerprint is not None:
+        fields[FINGERPRINT] = differences.fingerprint
 
-
-def _refusal(folder: Path, changed: str, *, is_swept: bool) -> str:
-    cure = (
-        "to add runs to that sweep, write only their values after --set; to train all from scratch, choose "
-        "another folder"
-        if is_swept
-        else f"undo the change (the config was {run_folder.SOURCE} in that folder), or start a new run from "
-        f"its checkpoint: --workdir NEW --init-from {folder}"
-    )
-    return f"{folder} holds a run whose experiment has changed since it was trained ({changed}): {cure}"
+    changed = differences.describe_result()
+    if differences.has_new_code or differences.harmless or changed:
+        fields |= config_file.record_fields(config)
+        fields["better"] = directions(config.experiment.task.evaluations)
+        if not differences.has_new_code:
+            del fields["modules"]
+    if step and changed:
+        entry: dict[str, Any] = {"step": step, "changed": changed}
+        if differences.hyperparameters:
+            entry[HYPERPARAMETERS] = differences.hyperparameters
+        fields[CHANGES] = [*run_folder.recorded_changes(record), entry]
+    if step and differences.harmless:
+        options = [
+            x.option for x in differences.harmless if x.field_class in (MONITORING, EXECUTION, None)
+        ]
+        entry = {
+            "step": step,
+            "changed": describe_changes(differences.harmless),
+            "options": [option for option in options if option],
+        }
+        fields[ADJUSTMENTS] = [*run_folder.recorded_changes(record, ADJUSTMENTS), entry]
+    for change in differences.harmless:
+        if change.field_class is LENGTH and change.old < change.new:
+            fields[EXTENDED] = [*record.get(EXTENDED, ()), change.old]
+    return {name: value for name, value in fields.items() if record.get(name) != value}

@@ -1,6 +1,6 @@
 """The fingerprint of what a run computes: its step, initial parameters, first batch and evaluations.
 
-It is the same on any number of devices and processes. Making it compiles nothing, and loads no batch
+It is the same on any number of devices and processes. Making it compiles no step, and loads no batch
 that the checks of a task have not loaded.
 """
 
@@ -15,25 +15,33 @@ import numpy as np
 from jax import lax
 
 from jaxdist import compat
-from jaxdist.adapter.split_model import split
+from jaxdist.adapter.split_model import entries_of, split
+from jaxdist.adapter.structure import Role
 from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program
 from jaxdist.execution.execute import loss_for
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import TracedParams
+from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
+from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.traversal import equations
 from jaxdist.keys import is_key
+from jaxdist.result_warnings import ignore_warnings
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity.hyperparameters import compute_initial_values
 from jaxdist.run.identity.policies import policy_of
 from jaxdist.run.record import digests, run_folder
+from jaxdist.run.record.as_json import as_json
 from jaxdist.tasks import evaluation as evaluations_of
 
 Fingerprint = dict[str, Any]
 
 UNTRACED = "untraced"  # The field that says why there is no digest of the step.
+HYPERPARAMETERS = "hyperparameters"  # The field with those of `optax.inject_hyperparams`.
 FORMAT = 5  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # elements sampled from each parameter, and indices from each shard
@@ -41,7 +49,8 @@ SAMPLED = 256  # elements sampled from each parameter, and indices from each sha
 
 def of(config: Config, checked: Checked) -> Fingerprint:
     """The fingerprint of an experiment, as JSON; `checked` is the result of `check_start`."""
-    experiment, has_all, constants = config.experiment, checked.has_all, set()
+    experiment = config.experiment
+    has_all = checked.has_all
     stream = experiment.task.stream
     made: Fingerprint = {
         "versions": versions(),
@@ -69,14 +78,21 @@ def of(config: Config, checked: Checked) -> Fingerprint:
             n: (x.batch, _examples(evaluations[n].batches)) for n, x in checked.evaluations.items()
         }
         made["evaluation_data"] = _of_tree(data)
+    return made | trace_step(experiment, checked)
+
+
+def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
+    """The parts of a fingerprint that describe the step, the initial state and the readout."""
+    constants: set[float | str] = set()
     try:
         with contextlib.chdir("."):
-            made |= _of_step(checked, constants)
+            # A site may seed the noise of its optimizer with a new secret at each start.
+            parts = _of_step(checked, constants, compares_keys=experiment.joint is None)
     except Exception as error:  # If the real step fails too, the run's own checks explain it.
-        made[UNTRACED] = f"{type(error).__name__}: {error}".splitlines()[0][:200]
+        parts = {UNTRACED: f"{type(error).__name__}: {error}".splitlines()[0][:200]}
     numbers = sorted(x for x in constants if isinstance(x, float))
     every = digests.of_texts(sorted(map(str, constants)))
-    return {**made, "numbers": numbers[:MOST_NUMBERS], "constants": every}
+    return {**parts, "numbers": numbers[:MOST_NUMBERS], "constants": every}
 
 
 def versions() -> dict[str, Any]:
@@ -90,6 +106,8 @@ def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any])
     >>> described(["step", "batch"], {"numbers": [0.1, 1.0]}, {"numbers": [0.001, 1.0]})
     'the training step (0.1 then, 0.001 now) and the first batch'
     """
+    if HYPERPARAMETERS in parts or "step" in parts:  # These say more than that the state differs.
+        parts = [part for part in parts if part != "initial_state"]
     names = {policy_of("fingerprint", part).label: "" for part in parts}
     old, new = ({*each.get("numbers", ())} for each in (then, now))
     lists = [
@@ -99,10 +117,40 @@ def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any])
     ]
     if "step" in parts and lists:
         names[policy_of("fingerprint", "step").label] = f" ({', '.join(lists)})"
+    values = [
+        f"{path.rpartition('/')[2]} was {then[HYPERPARAMETERS][path]:g} and is {value:g}"
+        for path, value in find_new_hyperparameters(then, now).items()
+        if path in then.get(HYPERPARAMETERS, ())
+    ]
+    if HYPERPARAMETERS in parts and values:
+        names[policy_of("fingerprint", HYPERPARAMETERS).label] = (
+            f" ({', '.join(dict.fromkeys(values))})"
+        )
     return " and ".join(name + detail for name, detail in names.items())
 
 
-def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:
+def find_new_hyperparameters(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, float]:
+    """The injected hyperparameters of a new fingerprint that differ from those of an old one."""
+    old_values = old.get(HYPERPARAMETERS, {})
+    new_values = new.get(HYPERPARAMETERS, {})
+    return {path: value for path, value in new_values.items() if old_values.get(path) != value}
+
+
+def explain_microbatch_effect(checked: Checked) -> str:
+    """Why the number of microbatches affects the result of a task; empty if no reason shows in its loss."""
+    trainer = checked.trainer
+    if trainer.spec.loss.is_private:  # Its loss sees one example at a time.
+        return ""
+    rows = worker_traces.without_axes(checked.batch, 1)
+    loss = worker_traces.loss_trace(trainer.spec, trainer.mesh, checked.params, rows)
+    if "random_bits" in map(name_of, equations(loss.program)):
+        return "the loss draws other random numbers in each microbatch"
+    if any(entry.role is Role.MUTABLE for entry, _ in entries_of(checked.params)):
+        return "the statistics of the model are computed for each microbatch"
+    return ""
+
+
+def _of_step(checked: Checked, constants: set[float | str], *, compares_keys: bool) -> Fingerprint:
     """Computes the digests of the step and the readout, reusing the run's own trace of the loss."""
     trainer, rows = checked.trainer, worker_traces.without_axes(checked.batch, 1)
     given = trainer.spec, trainer.mesh, checked.params, rows
@@ -111,17 +159,39 @@ def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:
     if has_custom_derivative(loss.program) is Answer.YES:
         programs.append(worker_traces.gradient_trace(*given))
     made: Fingerprint = {}
+    trace = partial(_trace_with_stand_in, loss.result, checked, compares_keys=compares_keys)
     try:
-        step, readout = _trace_with_stand_in(loss.result, checked, devices=1)
+        step, others = trace(devices=1)
     except Exception:  # Some operations cannot be mapped over the workers of a device.
-        step, readout = _trace_with_stand_in(loss.result, checked, devices=trainer.workers)
+        step, others = trace(devices=trainer.workers)
         made["versions"] = {**versions(), "devices": jax.device_count()}
     parts = [digests.of_program(x, constants) for x in (*programs, step)]
-    return {**made, "step": digests.of_texts(parts), "readout": digests.of_program(readout)}
+    return {
+        **made,
+        **others,
+        "step": digests.of_texts(parts),
+        # Activation checkpointing changes the jaxpr of a gradient, but not the digest of the loss.
+        "forward": digests.of_texts([parts[0], parts[-1]]),
+        "remat": _describe_remat(loss.program),
+    }
 
 
-def _trace_with_stand_in(result: Any, checked: Checked, *, devices: int) -> tuple[Any, Any]:
-    """Traces the step and the readout with a dummy loss whose outputs have the shapes of `result`."""
+def _describe_remat(loss: ClosedJaxpr) -> str:
+    """A digest of the policies of all calls of `jax.checkpoint` in a loss; empty if it has none."""
+    policies = [x.params["policy"] for x in equations(loss) if name_of(x) == "remat2"]
+    if not policies:
+        return ""
+    return digests.of_texts((as_json(policy), digests.of_function(policy)) for policy in policies)
+
+
+def _trace_with_stand_in(
+    result: Any, checked: Checked, *, devices: int, compares_keys: bool
+) -> tuple[ClosedJaxpr, Fingerprint]:
+    """Traces the step with a dummy loss whose outputs have the shapes of `result`.
+
+    Returns:
+      The step, and the parts of the fingerprint for the readout and the initial state.
+    """
 
     def stand_in(*arguments: Any) -> Any:
         leaves = (jax.random.key_data(x) if is_key(x) else x for x in jax.tree.leaves(arguments))
@@ -137,14 +207,26 @@ def _trace_with_stand_in(result: Any, checked: Checked, *, devices: int) -> tupl
     spec = spec._replace(
         loss=loss_for(stand_in, how), alone=spec.workers == mesh.size, execution=how
     )
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # the run's own trainer emits them
+    with ignore_warnings():  # The run's own trainer issues them.
         warnings.filterwarnings("default", compat.WARNING)  # these are emitted only once
         made = program.build(spec, mesh)
         state = program.abstract_state(spec, mesh, checked.params, ())
         step = made.step.trace(state, worker_traces.without_axes(checked.batch, 0))
         read = jax.make_jaxpr(lambda state: (made.readout(state), made.evaluated_at(state)))
-        return step.jaxpr, read(state)
+
+        def init_leaves(params: Any) -> list[jax.Array]:
+            leaves = jax.tree.leaves(made.start((), params))
+            return [x for x in leaves if compares_keys or not (is_key(x) or x.dtype == np.uint32)]
+
+        params = worker_traces.without_axes(checked.params, 0)
+        # Only process 0 makes a fingerprint, so it can compute only on a device of its own.
+        own_mesh = state_sharding.default_mesh(spec.workers, jax.local_devices()[:1])
+        init = partial(program.build(spec, own_mesh).start, ())
+        return step.jaxpr, {
+            "readout": digests.of_program(read(state)),
+            "initial_state": digests.of_program(jax.make_jaxpr(init_leaves)(params)),
+            HYPERPARAMETERS: compute_initial_values(init, params, state),
+        }
 
 
 def _of_parameters(experiment: Experiment, initial: Any) -> str | list[float]:

@@ -116,6 +116,11 @@ def data_fingerprint(stream: Any) -> str:
     )
 
 
+def is_hash_of_whole_batch(digest: Any, stream: Any) -> bool:
+    """Whether a recorded hash is that of all rows of the first batch, as of a stream without `workers=`."""
+    return not isinstance(stream, ProcessLocal) and digest == fingerprint(stream.batch(0))
+
+
 def fingerprint(batch: Any) -> str:
     """A short hash of the names, dtypes, shapes and values of a batch.
 

@@ -12,14 +12,14 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 Identity = Mapping[str, Any]
-# Resumed runs and sweeps compare their options, and then their fingerprints.
-Kind = Literal["options", "fingerprint", "processes", "sites"]
+Kind = Literal["fingerprint", "processes", "sites"]
 
 # The circumstances in which a fact may differ.
 LONGER = "the run has more steps, on which a schedule may depend"
 UPGRADED = "the versions of Python or of the libraries have changed"
 MEMBER = "the site belongs to the training already"
-PASSED_ON = "the option sets the field of the experiment that has its name"
+UNFINISHED = "the run will take further steps, and is then evaluated again"
+UNSEEDED = "the values differ at every start, because they have no seed"
 
 # Names of the facts of sites. The first three are prefixes.
 NUMBERS, FORMULA = "numbers in the optimizers", "another formula or hyperparameter in the "
@@ -66,39 +66,23 @@ def _other_projections(then: Any, now: Any) -> bool:
     return then != now
 
 
-def _without_fsdp(execution: Any) -> Any:
-    if not isinstance(execution, dict) or not isinstance(execution.get("model_axes"), list):
-        return execution
-    return execution | {"model_axes": [x for x in execution["model_axes"] if x[0] != "fsdp"]}
-
-
-_ADJUSTABLE = "steps", "fsdp", "folder", "key_file", "quorum", "min_sites", "initial_sites"
-_TIMING = "deadline_seconds", "round_seconds", "wait_for_restart"
-_BUDGET = "epsilon", "total_epsilon", "ledger"  # The ledger keeps count across a change.
 _START = Policy("begins with other parameters", differs=partial(other_sketches, tolerance=1e-2))
 
 # The first pattern that matches a name applies. Differences are reported in this order.
 POLICIES: dict[Kind, dict[str, Policy]] = {
-    "options": {
-        **dict.fromkeys(
-            _ADJUSTABLE + _TIMING + _BUDGET, Policy(may_differ=(PASSED_ON,), is_required=True)
-        ),
-        "execution": Policy(
-            differs=lambda a, b: _without_fsdp(a) != _without_fsdp(b), is_required=True
-        ),
-        "*": Policy(is_required=True),
-    },
     "fingerprint": {
         "step": Policy("the training step", (UPGRADED, LONGER)),
         "readout": Policy("the readout", (UPGRADED,)),
-        "parameters": Policy("the initial parameters", differs=_other_projections),
+        "parameters": Policy("the initial parameters", (UNSEEDED,), _other_projections),
+        "initial_state": Policy("the initial state of the optimizer", (UPGRADED, LONGER, UNSEEDED)),
+        "hyperparameters": Policy("the injected hyperparameters", (LONGER,)),
         "batch*": Policy("the first batch"),
         "examples": Policy("the training data"),
         "data": Policy("the training data"),
         "stream": Policy("the code of the stream", (UPGRADED, LONGER)),
         "stop": Policy("the stopping criterion", (UPGRADED, LONGER)),
-        "evaluations": Policy("the evaluations", (UPGRADED,)),
-        "evaluation_data": Policy("the data of the evaluations"),
+        "evaluations": Policy("the evaluations", (UPGRADED, UNFINISHED)),
+        "evaluation_data": Policy("the data of the evaluations", (UNFINISHED,)),
         "*": Policy(differs=None),  # Versions and constants only explain a difference.
     },
     "processes": {"*": Policy(is_required=True)},

@@ -17,7 +17,7 @@ from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run import site_experiment
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import fingerprint, sites
 from jaxdist.run.identity.policies import (
@@ -92,8 +92,8 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
         more[STOP] = [tracing, digests.of_function(run.config.stop)]
         known = sites.record(root, facts | more, key=key, is_member=agreement.belongs(root, folder))
         if begins and known.get(STOP, [""])[0] == tracing and known[STOP] != more[STOP]:
-            context.log(
-                "warning: this site has another stop= than the first one, and either may end the training"
+            warn_in_first_process(
+                "this site has another stop= than the first one, and either may end the training"
             )
         if PROBE in more:
             _compare_functions(root, known.get(PROBE), more[PROBE], context.log)
@@ -166,8 +166,8 @@ def _compare_functions(root: Path, known: Any, mine: dict[str, Any], log: Log) -
         )
         if mine["function"] == model_probe.PREDICT:
             raise Refused(f"{line}: start all sites with the same model")
-        log(
-            f"warning: {line}; unless only the losses differ, on purpose, start all sites with the same model"
+        warn_in_first_process(
+            f"{line}; unless only the losses differ, on purpose, start all sites with the same model"
         )
 
 

@@ -19,11 +19,11 @@ from jaxdist.execution.checks.arguments import check_algorithm
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, checks
 from jaxdist.joint.settings import Joint
+from jaxdist.run.context import warn_in_first_process
 from jaxdist.run.identity.policies import Identity, other_sketches
 from jaxdist.run.joint import sketches
 from jaxdist.run.record import digests
 from jaxdist.storage import paths
-from jaxdist.type_aliases import Log
 
 EXAMPLE = "jd.diloco(optax.identity(), optax.sgd(0.7, momentum=0.5), period=100)"
 
@@ -107,11 +107,11 @@ def check_folder(root: Path, step: int) -> None:
         )
 
 
-def warn_of_half_precision(params: Any, log: Log) -> None:
+def warn_of_half_precision(params: Any) -> None:
     """The outer state has the dtype of the parameters."""
     if narrow := [x.dtype for x in jax.tree.leaves(params) if x.dtype.itemsize < 4]:
-        log(
-            f"warning: the outer optimizer works in {narrow[0]}, which rounds small outer steps away; hand "
+        warn_in_first_process(
+            f"the outer optimizer works in {narrow[0]}, which rounds small outer steps away; hand "
             "over float32 master weights"
         )
 

@@ -13,7 +13,7 @@ from jaxdist.adapter import roles
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.arguments import check_count, check_period
+from jaxdist.arguments import check_count, check_period, log_of
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.features.partition import with_frozen
@@ -22,7 +22,7 @@ from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.protocol.rules import Position
 from jaxdist.joint.settings import Joint
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.joint import joint_record, loop_checks, loop_model, model_record, site_rules
 from jaxdist.run.joint.initial_model import InitialModel
 from jaxdist.run.joint.input_encoding import on_first_process
@@ -60,6 +60,7 @@ class Site:
       snapshot_periods: how often the outer state is stored in the shared folder, unless rounds are timed. A
         restart replays the messages since then.
       log: shows a message to the user, in the first process.
+      verbose: False shows no messages. A `jd.ResultWarning` is shown in any case.
 
     Attributes:
       step: the number of steps that the model has taken, including skipped ones.
@@ -73,7 +74,7 @@ class Site:
       >>> import tempfile, jax.numpy as jnp, optax, jaxdist as jd
       >>> folder = tempfile.TemporaryDirectory()
       >>> algorithm = jd.diloco(optax.identity(), optax.sgd(0.5), period=2)
-      >>> site = jd.Site(jd.Joint(folder.name, site=0, sites=1), algorithm, steps=4, log=lambda line: None)
+      >>> site = jd.Site(jd.Joint(folder.name, site=0, sites=1), algorithm, steps=4, verbose=False)
       >>> params = site.join(jnp.zeros(()))
       >>> for step in site:
       ...     params = site.sync(params + 1)
@@ -94,6 +95,7 @@ class Site:
         meaning: Mapping[str, Any] | None = None,
         snapshot_periods: int = 8,
         log: Log = print,
+        verbose: bool = True,
     ) -> None:
         steps = check_count("steps", steps)
         loop_checks.check_settings(joint, algorithm, steps)
@@ -112,6 +114,7 @@ class Site:
         self._rules = rules._replace(saves_outer=False)
         self._untrained = roles.checked(mutable, frozen, average=False)
         self._workdir = None if workdir is None else paths.folder(workdir)
+        log = log_of(None, log, verbose=verbose)
         self._log: Log = lambda line: log(line) if coordinator.is_first() else None
         self._stack = contextlib.ExitStack()
         self._state: State | None = None  # None while the site is closed.
@@ -153,7 +156,7 @@ class Site:
                     )
                 return self._continue_at(self.step, model, opt_state)
             if self._rules.is_streaming and self.step and not self.is_done:
-                self._log(
+                warn_in_first_process(
                     "this loop loses the local steps that it had not sent, at most a period of them"
                 )
             model = self._model.write(arrays, model)
@@ -249,14 +252,14 @@ class Site:
         state = loop_model.initial_state(trainer, params)
         record.write(state, self._log)
         for warning in checks.warnings_of(joint, self._algorithm):
-            self._log(warning)
+            warn_in_first_process(warning)
 
         if step and self._rules.has_feedback and workdir is None:
-            self._log(
-                "warning: the residual of error feedback is lost; to keep it, write jd.Site(..., workdir=...)"
+            warn_in_first_process(
+                "the residual of error feedback is lost; to keep it, write jd.Site(..., workdir=...)"
             )
         self._frozen = loop_checks.frozen_sketches(model, self._untrained)
-        loop_checks.warn_of_half_precision(shapes, self._log)
+        loop_checks.warn_of_half_precision(shapes)
         shared, state = joint_record.open_shared_folder(joint), with_frozen(state, {})
         self._model = loop_model.LoopModel(trainer, flat, state)
         self._initial, position = InitialModel(shared, joint.site, workdir, context), Position()
@@ -330,8 +333,8 @@ class Site:
                 opt_state, doubt = shift_schedules(opt_state, self.step, step)
             if doubt and not (self.is_done or self._has_warned):
                 self._has_warned = True
-                self._log(
-                    f"warning: the loop continues at step {step} instead of {self.step}, but any schedules "
+                warn_in_first_process(
+                    f"the loop continues at step {step} instead of {self.step}, but any schedules "
                     f"in its optimizer may not, because jd.Site {doubt}; compute them from site.step"
                 )
             self.step = step

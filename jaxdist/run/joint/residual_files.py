@@ -7,7 +7,7 @@ from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.settings import RESIDUALS
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.joint.site_arrays import SiteArrays
 
 FOLDER = snapshot_folder(0)  # Folder 1 + p has the residual of this site's slices of fragment p.
@@ -56,6 +56,6 @@ def read(arrays: SiteArrays, step: int, context: RunContext) -> None:
                     zip(stamp.parts, (x for x, _ in results), strict=True)
                 )
     except Refused:
-        context.log(
+        warn_in_first_process(
             f"error feedback begins again at zero, because step {step} has no readable residual"
         )

@@ -10,7 +10,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.joint.protocol.records import Report, Verdict
 from jaxdist.joint.settings import Joint
 from jaxdist.processes import coordinator
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record
@@ -54,12 +54,9 @@ class SharedEvaluation:
 
     def __init__(self, run: PreparedRun, joint: Joint, context: RunContext) -> None:
         self.local: dict[int, dict[str, float]] = {}
-        self._run, self._experiment, self._joint, self._log = (
-            run,
-            run.experiment,
-            joint,
-            context.log,
-        )
+        self._run = run
+        self._experiment = run.experiment
+        self._joint = joint
         self._changed_at = evaluations_changed_at(context.folder) if coordinator.is_first() else 0
         self._poolings: dict[str, Pooling] = {}
         self._layouts: dict[str, dict[str, Any]] = {}  # The shapes of the sums of each evaluation.
@@ -204,7 +201,7 @@ class SharedEvaluation:
     def _warn(self, line: str) -> None:
         if line not in self._lines:
             self._lines.add(line)
-            self._log(f"warning: {line}")
+            warn_in_first_process(line)
 
 
 class NoEvaluation:

@@ -2,36 +2,60 @@
 
 import contextlib
 from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from jaxdist.algorithms.base import State
 from jaxdist.dp_sgd.budget import Budget
-from jaxdist.joint import checks
+from jaxdist.errors import Refused
+from jaxdist.joint import agreement, checks
 from jaxdist.joint.protocol.member import Outcome
-from jaxdist.joint.settings import Joint
+from jaxdist.joint.settings import RUN_FILES, Joint
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.joint import input_encoding, joint_record, site_rules
 from jaxdist.run.joint.shared_evaluation import SharedEvaluation, pooled_names
 from jaxdist.run.joint.site_exchange import SiteExchange, site_lock
 from jaxdist.run.loop.hooks import HookResult, StopRequested
 from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.storage import paths, scratch
 from jaxdist.type_aliases import PyTree
 
 
 @contextlib.contextmanager
 def joining(
-    joint: Joint, config: Config, context: RunContext, budget: Callable[[], Budget | None]
+    joint: Joint,
+    config: Config,
+    context: RunContext,
+    budget: Callable[[], Budget | None],
+    *,
+    overwrites: bool = False,
 ) -> Iterator["SiteHook"]:
     """Locks the number of this site in the shared folder, and agrees with the others on the inputs.
 
-    `budget()` returns the privacy budget of the prepared run, if it has one.
+    `budget()` returns the privacy budget of the prepared run, if it has one. If the run `overwrites` another,
+    its files wait in a temporary folder until that one is removed.
 
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
-    with site_lock(joint, context) as locked:
-        yield SiteHook(joint, input_encoding.agree(joint, config, context), locked, budget)
+    with contextlib.ExitStack() as stack:
+        locked = stack.enter_context(site_lock(joint, context))
+        folder = context.folder
+        if overwrites:
+            input_encoding.on_first_process(context.heartbeat, partial(_check_new_training, joint))
+            folder = stack.enter_context(scratch.folder())
+        config = input_encoding.agree(joint, config, context._replace(folder=folder))
+        yield SiteHook(joint, config, locked, budget, folder)
+
+
+def _check_new_training(joint: Joint) -> None:
+    if agreement.has_sent(agreement.opened(joint.root, joint.key)[0], joint.site):
+        raise Refused(
+            f"site {joint.site} has taken part in the training in {joint.root}, and a shared folder is never "
+            "overwritten: to start over, give all sites a new shared folder; to resume, leave out overwrite"
+        )
 
 
 class SiteHook:
@@ -42,8 +66,14 @@ class SiteHook:
     """
 
     def __init__(
-        self, joint: Joint, config: Config, context: RunContext, budget: Callable[[], Budget | None]
+        self,
+        joint: Joint,
+        config: Config,
+        context: RunContext,
+        budget: Callable[[], Budget | None],
+        folder: Path,
     ) -> None:
+        self._folder = folder  # It takes the files of this site until the run folder is ready.
         self.config, self._joint, self._context, self._budget = config, joint, context, budget
         self.phase, self.skips_steps = "outer", True
         # Otherwise the algorithm knows neither when this site sends nor how much.
@@ -52,13 +82,19 @@ class SiteHook:
 
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
         """Rejects a shared folder in which the other sites train another experiment."""
-        joint_record.check(self.config.experiment, shapes, self._context.folder, is_new=is_new)
+        joint_record.check(self.config.experiment, shapes, self._folder, is_new=is_new)
 
     def register(self, run: PreparedRun, shapes: PyTree) -> None:
         """Records the experiment in the shared folder, or compares it with the record there."""
         self._rules = site_rules.rules_of(run.experiment, self._joint, run.meter.examples)
-        self._position = site_rules.position_of(run, self._rules, self._context.folder)
-        joint_record.write(run, shapes, self._context, self._position)
+        self._position = site_rules.position_of(run, self._rules, self._folder)
+        joint_record.write(run, shapes, self._context._replace(folder=self._folder), self._position)
+
+    def move_into_run_folder(self) -> None:
+        """Moves what `register` has written for this site to a run folder whose old run is removed."""
+        for name in RUN_FILES:
+            if paths.exists(self._folder / name):
+                paths.replace(self._context.folder / name, paths.read(self._folder / name))
 
     @contextlib.contextmanager
     def running(self, run: PreparedRun) -> Iterator[None]:
@@ -73,7 +109,7 @@ class SiteHook:
                 "each site has one vote, whatever its size, because the aggregator is robust"
             )
         for warning in checks.warnings_of(joint, run.experiment.algorithm):
-            context.log(warning)
+            warn_in_first_process(warning)
         self._evaluation = SharedEvaluation(run, joint, context)
         self._exchange = SiteExchange(
             joint,

@@ -20,6 +20,7 @@ from jaxdist.joint.protocol.requests import Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.result_warnings import route_warnings
 from jaxdist.run.context import RunContext
 from jaxdist.run.joint import optimizer_keys, residual_files, site_rules
 from jaxdist.run.joint.driver import Driver, Evaluations
@@ -92,7 +93,8 @@ class SiteExchange:
         self._programs = make()
         fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [self._programs]
         store = transport.Transport(shared, joint.site, context.assert_lock_held)
-        self._member = Member(rules, position, context.log)
+        self._log = route_warnings(context.log)
+        self._member = Member(rules, position, self._log)
         self._are_keys = partial(optimizer_keys.are_keys, trainer)
         reseed = partial(optimizer_keys.reseeded, trainer)
         self._arrays = SiteArrays(rules, shared, self._programs, fragments, context, reseed)
@@ -123,7 +125,7 @@ class SiteExchange:
             jax.eval_shape(self._programs.agreed, state), WithStatistics
         ):
             self._member = Member(
-                self._rules._replace(has_statistics=True), self._position, self._context.log
+                self._rules._replace(has_statistics=True), self._position, self._log
             )
         if self._rules.has_feedback and (
             at := step if self._rules.saves_outer else residual_files.newest(self._context)

@@ -5,11 +5,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.state.best_checkpoint import comparable_scores
-from jaxdist.run.state.saved_state import BEST, BEST_STEP
+from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_EARLY
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
 
@@ -53,6 +54,22 @@ def stops_early(experiment: Experiment, history: History) -> bool:
     return bool(coordinator.all_gather_json("stop", now)[0])
 
 
+def is_run_finished(experiment: Experiment, folder: Path) -> bool:
+    """Whether the run in a folder would take no further step. Only the first process can tell."""
+    step = max(step_folders.steps(folder / CHECKPOINTS), default=0)
+    if step >= experiment.steps:  # Only now is it worth reading all files to find a damaged one.
+        step = step_folders.latest(folder / CHECKPOINTS) or 0
+    if step == 0 or step >= experiment.steps:
+        return step > 0
+    stopped = manifest.read_extra(folder / CHECKPOINTS / str(step)).get(STOPPED_EARLY)
+    if stopped is not None:
+        return stopped >= experiment.steps
+    if experiment.stop is None:
+        return False
+    history = recorded_evaluations(experiment, folder, step)
+    return bool(experiment.stop(history, partial(better_of, experiment)))
+
+
 def ranking(experiment: Experiment) -> dict[str, Any]:
     """What a checkpoint stores so that `best_step` can choose without the experiment."""
     best = experiment.keep.best
@@ -66,7 +83,7 @@ def unsaved_evaluations(experiment: Experiment) -> str:
     if not every or every % experiment.save_every == 0 or experiment.joint:
         return ""
     return (
-        f"warning: keep.best chooses only among saved steps, and may miss the best {experiment.keep.best}; "
+        f"keep.best chooses only among saved steps, and may miss the best {experiment.keep.best}; "
         f"write save_every={every}"
     )
 

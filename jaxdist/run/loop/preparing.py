@@ -2,12 +2,14 @@
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
 
 from jaxdist.checkpoint import step_folders
+from jaxdist.errors import Refused
 from jaxdist.execution import frozen
 from jaxdist.execution.sent_bytes import Sent, sent_bytes
 from jaxdist.execution.sharding.sharded_init import existing_arrays
@@ -19,24 +21,29 @@ from jaxdist.run.checks.evaluation_data import check_evaluation_data
 from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.checks.task import Checked, check_next_step, check_start
 from jaxdist.run.config.config_file import Config, record_fields
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.evaluation.evaluate import Evaluator, check_first_data, evaluator_of
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import changed_runs, handshake
-from jaxdist.run.identity.options import checked_record
+from jaxdist.run.identity.changed_settings import describe_changes
+from jaxdist.run.identity.existing_run import read_matching_record
+from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
+from jaxdist.run.identity.hyperparameters import replace_hyperparameters
 from jaxdist.run.loop.call_sizes import Cadence, cadence
-from jaxdist.run.loop.history import recorded_evaluations, stops_early
+from jaxdist.run.loop.history import is_run_finished, recorded_evaluations, stops_early
 from jaxdist.run.loop.hooks import Hook
+from jaxdist.run.loop.overwrite import remove_run
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
 from jaxdist.run.loop.start_messages import log_start
+from jaxdist.run.loop.unused_steps import renew_unused_steps
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
 from jaxdist.run.record import run_folder
 from jaxdist.run.state import saved_state, warm_start
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
-from jaxdist.storage import paths
+from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Resume
@@ -64,6 +71,7 @@ def prepare(
     resume: Resume,
     compiled: Compiled | None = None,
     init_from: InitFrom = NOTHING,
+    after_removal: Callable[[], None] | None = None,
 ) -> PreparedRun:
     """Checks the experiment and restores its state, and only then writes to the folder.
 
@@ -71,9 +79,11 @@ def prepare(
       config: the experiment to train.
       context: has the run folder, which this process has locked.
       hooks: may reject the run too.
-      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
+      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
+        removes the run in the folder once all checks have passed.
       compiled: the programs of a sweep; None builds those of the experiment.
       init_from: another run, from whose newest checkpoint a new run starts.
+      after_removal: called in the first process when the old run is removed.
 
     Raises:
       Refused: the run cannot be trained in this folder. Nothing was written, and no step was compiled.
@@ -83,7 +93,7 @@ def prepare(
 
     # Check what can be checked from shapes.
     watch.enter("init", 0)
-    record = checked_record(config, folder, context.log)
+    record, resume = _read_record(config, context, resume)
     check_folder(folder, experiment.profile)
     trainer = compiled.trainer if compiled else trainer_of(experiment)
     state, origin = None, ""
@@ -93,14 +103,21 @@ def prepare(
             config, trainer, source, context, named=init_from.config
         )
     has_begun = bool(record and step_folders.steps(folder / saved_state.CHECKPOINTS))
-    is_restart = has_begun and not compiled and changed_runs.is_unchanged_restart(config, record)
+    is_restart = (
+        has_begun and not compiled and changed_runs.is_unchanged_restart(config, folder, record)
+    )
     # Only process 0 has the record.
     is_restart, is_new = coordinator.broadcast_json("restart", [is_restart, not has_begun])
     checked = check_start(
         task, trainer, seed=experiment.seed, needs_values=not is_restart, is_new=is_new
     )
-    verdict = changed_runs.compare_in_all_processes(
-        config, folder, record, checked, has_begun=has_begun
+    differences = changed_runs.compare_in_all_processes(
+        config,
+        folder,
+        record,
+        checked,
+        has_begun=has_begun,
+        is_finished=partial(is_run_finished, experiment, folder),
     )
     check_first_data(task.evaluations)
     if is_new:
@@ -119,24 +136,73 @@ def prepare(
     else:
         make = compiled.init if compiled else None
         initial = restore_or_init(context, trainer, checked.initial, make, resume=resume)
+    initial = _apply_new_hyperparameters(initial, record, differences)
     config = _with_true_base_model(config, context, checked, initial)
     run = _with_state(config, context, checked, initial, evaluator=evaluator, meter=meter)
+
+    if run.first_step and differences.describe_result():
+        # This precedes all writing, because a filter may turn it into an error.
+        warn_in_first_process(
+            f"changed after step {run.first_step}: {differences.describe_result()}. The steps so far were "
+            "taken without this change"
+        )
 
     # Write the folder. Every check that may reject the run has to come before this.
     for hook in hooks:
         hook.register(run, checked.trained)
-    renewed = changed_runs.renewed_fields(
-        verdict, config, record, begin=run.first_step, is_over=run.is_complete
+    if resume == "overwrite":
+        with barriers.refusing_together("overwrite"):
+            if coordinator.is_first():
+                remove_run(context)
+                if after_removal is not None:
+                    after_removal()
+    renewed = changed_runs.renew_fields(
+        differences, config, record, step=run.first_step, is_finished=run.is_complete
     )
+    renewed |= renew_unused_steps(experiment, record)
     _write_folder(run, context, source, record, renewed)
     if coordinator.is_first():
         skips = any(hook.skips_steps for hook in hooks)
         truncate_metrics(folder, run.first_step, run.sums.began, log=context.log, skips=skips)
     if not paths.is_remote(folder):
         watch.follow(folder)
-    _log_changes(run, context, verdict, record)
-    log_start(run, context, checked, record, origin, is_swept=bool(compiled))
+    _log_changes(run, context, differences, record)
+    log_start(run, context, checked, origin, is_swept=bool(compiled))
     return run
+
+
+def _read_record(
+    config: Config, context: RunContext, resume: Resume
+) -> tuple[dict[str, Any], Resume]:
+    """The record of the run to continue, and `"overwrite"` if the folder has the remains of another."""
+    if resume == "overwrite":
+        with barriers.refusing_together("check"):
+            if coordinator.is_first():
+                run_folder.existing_record(context.folder)  # This rejects a folder of other files.
+        return {}, resume
+    record = read_matching_record(config, context.folder, context.log)
+    has_remains = (
+        not record and coordinator.is_first() and paths.exists(context.folder / run_folder.RECORD)
+    )
+    if not coordinator.broadcast_json("remains", has_remains):
+        return record, resume
+    if resume == "must":
+        raise Refused(f"--resume must: {context.folder} has no checkpoint; write --resume auto")
+    return {}, "overwrite"
+
+
+def _apply_new_hyperparameters(
+    initial: InitialState, record: dict[str, Any], differences: changed_runs.Differences
+) -> InitialState:
+    """Gives a restored state the injected hyperparameters that have changed since it was saved."""
+    if initial.origin != "checkpoint":
+        return initial
+    values = {}
+    for change in run_folder.recorded_changes(record):
+        if change["step"] >= initial.step:  # That start was killed before it saved.
+            values |= change.get(HYPERPARAMETERS, {})
+    values = coordinator.broadcast_json("hyperparameters", values | differences.hyperparameters)
+    return initial._replace(state=replace_hyperparameters(initial.state, values))
 
 
 def _with_true_base_model(
@@ -148,8 +214,8 @@ def _with_true_base_model(
         return config
     if not frozen.differ(existing_arrays(checked.initial, task.untrained)[1], initial.state):
         return config
-    context.log(
-        f"warning: the frozen weights come from the {initial.origin}, and differ from those of "
+    warn_in_first_process(
+        f"the frozen weights come from the {initial.origin}, and differ from those of "
         f"{task.metadata['base_model']}; the run can export a whole model, but no adapter"
     )
     task = task._replace(metadata={**task.metadata, "has_other_base": True})
@@ -169,7 +235,11 @@ def _with_state(
     experiment, trainer = config.experiment, checked.trainer
     state, step = initial.state, initial.step
     barriers.check_same_step(step)
-    history = recorded_evaluations(experiment, context.folder, step)
+    history = []
+    if (
+        initial.origin == "checkpoint"
+    ):  # Otherwise any metrics are those of a run that is being replaced.
+        history = recorded_evaluations(experiment, context.folder, step)
     stopped = (initial.extra or {}).get(saved_state.STOPPED_EARLY)
     is_complete = step >= experiment.steps or (
         stops_early(experiment, history) if stopped is None else stopped >= experiment.steps
@@ -206,18 +276,28 @@ def _with_state(
 
 
 def _log_changes(
-    run: PreparedRun, context: RunContext, verdict: changed_runs.Verdict, record: dict[str, Any]
+    run: PreparedRun,
+    context: RunContext,
+    differences: changed_runs.Differences,
+    record: dict[str, Any],
 ) -> None:
     """Logs a change of the experiment, and re-exports a complete run's model, since no save will do so."""
     if run.is_complete and coordinator.is_first():
-        is_edited = changed_runs.may_predict_otherwise(verdict, run.config, record)
+        # A fingerprint does not cover `predict` and the metadata, which may have been edited.
+        is_edited = differences.has_new_code or not run.config.source
+        is_edited = is_edited and run_folder.FINGERPRINT in record and not differences.doubts
         write = write_programs if is_edited else renew_programs
         if write(context.folder, run.experiment.task, run.trainer, run.state):
             context.log(
                 f"the programs of the stored model were written again, with JAX {jax.__version__}"
             )
-    for line in changed_runs.announcements(verdict, begin=run.first_step, is_over=run.is_complete):
-        context.log(line)
+    if differences.harmless:
+        when = "since the run has ended" if run.is_complete else f"after step {run.first_step}"
+        context.log(f"adjusted {when}: {describe_changes(differences.harmless)}")
+    for note in differences.notes:
+        context.log(note)
+    for doubt in differences.doubts:
+        warn_in_first_process(doubt)
 
 
 def _sums(first: InitialState, trainer: Trainer, sent: Sent) -> Sums:
@@ -242,12 +322,15 @@ def _write_folder(
     # already.
     compared = config.path is not None and coordinator.is_first()
     data = handshake.data_fingerprint(experiment.task.stream) if compared else ""
-    if record.get("data", data) != data:
-        context.log(
+    if record.get("data", data) != data and not handshake.is_hash_of_whole_batch(
+        record["data"], experiment.task.stream
+    ):
+        warn_in_first_process(
             "the first batch differs from the one that this run began with: the model may have seen test "
             "data"
         )
     fields = record_fields(config) | {"data": data, "init_from": source and str(source)}
+    fields[loaded_models.FIELD] = loaded_models.list_digests()
     fields["better"] = directions(experiment.task.evaluations)
     run_folder.write_record(folder, fields, before=record, renewed=renewed)
     saved_state.write_frozen(context, run.state)

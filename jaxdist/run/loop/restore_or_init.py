@@ -52,7 +52,8 @@ def restore_or_init(
       initial: the initial parameters, or the function that makes them.
       make: `make(initial)` returns the initial state, which is also the template for a restored one. None
         means `trainer.init`, which is only called if there is no checkpoint.
-      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
+      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
+        reads none.
 
     Raises:
       Refused: because of `resume`, or no checkpoint is intact, or the newest one holds the state of another
@@ -60,19 +61,22 @@ def restore_or_init(
     """
     folder = context.folder
     state = make(initial) if make else trainer.abstract_state(initial)
-    restored = role_migration.read(
-        folder,
-        trainer,
-        state,
-        heartbeat=context.heartbeat,
-        resumes=True,
-        held=lambda: _frozen_of(trainer, initial) if memory.has_many_bytes(state) else {},
-    )
+    restored = None
+    if resume != "overwrite":
+        restored = role_migration.read(
+            folder,
+            trainer,
+            state,
+            heartbeat=context.heartbeat,
+            resumes=True,
+            held=lambda: _frozen_of(trainer, initial) if memory.has_many_bytes(state) else {},
+        )
     if resume == "must" and restored is None:
         raise Refused(f"--resume must: {folder} has no checkpoint; write --resume auto")
     if resume == "never" and restored is not None:
         raise Refused(
-            f"--resume never: {folder} has a checkpoint of step {restored.step}; choose another folder"
+            f"--resume never: {folder} has a checkpoint of step {restored.step}; choose another folder, or "
+            "write --resume overwrite"
         )
     if restored is None:
         state = state if make else trainer.init(initial, share_frozen=True)

@@ -33,9 +33,23 @@ def write_samples(samples: Any, folder: Path) -> None:
         )
     files = [file for name, value in samples.items() for file in encoded(name, value)]
     paths.make(folder)
+    names = {*(list_written(folder) or ()), *(name for name, _ in files)}
+    paths.replace(locate_list(folder), "\n".join(sorted(names)))
     for name, data in files:
         with paths.explain_os_errors(folder, name):
             paths.write(folder / name, data)
+
+
+def locate_list(folder: Path) -> Path:
+    """The file beside a folder that lists what `write_samples` has written there, one name in each line."""
+    return folder.with_name(f".{folder.name}.written")
+
+
+def list_written(folder: Path) -> list[str] | None:
+    """The names of the files that `write_samples` has written; None if the folder has no such list."""
+    if not paths.exists(locate_list(folder)):
+        return None
+    return paths.read(locate_list(folder)).decode("utf-8", "replace").splitlines()
 
 
 def encoded(name: str, value: Any) -> Iterator[tuple[str, bytes]]:

@@ -15,11 +15,11 @@ from jaxdist.execution.sharding.sharded_init import is_materialized
 from jaxdist.run.batch_loading import redundant_reads
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import data_summary, flag_names
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.loop.history import unsaved_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.loop.unused_steps import describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
-from jaxdist.run.record import extend_run
 from jaxdist.run.state import memory
 
 
@@ -27,7 +27,6 @@ def log_start(
     run: PreparedRun,
     context: RunContext,
     checked: Checked,
-    record: dict[str, Any],
     origin: str,
     *,
     is_swept: bool,
@@ -38,7 +37,7 @@ def log_start(
     common, on = [], ""
     if not is_swept:
         epochs = data_summary.epochs(experiment.task, experiment.steps)
-        common = [*data_summary.lines(experiment.task, flags), epochs, _extended(run, record)]
+        common = [*data_summary.lines(experiment.task, flags), epochs]
         if not run.is_complete:
             kernel = attention_of(run.trainer, checked.params, checked.batch)
             padding = experiment.task.metadata.get("padding_parameters", 0)
@@ -46,24 +45,29 @@ def log_start(
         on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
     for line in filter(None, (origin, *common, *_notes(run, checked))):
         context.log(line)
+    for message in filter(None, _list_warnings(run)):
+        warn_in_first_process(flag_names.as_flags(message, flags))
     where = f"{experiment.workers} workers{on}, in {context.folder}"
     kind = "already complete" if run.is_complete else "resuming" if run.first_step else "fresh run"
     context.log(f"{kind}: step {run.first_step} of {experiment.steps}, {where}")
 
 
-def _extended(run: PreparedRun, record: dict[str, Any]) -> str:
-    """A message for the user if the run has more steps than its record; else empty."""
-    config = run.config
-    if not run.first_step or not (earlier := extend_run.recorded_steps(record, config.keywords)):
-        return ""
-    return f"the run is {extend_run.note(earlier, config.experiment.steps, config.source)}"
+def _list_warnings(run: PreparedRun) -> Iterator[str]:
+    """Describes the settings that affect the result in a way that the user may not expect."""
+    yield describe_unused_steps(run.experiment)
+    if not run.is_complete:
+        yield unsaved_evaluations(run.experiment)
+    if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
+        yield (
+            "the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
+            "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
+        )
 
 
 def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
-    """Notes on the memory that a run needs, and on settings that waste work or lose precision."""
+    """Notes on the memory that a run needs, and on settings that waste work."""
     yield redundant_reads(run.experiment.task.stream, run.trainer)
     if not run.is_complete:
-        yield unsaved_evaluations(run.experiment)
         kept = run.experiment.keep.newest + 1
         yield memory.announcement(
             run.trainer,
@@ -77,12 +81,7 @@ def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
             how.batch_axes, checked.batch, parts=how.accumulate, devices=devices
         ):
             flags = run.config.keywords if run.config.path else ()
-            yield f"warning: {flag_names.as_flags(line, flags)}"
-    if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
-        yield (
-            "warning: the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
-            "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
-        )
+            yield flag_names.as_flags(line, flags)
     if why := getattr(run.experiment.task.stream, "not_resumable", ""):
         yield f"this run cannot be resumed if it is stopped: {why}"
     task = run.experiment.task

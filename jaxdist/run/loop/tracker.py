@@ -5,13 +5,14 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from jaxdist.algorithms.base import State
+from jaxdist.arguments import log_nothing
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.execution.private_gradient import NON_FINITE
 from jaxdist.features.partition import with_frozen
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.run.batch_loading import stream_extra
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.evaluation.evaluate import drop_non_finite
 from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop.history import evaluation_record, ranking, retention, stops_early
@@ -61,7 +62,7 @@ def tracking(
             sums=run.sums,
             writers=experiment.writers,
             meter=run.meter,
-            progress=progress,
+            progress=progress and context.log is not log_nothing,
         ) as recorder,
         saved_state.saving(context, algorithm=experiment.algorithm.name, keep=keep) as saver,
     ):
@@ -203,8 +204,8 @@ class Tracker:
             and NON_FINITE not in self._warned
         ):
             self._warned.add(NON_FINITE)
-            self.context.log(
-                f"warning: step {step}: {metrics[NON_FINITE]:.1%} of the sampled records have gradients that "
+            warn_in_first_process(
+                f"step {step}: {metrics[NON_FINITE]:.1%} of the sampled records have gradients that "
                 f"are not finite, and those numbers count as zero; check the loss, and watch {NON_FINITE}"
             )
         return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned)

@@ -15,8 +15,8 @@ from jaxdist.joint.protocol import retirement
 from jaxdist.joint.settings import Joint
 from jaxdist.run.joint import site_rules
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.reports.privacy_status import PRIVACY
 from jaxdist.storage import home, paths
+from jaxdist.storage.privacy_status import PRIVACY
 
 
 def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path) -> Path | None:

@@ -23,9 +23,9 @@ from jaxdist.run.loop import call_sizes, input_pipeline
 from jaxdist.run.loop.hooks import HookResult, StopRequested
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.privacy import earlier_steps, model_checks
-from jaxdist.run.reports.privacy_status import PRIVACY, STATUS_FILE, describe
 from jaxdist.run.state.warm_start import InitFrom
 from jaxdist.storage import paths
+from jaxdist.storage.privacy_status import PRIVACY, STATUS_FILE, describe
 from jaxdist.type_aliases import PyTree
 
 
@@ -89,9 +89,7 @@ class PrivacyHook:
         if run.is_complete:
             return
         if run.origin == "init":
-            model_checks.check_examples_are_separate(
-                run.trainer, run.state, self._records, self._context.log
-            )
+            model_checks.check_examples_are_separate(run.trainer, run.state, self._records)
         self._steps_per_call = run.cadence.steps_per_call
         known, seen, start, steps = self._on_first(partial(self._plan, run))
         seen = {name: Entry(*x) for name, x in seen.items()}

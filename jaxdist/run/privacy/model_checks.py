@@ -17,8 +17,9 @@ from jaxdist.execution.loss.model_calls import loss_arguments, loss_of
 from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.global_arrays import whole_array
+from jaxdist.run.context import warn_in_first_process
 from jaxdist.run.joint.model_probe import filled
-from jaxdist.type_aliases import Log, Params, PyTree
+from jaxdist.type_aliases import Params, PyTree
 
 PAIRS, TOLERANCE = 32, 1e-3
 
@@ -44,7 +45,7 @@ def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
     )
 
 
-def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream, log: Log) -> None:
+def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream) -> None:
     """Rejects a loss in which the examples of a batch affect each other, because it gets one at a time.
 
     If the loss is a sum or a weighted mean over examples, then its mean on the batches (a, b) and (b, a) lies
@@ -73,10 +74,10 @@ def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream, lo
     inside = as_in_a_step(of_pairs, trainer.mesh, trainer.spec.axes)
     program = jax.jit(lambda state, batches: inside(trainer.programs.readout(state), batches))
     losses = whole_array(program(state, jax.tree.map(lambda x: x[pairs], stream.examples)))
-    _check_losses(losses, log)
+    _check_losses(losses)
 
 
-def _check_losses(losses: np.ndarray, log: Log) -> None:
+def _check_losses(losses: np.ndarray) -> None:
     aa, bb, ab, ba, *alone = losses.astype(np.float64).reshape(6, PAIRS)
     if not np.isfinite(alone).any():
         raise Refused(
@@ -96,13 +97,13 @@ def _check_losses(losses: np.ndarray, log: Log) -> None:
             "over examples, and use LayerNorm or GroupNorm"
         )
     if (interaction > 0).any():
-        log(
-            "warning: the loss of a batch is not the mean of those of its records, which differential "
+        warn_in_first_process(
+            "the loss of a batch is not the mean of those of its records, which differential "
             "privacy trains; mixup and batch statistics will see one record at a time, and a sum of weights "
             "or of a mask in a denominator should become a constant"
         )
     elif not np.nan_to_num(losses.astype(np.float64)).any():
-        log(
-            f"warning: the loss is zero for all of {2 * PAIRS} records; differential privacy gives it one "
+        warn_in_first_process(
+            f"the loss is zero for all of {2 * PAIRS} records; differential privacy gives it one "
             "at a time, so if it compares records, as a Cox loss does, the model will learn only noise"
         )

@@ -15,7 +15,17 @@ from typing import Any
 
 from jaxdist.storage import home, paths
 
-FIELDS = ("config", "init_from", "keywords", "arguments", "modules")
+FIELDS = (
+    "config",
+    "init_from",
+    "keywords",
+    "arguments",
+    "modules",
+    "fields",
+    "changes",
+    "adjustments",
+    "warnings",
+)
 MARK = re.compile(r"<folder ([0-9a-f]{16})>")
 
 
@@ -24,7 +34,7 @@ def redact(record: Mapping[str, Any]) -> dict[str, Any]:
     files = [file for name in FIELDS[:2] if os.path.isabs(file := record.get(name) or "")]
     folders = {*map(os.path.dirname, files), *_of_user(files)} - {"/", "~"}
     choice = "|".join(map(re.escape, sorted(folders, key=len, reverse=True)))
-    pattern = re.compile(f"(?:^|(?<=[=,]))(?:{choice})(?=/|$)")
+    pattern = re.compile(f"(?:^|(?<=[=,' ]))(?:{choice})(?=/|$)")
     return _replaced(record, lambda text: pattern.sub(_mark, text)) if folders else {**record}
 
 

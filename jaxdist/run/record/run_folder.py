@@ -41,7 +41,7 @@ from jaxdist.errors import NoRoom, NotFinite, Refused
 from jaxdist.joint.settings import RUN_FILES
 from jaxdist.lifecycle import exits, goodput, protocol, tracebacks
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.record import config_diff, extend_run, provenance, redact_paths
+from jaxdist.run.record import config_diff, provenance, redact_paths
 from jaxdist.storage import atomic, lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
 from jaxdist.supervise.elastic.identity import versions as versions
@@ -53,6 +53,12 @@ FIRST_RECORD = "experiment.first-release.json"
 DIVERGED = "diverged"  # The field of a record that holds the error of a diverged run.
 FINGERPRINT = "fingerprint"  # The field that describes what the run computes.
 CHANGES = "changes"  # The field that lists the steps at which the computation changed.
+ADJUSTMENTS = "adjustments"  # The same for changes that leave the computation as it is.
+FIELDS = "fields"  # The field with the values of the experiment's own fields.
+EXTENDED = "extended"  # The field that lists the earlier lengths of the run.
+UNUSED_STEPS = "unused_steps"  # The field that counts the last steps, which never reach the model.
+OVERWRITTEN = "overwritten"  # The field that marks a run whose files are being removed.
+WARNINGS = "warnings"  # The field that lists the result warnings of all starts.
 
 # The content of experiment.json.
 Record = Mapping[str, Any]
@@ -116,8 +122,7 @@ def write_record(folder: Path, fields: Record, *, before: Record, renewed: Recor
       folder: the run's folder.
       fields: those that describe the config and its experiment.
       before: the record in the folder, if any; a record of the first release gets the missing fields and a
-        signature, because the user has named the config. The old file is kept beside it. A run that has
-        more steps now gets its new keywords.
+        signature, because the user has named the config. The old file is kept beside it.
       renewed: fields that replace those of `before`, see `renew`.
     """
     if not coordinator.is_first():
@@ -126,8 +131,7 @@ def write_record(folder: Path, fields: Record, *, before: Record, renewed: Recor
     # If there is a supervisor, it removes the file itself.
     if not paths.is_remote(folder) and not exits.supervised():
         goodput.forget(folder)
-    earlier = extend_run.recorded_steps(before, fields["keywords"])
-    if "signature" in before and not earlier:
+    if "signature" in before:
         if renewed or DIVERGED in before:
             rest = {name: value for name, value in before.items() if name != DIVERGED}
             renew(folder, rest, renewed)
@@ -139,30 +143,32 @@ def write_record(folder: Path, fields: Record, *, before: Record, renewed: Recor
         "processes": jax.process_count(),
     }
     if before:
-        then = ["versions", "devices", "processes", "init_from", FINGERPRINT, CHANGES]
-        if "signature" in before:
-            then += ["modules", "data"]
-        else:
-            then += ["source"]
-            paths.replace(folder / FIRST_RECORD, paths.read(folder / RECORD).decode("utf-8"))
-        record |= {name: before[name] for name in then if name in before}
-        if earlier:
-            record[extend_run.EXTENDED] = [*before.get(extend_run.EXTENDED, ()), earlier]
+        paths.replace(folder / FIRST_RECORD, paths.read(folder / RECORD).decode("utf-8"))
+        unchanged = [
+            "versions",
+            "devices",
+            "processes",
+            "init_from",
+            "source",
+            FINGERPRINT,
+            CHANGES,
+        ]
+        record |= {name: before[name] for name in unchanged if name in before}
     record |= renewed
     _write_signed(record, folder, before)
 
 
 def renew(folder: Path, record: Record, fields: Mapping[str, Any]) -> None:
-    """Replaces some fields of a record. A new `source` is signed again, because the user has named it."""
-    if "source" in fields or "modules" in fields:
+    """Replaces some fields of a record. New code and options are signed, because the user has named them."""
+    if any(name in fields for name in provenance.SIGNED):
         _write_signed({**record, **fields}, folder, record)
     else:
         _write({**record, **fields}, folder)
 
 
-def recorded_changes(record: Record) -> list[dict[str, Any]]:
+def recorded_changes(record: Record, field: str = CHANGES) -> list[dict[str, Any]]:
     """The changes during a run, each with its `step` and what has `changed`."""
-    held = record.get(CHANGES)
+    held = record.get(field)
     listed = held if isinstance(held, list) else []
     return [x for x in listed if isinstance(x, dict) and {"step", "changed"} <= {*x}]
 

@@ -1,10 +1,17 @@
 """Uses the records of runs to tell whether they were trained by the same code."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jaxdist.run.record import extend_run, provenance
-from jaxdist.run.record.run_folder import FINGERPRINT, Record, recorded_changes
+from jaxdist.run.record import provenance
+from jaxdist.run.record.run_folder import (
+    ADJUSTMENTS,
+    EXTENDED,
+    FINGERPRINT,
+    Record,
+    recorded_changes,
+)
+from jaxdist.run.record.run_warnings import read_warnings
 
 
 def same_code(a: Record, b: Record) -> bool:
@@ -16,8 +23,25 @@ def same_code(a: Record, b: Record) -> bool:
 
 def same_numbers(a: Record, b: Record) -> bool:
     """Whether the steps of two runs without a config have the same scalars, such as learning rates."""
-    first, second = (fingerprint_of(record).get("numbers") for record in (a, b))
-    return bool(a.get("config")) or first is None or second is None or first == second
+    if a.get("config"):
+        return True
+    for part in ("numbers", "hyperparameters"):
+        first, second = (fingerprint_of(record).get(part) for record in (a, b))
+        if first is not None and second is not None and first != second:
+            return False
+    return True
+
+
+def list_adjusted_options(record: Record) -> set[str]:
+    """The options that have changed during a run without affecting its result."""
+    adjustments = recorded_changes(record, ADJUSTMENTS)
+    # A script records all of `Execution` as one option.
+    return {name.partition(".")[0] for entry in adjustments for name in entry.get("options", ())}
+
+
+def name_runs(names: Sequence[str]) -> str:
+    """Names the first of some runs, and counts the others."""
+    return names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more"
 
 
 def fingerprint_of(record: Record) -> Mapping[str, Any]:
@@ -27,7 +51,7 @@ def fingerprint_of(record: Record) -> Mapping[str, Any]:
 
 
 def notes(records: Mapping[str, Record]) -> list[str]:
-    """A note for each difference between runs of the same config, and for each change during a run.
+    """A note for each difference between runs of the same config, and for each warning of a run.
 
     Args:
       records: the record of each run, by its name.
@@ -38,14 +62,19 @@ def notes(records: Mapping[str, Record]) -> list[str]:
     """
     firsts: dict[str, str] = {}
     lines: dict[str, str] = {}
+    warned: dict[str, list[str]] = {}
     for name, record in records.items():
         first = firsts.setdefault(record.get("config", ""), name)
         for change in provenance.edits(records[first], record):
             lines.setdefault(change, f"{change} between {first} and {name}")
-        is_extended = record.get(extend_run.EXTENDED) and record["source"]
-        if is_extended and (warning := extend_run.warning(record["source"])):
-            lines.setdefault(warning, f"{name} was extended, and {warning}")
+        if record.get(EXTENDED) and FINGERPRINT not in record:
+            lines.setdefault(EXTENDED, f"{name} was extended, and a schedule may have jumped there")
+        messages = read_warnings(record)
         for change in recorded_changes(record):
             line = f"changed after step {change['step']}: {change['changed']}"
-            lines.setdefault(line, f"in {name}, {line}")
-    return [*lines.values()]
+            if not any(message.startswith(line) for message in messages):
+                messages.append(line)
+        for message in messages:
+            warned.setdefault(message, []).append(name)
+    warnings = [f"warning: in {name_runs(names)}, {message}" for message, names in warned.items()]
+    return [*lines.values(), *warnings]

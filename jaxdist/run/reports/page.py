@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist.lifecycle.goodput import TRAINING, duration, label
+from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves
 from jaxdist.run.reports.comparison import Run, direction
 from jaxdist.run.reports.plots import label_of
@@ -67,13 +68,35 @@ def texts(
     quality = quality_section.section(
         {i: (x.name, folders[id(x.runs[0])]) for i, x in enumerate(groups)}
     )
+    warnings = _list_warnings(groups)
     return {
         "report.html": page(
-            groups, table, costs, caption=caption, version=version, quality=sites + quality
+            groups,
+            table,
+            costs,
+            caption=caption,
+            version=version,
+            quality=_warnings_section(warnings) + sites + quality,
         ),
         "report.csv": ranking.as_csv(table, names),
-        "report.md": ranking.as_markdown(table, names),
+        "report.md": ranking.as_markdown(table, names, warnings),
     }
+
+
+def _list_warnings(groups: Sequence[Group]) -> list[str]:
+    """The result warnings of each group, such as that of steps which never reach the model."""
+    lines = (
+        f"{group.name}: {message}"
+        for group in groups
+        for run in group.runs
+        for message in read_warnings(run.record)
+    )
+    return list(dict.fromkeys(lines))
+
+
+def _warnings_section(warnings: Sequence[str]) -> str:
+    items = "".join(f"<li>{html.escape(warning)}</li>" for warning in warnings)
+    return f"<h2>Warnings</h2><ul>{items}</ul>" if warnings else ""
 
 
 def policy(version: str = "") -> str:

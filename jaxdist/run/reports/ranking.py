@@ -209,12 +209,13 @@ def as_plain_text(table: Table, names: Sequence[str]) -> str:
     return aligned(rows, numbers=range(1, len(rows[0])))
 
 
-def as_markdown(table: Table, names: Sequence[str]) -> str:
-    """The table in Markdown; see `as_csv`."""
+def as_markdown(table: Table, names: Sequence[str], warnings: Sequence[str] = ()) -> str:
+    """The table in Markdown, followed by the warnings of its runs; see `as_csv`."""
     rows = [["run", *table.heads], ["---", *["---:"] * len(table.heads)]]
     for group, cells in table.rows:
         rows.append([names[group], *map(cell, cells, table.forms)])
-    return "".join(f"| {' | '.join(map(_plain, row))} |\n" for row in rows)
+    text = "".join(f"| {' | '.join(map(_plain, row))} |\n" for row in rows)
+    return text + "".join(f"\nWarning for {_plain(warning)}\n" for warning in warnings)
 
 
 def _plain(text: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.run.reports.code_versions import same_code, same_numbers
+from jaxdist.run.reports.code_versions import list_adjusted_options, same_code, same_numbers
 from jaxdist.run.reports.comparison import Run
 
 POINTS = 150  # the most points of a curve
@@ -72,6 +72,7 @@ def _other_seed(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
     # batch.
     names = {*first} & {*second} if a["source"] != b["source"] else {*first, *second}
     names -= {"seed"} if a.get("config") else {"seed", "data"}
+    names -= list_adjusted_options(a) | list_adjusted_options(b)
     return (
         first.get("seed") != second.get("seed")
         and all(first.get(name) == second.get(name) for name in names)

@@ -20,12 +20,14 @@ from jaxdist.errors import Refused
 from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes import coordinator
+from jaxdist.result_warnings import warn
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
-from jaxdist.run.identity.policies import differences
 from jaxdist.run.record import config_diff, run_folder
 from jaxdist.run.state import role_migration
+from jaxdist.run.state.reshuffled_examples import describe_reshuffling
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
 from jaxdist.worker import AXIS
@@ -60,8 +62,15 @@ def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | No
       resume: the value of `--resume`.
 
     Raises:
-      Refused: `resume` is not `"auto"`.
+      Refused: `resume` is `"must"` or `"never"`, or would overwrite the other run.
     """
+    if resume == "overwrite":
+        if init_from is not None and init_from.resolve() == folder.resolve():
+            raise Refused(
+                f"--resume overwrite would remove {init_from}, from which this run starts: choose another "
+                "--workdir"
+            )
+        return init_from
     if step_folders.steps(folder / "checkpoints"):
         return None
     if init_from is None and paths.exists(folder / run_folder.RECORD):
@@ -103,7 +112,8 @@ def inherit_state(
         reached the last step, or see `jd.resize`.
     """
     other = _read_other(config, folder, named, context.log)
-    differs = {*differences("options", other.keywords, config.keywords)}
+    names = {*other.keywords, *config.keywords}
+    differs = {name for name in names if other.keywords.get(name) != config.keywords.get(name)}
     goes_on = config_diff.same_source(other.source, config.source) and not differs - MEMBERSHIP
     if goes_on and "workers" not in differs:
         old, like = trainer, trainer.abstract_state(initializer(config.experiment))
@@ -134,6 +144,11 @@ def inherit_state(
     if old is trainer:
         return restored.state, f"{where}: copied the whole state"
     state, summary = resize(restored.state, old, trainer, donate=True)
+    if coordinator.is_first():
+        streams = other.experiment.task.stream, config.experiment.task.stream
+        reshuffling = describe_reshuffling(*streams, restored.step)
+        if reshuffling:
+            warn(reshuffling)
     return state, f"{where}, {config.experiment.workers} from now on: {summary}"
 
 

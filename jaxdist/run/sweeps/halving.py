@@ -22,6 +22,7 @@ from jaxdist.run.early_stopping import stop_after
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record
 from jaxdist.run.sweeps import results_table, sweep
+from jaxdist.run.sweeps.existing_runs import check_folders
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_records import (
     as_text,
@@ -30,7 +31,7 @@ from jaxdist.storage.metric_records import (
     metric_names,
     stream_metrics,
 )
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, SweepResume
 
 
 class Trial(NamedTuple):
@@ -85,6 +86,7 @@ def run_all(
     metric: str | None = None,
     one_by_one: bool = False,
     log: Log = print,
+    resume: SweepResume = "auto",
 ) -> dict[str, End] | None:
     """Trains all settings for a few steps, and the better half for twice as many, until the last step.
 
@@ -99,6 +101,7 @@ def run_all(
       metric: the metric that ranks the settings, as `NAME/METRIC`. None means the first one with a direction.
       one_by_one: see `sweep.run_all`.
       log: shows a message to the user.
+      resume: see `check_folders`.
 
     Returns:
       The end of each setting, best first; None after Ctrl-C.
@@ -107,8 +110,10 @@ def run_all(
       Refused: see `sweep.run_all`; there are fewer than two settings, the metric has no direction, or there
         is no evaluation before the last step.
     """
-    configs = sweep.read_all(path, arguments, runs, log)
-    return train_all(configs, folder, runs, metric=metric, one_by_one=one_by_one, log=log)
+    configs = sweep.read_all(path, arguments, runs, log, sweep.read_data_version(folder, runs))
+    return train_all(
+        configs, folder, runs, metric=metric, one_by_one=one_by_one, log=log, resume=resume
+    )
 
 
 def train_all(
@@ -119,6 +124,7 @@ def train_all(
     metric: str | None = None,
     one_by_one: bool,
     log: Log,
+    resume: SweepResume = "auto",
 ) -> dict[str, End] | None:
     """Successive halving with a config for each run; see `run_all`."""
     settings: dict[str, list[Trial]] = {}
@@ -126,7 +132,7 @@ def train_all(
         settings.setdefault(run.group, []).append(Trial(run, config, folder / run.name))
     steps = _comparisons(settings, metric)
     every = [*itertools.chain(*settings.values())]
-    sweep.check_folders([x.config for x in every], [x.folder for x in every], log)
+    check_folders([x.config for x in every], [x.folder for x in every], log, resume=resume)
     left, ends = list(settings), {}
     for step in steps:
         log(f"halving: {len(left)} of {len(settings)} settings until step {step} of {steps[-1]}")

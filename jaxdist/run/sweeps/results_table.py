@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.run.record.run_folder import read_record
+from jaxdist.run.record.run_folder import UNUSED_STEPS, read_record
 from jaxdist.run.reports import code_versions
 from jaxdist.run.reports.comparison import Run, best_of, direction, final_values, spread
 from jaxdist.run.reports.sample import read_sample
@@ -52,6 +52,9 @@ def table(
             settings[name] = run.group
             groups.setdefault(name, []).append(Run(lines, record))
     more = {head: {name: texts[settings[name]] for name in groups} for head, texts in more.items()}
+    unused = {name: row[0].record.get(UNUSED_STEPS, 0) for name, row in groups.items()}
+    if any(unused.values()):
+        more["unused steps"] = {name: str(count) for name, count in unused.items()}
     return "\n".join([table_of(groups, until=until, more=more), *code_versions.notes(records)])
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist import data_versions, result_warnings
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
@@ -18,8 +19,10 @@ from jaxdist.run.reports.comparison import Run
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps import results_table
 from jaxdist.run.sweeps import sweep as of_configs
+from jaxdist.run.sweeps.existing_runs import check_folders
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import paths
+from jaxdist.type_aliases import SweepResume
 
 NOTHING: Mapping[str, Sequence[Any]] = {}
 
@@ -62,6 +65,8 @@ def sweep(
     one_by_one: bool = False,
     say: Callable[[str], None] = print,
     log: Callable[[str], None] | None = None,
+    verbose: bool = True,
+    resume: SweepResume = "auto",
 ) -> Sweep:
     """Trains an experiment with all combinations of some values, and compares the results.
 
@@ -79,6 +84,8 @@ def sweep(
       one_by_one: whether to train one run after another, which needs the memory of a single run.
       say: the earlier name of `log`.
       log: called with each message for the user. By default they are printed.
+      verbose: False shows neither messages nor progress. A `jd.ResultWarning` is shown in any case.
+      resume: `"overwrite"` trains the runs again whose experiment has changed, and keeps the others.
 
     Raises:
       Refused: nothing varies, a value is given twice, `experiment` returns something else, or it computes
@@ -93,22 +100,23 @@ def sweep(
       ...     )
       >>> with tempfile.TemporaryDirectory() as folder:
       ...     tried = jd.sweep(
-      ...         experiment, folder, values={"learning_rate": [0.1, 0.2]}, log=lambda line: None
+      ...         experiment, folder, values={"learning_rate": [0.1, 0.2]}, verbose=False
       ...     )
       >>> tried.runs, tried.finished
       (('learning_rate=0.1', 'learning_rate=0.2'), True)
     """
-    log = log_of(log, say)
+    log = log_of(log, say, verbose=verbose)
     signals.check_not_stopped(log)
     folder = paths.folder(workdir)
     varied = of_configs.combinations(values, seeds)
+    runs = [member for member, _ in varied]
+    version = of_configs.read_data_version(folder, runs)
     configs = [
-        _config(experiment, keywords)
+        _config(experiment, keywords, version)
         for _, keywords in with_progress(varied, "making the experiment of each run", log)
     ]
-    runs = [member for member, _ in varied]
     with of_configs.sweep_lock(folder):
-        of_configs.check_folders(configs, [folder / run.name for run in runs], log)
+        check_folders(configs, [folder / run.name for run in runs], log, resume=resume)
         finished = of_configs.train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
     if not finished:
         log("stopped before all runs have ended: the same call continues the sweep")
@@ -117,13 +125,24 @@ def sweep(
     )
 
 
-def _config(experiment: Callable[..., Experiment], keywords: Mapping[str, Any]) -> Config:
+def _config(
+    experiment: Callable[..., Experiment], keywords: Mapping[str, Any], data_version: int | None
+) -> Config:
     """Builds the experiment with these options, which become part of its record."""
-    made = experiment(**keywords)
+    warnings: list[str] = []
+    with (
+        result_warnings.report_to(warnings.append),
+        data_versions.use_version(data_version) as version,
+    ):
+        made = experiment(**keywords)
     if not isinstance(made, Experiment):
         raise Refused(
             f"experiment() returned a {type(made).__name__}: expected a jd.Experiment; write def "
             "experiment(*, learning_rate=0.1): return jd.Experiment(...)"
         )
     config = as_config(made)
-    return config._replace(keywords={**config.keywords, **as_json(dict(keywords))})
+    return config._replace(
+        keywords={**config.keywords, **as_json(dict(keywords))},
+        warnings=tuple(warnings),
+        data_version=version,
+    )

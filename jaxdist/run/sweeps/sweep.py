@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import itertools
 import math
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,22 +16,18 @@ from jaxdist.arguments import is_count
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.lifecycle import protocol
 from jaxdist.run.config import config_file
-from jaxdist.run.config.command_line import aliases
-from jaxdist.run.config.config_file import Config, record_fields
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.entry.train import train
-from jaxdist.run.experiment import initializer, trainer_of
-from jaxdist.run.export.stablehlo_export import write_programs
-from jaxdist.run.identity import changed_runs
-from jaxdist.run.identity.options import checked_record
-from jaxdist.run.record import extend_run, provenance, run_folder
+from jaxdist.run.sweeps.existing_runs import check_folders
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.run.sweeps.train_together import train_together
 from jaxdist.storage import file_lock, manifest, paths
 from jaxdist.storage.metric_records import Target
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, SweepResume
 
 SEED = "seed"
 
@@ -127,6 +122,7 @@ def run_all(
     until: Target | None = None,
     one_by_one: bool = False,
     log: Log = print,
+    resume: SweepResume = "auto",
 ) -> bool:
     """Trains each run in a folder named for its values; a run that is finished already is not repeated.
 
@@ -138,6 +134,7 @@ def run_all(
       until: each run ends when it has reached this value. None means after all steps.
       one_by_one: whether to train one run after another, which needs the memory of a single run.
       log: shows a message to the user.
+      resume: see `check_folders`.
 
     Returns:
       Whether all runs ended; False after Ctrl-C. A run whose loss or parameters are no longer finite has
@@ -146,17 +143,38 @@ def run_all(
     Raises:
       Refused: the config rejects the values of one of the runs, or see `check_folders`. No run has started.
     """
-    configs = [_ending_at(config, until) for config in read_all(path, arguments, runs, log)]
-    check_folders(configs, [folder / run.name for run in runs], log)
+    configs = read_all(path, arguments, runs, log, read_data_version(folder, runs))
+    configs = [_ending_at(config, until) for config in configs]
+    check_folders(configs, [folder / run.name for run in runs], log, resume=resume)
     return train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
 
 
-def read_all(path: str, arguments: Sequence[str], runs: Sequence[Member], log: Log) -> list[Config]:
-    """The config of each run; see `run_all`."""
+def read_all(
+    path: str,
+    arguments: Sequence[str],
+    runs: Sequence[Member],
+    log: Log,
+    version: int | None = None,
+) -> list[Config]:
+    """The config of each run; see `run_all`. `version` is the result of `read_data_version`."""
     return [
-        config_file.read(path, [*arguments, *run.arguments])
+        config_file.read(path, _override_options(arguments, run.arguments), data_version=version)
         for run in with_progress(runs, f"reading {path} for each run", log)
     ]
+
+
+def read_data_version(folder: Path, runs: Sequence[Member]) -> int | None:
+    """The data version of the runs of a sweep, which new runs take too, so that they can be compared."""
+    names = {run.name for run in runs}
+    folders = [path for path in paths.children(folder) if path.name in names or "=" in path.name]
+    return min(filter(None, map(config_file.read_data_version, folders)), default=None)
+
+
+def _override_options(common: Sequence[str], own: Sequence[str]) -> list[str]:
+    """The command line of a run, whose own value of an option replaces the common one."""
+    names = {flag.name for flag in split_flags(own) if flag.name}
+    words = [word for flag in split_flags(common) if flag.name not in names for word in flag.words]
+    return [*words, *own]
 
 
 def train_all(
@@ -168,16 +186,6 @@ def train_all(
     log: Log,
 ) -> bool:
     """Trains the runs of some configs, whose folders `check_folders` has accepted; see `run_all`."""
-    if any(config.experiment.privacy for config in configs):
-        raise Refused(
-            "a sweep cannot be combined with differential privacy, because choosing among its runs is not "
-            "private; tune on public data, or train the runs one after the other with one ledger"
-        )
-    if any(config.experiment.joint for config in configs):
-        raise Refused(
-            "a sweep of an experiment with joint: its runs would meet in one folder; write joint=None, or "
-            "jaxdist train for each run, with a folder of its own"
-        )
     complete = _complete(configs, [folder / run.name for run in runs], log)
     # Complete runs would be compiled again, only to find that nothing is left to do.
     configs = [config for config, done in zip(configs, complete, strict=True) if not done]
@@ -210,81 +218,14 @@ def train_all(
 
 
 def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> list[bool]:
-    """Whether each run has saved its last step. Logs the runs that are extended."""
-    complete: list[bool] = []
-    extended: Counter[str] = Counter()
-    for config, folder in zip(configs, folders, strict=True):
-        saved, steps = manifest.saved(folder / "checkpoints"), config.experiment.steps
-        complete.append(steps in saved)
-        record = run_folder.read_record(folder) if saved else {}
-        if earlier := extend_run.recorded_steps(record, config.keywords):
-            extended[extend_run.note(earlier, steps, config.source)] += 1
+    """Whether each run has saved its last step."""
+    complete = [
+        config.experiment.steps in manifest.saved(folder / "checkpoints")
+        for config, folder in zip(configs, folders, strict=True)
+    ]
     if any(complete):
         log(f"{sum(complete)} of {len(folders)} runs are complete already")
-    for note, count in extended.items():
-        log(f"{count} of {len(folders)} runs are {note}")
     return complete
-
-
-def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> None:
-    """Rejects a sweep if one of its runs has computed something other than its config does now.
-
-    If no run is rejected, the records are updated to the present code, so that all runs of the sweep record
-    the same code.
-    """
-    for config, folder in zip(configs, folders, strict=True):
-        _check_aliases(config, folder)
-    runs = [
-        (config, folder, record)
-        for config, folder in zip(configs, folders, strict=True)
-        if (record := checked_record(config, folder))
-    ]
-    changed: dict[str, list[str]] = {}
-    renewals, files = [], set()
-    for config, folder, record in with_progress(runs, "comparing each run with its record", log):
-        saved, now = manifest.saved(folder / "checkpoints"), changed_runs.fingerprint_of(config)
-        given = config, folder, record, now
-        verdict = changed_runs.compare_with_record(*given, has_begun=bool(saved), is_swept=True)
-        if extend_run.recorded_steps(record, config.keywords) or not saved:
-            continue  # The run renews its record when it starts.
-        lines = [f"{verdict.changed} has changed"] if verdict.changed else []
-        edits = provenance.edits(record, record_fields(config))
-        if verdict.fingerprint is None:
-            lines = edits
-        else:  # A fingerprint does not cover all of the data.
-            files.update(edit for edit in edits if edit.startswith("file "))
-        for line in lines:
-            changed.setdefault(line, []).append(folder.name)
-        fields = changed_runs.renewed_fields(verdict, config, record, begin=0, is_over=True)
-        if fields and "signature" in record:
-            renewals.append((config, folder, record, fields))
-    for config, folder, record, fields in renewals:
-        if "source" in fields:  # its `predict` may have been edited
-            trainer = trainer_of(made := config.experiment)
-            write_programs(folder, made.task, trainer, trainer.abstract_state(initializer(made)))
-        run_folder.renew(folder, record, fields)
-    for edit in sorted(files):
-        log(f"{edit}; the runs are kept, because their fingerprints are the same")
-    for change, names in changed.items():
-        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-        log(
-            f"{change} since {names[0]}{more} ended, and the results so far date from before that: to train "
-            "from scratch, choose another folder"
-        )
-
-
-def _check_aliases(config: Config, folder: Path) -> None:
-    """Rejects a second name of an option, which would give the same run a second folder."""
-    pairs = aliases(config.keywords).items()
-    for name, other in (x for pair in pairs for x in (pair, pair[::-1])):
-        given = f",{folder.name}"
-        renamed = given.replace(f",{name}=", f",{other}=")
-        if renamed != given and (
-            f",{other}=" in given or paths.exists(folder.parent / renamed[1:])
-        ):
-            raise Refused(
-                f"--set {name}: this sweep has that option as {other}; write its values after --set {other}="
-            )
 
 
 @contextlib.contextmanager

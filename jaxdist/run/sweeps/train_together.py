@@ -14,18 +14,19 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from jaxdist import data
+from jaxdist import data, result_warnings
 from jaxdist.processes import signals
 from jaxdist.run import batch_loading
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
 from jaxdist.run.loop import call_sizes
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.loop.preparing import prepare
+from jaxdist.run.loop.preparing import Compiled, prepare
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker, tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.record import folder_lock
+from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.sweeps import run_axis
 from jaxdist.run.sweeps.groups import Group
 from jaxdist.type_aliases import Log, PyTree
@@ -57,9 +58,15 @@ def train_together(
             for folder, lock in zip(folders, locks, strict=True)
         ]
         runs = [
-            prepare(config, context, resume="auto", compiled=compiled)
+            _prepare(config, context, compiled)
             for config, context, compiled in zip(configs, contexts, group.compiled, strict=True)
         ]
+        # What is noticed during the training concerns all runs, because they share their program.
+        warnings = [RunWarnings(folder) for folder in folders]
+        for run_warnings in warnings:
+            stack.enter_context(run_warnings.recording())
+        stack.enter_context(result_warnings.report_to(partial(_add_to_all, warnings)))
+
         waiting = [row for row, run in enumerate(runs) if not run.is_complete]
         # After an interruption between two saves, some runs are a save ahead of the others.
         for step in sorted({runs[row].first_step for row in waiting}):
@@ -75,6 +82,20 @@ def train_together(
                 ]
                 _train(group, rows, trackers)
         return not stop_requested()
+
+
+def _prepare(config: Config, context: RunContext, compiled: Compiled) -> PreparedRun:
+    """Prepares one run, and records its warnings."""
+    warnings = RunWarnings(context.folder, config.warnings)
+    with result_warnings.report_to(warnings.add):
+        run = prepare(config, context, resume="auto", compiled=compiled)
+    with warnings.recording():
+        return run
+
+
+def _add_to_all(warnings: Sequence[RunWarnings], message: str) -> None:
+    for run_warnings in warnings:
+        run_warnings.add(message)
 
 
 def _train(group: Group, rows: Sequence[int], trackers: Sequence[Tracker]) -> None:

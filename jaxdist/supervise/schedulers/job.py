@@ -154,11 +154,15 @@ def folder(command: Sequence[str]) -> str:
 
 
 def check_first_attempt(command: Sequence[str]) -> None:
-    """Rejects `--resume never`, because it would make every restart of the job fail."""
-    if not children.is_script(command) and option(command, "--resume") == "never":
+    """Rejects the values of `--resume` with which every restart of the job would fail or lose the run."""
+    if children.is_script(command):
+        return
+    resume = option(command, "--resume")
+    if resume in ("never", "overwrite"):
+        fate = "rejected" if resume == "never" else "overwritten"
         raise Refused(
-            "--resume never: a pod does not know whether it was restarted, and a restarted run would be "
-            "refused; choose a new --workdir and leave the option out"
+            f"--resume {resume}: a pod does not know whether it was restarted, and a restarted run would be "
+            f"{fate}; choose a new --workdir and leave the option out"
         )
 
 

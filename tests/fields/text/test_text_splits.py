@@ -75,6 +75,7 @@ def test_the_digest_of_records_changes_with_any_of_them(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:changed after step 1")
 def test_a_resumed_run_notices_one_changed_token(tmp_path):
     def model(params, tokens):
         return jnp.broadcast_to(params, (*tokens.shape, 9))

@@ -160,12 +160,14 @@ def test_a_site_with_another_outer_step_is_stopped_and_then_takes_over_the_model
             messages.append(str(error))
             return site(tmp_path, number, algorithm, steps=2).params
 
-    np.testing.assert_array_equal(*both(train))
+    with pytest.warns(jd.ResultWarning, match="takes over the model"):
+        np.testing.assert_array_equal(*both(train))
     assert ["gets other parameters from round 1 than site" in x for x in messages] == [True]
     assert sum("formulas of the optimizers are not compared" in line for line in lines) == 2
 
 
 @pytest.mark.parametrize("has_predict", [True, False])
+@pytest.mark.filterwarnings("ignore:the task's loss_fn computes another function")
 def test_a_model_that_computes_another_function_is_named(tmp_path, has_predict):
     def train(number, activation):
         task = {"loss_fn": lambda w, y, key: (((activation(w * y) - 1) ** 2).mean(), {})}
@@ -192,6 +194,7 @@ def keys_in(value):
 
 
 @pytest.mark.essential
+@pytest.mark.filterwarnings("ignore:.* are also in the training data")
 def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, monkeypatch):
     """The tables are small, and have labels that look like classes, and an optimizer that holds the loss."""
     files, losses, root = {}, [], paths.folder(f"memory://{tmp_path.name}")

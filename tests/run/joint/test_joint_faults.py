@@ -19,7 +19,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.joint import agreement, rounds
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.config import config_file
-from jaxdist.run.identity.options import checked_record
+from jaxdist.run.identity.existing_run import read_matching_record
 from jaxdist.run.record import run_folder
 
 # Optimizers without schedules.
@@ -62,13 +62,13 @@ def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
 def test_a_resumed_site_may_wait_for_another_time_in_another_folder(tmp_path):
     def compared(*options):
         made = config_file.read(str(runs.CONFIGS / "digits_joint.py"), ["--job", "1", *options])
-        checked_record(made, tmp_path)
+        read_matching_record(made, tmp_path)
         return made
 
     made = compared("--folder", "a")
     run_folder.write_record(tmp_path, config_file.record_fields(made), before={}, renewed={})
     compared("--folder", "b", "--deadline-seconds", "5")
-    with pytest.raises(Refused, match="--learning-rate is 0.1 there and 0.2 here"):
+    with pytest.raises(Refused, match="--learning-rate was 0.1 and is 0.2"):
         compared("--folder", "a", "--learning-rate", "0.2")
 
 

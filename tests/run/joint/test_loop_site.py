@@ -177,7 +177,8 @@ def test_sharded_arrays_come_back_as_they_were_and_no_copy_is_kept(tmp_path, kin
 
     site = site_in(tmp_path, 0, jd.diloco(IDENTITY, optax.sgd(0.5), period=2), frozen="base")
     with jax.set_mesh(mesh):
-        params = site.join(params)
+        with pytest.warns(jd.ResultWarning, match="works in bfloat16"):
+            params = site.join(params)
         for step in site:
             params = site.sync(given := add(params))
             assert (params is given) == (step % 2 == 0)
@@ -273,9 +274,11 @@ def test_a_site_that_differs_is_rejected_in_one_line(tmp_path):
             make().join(params, step=step)
         assert "\n" not in str(error.value)
     assert not (tmp_path / "disk").exists()
-    with site() as last:
+    with (
+        site() as last,
+        pytest.warns(jd.ResultWarning, match="continues at step 2 instead of 0, but any schedules"),
+    ):
         last.join(START)
-    assert "continues at step 2 instead of 0, but any schedules" in lines[-1]
 
 
 @pytest.mark.slow
@@ -353,11 +356,12 @@ def test_a_loop_that_changes_a_frozen_array_is_stopped(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the loop continues at step")
 def test_a_streaming_loop_keeps_its_unsent_steps_or_says_that_it_loses_them(tmp_path):
     saved, lines = {}, []
     site = partial(site_in, algorithm=streaming(), steps=8, log=lines.append)
     loop(site(tmp_path / "killed"), saved=saved, dies_at=4)
-    loop(site(tmp_path / "killed"), saved=saved, step=3, dies_at=4)
-    assert sum("loses the local steps" in line for line in lines) == 1
+    with pytest.warns(jd.ResultWarning, match="loses the local steps"):
+        loop(site(tmp_path / "killed"), saved=saved, step=3, dies_at=4)
     resumed = loop(site(tmp_path / "killed"), saved=saved, step=4)
     jax.tree.map(np.testing.assert_array_equal, resumed, loop(site(tmp_path / "whole")))

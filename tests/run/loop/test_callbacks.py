@@ -67,6 +67,8 @@ def test_the_best_checkpoint_is_loaded(better, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:changed after step 4. the evaluations")
+@pytest.mark.filterwarnings("ignore:keep.best chooses only")
 def test_scores_of_an_earlier_evaluation_do_not_compete_and_unsaved_ones_are_named(tmp_path):
     first, lines = experiment(4, keep=jd.checkpoint.Keep(newest=1, best="test/distance")), []
     jd.train(first, tmp_path, log=lines.append)

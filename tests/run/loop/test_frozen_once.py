@@ -125,6 +125,8 @@ def test_an_evaluation_without_memory_costs_no_step(tmp_path, monkeypatch):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("is_same", [True, False])
+@pytest.mark.filterwarnings("ignore:changed after step 2. the initial parameters")
+@pytest.mark.filterwarnings("ignore:the frozen weights come from")
 def test_a_resumed_run_shares_the_tasks_weights_only_if_they_are_the_stored_ones(
     tmp_path, monkeypatch, is_same
 ):

@@ -1,6 +1,7 @@
 """A restart by a launcher does not compute the initial parameters, which its checkpoint replaces."""
 
 import pytest
+from support.second_runs import killed_at_first_save
 
 from jaxdist.cli import main
 from jaxdist.lifecycle import protocol
@@ -21,7 +22,7 @@ def experiment(*, steps: int = 2):
     loss = lambda w, b, key: (((w * b - stored["target"]) ** 2).mean(), {})
     task = jd.tasks.Task(init=init, loss_fn=loss, stream=stream)
     algorithm = jd.all_reduce(optax.sgd(0.01))
-    return jd.Experiment(algorithm=algorithm, task=task, steps=steps, workers=2, writers=())
+    return jd.Experiment(algorithm=algorithm, task=task, steps=steps, save_every=2, workers=2, writers=())
 """
 
 
@@ -42,7 +43,9 @@ def test_a_restart_only_traces_a_pure_init_and_ends_like_an_uninterrupted_run(
     (tmp_path / "study.py").write_text(CONFIG.replace("STATEMENT", statement))
     train("whole", 4)
     monkeypatch.setenv(protocol.RESTARTS, "1")
-    assert train("restarted", 2) == ["computed"]  # there is no checkpoint yet
+    with killed_at_first_save():
+        train("restarted", 4)
+    assert "computed" in capsys.readouterr().out.split()  # there is no checkpoint yet
     assert train("restarted", 4) == calls
     whole, restarted = (
         [x["loss"] for x in read_metrics(tmp_path / run)] for run in ("whole", "restarted")

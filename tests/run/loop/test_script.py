@@ -69,12 +69,14 @@ def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, 
     with pytest.raises(KeyError, match="mine"):
         jd.train(dataclasses.replace(experiment, task=failing), tmp_path / "cut", log=quiet)
     messages = []
-    outcome = jd.train(experiment, tmp_path / "cut", log=messages.append)
+    with pytest.warns(jd.ResultWarning, match="the code of the stream"):
+        outcome = jd.train(experiment, tmp_path / "cut", log=messages.append)
     assert any("resuming: step 7 of 12" in line for line in messages), messages
     assert outcome.finished
     assert runs.recorded(tmp_path / "cut") == runs.recorded(tmp_path / "whole")
     # A cell that is run once more has nothing to do.
-    assert jd.train(experiment, tmp_path / "cut", log=quiet) == outcome
+    with pytest.warns(jd.ResultWarning, match="the code of the stream"):
+        assert jd.train(experiment, tmp_path / "cut", log=quiet) == outcome
 
 
 def of_three(experiment):
@@ -95,21 +97,21 @@ class Later:
 
 
 OTHERS = {
-    "steps": (lambda e: dataclasses.replace(e, steps=11), "steps=12 there and 11 here"),
-    "seed": (lambda e: dataclasses.replace(e, seed=1), "seed=0 there and 1 here"),
-    "data": (lambda e: dataclasses.replace(e, task=e.task._replace(stream=Later(e))), "data='"),
-    "parameters": (of_three, "parameters='4 numbers in 2, "),
+    "steps": (lambda e: dataclasses.replace(e, steps=11), "steps was 12 and is 11"),
+    "seed": (lambda e: dataclasses.replace(e, seed=1), "seed was 0 and is 1"),
+    "data": (lambda e: dataclasses.replace(e, task=e.task._replace(stream=Later(e))), "data was '"),
+    "parameters": (of_three, "parameters was '4 numbers in 2, "),
     "method": (
         lambda e: dataclasses.replace(e, algorithm=jd.all_reduce(optax.sgd(0.05))),
-        "algorithm='gossip' there and 'all_reduce' here",
+        "algorithm was 'gossip' and is 'all_reduce'",
     ),
     "execution": (
-        lambda e: dataclasses.replace(e, execution=jd.Execution(accumulate=2)),
-        "'accumulate': 2",
+        lambda e: dataclasses.replace(e, execution=jd.Execution(compute_dtype="bfloat16")),
+        "compute_dtype was None",
     ),
     "evaluations": (
         lambda e: dataclasses.replace(e, task=e.task._replace(evaluations={})),
-        "evaluations=['test'] there and [] here",
+        "the evaluations",
     ),
 }
 
@@ -151,8 +153,8 @@ def test_a_checkpoint_records_its_method_and_the_version_that_wrote_it(begun):
             lambda keywords: keywords["execution"].update(gone=None) or keywords.update(old=False),
             "",
         ),
-        (lambda keywords: keywords["execution"].update(gone=2), "'gone': 2"),
-        (lambda keywords: keywords["execution"].update(overlap=True), "'overlap': True"),
+        (lambda keywords: keywords["execution"].update(gone=2), "gone was 2"),
+        (lambda keywords: keywords["execution"].update(overlap=True), "overlap was True"),
     ],
 )
 def test_a_field_that_an_old_record_lacks_has_its_default(begun, tmp_path, made, change, refused):
@@ -267,6 +269,7 @@ def test_a_run_resumes_with_another_size_of_fsdp(made, tmp_path):
 @pytest.mark.medium
 def test_a_step_without_a_fingerprint_is_announced(made, tmp_path, monkeypatch):
     messages = []
-    monkeypatch.setattr(fingerprint, "_of_step", lambda *given: 1 / 0)
-    assert jd.train(made(), tmp_path, say=messages.append).finished
+    monkeypatch.setattr(fingerprint, "_of_step", lambda *given, **options: 1 / 0)
+    with pytest.warns(jd.ResultWarning, match="cannot be detected"):
+        assert jd.train(made(), tmp_path, say=messages.append).finished
     assert sum("cannot be detected" in x and "ZeroDivisionError" in x for x in messages) == 1

@@ -1,6 +1,7 @@
 """A run is kept, resumed or rejected by what it computes, and not by the text of its config."""
 
 import json
+import re
 import shutil
 
 import jax
@@ -14,7 +15,7 @@ from jaxdist.cli import main
 from jaxdist.run import experiment
 from jaxdist.run.checks import task as task_checks
 from jaxdist.run.config import config_file
-from jaxdist.run.identity import changed_runs, fingerprint
+from jaxdist.run.identity import changed_computation, fingerprint
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.reports import seeds
@@ -113,10 +114,16 @@ def as_of_another_jax(record):
 )
 def test_an_edit_that_changes_the_run_is_rejected(train, tmp_path, old, new, named):
     before = (tmp_path / "run" / run_folder.RECORD).read_bytes()
-    for options in ((), ("--steps", "6")):
-        assert named in train(CONFIG.replace(old, new), 2, *options)
+    assert named in train(CONFIG.replace(old, new), 2)
+    if "evaluations" not in named:
+        assert named in train(CONFIG.replace(old, new), 2, "--steps", "6")
     assert (tmp_path / "run" / run_folder.RECORD).read_bytes() == before
     assert (tmp_path / "run" / run_folder.SOURCE).read_text() == CONFIG
+
+
+def test_an_unfinished_run_takes_other_evaluations_with_a_warning(train):
+    with pytest.warns(jd.ResultWarning, match="changed after step 4: the evaluations"):
+        train(CONFIG.replace("total / 4", "total / 2"), 0, "--steps", "6")
 
 
 def test_an_edit_that_computes_the_same_keeps_the_run_and_both_texts(train, tmp_path):
@@ -151,7 +158,9 @@ def test_a_fingerprint_does_not_depend_on_the_devices(tmp_path):
     alone = jax.sharding.Mesh(np.array(jax.devices()[:1]), ("worker",))
     trainer = experiment.trainer_of(config.experiment, mesh=alone)
     checked = task_checks.check_start(config.experiment.task, trainer, seed=0)
-    assert fingerprint.of(config, checked) == changed_runs.fingerprint_of(config)
+    assert fingerprint.of(config, checked) == fingerprint.of(
+        config, changed_computation.check_config(config)
+    )
 
 
 def scripted(*, rate=0.1, steps=2, seed=0):
@@ -167,20 +176,15 @@ def scripted(*, rate=0.1, steps=2, seed=0):
 
 
 def test_a_script_resumes_with_another_rate_and_records_it(tmp_path):
-    def changes(**keywords):
-        lines = []
-        jd.train(scripted(**keywords), tmp_path, log=lines.append)
-        return [line for line in lines if line.startswith("changed")]
-
-    assert changes() == []
+    jd.train(scripted(), tmp_path)
     first, step = run_folder.read_record(tmp_path), "the training step (0.1 then, 0.001 now)"
-    [line] = changes(rate=0.001)
-    assert f"{step}. Its results date from before that" in line
+    with pytest.raises(jd.Refused, match=re.escape(step)):
+        jd.train(scripted(rate=0.001), tmp_path)
     assert run_folder.read_record(tmp_path) == first
-    assert changes(rate=0.001, steps=3) == [
-        f"changed after step 2, as recorded in experiment.json: {step}"
-    ]
-    assert changes(rate=0.001, steps=3) == []
+    step += ", while steps was 2 and is 3"
+    for _ in range(2):  # The second call returns the finished run, with its warning.
+        with pytest.warns(jd.ResultWarning, match=re.escape(f"changed after step 2: {step}")):
+            jd.train(scripted(rate=0.001, steps=3), tmp_path)
     record = run_folder.read_record(tmp_path)
     assert record["changes"] == [{"step": 2, "changed": step}]
 

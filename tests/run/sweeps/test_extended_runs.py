@@ -39,27 +39,25 @@ def test_more_steps_give_the_curve_of_a_run_that_had_them_from_the_start(shell, 
     runs.small(tmp_path)
     shell("train small.py --steps 10 --workdir grown")
     out = shell("train small.py --steps 20 --workdir grown")
-    assert "the run is extended from 10 to 20 steps\n" in out
+    assert "adjusted after step 10: --steps was 10 and is 20\n" in out
     assert "resuming: step 10 of 20" in out
     shell("train small.py --steps 20 --workdir whole")
     assert runs.recorded(tmp_path / "grown") == runs.recorded(tmp_path / "whole")
     assert "20 of 20" in shell("eval grown")
-    assert "extended" not in shell("train small.py --steps 20 --workdir grown")
-    assert "as by --steps 20" in shell("train small.py --steps 10 --workdir grown", 2)
-    assert "--rate is 0.05 there" in shell(
-        "train small.py --steps 30 --rate 0.1 --workdir grown", 2
-    )
+    assert "adjusted" not in shell("train small.py --steps 20 --workdir grown")
+    assert "a longer run (--steps was 20" in shell("train small.py --steps 10 --workdir grown", 2)
+    assert "--rate was 0.05" in shell("train small.py --steps 30 --rate 0.1 --workdir grown", 2)
 
 
 @pytest.mark.slow
 def test_a_schedule_that_depends_on_the_steps_is_named(shell, tmp_path, standard_promotion):
     (tmp_path / "small.py").write_text(SCHEDULED)
     shell("sweep small.py --seeds 2 --steps 4 --workdir paper")
-    out = shell("sweep small.py --seeds 2 --steps 8 --workdir paper")
-    line = next(n for n, text in enumerate(SCHEDULED.splitlines(), 1) if "linear_schedule" in text)
-    warning = f"line {line} of the config uses steps (algorithm=jd.gossip(optax.sgd(optax.linear"
-    assert f"2 of 2 runs are extended from 4 to 8 steps; {warning}" in out
-    assert f"seed=0 was extended, and {warning}" in shell("compare paper")
+    with pytest.warns(jd.ResultWarning, match="--steps was 4 and is 8"):
+        out = shell("sweep small.py --seeds 2 --steps 8 --workdir paper")
+    warning = "seed=0 and 1 more, changed after step 4: the training step"
+    assert warning in out
+    assert warning in shell("compare paper")
 
 
 def test_a_script_resumes_with_more_steps(tmp_path):
@@ -68,7 +66,7 @@ def test_a_script_resumes_with_more_steps(tmp_path):
     longer = dataclasses.replace(experiment, steps=5)
     assert jd.train(longer, tmp_path / "run", log=lines.append).step == 5
     assert [line["step"] for line in runs.lines(tmp_path / "run")] == [1, 2, 3, 4, 5]
-    assert any("extended from 3 to 5 steps" in line and "schedule" in line for line in lines)
+    assert any("steps was 3 and is 5" in line for line in lines)
 
 
 @pytest.mark.slow
@@ -87,11 +85,11 @@ def test_a_new_baseline_joins_a_finished_sweep_which_then_resumes(shell, tmp_pat
     assert seeds == {"method=gossip": "2", "method=local": "2"}
 
     out = shell(f"{both} --steps 20")
-    assert "4 of 4 runs are extended from 10 to 20 steps\n" in out
+    assert out.count("--steps was 10 and is 20\n") == 4
     assert "changed" not in out
     lines = runs.lines(tmp_path / "paper" / "method=gossip,seed=0")
     assert lines[:10] == first
     assert [line["step"] for line in lines] == [*range(1, 21)]
 
     config.write_text(AFTER.replace("momentum=0.9", "momentum=0.5"))
-    assert "write only their values after --set" in shell(f"{both} --steps 20", 2)
+    assert "again with --resume overwrite" in shell(f"{both} --steps 20", 2)

@@ -493,4 +493,5 @@ def cut_and_go_on(folder, writer):
     cut = dataclasses.replace(made, task=made.task._replace(stream=Failing()))
     with pytest.raises(KeyError, match="mine"):
         jd.train(cut, folder / "run", log=lambda line: None)
-    assert jd.train(made, folder / "run", log=lambda line: None).finished
+    with pytest.warns(jd.ResultWarning, match="the code of the stream"):
+        assert jd.train(made, folder / "run", log=lambda line: None).finished

@@ -1,0 +1,96 @@
+"""Merges the repeated flags of a command line, of which the parser would keep only the last."""
+
+import dataclasses
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import UnionType
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
+
+import tyro
+
+from jaxdist.errors import Refused
+
+
+class Flag(NamedTuple):
+    """A flag with the words up to the next one. `name` is empty for the words before the first flag."""
+
+    name: str
+    words: list[str]
+
+    @property
+    def values(self) -> list[str]:
+        """The words without the flag itself."""
+        _, equals, value = self.words[0].partition("=")
+        return [value, *self.words[1:]] if equals else self.words[1:]
+
+
+def split_flags(words: Sequence[str]) -> list[Flag]:
+    """Splits a command line before each flag, up to the word `--`.
+
+    >>> [(flag.name, flag.values) for flag in split_flags(["--batch-size=8", "--file", "a", "b"])[1:]]
+    [('batch_size', ['8']), ('file', ['a', 'b'])]
+    """
+    flags = [Flag("", [])]
+    for index, word in enumerate(words):
+        if word == "--":
+            return [*flags, Flag("", list(words[index:]))]
+        match = re.match(r"--([\w.-]+)(=|$)", word)
+        if match:
+            flags.append(Flag(match[1].replace("-", "_"), []))
+        flags[-1].words.append(word)
+    return flags
+
+
+def merge_flags(
+    function: Callable[..., Any], words: Sequence[str], aliases: Mapping[str, str]
+) -> list[str]:
+    """Rewrites `--file a --file b` as `--file a b`, for each parameter of a function that is a list.
+
+    Raises:
+      Refused: the two names of an option, which `aliases` pairs, have different values.
+    """
+    flags = split_flags(words)
+    last = {flag.name: flag for flag in flags}
+    for old, new in aliases.items():
+        if old in last and new in last and last[old].values != last[new].values:
+            raise Refused(
+                f"{' '.join(last[old].words)} and {' '.join(last[new].words)}: these are two names of one "
+                f"option; write only --{new}"
+            )
+    if len(last) == len(flags):
+        return list(words)
+
+    lists = set(_find_lists(function))
+    lists |= {new for old, new in aliases.items() if old in lists}
+    merged = []
+    for flag in flags:
+        repeats = [other for other in flags if other.name == flag.name]
+        if flag.name not in lists or len(repeats) == 1:
+            merged += flag.words
+        elif flag is repeats[-1]:
+            merged.append(f"--{flag.name}")
+            merged += [value for repeat in repeats for value in repeat.values]
+    return merged
+
+
+def _find_lists(owner: Any, prefix: str = "") -> Iterator[str]:
+    """The names of the options that take any number of values, also inside of dataclasses."""
+    hints = get_type_hints(owner, include_extras=True)
+    hints.pop("return", None)
+    for name, hint in hints.items():
+        if dataclasses.is_dataclass(hint) or hasattr(hint, "_fields"):
+            yield from _find_lists(hint, f"{prefix}{name}.")
+        elif _is_list(hint):
+            yield prefix + name
+
+
+def _is_list(hint: Any) -> bool:
+    origin = get_origin(hint) or hint
+    arguments = get_args(hint)
+    if origin is Annotated:
+        return tyro.conf.UseAppendAction not in arguments and _is_list(arguments[0])
+    if origin in (Union, UnionType):
+        return any(map(_is_list, arguments))
+    if origin is tuple:
+        return not arguments or arguments[-1] is Ellipsis
+    return origin in (list, set, frozenset, dict, Sequence)

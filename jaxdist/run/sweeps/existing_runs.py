@@ -1,0 +1,160 @@
+"""Compares the runs in the folder of a sweep with their configs, and removes changed ones on request."""
+
+import contextlib
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from jaxdist.errors import Refused
+from jaxdist.result_warnings import warn
+from jaxdist.run.checks.task import check_next_step
+from jaxdist.run.config.command_line import aliases
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.context import RunContext
+from jaxdist.run.experiment import initializer, trainer_of
+from jaxdist.run.export.stablehlo_export import write_programs
+from jaxdist.run.identity import changed_runs
+from jaxdist.run.identity.changed_computation import check_config
+from jaxdist.run.identity.existing_run import read_matching_record
+from jaxdist.run.loop.history import is_run_finished
+from jaxdist.run.loop.overwrite import choose_resume, remove_run
+from jaxdist.run.record import folder_lock, run_folder
+from jaxdist.run.record.run_warnings import read_warnings
+from jaxdist.run.reports.code_versions import name_runs
+from jaxdist.run.state.saved_state import CHECKPOINTS
+from jaxdist.run.sweeps.progress_lines import with_progress
+from jaxdist.storage import manifest, paths
+from jaxdist.type_aliases import Log, SweepResume
+
+
+class KeptRun(NamedTuple):
+    """A run that the sweep resumes or takes as it is."""
+
+    config: Config
+    folder: Path
+    record: run_folder.Record
+    differences: changed_runs.Differences
+
+
+def check_folders(
+    configs: Sequence[Config], folders: Sequence[Path], log: Log, *, resume: SweepResume = "auto"
+) -> None:
+    """Rejects a sweep if one of its runs has computed something other than its config does now.
+
+    With `resume="overwrite"` such runs are removed instead. The records of the others are updated to the
+    present code, so that all runs of the sweep record the same code.
+    """
+    if resume not in ("auto", "overwrite"):
+        raise Refused(f'resume={resume!r}: a sweep expects "auto" or "overwrite"')
+    overwrites = choose_resume(resume, log) == "overwrite"
+    existing = []
+    for config, folder in zip(configs, folders, strict=True):
+        _check_aliases(config, folder)
+        _check_can_be_swept(config)
+        if run_folder.existing_record(folder):
+            existing.append((config, folder))
+
+    kept = []
+    outdated = []
+    for config, folder in with_progress(existing, "comparing each run with its record", log):
+        run = _compare(config, folder, overwrites=overwrites)
+        if run is None:
+            outdated.append(folder)
+        else:
+            kept.append(run)
+
+    # All locks come first, so that a live run stops the sweep before anything is removed.
+    with contextlib.ExitStack() as stack:
+        locks = [stack.enter_context(folder_lock.locked(folder, log=log)) for folder in outdated]
+        for folder, lock in zip(outdated, locks, strict=True):
+            remove_run(RunContext(folder, log, assert_lock_held=lock))
+    _warn_of_finished_runs(kept)
+    for run in kept:
+        _renew_record(run)
+
+
+def _compare(config: Config, folder: Path, *, overwrites: bool) -> KeptRun | None:
+    """Returns None for a run that has to be removed."""
+    checked = check_config(config)
+    if overwrites:  # A mistake in the loss must not cost the old run.
+        trainer = checked.trainer
+        check_next_step(checked.batch, trainer, trainer.abstract_state(checked.initial))
+    try:
+        record = read_matching_record(config, folder)
+        differences = changed_runs.compare_with_record(
+            config,
+            folder,
+            record,
+            checked,
+            has_begun=bool(manifest.saved(folder / CHECKPOINTS)),
+            is_finished=partial(is_run_finished, config.experiment, folder),
+            is_swept=True,
+        )
+    except Refused:
+        if overwrites:
+            return None
+        raise
+    is_changed = (
+        differences.describe_result() or differences.doubts or run_folder.recorded_changes(record)
+    )
+    if not record or (overwrites and is_changed):
+        return None
+    return KeptRun(config, folder, record, differences)
+
+
+def _warn_of_finished_runs(runs: Sequence[KeptRun]) -> None:
+    """Issues the warnings of the runs that will not start again, each of them once."""
+    names: dict[str, list[str]] = {}
+    for config, folder, record, differences in runs:
+        if config.experiment.steps not in manifest.saved(folder / CHECKPOINTS):
+            continue
+        messages = [*differences.doubts, *read_warnings(record)]
+        for message in dict.fromkeys(messages):
+            names.setdefault(message, []).append(folder.name)
+    for message, affected in names.items():
+        warn(f"{name_runs(affected)}: {message}")
+
+
+def _renew_record(run: KeptRun) -> None:
+    """Records the present code of a run. One whose settings have changed does that when it starts."""
+    config, folder, record, differences = run
+    if differences.harmless and not is_run_finished(config.experiment, folder):
+        return
+    if "signature" not in record or not manifest.saved(folder / CHECKPOINTS):
+        return
+    fields = changed_runs.renew_fields(differences, config, record, step=0, is_finished=True)
+    if "source" in fields:  # Its `predict` may have been edited.
+        experiment = config.experiment
+        trainer = trainer_of(experiment)
+        state = trainer.abstract_state(initializer(experiment))
+        write_programs(folder, experiment.task, trainer, state)
+    if fields:
+        run_folder.renew(folder, record, fields)
+
+
+def _check_can_be_swept(config: Config) -> None:
+    if config.experiment.privacy:
+        raise Refused(
+            "a sweep cannot be combined with differential privacy, because choosing among its runs is not "
+            "private; tune on public data, or train the runs one after the other with one ledger"
+        )
+    if config.experiment.joint:
+        raise Refused(
+            "a sweep of an experiment with joint: its runs would meet in one folder; write joint=None, or "
+            "jaxdist train for each run, with a folder of its own"
+        )
+
+
+def _check_aliases(config: Config, folder: Path) -> None:
+    """Rejects a second name of an option, which would give the same run a second folder."""
+    pairs = aliases(config.keywords).items()
+    for name, other in (x for pair in pairs for x in (pair, pair[::-1])):
+        given = f",{folder.name}"
+        renamed = given.replace(f",{name}=", f",{other}=")
+        if renamed != given and (
+            f",{other}=" in given or paths.exists(folder.parent / renamed[1:])
+        ):
+            raise Refused(
+                f"--set {name}: this sweep has that option as {other}; write its values after --set {other}="
+            )

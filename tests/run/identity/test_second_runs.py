@@ -1,0 +1,184 @@
+"""Changes that people make between two starts, beyond a single field or option."""
+
+import json
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from support.second_runs import killed_at_first_save, make_experiment, make_task, squared_error
+
+import jaxdist as jd
+from jaxdist.cli import main
+from jaxdist.run.record import run_folder
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
+
+CONFIG = """
+import jax, jax.numpy as jnp, numpy as np, optax, jaxdist as jd
+
+class Ones:
+    workers = 1
+    def __init__(self, later): self.later = later
+    def batch(self, step): return np.full((1, 4), self.later if step else 1, np.float32)
+
+@jax.custom_jvp
+def identity(x): return x
+identity.defjvp(lambda x, dx: (x[0], dx[0]))
+
+def experiment(
+    *, epochs: int = 1, parts: int = 1, rate: float = 0.1, later: float = 1.0, recompute: bool = False,
+    decay: bool = False, save_every: int = 2,
+):
+    def loss_fn(w, x, key):
+        layer = lambda y, _: (jnp.sin(identity(y)), None)
+        y, _ = jax.lax.scan(jax.checkpoint(layer) if recompute else layer, w * x, length=2)
+        return jnp.mean((y - 0.5) ** 2), {}
+
+    schedule = optax.linear_schedule(rate, 0, 4 * epochs) if decay else rate
+    return jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(schedule)),
+        task=jd.tasks.Task(init=lambda key: jnp.zeros(()), loss_fn=loss_fn, stream=Ones(later)),
+        steps=4 * epochs, workers=1, save_every=save_every, writers=(),
+        execution=jd.Execution(accumulate=parts),
+    )
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("config.py").write_text(CONFIG)
+
+
+def train(options="", folder="run"):
+    return main.main(["train", "config.py", "--workdir", folder, *options.split()])
+
+
+def as_of_release_0_4():
+    file = Path("run", run_folder.RECORD)
+    record = json.loads(file.read_text())
+    del record["fields"]
+    for part in ("hyperparameters", "initial_state", "forward", "remat"):
+        del record["fingerprint"][part]
+    record["fingerprint"]["versions"]["jaxdist"] = "0.4.0"
+    file.write_text(json.dumps(record))
+
+
+def test_options_are_judged_by_their_effect_and_not_by_their_names():
+    with killed_at_first_save():
+        train()
+    assert train("--epochs 2 --parts 2 --recompute") == 0
+    assert train("--epochs 2", "uninterrupted") == 0
+    np.testing.assert_allclose(
+        *(jd.load_model(x).params for x in ("run", "uninterrupted")), rtol=1e-6
+    )
+    (adjustment,) = run_folder.read_record(Path("run"))["adjustments"]
+    assert adjustment["step"] == 2
+    assert "--parts was 1 and is 2" in adjustment["changed"]
+    assert main.main(["eval", "run"]) == 0  # The new options are signed.
+
+
+def test_more_epochs_warn_of_their_schedule_and_hide_no_other_change(capsys):
+    assert train("--decay") == 0
+    assert train("--decay --epochs 2 --rate 0.2") == 2
+    assert "--rate was 0.1 and is 0.2" in capsys.readouterr().err
+    with pytest.warns(
+        jd.ResultWarning, match="after step 4: the training step .*steps was 4 and is 8"
+    ):
+        assert train("--decay --epochs 2") == 0
+
+
+def test_an_option_without_a_visible_effect_is_not_taken_for_harmless(capsys):
+    with killed_at_first_save():
+        train()
+    with pytest.warns(jd.ResultWarning, match=r"--later was 1\.0 and is 2\.0"):
+        assert train("--later 2") == 0
+    assert train("--later 3 --save-every 1") == 2
+    assert (
+        "finished run of another experiment (--later was 2.0 and is 3.0" in capsys.readouterr().err
+    )
+
+
+def test_an_unfinished_run_takes_fewer_steps_and_a_finished_one_does_not(capsys):
+    with killed_at_first_save():
+        train("--epochs 1000")
+    assert train("--epochs 2") == 0
+    assert jd.load_model("run").step == 8
+    assert train("--epochs 1") == 2
+    assert "holds a longer run" in capsys.readouterr().err
+
+
+def test_a_run_that_has_diverged_before_saving_gives_way():
+    assert train("--later inf") == 1
+    assert train() == 0
+    assert run_folder.DIVERGED not in run_folder.read_record(Path("run"))
+
+
+def test_a_run_of_an_earlier_release_takes_harmless_changes_and_no_others():
+    with killed_at_first_save():
+        train()
+    as_of_release_0_4()
+    assert train("--rate 0.2") == 2
+    assert train("--save-every 1 --epochs 2") == 0
+
+
+def inject(rate, **fields):
+    task = make_task(loss_fn=lambda w, x, key: (-w.sum(), {}))._replace(
+        init=lambda key: jnp.zeros(2)
+    )
+    algorithm = jd.local_sgd(optax.inject_hyperparams(optax.sgd)(rate), period=2)
+    return make_experiment(task=task, algorithm=algorithm, **fields)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_new_injected_rate_applies_even_after_a_kill(is_old):
+    jd.train(inject(1.0), "run")
+    if is_old:
+        as_of_release_0_4()
+    change = r"learning_rate was 1 and is 0\.25"
+    with pytest.raises(jd.Refused, match=change):
+        jd.train(inject(0.25), "run")
+    with pytest.warns(jd.ResultWarning, match=change), killed_at_first_save(has_saved=False):
+        jd.train(inject(0.25, steps=12), "run")
+    assert jd.train(inject(0.25, steps=12), "run").model.tolist() == [8 + 4 * 0.25] * 2
+
+
+def test_a_sweep_does_not_take_two_injected_rates_for_seeds():
+    jd.sweep(lambda seed: inject(1.0, seed=seed), "sweep", seeds=1)
+    with pytest.raises(jd.Refused, match="learning_rate was 1 and is 2"):
+        jd.sweep(lambda seed: inject(2.0, seed=seed), "sweep", seeds=2)
+
+
+def test_the_initial_state_of_an_optimizer_is_compared():
+    jd.train(make_experiment(optax.adagrad(0.1, 0.1)), "run")
+    with pytest.raises(jd.Refused, match="the initial state of the optimizer"):
+        jd.train(make_experiment(optax.adagrad(0.1, 0.5)), "run")
+
+
+def test_a_finished_private_run_of_an_earlier_release_keeps_its_epsilon():
+    def private(epsilon):
+        return make_experiment(privacy=jd.DPSGD(epsilon=epsilon, delta=1e-5, clip_norm=1))
+
+    jd.train(private(2), "run")
+    as_of_release_0_4()
+    with pytest.raises(jd.Refused, match=r"epsilon was 2\.0 and is 1\.0"):
+        jd.train(private(1), "run")
+
+
+def test_accumulation_is_a_change_for_a_loss_that_draws_random_numbers():
+    task = make_task(
+        loss_fn=lambda w, x, key: squared_error(w, x + jax.random.normal(key, x.shape), key)
+    )
+    jd.train(make_experiment(task=task), "run")
+    with pytest.raises(jd.Refused, match="accumulate was 1 and is 2, and the loss draws"):
+        jd.train(make_experiment(task=task, execution=jd.Execution(accumulate=2)), "run")
+
+
+def test_a_run_that_has_stopped_early_is_finished_and_depends_on_its_evaluations():
+    stop = jd.early_stopping("test/error", patience=1, min_delta=100)
+    assert jd.train(make_experiment(stop=stop, steps=40), "run").step == 8
+    with pytest.raises(jd.Refused, match=r"finished run .*evaluate_every was 4 and is 2"):
+        jd.train(make_experiment(stop=stop, steps=40, evaluate_every=2), "run")

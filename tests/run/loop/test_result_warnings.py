@@ -1,0 +1,111 @@
+"""What affects a result is a Python warning, stays in the record, and is marked in comparisons."""
+
+import warnings
+from pathlib import Path
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from support.second_runs import make_experiment
+
+import jaxdist as jd
+from jaxdist.cli import main
+from jaxdist.run.record.run_folder import read_record
+from jaxdist.run.state.reshuffled_examples import describe_reshuffling
+
+pytestmark = [
+    pytest.mark.usefixtures("standard_promotion"),
+    pytest.mark.filterwarnings("error:.* steps never reach the model"),
+]
+UNUSED = "the last 2 of 8 steps never reach the model"
+
+
+def make_diloco(period=3, **fields):
+    return make_experiment(
+        algorithm=jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=period), **fields
+    )
+
+
+@pytest.mark.medium
+def test_verbose_false_leaves_only_the_warning_which_points_to_the_caller(tmp_path, capfd):
+    for _ in range(2):
+        with pytest.warns(jd.ResultWarning, match=UNUSED) as caught:
+            jd.train(make_diloco(), tmp_path, verbose=False)
+        assert [warning.filename for warning in caught] == [__file__]
+    assert capfd.readouterr() == ("", "")
+
+
+@pytest.mark.medium
+def test_the_record_and_the_last_line_have_a_warning_for_as_long_as_it_holds(tmp_path):
+    lines = []
+    with warnings.catch_warnings(action="ignore"):
+        jd.train(make_diloco(), tmp_path, log=lines.append)
+    (message,) = read_record(tmp_path)["warnings"]
+    assert message.startswith(UNUSED)
+    assert "write steps=9" in message
+    assert lines[-1] == f"warning: {message}"
+    jd.train(make_diloco(steps=9), tmp_path)
+    assert read_record(tmp_path)["warnings"] == []
+
+
+@pytest.mark.medium
+def test_a_sweep_and_a_comparison_mark_unused_steps(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with pytest.warns(jd.ResultWarning, match=UNUSED):
+        sweep = jd.sweep(make_diloco, "sweep", values={"period": [3, 4]}, seeds=2)
+    head, *rows, warning = sweep.table.splitlines()
+    assert head.endswith("unused steps")
+    assert [row.split()[-1] for row in rows] == ["2", "0"]
+    assert warning.startswith(f"warning: in period=3,seed=0 and 1 more, {UNUSED}")
+    assert main.main(["compare", "sweep"]) == 0
+    assert UNUSED in capsys.readouterr().err
+    for report in ("report.html", "report.md"):
+        assert f"period=3: {UNUSED}" in Path(report).read_text()
+
+
+SGD = optax.sgd(0.1)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        jd.local_sgd(SGD, period=4),
+        jd.diloco(SGD, SGD, period=4),
+        jd.streaming_diloco(SGD, SGD, period=4, fragments=2, delay=1),
+        jd.federated(SGD, local_steps=4),
+        jd.block_momentum(SGD, period=4),
+        jd.slow_momentum(SGD, period=4, learning_rate=0.1),
+        jd.elastic_averaging(SGD, period=4, attraction=0.1),
+    ],
+    ids=lambda algorithm: algorithm.name,
+)
+def test_the_readout_moves_at_the_declared_steps(algorithm):
+    trainer = jd.execute(algorithm, lambda w, x, key: (w[0] + w[1], {}), workers=2)
+    state = trainer.init([jnp.zeros(()), jnp.zeros(())])
+    for step in range(1, 9):
+        before = np.array(trainer.readout(state))
+        state, _ = trainer.step(state, np.zeros((2, 1), np.float32))
+        has_moved = (np.array(trainer.readout(state)) != before).any()
+        assert has_moved == (step % algorithm.features.readout_period == 0)
+
+
+def test_repeated_and_missed_examples_are_counted_exactly():
+    def make_stream(workers):
+        shards = jd.data.split.iid(240, workers, seed=0)
+        return jd.data.Stream(np.arange(240), shards, batch_size=12 // workers, seed=0)
+
+    old = make_stream(2)
+    new = make_stream(4)
+    second_epoch = [*old.batches(20, 7).ravel(), *new.batches(27, 13).ravel()]
+    visits = np.bincount(second_epoch, minlength=240)
+    counts = f"{sum(visits == 2)} examples repeat and {sum(visits == 0)} are missed"
+    assert counts in describe_reshuffling(old, new, 27)
+    assert describe_reshuffling(old, new, 20) == ""
+
+
+def test_saving_before_a_later_step_warns(tmp_path):
+    jd.checkpoint.save(tmp_path, 200, jnp.ones(1))
+    with pytest.warns(jd.ResultWarning, match="also has step 200, which a restore will take"):
+        jd.checkpoint.save(tmp_path, 100, jnp.ones(1))
