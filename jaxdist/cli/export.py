@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import math
 import os
 import re
 import tempfile
@@ -157,11 +158,32 @@ def _check_not_initial_model(record: Mapping[str, Any], to: Path) -> None:
         if isinstance(name, str) and os.path.exists(name)
     ]
     digests += record.get(loaded_models.FIELD, ())
-    if paths.exists(to) and loaded_models.digest_folder(to) in digests:
+    if not paths.exists(to):
+        return
+    if loaded_models.digest_folder(to) in digests or _has_initial_weights(record, to):
         raise Refused(
             f"--to {to} has the model that this run has started from: choose another place, or write "
             "--overwrite to replace it"
         )
+
+
+def _has_initial_weights(record: Mapping[str, Any], file: Path) -> bool:
+    """Whether a local file has the initial parameters of a run, which a script may have read by itself."""
+    initial = record.get("fingerprint", {}).get("parameters")
+    if file.suffix != WEIGHTS or paths.is_remote(file) or not isinstance(initial, list):
+        return False
+    try:
+        from safetensors import SafetensorError, safe_open
+    except ImportError:  # The export itself says what to install.
+        return False
+    from jaxdist.run.identity.fingerprint import project_arrays
+
+    try:
+        with safe_open(file, "np") as weights:
+            norm = project_arrays(map(weights.get_tensor, weights.keys()))[0]
+    except (OSError, SafetensorError):
+        return False
+    return math.isclose(norm, initial[0], rel_tol=1e-12)
 
 
 def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Serving) -> bool:

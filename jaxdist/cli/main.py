@@ -31,6 +31,7 @@ from jaxdist.cli import (
 )
 from jaxdist.lifecycle import protocol, tracebacks
 from jaxdist.run.config import command_line, config_module, flag_names
+from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.storage import home
 
 ABOUT = (
@@ -122,6 +123,9 @@ def _run(name: str, words: list[str]) -> int:
         home.check_current()
     if name == "launch" and "train" in words and "--" not in words:
         words.insert(words.index("train"), "--")  # the user may omit it
+    targets = {tuple(flag.values) for flag in split_flags(words) if flag.name == "to"}
+    if name in ("export", "predict") and len(targets) > 1:
+        printing.refuse(f"jaxdist {name} takes one --to: run it once for each")
     command = COMMANDS[name]
     of_config = "arguments" in signatures.signature(command).parameters
     read = command_line.read_with_config if of_config else command_line.read

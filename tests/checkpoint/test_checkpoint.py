@@ -386,7 +386,8 @@ def test_keep_retains_the_newest_and_ignores_abandoned_later_steps(two_steps, tm
     for step in (1, 2, 10):
         shutil.copytree(two_steps[0] / "1", tmp_path / str(step))
     for step in (3, 4):
-        checkpoint.save(tmp_path, step, state, keep=2)
+        with pytest.warns(jd.ResultWarning, match="also has step 10"):
+            checkpoint.save(tmp_path, step, state, keep=2)
     assert checkpoint.steps(tmp_path) == [3, 4, 10]
     assert sorted(p.name for p in tmp_path.iterdir()) == ["10", "3", "4"]
 

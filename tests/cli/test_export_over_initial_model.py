@@ -20,5 +20,8 @@ def test_the_initial_model_is_replaced_only_with_overwrite(tmp_path, monkeypatch
     assert main.main(["export", "second", "--to", str(tmp_path / "base")]) == 2
     assert "write --overwrite" in capsys.readouterr().err
     np.testing.assert_array_equal(jd.load_model("base").params, initial)
+    for run, code in (("first", 0), ("first", 0), ("second", 2)):
+        assert main.main(["export", run, "--to", "base.safetensors"]) == code
+    assert main.main(["export", "second", "--to", "a", "--to", "b"]) == 2
     assert main.main(["export", "second", "--to", "base", "--overwrite"]) == 0
     np.testing.assert_array_equal(jd.load_model("base").params, tuned.model)

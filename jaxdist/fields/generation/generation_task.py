@@ -15,8 +15,8 @@ from jaxdist.errors import Refused
 from jaxdist.fields.generation.frechet import frechet_distance
 from jaxdist.fields.generation.generative_models import Generator, diffusion, gan
 from jaxdist.fields.images.images_task import Split, shards_of
-from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.tasks.base import Task
+from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params
 
 SHEET = 8  # rows and columns of the sheet of samples

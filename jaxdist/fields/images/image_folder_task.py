@@ -16,9 +16,9 @@ from jaxdist.fields.images.classifier import classifier
 from jaxdist.fields.images.images_task import Split, shards_of
 from jaxdist.fields.images.pretrained_classifier import IMAGENET, pretrained_classifier
 from jaxdist.fields.images.shared_images import warn_of_copies
-from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
+from jaxdist.tasks.stored_runs import support_stored_runs
 
 Layers = Literal["all", "last"]
 

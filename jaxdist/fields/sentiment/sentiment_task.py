@@ -15,12 +15,12 @@ from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.sentiment import rated_texts
 from jaxdist.fields.sentiment.rated_texts import RatedTexts
-from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.predicting import Model
 from jaxdist.fields.text import text_models
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Direction, Evaluation, Task
+from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params
 
 SHOWN = 12  # held-out texts in the samples

@@ -18,8 +18,8 @@ from jaxdist.fields.speech.log_mel import BANDS, log_mel, spec_augment
 from jaxdist.fields.speech.sounds import Recordings, Window
 from jaxdist.fields.speech.sounds.texts import BLANK, END, FIRST_LETTER, decoded, spelled
 from jaxdist.fields.speech.sounds.windows import FRAMES, assembled
-from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.tasks.base import Evaluation, Task
+from jaxdist.tasks.stored_runs import support_stored_runs
 
 IMPOSSIBLE = -1e5  # The log-probability of an impossible event, as in optax.
 HEARD = 5  # The number of recordings in the samples of a run.

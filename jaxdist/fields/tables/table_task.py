@@ -13,7 +13,6 @@ import optax
 from jaxdist import data
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
-from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.fields.tables import dataset, declared
 from jaxdist.fields.tables import sites as among_sites
 from jaxdist.fields.tables.binary_classifier import Model, model, weighted_stream
@@ -25,6 +24,7 @@ from jaxdist.fields.tables.report import report
 from jaxdist.processes import coordinator
 from jaxdist.result_warnings import warn
 from jaxdist.tasks.base import Site, Task
+from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params
 
 

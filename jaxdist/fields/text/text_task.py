@@ -10,7 +10,6 @@ import numpy as np
 
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
-from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.fields.text import (
     chat_templates,
     corpus,
@@ -33,6 +32,7 @@ from jaxdist.result_warnings import warn
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.perplexity import perplexity
+from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import StrPath
 
 SMALL = GPT(vocabulary=BYTES, context=64, layers=2, heads=4, width=128)

@@ -14,7 +14,6 @@ from jaxdist import data, limits
 from jaxdist.arguments import check_count
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
-from jaxdist.fields.stored_runs import support_stored_runs
 from jaxdist.fields.tables.predicting import Model
 from jaxdist.fields.text import subwords
 from jaxdist.fields.text.placeholders import MARKS
@@ -24,6 +23,7 @@ from jaxdist.fields.translation.beam_search import beam_search
 from jaxdist.fields.translation.encoder_decoder import EncoderDecoder
 from jaxdist.fields.translation.parallel_texts import words
 from jaxdist.tasks.base import Task
+from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params, StrPath
 
 

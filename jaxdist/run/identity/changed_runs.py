@@ -18,6 +18,7 @@ from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity import changed_computation, fingerprint
+from jaxdist.run.identity.batch_digests import has_unseen_data, replay_batches
 from jaxdist.run.identity.changed_computation import Comparison
 from jaxdist.run.identity.changed_settings import Change, describe_changes, find_changes
 from jaxdist.run.identity.existing_run import suggest_fixes
@@ -55,6 +56,7 @@ class Differences:
       of_result: describes each change of the result.
       of_length: describes what has changed with the number of steps, such as a schedule.
       doubts: warnings of what may have changed.
+      unseen_data: a warning if a finished run is kept although not all of its data were compared.
       notes: says what cannot be compared.
       has_new_code: whether the config or its modules were edited.
       hyperparameters: the new values of injected hyperparameters, by their paths in the state.
@@ -65,6 +67,7 @@ class Differences:
     of_result: list[str] = field(default_factory=list)
     of_length: str = ""
     doubts: list[str] = field(default_factory=list)
+    unseen_data: str = ""
     notes: list[str] = field(default_factory=list)
     has_new_code: bool = False
     hyperparameters: dict[str, float] = field(default_factory=dict)
@@ -158,12 +161,19 @@ def compare_with_record(
             "a schedule that depends on the steps jumps where the run is extended"
         )
 
+    if not differences.describe_result() and has_unseen_data(config.experiment) and is_finished():
+        change, differences.unseen_data = replay_batches(config.experiment, folder, record)
+        if change:
+            differences.of_result.append(change)
     if is_swept and differences.of_result:
         raise _make_error(config, folder, differences.describe_result(), is_swept=True)
     if differences.describe_result() and is_finished():
+        fixes = suggest_fixes(config, folder)
+        if "evaluations" in differences.describe_result():
+            fixes += "; to evaluate its model again, use jd.load_model or jaxdist eval --config"
         raise Refused(
             f"{folder} holds a finished run of another experiment ({differences.describe_result()}): "
-            f"{suggest_fixes(config, folder)}"
+            f"{fixes}"
         )
     return differences
 

@@ -1,5 +1,6 @@
 """Finds the fields and options that differ from the record of a run, without tracing anything."""
 
+import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -92,9 +93,20 @@ def _find_changed_options(config: Config, record: Record) -> list[Change]:
         label = name
         if config.source:
             label = "--" + aliases(new).get(name, name).replace("_", "-")
-        if old[name] != new[name]:
+        if old[name] != new[name] and not _are_same_files(old[name], new[name]):
             changes.append(Change("", name, label, old[name], new[name]))
     return changes
+
+
+def _are_same_files(old: Any, new: Any) -> bool:
+    """Whether two values of an option are two spellings of the same existing paths."""
+    if isinstance(old, list) and isinstance(new, list):
+        return len(old) == len(new) and all(map(_are_same_files, old, new))
+    if not (isinstance(old, str) and isinstance(new, str)):
+        return False
+    return old == new or (
+        os.path.exists(old) and os.path.exists(new) and os.path.samefile(old, new)
+    )
 
 
 def _flatten_signature(signature: Mapping[str, Any]) -> dict[str, Any]:

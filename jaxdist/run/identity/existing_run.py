@@ -58,9 +58,7 @@ def suggest_fixes(config: Config, folder: Path) -> str:
     experiment = config.experiment
     overwrite = "--resume overwrite" if config.source else 'resume="overwrite"'
     if experiment.joint is not None:
-        return (
-            f"name a new shared folder, and choose another folder for the run or write {overwrite}"
-        )
+        return f"start over with a new shared folder and {overwrite}, or choose two new folders"
     fixes = f"choose another folder, or replace that run with {overwrite}"
     if config.source and experiment.privacy is None:
         fixes += f"; --workdir NEW --init-from {folder} starts a new run from its model"

@@ -5,8 +5,9 @@ that the checks of a task have not loaded.
 """
 
 import contextlib
+import inspect
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial, reduce
 from typing import Any
 
@@ -78,6 +79,7 @@ def of(config: Config, checked: Checked) -> Fingerprint:
             n: (x.batch, _examples(evaluations[n].batches)) for n, x in checked.evaluations.items()
         }
         made["evaluation_data"] = _of_tree(data)
+        made["evaluation_sizes"] = {name: _list_sizes(x.batches) for name, x in evaluations.items()}
     return made | trace_step(experiment, checked)
 
 
@@ -233,8 +235,13 @@ def _of_parameters(experiment: Experiment, initial: Any) -> str | list[float]:
     """The norm and some random projections of a sample of the parameters, or the digest of their jaxpr."""
     if isinstance(initial, TracedParams):
         return digests.of_program(initial.program)
+    return project_arrays(jax.tree.leaves(split(initial, experiment.task.untrained)))
+
+
+def project_arrays(arrays: Iterable[Any]) -> list[float]:
+    """The norm of a sample of some arrays, which does not depend on their order, and four projections."""
     parts = [np.zeros(0)]
-    for leaf in jax.tree.leaves(split(initial, experiment.task.untrained)):
+    for leaf in arrays:
         flat = digests.on_host(leaf).reshape(-1)
         sample = flat[np.linspace(0, flat.size - 1, min(flat.size, SAMPLED)).astype(int)]
         sample = np.nan_to_num(sample.astype(np.complex128), posinf=0, neginf=0)
@@ -270,6 +277,23 @@ def _examples(batches: Any) -> Any:
     )
     leaves = jax.tree.leaves(batches.args) if is_batched else []
     return [x for x in leaves if isinstance(x, np.ndarray | jax.Array)]
+
+
+def _list_sizes(source: Any, depth: int = 4) -> list[int]:
+    """The lengths of the arrays, data sets and loaders that a function of batches holds."""
+    held: list[Any] = []
+    if isinstance(source, partial):
+        held = [source.func, *source.args]
+    elif inspect.isfunction(source):
+        with contextlib.suppress(ValueError):  # A variable has no value yet.
+            held = [cell.cell_contents for cell in source.__closure__ or ()]
+    elif type(source).__module__ not in (
+        "builtins",
+        "collections",
+    ):  # A list may be a log that grows.
+        with contextlib.suppress(TypeError, NotImplementedError):
+            return [len(getattr(source, "dataset", source))]
+    return [size for value in held for size in _list_sizes(value, depth - 1)] if depth else []
 
 
 def _is_users(stream: Any) -> bool:

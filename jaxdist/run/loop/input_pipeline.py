@@ -32,6 +32,7 @@ def batches(
     *,
     resident: bool = False,
     loaded: Callable[[float], None] = lambda seconds: None,
+    observe: Callable[[Parts], None] = lambda parts: None,
 ) -> Iterator[Iterator[tuple[range, Any]]]:
     """Prefetches the batches of a run onto its devices.
 
@@ -42,6 +43,7 @@ def batches(
       resident: whether to put all examples on every device once, and then transfer only indices. The batches
         are the same, bit for bit.
       loaded: called with the seconds that each batch took to load.
+      observe: called with the batches of each call while they are on the host.
 
     Yields:
       An infinite iterator over the steps and the batches of each call, see `batch_loading.batches_of`.
@@ -63,7 +65,7 @@ def batches(
         return placed
 
     if not resident:
-        with data.prefetch(partial(load, local_batches(stream, trainer)), 0) as placed:
+        with data.prefetch(partial(load, local_batches(stream, trainer, observe)), 0) as placed:
             yield itertools.chain.from_iterable(placed)
         return
     examples = replicate(stream, trainer)
@@ -96,7 +98,14 @@ def batches_of_run(
             opened.close()
             call = partial(call_sizes.steps_of_call, begin=step, end=experiment.steps, size=size)
             return opened.enter_context(
-                batches(stream, run.trainer, call, resident=resident, loaded=loaded)
+                batches(
+                    stream,
+                    run.trainer,
+                    call,
+                    resident=resident,
+                    loaded=loaded,
+                    observe=run.batch_digests.add,
+                )
             )
 
         yield batches_from
@@ -114,7 +123,9 @@ def _close_loaders(stream: Any) -> Iterator[None]:
             stream.close()
 
 
-def local_batches(stream: Any, trainer: Trainer) -> Callable[[range], Parts]:
+def local_batches(
+    stream: Any, trainer: Trainer, observe: Callable[[Parts], None] = lambda parts: None
+) -> Callable[[range], Parts]:
     """Returns a function that loads this process's share of a call's batches onto the devices.
 
     If a worker spans several processes, each loads only its share of the examples. The first batches are
@@ -139,6 +150,7 @@ def local_batches(stream: Any, trainer: Trainer) -> Callable[[range], Parts]:
 
     def load(steps: range) -> Parts:
         parts = batch_loading.batches_of(stream, steps, **only)
+        observe(parts)
         if alone:
             jax.tree.map(aligned_arrays.freeze, [x for _, x in parts])
         return [(part, place(part, x)) for part, x in parts]

@@ -16,10 +16,11 @@ from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.result_warnings import warn
 from jaxdist.run.checks.evaluations import directions
-from jaxdist.run.context import RunContext
+from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.loop.unused_steps import checksum_model, describe_pending_gradients
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state
@@ -32,9 +33,10 @@ PLOT = "run.png"  # in the run's folder
 
 @dataclass(frozen=True)
 class Shapes:
-    """A split model with the shapes of its arrays, which is neither printed nor compared."""
+    """A split model with the shapes of its arrays, and the manifest of the checkpoint that has its values."""
 
     model: Any = field(repr=False, compare=False)
+    manifest: bytes = field(default=b"", repr=False, compare=False)
 
     @property
     def is_module(self) -> bool:
@@ -78,10 +80,16 @@ class Outcome(NamedTuple):
     def _loaded(self, like: Any) -> Any:
         if self.folder is None:
             raise Refused("the run has no folder from which its parameters could be read")
+        own_manifest = self.module and self.module.manifest
+        if own_manifest and _read_manifest(self.folder, self.step) not in (b"", own_manifest):
+            raise Refused(
+                f"the run of this outcome was overwritten in {self.folder}: read its model before that, or "
+                "call jd.train without a folder, which keeps every run"
+            )
         if not self.finished:
             warn(
                 f"the run in {self.folder} was stopped after step {self.step}: its parameters are not those "
-                "of its end; resume it by the same call of jd.train",
+                f"of its end; resume it by jd.train(experiment, {str(self.folder)!r})",
                 stacklevel=3,
             )
         return load_model(self.folder, step=self.step, like=like).params
@@ -136,6 +144,8 @@ def finish_run(
                 log(f"the samples were not saved: {error}")
     if finished and draw and experiment.task.report is not None:
         _report(run, context, state)
+    if finished:
+        _warn_of_steps_without_effect(run, state, step)
     evaluated = deque(stream_metrics(folder, wanted=may_be_evaluated), maxlen=1)
     last = evaluated.pop() if evaluated else {}
     if finished and experiment.joint is not None and last.get("step") != step:
@@ -144,8 +154,31 @@ def finish_run(
         newest = next(iter(deque(stream_metrics(folder), maxlen=1)), {})
         training = {name: x for name, x in newest.items() if "/" not in name}
         last = training and {**training, **extra.get(saved_state.EVALUATION, {}), "step": step}
-    module = Shapes(jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)))
+    module = Shapes(
+        jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)),
+        _read_manifest(folder, step),
+    )
     return Outcome(step, finished, last, folder, module)
+
+
+def _read_manifest(folder: Path, step: int) -> bytes:
+    try:
+        return paths.read(folder / saved_state.CHECKPOINTS / str(step) / manifest.MANIFEST)
+    except FileNotFoundError:
+        return b""
+
+
+def _warn_of_steps_without_effect(run: PreparedRun, state: Any, step: int) -> None:
+    pending = describe_pending_gradients(state)
+    if pending:
+        warn_in_first_process(pending)
+    if run.model_checksum is None or step == run.first_step:
+        return
+    if checksum_model(run.trainer, state) == run.model_checksum:
+        warn_in_first_process(
+            f"steps {run.first_step + 1:,} to {step:,} have left the model as it was; if its learning rate "
+            "has decayed to 0, lengthen the schedule too"
+        )
 
 
 def _report(run: PreparedRun, context: RunContext, state: Any) -> None:

@@ -8,6 +8,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.evaluation.evaluate import Evaluator
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity.batch_digests import BatchDigests
 from jaxdist.run.loop.call_sizes import Cadence
 from jaxdist.run.loop.history import History
 from jaxdist.run.loop.restore_or_init import Origin
@@ -33,7 +34,9 @@ class PreparedRun(NamedTuple):
       sums: the totals so far.
       history: the evaluations so far; empty if the experiment has no stopping criterion.
       is_complete: whether no step is left to take.
+      batch_digests: remembers the first batches, for the checkpoints.
       batch: the shapes of the first batch.
+      model_checksum: that of the model at `first_step`, if the run is being extended.
     """
 
     config: Config
@@ -50,7 +53,9 @@ class PreparedRun(NamedTuple):
     sums: Sums
     history: History
     is_complete: bool
+    batch_digests: BatchDigests
     batch: Any = None
+    model_checksum: list[int] | None = None
 
     @property
     def experiment(self) -> Experiment:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdist import result_warnings
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen
@@ -26,6 +27,7 @@ from jaxdist.run.evaluation.evaluate import Evaluator, check_first_data, evaluat
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import changed_runs, handshake
+from jaxdist.run.identity.batch_digests import BatchDigests
 from jaxdist.run.identity.changed_settings import describe_changes
 from jaxdist.run.identity.existing_run import read_matching_record
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
@@ -36,8 +38,8 @@ from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.overwrite import remove_run
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
-from jaxdist.run.loop.start_messages import log_start
-from jaxdist.run.loop.unused_steps import renew_unused_steps
+from jaxdist.run.loop.start_messages import log_start, warn_of_settings
+from jaxdist.run.loop.unused_steps import checksum_model, renew_unused_steps
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
 from jaxdist.run.record import run_folder
@@ -140,8 +142,16 @@ def prepare(
     config = _with_true_base_model(config, context, checked, initial)
     run = _with_state(config, context, checked, initial, evaluator=evaluator, meter=meter)
 
+    # Warnings precede all writing, because a filter may turn them into errors.
+    warn_of_settings(run)
+    for doubt in differences.doubts:
+        warn_in_first_process(doubt)
+    if differences.unseen_data:
+        with result_warnings.report_to(
+            lambda message: None
+        ):  # It concerns this start, and not the run.
+            warn_in_first_process(differences.unseen_data)
     if run.first_step and differences.describe_result():
-        # This precedes all writing, because a filter may turn it into an error.
         warn_in_first_process(
             f"changed after step {run.first_step}: {differences.describe_result()}. The steps so far were "
             "taken without this change"
@@ -168,6 +178,9 @@ def prepare(
         watch.follow(folder)
     _log_changes(run, context, differences, record)
     log_start(run, context, checked, origin, is_swept=bool(compiled))
+    is_extended = bool(run.first_step) and run_folder.EXTENDED in renewed
+    if coordinator.broadcast_json("extended", is_extended):
+        return run._replace(model_checksum=checksum_model(trainer, run.state))
     return run
 
 
@@ -271,6 +284,7 @@ def _with_state(
         sums=_sums(initial, trainer, sent),
         history=history,
         is_complete=is_complete,
+        batch_digests=BatchDigests(experiment, initial.extra or {}),
         batch=jax.eval_shape(lambda batch: batch, checked.batch),
     )
 
@@ -296,8 +310,6 @@ def _log_changes(
         context.log(f"adjusted {when}: {describe_changes(differences.harmless)}")
     for note in differences.notes:
         context.log(note)
-    for doubt in differences.doubts:
-        warn_in_first_process(doubt)
 
 
 def _sums(first: InitialState, trainer: Trainer, sent: Sent) -> Sums:

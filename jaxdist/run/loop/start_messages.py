@@ -18,7 +18,7 @@ from jaxdist.run.config import data_summary, flag_names
 from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.loop.history import unsaved_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.loop.unused_steps import describe_unused_steps
+from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
 from jaxdist.run.state import memory
 
@@ -45,17 +45,23 @@ def log_start(
         on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
     for line in filter(None, (origin, *common, *_notes(run, checked))):
         context.log(line)
-    for message in filter(None, _list_warnings(run)):
-        warn_in_first_process(flag_names.as_flags(message, flags))
     where = f"{experiment.workers} workers{on}, in {context.folder}"
     kind = "already complete" if run.is_complete else "resuming" if run.first_step else "fresh run"
     context.log(f"{kind}: step {run.first_step} of {experiment.steps}, {where}")
 
 
+def warn_of_settings(run: PreparedRun) -> None:
+    """Warns of the settings that affect the result in a way that the user may not expect."""
+    flags = run.config.keywords if run.config.path else ()
+    for message in filter(None, _list_warnings(run)):
+        warn_in_first_process(flag_names.as_flags(message, flags))
+
+
 def _list_warnings(run: PreparedRun) -> Iterator[str]:
-    """Describes the settings that affect the result in a way that the user may not expect."""
     yield describe_unused_steps(run.experiment)
     if not run.is_complete:
+        if run.config.stop is not None:
+            yield describe_stale_evaluations(run.experiment)
         yield unsaved_evaluations(run.experiment)
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
         yield (

@@ -185,6 +185,7 @@ class Tracker:
         for hook in self._hooks:
             extra |= hook.checkpoint_extra(step)
         extra |= stream_extra(task.stream, step) | ranking(self.run.experiment)
+        extra |= self.run.batch_digests.as_extra(step)
         self._saver.save(step, with_frozen(state, {}), extra)
         self._is_saved = True
         if coordinator.is_first():

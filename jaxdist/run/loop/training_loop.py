@@ -1,5 +1,6 @@
 """The training loop: it steps, reports, evaluates and saves, and can be killed and resumed at any step."""
 
+import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -66,7 +67,8 @@ class TrainingLoop:
             while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
                 profiler.before_step(self.step, self.state)
                 watch.enter("data", self.step)
-                steps, batch = next(batches)
+                with self._saving_after_error("the next batch could not be loaded"):
+                    steps, batch = next(batches)
 
                 watch.enter("step" if self.step > first_step else "compile", self.step)
                 # Only this direction is forbidden, because a host callback may send to a device.
@@ -98,6 +100,26 @@ class TrainingLoop:
         if self.run.first_step < self.step < self.run.experiment.steps:
             self._save()
 
+    @contextlib.contextmanager
+    def _saving_after_error(self, problem: str) -> Iterator[None]:
+        """Saves the state if a block fails that leaves it intact, so that a bad example costs no training.
+
+        Other processes would not take part in that save, and sites and sweeps save only in step.
+        """
+        try:
+            yield
+        except Exception as error:
+            is_alone = jax.process_count() == 1 and self.run.experiment.joint is None
+            if is_alone and isinstance(self.trainer, Trainer) and self.step > self.run.first_step:
+                try:
+                    self._save()
+                    self.tracker.wait_for_saves()
+                except Exception as failure:  # The first error is the one to show.
+                    error.add_note(f"Step {self.step} could not be saved: {failure}")
+                else:
+                    self.context.log(f"step {self.step} is saved, but {problem}")
+            raise
+
     def _rehearse(self) -> None:
         """Tries the evaluations of a large model at once, because a host without memory kills the process."""
         if isinstance(self.trainer, Trainer) and memory.has_many_bytes(self.state):
@@ -110,7 +132,11 @@ class TrainingLoop:
         due = evaluations_due(self.run.evaluator, passed, self.run.experiment.steps)
         if due is not None:
             self._barrier("evaluate")
-            if reason := memory.shortage(lambda: self.tracker.evaluate(self.state, self.step, due)):
+            with self._saving_after_error(
+                "its evaluation has failed, which jaxdist eval can repeat"
+            ):
+                reason = memory.shortage(lambda: self.tracker.evaluate(self.state, self.step, due))
+            if reason:
                 self._save()
                 self.tracker.wait_for_saves()
                 raise NoMemory(f"step {self.step} is saved, but its evaluation {reason}")

@@ -1,7 +1,13 @@
-"""Counts the last steps of a run that never reach its model, because no outer step follows them."""
+"""Finds the steps of a run that never reach its model, such as those after the last outer step."""
 
 from typing import Any
 
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist.algorithms.base import State
+from jaxdist.execution.trainer import Trainer
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record.run_folder import UNUSED_STEPS, WARNINGS, Record
 from jaxdist.run.record.run_warnings import read_warnings
@@ -34,7 +40,51 @@ def describe_unused_steps(experiment: Experiment) -> str:
 def renew_unused_steps(experiment: Experiment, record: Record) -> dict[str, Any]:
     """The fields of a record to replace. The steps that a shorter run has left unused do count now."""
     count = count_unused_steps(experiment)
-    if not count and not record.get(UNUSED_STEPS):
-        return {}
     warnings = [message for message in read_warnings(record) if _PHRASE not in message]
+    if not count and warnings == read_warnings(record) and not record.get(UNUSED_STEPS):
+        return {}
     return {UNUSED_STEPS: count, WARNINGS: warnings}
+
+
+def describe_stale_evaluations(experiment: Experiment) -> str:
+    """A warning if a stopping criterion may end a run between two outer steps; otherwise empty."""
+    period = experiment.algorithm.features.readout_period
+    if experiment.joint is not None:  # Sites stop only after a round.
+        return ""
+    intervals = [x.every or experiment.evaluate_every for x in experiment.task.evaluations.values()]
+    if all(every % period == 0 for every in intervals):
+        return ""
+    return (
+        f"{experiment.algorithm.name} updates the model only every {period:,} steps, so the stopping "
+        "criterion sees an outdated model, and the steps before an early stop may be lost; evaluate at "
+        f"multiples of {period:,} steps"
+    )
+
+
+def describe_pending_gradients(state: State) -> str:
+    """A warning if a final state has gradients that optax has not applied yet; otherwise empty."""
+    accumulators = optax.MultiStepsState | optax.ApplyEvery
+    pending = 0
+    for node in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, accumulators)):
+        if isinstance(node, optax.MultiStepsState):
+            pending = max(pending, int(jnp.max(node.mini_step)))
+        elif isinstance(node, optax.ApplyEvery):
+            pending = max(pending, int(jnp.max(node.count)))
+    if not pending:
+        return ""
+    return (
+        f"the last {pending:,} {_PHRASE}, because the optimizer has only accumulated their gradients; train "
+        "for a multiple of its interval"
+    )
+
+
+def checksum_model(trainer: Trainer, state: State) -> list[int]:
+    """A checksum of each floating-point array of the readout. All processes call this."""
+
+    @jax.jit
+    def compute(state: State) -> list[jax.Array]:
+        leaves = jax.tree.leaves(trainer.programs.readout(state))
+        floats = [x.astype(jnp.float32) for x in leaves if jnp.issubdtype(x.dtype, jnp.floating)]
+        return [jax.lax.bitcast_convert_type(x, jnp.uint32).sum() for x in floats]
+
+    return [int(checksum) for checksum in compute(state)]

@@ -109,8 +109,8 @@ def _warn_of_finished_runs(runs: Sequence[KeptRun]) -> None:
     for config, folder, record, differences in runs:
         if config.experiment.steps not in manifest.saved(folder / CHECKPOINTS):
             continue
-        messages = [*differences.doubts, *read_warnings(record)]
-        for message in dict.fromkeys(messages):
+        messages = [*differences.doubts, differences.unseen_data, *read_warnings(record)]
+        for message in dict.fromkeys(filter(None, messages)):
             names.setdefault(message, []).append(folder.name)
     for message, affected in names.items():
         warn(f"{name_runs(affected)}: {message}")

@@ -122,7 +122,10 @@ def _batches(runs: Sequence[PreparedRun], mesh: Mesh) -> Iterator[Iterator[tuple
 
     def load(number: int) -> list[tuple[range, PyTree]]:
         steps = call_sizes.steps_of_call(number, begin=first.first_step, end=end, size=size)
-        parts = zip(*(batch_loading.batches_of(stream, steps) for stream in streams), strict=True)
+        calls_of_runs = [batch_loading.batches_of(stream, steps) for stream in streams]
+        for run, calls in zip(runs, calls_of_runs, strict=True):
+            run.batch_digests.add(calls)
+        parts = zip(*calls_of_runs, strict=True)
         return [
             (part[0][0], run_axis.put(jax.tree.map(run_axis.stack, *(b for _, b in part)), mesh))
             for part in parts

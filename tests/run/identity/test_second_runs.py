@@ -182,3 +182,54 @@ def test_a_run_that_has_stopped_early_is_finished_and_depends_on_its_evaluations
     assert jd.train(make_experiment(stop=stop, steps=40), "run").step == 8
     with pytest.raises(jd.Refused, match=r"finished run .*evaluate_every was 4 and is 2"):
         jd.train(make_experiment(stop=stop, steps=40, evaluate_every=2), "run")
+
+
+def test_later_batches_of_a_loader_are_compared_or_named_as_uncompared(monkeypatch):
+    def with_batches(count, seed=0):
+        batches = [np.full((4, 2), index / 8, np.float32) for index in range(count)]
+        stream = jd.data.from_iterable(lambda epoch: batches, workers=2)
+        return make_experiment(task=make_task()._replace(stream=stream), seed=seed)
+
+    assert jd.train(with_batches(3), "run") == jd.train(with_batches(3), "run")
+    with pytest.raises(jd.Refused, match="the training data of step 4"):
+        jd.train(with_batches(5), "run")
+    jd.sweep(lambda seed: with_batches(3, seed), "sweep", seeds=2)
+    with pytest.raises(jd.Refused, match="the training data of step 4"):
+        jd.sweep(lambda seed: with_batches(5, seed), "sweep", seeds=2)
+    monkeypatch.setattr("jaxdist.run.identity.batch_digests.MAX_REPLAY_SECONDS", 0)
+    with pytest.warns(jd.ResultWarning, match="compared only up to step 1 of 8"):
+        jd.train(with_batches(5), "run")
+
+
+def test_another_spelling_of_a_path_is_no_change(tmp_path):
+    Path("config.py").write_text(CONFIG.replace("*, epochs", "*, file: tuple[str, ...], epochs"))
+    assert train("--file config.py") == 0
+    assert train(f"--file {tmp_path}/./config.py") == 0
+    assert train("--file other.py") == 2
+
+
+def with_test_loader(count, fails=False):
+    class Loader:
+        def __len__(self):
+            return count
+
+        def __iter__(self):
+            for _ in range(count):
+                yield np.ones((2, 2), np.float32)
+                if fails:
+                    raise OSError("truncated image")
+
+    return make_experiment(task=make_task(test=Loader()), save_every=100)
+
+
+def test_a_shorter_test_loader_does_not_get_the_old_metrics():
+    jd.train(with_test_loader(3), "run")
+    with pytest.raises(jd.Refused, match="the data of the evaluations"):
+        jd.train(with_test_loader(2), "run")
+
+
+def test_a_bad_test_example_costs_no_training():
+    with pytest.raises(OSError, match="truncated image"):
+        jd.train(with_test_loader(3, fails=True), "run")
+    assert jd.load_model("run").step == 4
+    assert jd.train(with_test_loader(3), "run").last["step"] == 8

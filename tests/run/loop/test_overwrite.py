@@ -176,3 +176,23 @@ def test_a_sweep_trains_only_its_changed_runs_again():
     assert read_files(Path("sweep/rate=low")) == before
     expected = jd.train(make_experiment(optax.sgd(0.3))).model
     np.testing.assert_array_equal(jd.load_model("sweep/rate=high").params, expected)
+
+
+def test_an_earlier_outcome_does_not_return_the_new_model():
+    earlier = jd.train(make_experiment(), RUN)
+    jd.train(make_experiment(optax.sgd(0.3)), RUN, resume="overwrite")
+    with pytest.raises(jd.Refused, match="this outcome was overwritten"):
+        _ = earlier.model
+
+
+@pytest.mark.filterwarnings("error::jaxdist.ResultWarning")
+def test_a_warning_that_is_an_error_comes_before_the_removal():
+    jd.train(make_experiment(), RUN)
+    before = read_files(RUN)
+    with pytest.raises(jd.ResultWarning, match="never reach"):
+        jd.train(
+            make_experiment(algorithm=jd.federated(optax.sgd(0.1), local_steps=5)),
+            RUN,
+            resume="overwrite",
+        )
+    assert read_files(RUN) == before

@@ -109,3 +109,27 @@ def test_saving_before_a_later_step_warns(tmp_path):
     jd.checkpoint.save(tmp_path, 200, jnp.ones(1))
     with pytest.warns(jd.ResultWarning, match="also has step 200, which a restore will take"):
         jd.checkpoint.save(tmp_path, 100, jnp.ones(1))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "optimizer", [optax.MultiSteps(SGD, 3), optax.chain(SGD, optax.apply_every(3))]
+)
+def test_gradients_that_optax_has_only_accumulated_are_counted(optimizer, tmp_path):
+    with pytest.warns(jd.ResultWarning, match="the last 2 steps never reach the model"):
+        jd.train(make_experiment(optimizer), tmp_path)
+
+
+@pytest.mark.medium
+def test_stopping_between_outer_steps_gets_a_warning(tmp_path):
+    stop = jd.early_stopping("test/error", patience=1)
+    with pytest.warns(jd.ResultWarning, match="evaluate at multiples of 8 steps"):
+        jd.train(make_diloco(8, stop=stop), tmp_path)
+
+
+@pytest.mark.medium
+def test_an_extension_past_the_end_of_a_schedule_gets_a_warning(tmp_path):
+    optimizer = optax.sgd(optax.cosine_decay_schedule(0.1, 8))
+    jd.train(make_experiment(optimizer), tmp_path)
+    with pytest.warns(jd.ResultWarning, match="steps 9 to 12 have left the model as it was"):
+        jd.train(make_experiment(optimizer, steps=12), tmp_path)

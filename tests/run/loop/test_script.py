@@ -71,7 +71,7 @@ def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, 
     messages = []
     with pytest.warns(jd.ResultWarning, match="the code of the stream"):
         outcome = jd.train(experiment, tmp_path / "cut", log=messages.append)
-    assert any("resuming: step 7 of 12" in line for line in messages), messages
+    assert any("resuming: step 9 of 12" in line for line in messages), messages
     assert outcome.finished
     assert runs.recorded(tmp_path / "cut") == runs.recorded(tmp_path / "whole")
     # A cell that is run once more has nothing to do.

@@ -478,7 +478,7 @@ def test_wandb_and_mlflow_have_every_record_once_after_a_kill_between_saves_and_
 
 
 def cut_and_go_on(folder, writer):
-    """A run of twelve steps that an error ends after nine, with seven saved, and that goes on."""
+    """A run of twelve steps that is killed after nine, with seven saved, and that goes on."""
     made = read(runs.small(folder), keywords={"steps": 12}).experiment
     made = dataclasses.replace(made, writers=(writer,), report_every=1)
 
@@ -487,11 +487,11 @@ def cut_and_go_on(folder, writer):
 
         def batch(self, step):
             if step == 9:
-                raise KeyError("mine")
+                raise Killed
             return made.task.stream.batch(step)
 
     cut = dataclasses.replace(made, task=made.task._replace(stream=Failing()))
-    with pytest.raises(KeyError, match="mine"):
+    with pytest.raises(Killed):
         jd.train(cut, folder / "run", log=lambda line: None)
     with pytest.warns(jd.ResultWarning, match="the code of the stream"):
         assert jd.train(made, folder / "run", log=lambda line: None).finished

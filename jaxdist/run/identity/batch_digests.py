@@ -1,0 +1,101 @@
+"""Remembers the first batches of a stream whose data a fingerprint cannot see, to compare them later."""
+
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from jaxdist.checkpoint import step_folders
+from jaxdist.data import Stream
+from jaxdist.errors import Refused
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity.handshake import fingerprint
+from jaxdist.run.record.run_folder import Record, recorded_changes
+from jaxdist.run.state.saved_state import CHECKPOINTS
+from jaxdist.storage import manifest
+from jaxdist.type_aliases import PyTree
+
+EXTRA = "batch_digests"  # The key in the `extra` of a checkpoint.
+MAX_STEPS = 1000
+MAX_BYTES = 2**28
+MAX_REPLAY_SECONDS = 20
+
+
+class BatchDigests:
+    """The digests of a run's batches by step. With several processes, none has whole batches to record."""
+
+    def __init__(self, experiment: Experiment, extra: Mapping[str, Any]) -> None:
+        self._digests: dict[str, str] = dict(extra.get(EXTRA, {}))
+        self._is_recording = has_unseen_data(experiment) and jax.process_count() == 1
+
+    def add(self, calls: Sequence[tuple[range, PyTree]]) -> None:
+        """Notes a result of `batch_loading.batches_of`."""
+        for steps, batches in calls:
+            if not self._is_recording or steps[0] >= MAX_STEPS:
+                return
+            step_bytes = sum(getattr(x, "nbytes", 0) for x in jax.tree.leaves(batches)) // len(
+                steps
+            )
+            if steps[-1] * step_bytes > MAX_BYTES:
+                return
+            for index, step in enumerate(steps):
+                batch = batches if len(steps) == 1 else _take_step(batches, index)
+                self._digests[str(step)] = fingerprint(batch)
+
+    def as_extra(self, step: int) -> dict[str, Any]:
+        """What the checkpoint of a step stores."""
+        digests = self._digests.copy()  # The thread that loads batches keeps adding to them.
+        digests = {name: digest for name, digest in digests.items() if int(name) < step}
+        return {EXTRA: digests} if digests else {}
+
+
+def _take_step(batches: PyTree, index: int) -> PyTree:
+    return jax.tree.map(lambda x: x[index], batches)
+
+
+class Replay(NamedTuple):
+    """The result of reading the batches of a finished run again.
+
+    Attributes:
+      change: names the first batch that differs; empty if none does.
+      warning: says how many could not be compared; empty if all were.
+    """
+
+    change: str = ""
+    warning: str = ""
+
+
+def has_unseen_data(experiment: Experiment) -> bool:
+    """Whether the fingerprint has only the first batch of the training data."""
+    task = experiment.task
+    return not (isinstance(task.stream, Stream) or task.data_digest or experiment.privacy)
+
+
+def replay_batches(experiment: Experiment, folder: Path, record: Record) -> Replay:
+    """Compares the batches of an experiment with those on which a finished run was trained."""
+    last_step = step_folders.steps(folder / CHECKPOINTS)[-1]
+    digests = manifest.read_extra(folder / CHECKPOINTS / str(last_step)).get(EXTRA, {})
+    # The user was told of the changes during the run, and the fingerprint has the batch of step 0.
+    first_step = max([1, *(change["step"] for change in recorded_changes(record))])
+    stream = experiment.task.stream
+    deadline = time.monotonic() + MAX_REPLAY_SECONDS
+
+    step = first_step
+    while str(step) in digests and jax.process_count() == 1 and time.monotonic() < deadline:
+        try:
+            digest = fingerprint(stream.batch(step))
+            if digest != digests[str(step)]:
+                if digest == fingerprint(stream.batch(step)):
+                    return Replay(change=f"the training data of step {step + 1}")
+                break  # The stream is not a function of the step.
+        except Refused:  # The source cannot be read again.
+            break
+        step += 1
+    if step >= last_step:
+        return Replay()
+    return Replay(
+        warning=f"this finished run is kept, but its training data were compared only up to step {step:,} "
+        f"of {last_step:,}; if you have changed them, train in another folder"
+    )
