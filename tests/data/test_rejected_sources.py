@@ -42,12 +42,6 @@ def torch_iterable():
     return torch.utils.data.DataLoader(Endless(), batch_size=ROWS)
 
 
-def torch_unseeded():
-    torch = pytest.importorskip("torch", reason="torch is not installed: the stand-in is tested")
-    examples = [{"x": torch.tensor(x)} for x in X]
-    return torch.utils.data.DataLoader(examples, batch_size=ROWS, shuffle=True)
-
-
 class IndexlessLoader(SimpleNamespace):
     """A loader over an IterableDataset."""
 
@@ -74,10 +68,6 @@ STUCK = {
     "torch-like iterable": (
         lambda: jd.data.from_torch(indexless(), workers=4),
         "continue with step 1: its data set is an IterableDataset.*write a map-style data set",
-    ),
-    "torch unseeded": (
-        lambda: jd.data.from_torch(torch_unseeded(), workers=4),
-        "continue with step 1: its RandomSampler has no generator.*torch.Generator\\(\\).manual_seed\\(0\\)",
     ),
     "torch iterable": (
         lambda: jd.data.from_torch(torch_iterable(), workers=4),

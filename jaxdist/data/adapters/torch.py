@@ -1,5 +1,6 @@
 """Streams from PyTorch's DataLoader, by index if its order depends only on a seed and the epoch."""
 
+import copy
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -9,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.data.adapters import loader_processes
+from jaxdist.data.adapters import loader_checks, loader_processes
 from jaxdist.data.adapters.parallel_loading import ParallelReader
 from jaxdist.data.adapters.reading import Reader, epochs
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, sources
@@ -19,7 +20,9 @@ from jaxdist.errors import Refused
 
 NAME = "jd.data.from_torch"
 AUGMENTATION = 2**32 - 1  # no epoch has this number, so augmentations are independent of the order
-SEEDED = "write DataLoader(..., shuffle=True, generator=torch.Generator().manual_seed(0))"
+SEEDED = "let the sampler draw from its attribute generator=torch.Generator().manual_seed(0)"
+# Without `torch.manual_seed`, PyTorch draws a seed of 64 bits, which is practically never below this.
+MANUAL_SEED_LIMIT = 2**32
 
 
 def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
@@ -35,13 +38,16 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
     `timeout` and `multiprocessing_context`. They end with the run, with `stream.close()`, or when this
     process dies.
 
-    A loader that shuffles without a seeded generator, or whose data set is an IterableDataset, cannot be
+    A random sampler of PyTorch without a generator, as with `shuffle=True` alone, takes the seed of the
+    loader's generator, or else that of `torch.manual_seed` (if it is below 2**32), or else 0.
+
+    A loader whose own sampler shuffles without a seed, or whose data set is an IterableDataset, cannot be
     positioned. It is iterated over, epoch by epoch, and resuming at a later step than 0 raises an error
     before anything is compiled. Its processes live as long as the stream.
 
     In these processes, the global generators of PyTorch, NumPy and `random` are seeded for each example (for
     each batch, if the data set has `__getitems__`), so a resumed run repeats random augmentations. With
-    `num_workers=0` nothing is seeded, and `dataset[i]` should be deterministic.
+    `num_workers=0` nothing is seeded, and a data set that draws from them gets a warning.
 
     With `workers`, one loader feeds all workers: its batches have workers x examples rows, and worker i gets
     the i-th slice. If the data set is sorted or sharded by class, let the loader shuffle. Without `workers`,
@@ -71,6 +77,7 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
     """
     given, parts = sources(loader, workers, name=NAME)
     reads = [_read(each, source) for source, each in enumerate(given)]
+    loader_checks.warn_of_missing_ranks(given)
     return SourceStream(reads, parts=parts, name=NAME)
 
 
@@ -88,6 +95,11 @@ def _read(loader: Any, source: int) -> Read:
         )
     sampler = loader.sampler if batch_size is not None else batches
     draws = getattr(sampler, "sampler", sampler)  # a batch sampler wraps the sampler that draws
+    if _lacks_generator(loader, draws) and not keeps_fault(f"{NAME} shuffles without a seed"):
+        # Loaders of different workers may have the same data set, and must not draw alike.
+        order_seed = int(generator(_find_seed(loader, draws), source).integers(2**63))
+        sampler = _copy_with_seed(sampler, order_seed)
+        draws = getattr(sampler, "sampler", sampler)
     if refusal := _refusal(loader, draws):
         return _read_in_order(loader, refusal)
     order = Order(sampler, draws)
@@ -112,8 +124,28 @@ def _read(loader: Any, source: int) -> Read:
     return _indexed(loader, lambda step: _within(order, step, batch_size, batches), seed=seed)
 
 
+def _lacks_generator(loader: Any, draws: Any) -> bool:
+    """Whether one of PyTorch's random samplers would draw from the global generator."""
+    if not loader_processes.is_data_loader(loader):
+        return False
+    module = sys.modules["torch.utils.data"]
+    samplers = (module.RandomSampler, module.SubsetRandomSampler, module.WeightedRandomSampler)
+    return type(draws) in samplers and draws.generator is None
+
+
+def _copy_with_seed(sampler: Any, seed: int) -> Any:
+    """Copies a random sampler, or a batch sampler around one, and gives the copy a generator."""
+    duplicate = copy.copy(sampler)
+    if hasattr(sampler, "sampler"):
+        duplicate.sampler = _copy_with_seed(sampler.sampler, seed)
+    else:
+        duplicate.generator = sys.modules["torch"].Generator().manual_seed(seed)
+    return duplicate
+
+
 def _read_in_order(loader: Any, refusal: str) -> Reader:
     """Iterates over a loader that cannot be positioned, epoch by epoch."""
+    loader_checks.warn_of_short_batch(loader)
     if loader_processes.has_processes(loader):
         loader = loader_processes.copy_loader(loader)
     open_epochs = partial(epochs, lambda epoch: loader_processes.iterate(loader), name=NAME)
@@ -121,12 +153,17 @@ def _read_in_order(loader: Any, refusal: str) -> Reader:
 
 
 def _find_seed(loader: Any, draws: Any) -> int:
-    """Finds the seed of the loader's generator, or else that of its sampler; 0 if neither has one."""
+    """Finds the seed of the loader's generator, of its sampler or of `torch.manual_seed`; else 0."""
     for owner in (loader, draws):
         if getattr(owner, "generator", None) is not None:
             return int(owner.generator.initial_seed()) % 2**64
     seed = getattr(draws, "seed", None)
-    return seed % 2**64 if isinstance(seed, int) else 0
+    if isinstance(seed, int):
+        return seed % 2**64
+    if not loader_processes.is_data_loader(loader):
+        return 0
+    global_seed = sys.modules["torch"].initial_seed()
+    return global_seed if global_seed < MANUAL_SEED_LIMIT else 0
 
 
 def _refusal(loader: Any, draws: Any) -> str | None:
@@ -225,12 +262,16 @@ def _indexed(loader: Any, indices: Callable[[int], list[Any]], *, seed: Sequence
     if loader_processes.has_processes(loader) and not keeps_fault(f"{NAME} ignores num_workers"):
         parallel_reader = ParallelReader(loader, indices, seed=seed)
 
+    load = partial(_collated, loader)
+    if loader_processes.is_data_loader(loader) and not loader.num_workers:
+        load = loader_checks.RandomnessCheck(load)
+
     torch: Any = sys.modules.get("torch.utils.data")
     if loader.collate_fn in (np.stack, getattr(torch, "default_collate", np.stack)):
-        return Indexed(indices, partial(_collated, loader), parallel_reader)
+        return Indexed(indices, load, parallel_reader)
     if parallel_reader is not None:
         return parallel_reader
-    return lambda step: _collated(loader, indices(step))
+    return lambda step: load(indices(step))
 
 
 def _collated(loader: Any, indices: Sequence[Any]) -> Any:

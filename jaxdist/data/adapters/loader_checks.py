@@ -1,0 +1,74 @@
+"""Warns of PyTorch DataLoaders that leave out examples, or whose batches a run cannot use or repeat."""
+
+import random
+import sys
+from collections.abc import Callable, Sequence, Sized
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdist.result_warnings import warn
+
+
+def warn_of_missing_ranks(loaders: Sequence[Any]) -> None:
+    """Warns if the loaders have DistributedSamplers, but not one for each part of the data."""
+    batch_samplers = [getattr(loader, "batch_sampler", loader) for loader in loaders]
+    samplers = [getattr(x, "sampler", x) for x in batch_samplers]
+    if not all(hasattr(x, "num_replicas") and hasattr(x, "rank") for x in samplers):
+        return
+
+    parts = samplers[0].num_replicas
+    ranks = {sampler.rank for sampler in samplers}
+    # With `process_local`, the other processes have the other ranks.
+    processes = jax.process_count() if jax.distributed.is_initialized() else 1
+    if len(ranks) * processes < parts:
+        warn(
+            f"the {type(samplers[0]).__name__} gives this run only {len(ranks)} of {parts} parts of the data "
+            "in each epoch; write shuffle=True in place of the sampler, or pass a list with one loader for "
+            "each rank and no workers="
+        )
+
+
+def warn_of_short_batch(loader: Any) -> None:
+    """Warns if a loader that is read in order ends its epochs with a batch of another shape."""
+    batch_size = getattr(loader, "batch_size", None)
+    if not batch_size or getattr(loader, "drop_last", False):
+        return
+    if isinstance(loader.sampler, Sized):
+        steps, rest = divmod(len(loader.sampler), batch_size)
+        if steps and rest:
+            warn(f"the loader's short last batch will fail at step {steps}; write drop_last=True")
+
+
+class RandomnessCheck:
+    """Wraps `load(indices)`, and warns if its first call draws from a global generator.
+
+    These generators cannot be seeded for each example here, because all threads of the program share them.
+    """
+
+    def __init__(self, load: Callable[[Sequence[Any]], Any]) -> None:
+        self._load = load
+        self._is_checked = False
+
+    def __call__(self, indices: Sequence[Any]) -> Any:
+        """Loads the examples with these indices."""
+        if self._is_checked:
+            return self._load(indices)
+
+        states = _read_generator_states()
+        batch = self._load(indices)
+        self._is_checked = True
+        if _read_generator_states() != states:
+            warn(
+                "the DataLoader draws random numbers for its examples, which are not seeded with "
+                "num_workers=0, so its batches cannot be repeated and this run may not resume; write "
+                "DataLoader(..., num_workers=1), and start a new run"
+            )
+        return batch
+
+
+def _read_generator_states() -> tuple[object, ...]:
+    torch_state = sys.modules["torch"].get_rng_state().numpy().tobytes()
+    numpy_state = jax.tree.leaves(np.random.mtrand.get_state(legacy=False))
+    return random.getstate(), [np.asarray(x).tolist() for x in numpy_state], torch_state

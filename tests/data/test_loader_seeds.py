@@ -1,0 +1,88 @@
+"""A DataLoader needs no generator, and gets a warning if its batches are incomplete or cannot be repeated."""
+
+import random
+
+import numpy as np
+import pytest
+
+import jaxdist as jd
+from jaxdist import data_versions
+
+pytestmark = [pytest.mark.interop, pytest.mark.medium]
+
+
+@pytest.fixture
+def torch():
+    torch = pytest.importorskip("torch")
+    with torch.random.fork_rng(devices=[]):
+        yield torch
+
+
+def read_steps(loader, steps):
+    stream = jd.data.from_torch(loader, workers=2)
+    examples = np.ravel([stream.batch(step) for step in steps]).tolist()
+    stream.close()
+    return examples
+
+
+def test_a_loader_without_a_generator_crosses_epochs_and_resumes(torch):
+    loader = torch.utils.data.DataLoader(range(10), 4, shuffle=True, num_workers=1)
+    torch.seed()
+    examples = read_steps(loader, range(5))
+    assert sorted(examples[:10]) == sorted(examples[10:]) == list(range(10))
+    assert examples[:10] != examples[10:]
+    torch.seed()
+    assert read_steps(loader, [4]) == examples[-4:]
+    assert loader.sampler.generator is None
+
+
+def test_workers_with_unseeded_loaders_draw_different_orders(torch):
+    loader = torch.utils.data.DataLoader(range(99), 8, shuffle=True)
+    first, second = jd.data.from_torch([loader, loader]).batch(0).tolist()
+    assert first != second
+
+
+def test_a_stored_run_reads_an_unseeded_loader_in_order(torch):
+    loader = torch.utils.data.DataLoader(range(10), 4, shuffle=True)
+    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning) as caught:
+        assert jd.data.from_torch(loader, workers=2).not_resumable
+    assert "fail at step 2; write drop_last=True" in str(caught[-1].message)
+
+
+def test_a_weighted_sampler_takes_the_seed_of_its_loader(torch):
+    def read(seed):
+        sampler = torch.utils.data.WeightedRandomSampler([0] + [1] * 9, 10)
+        generator = torch.Generator().manual_seed(seed)
+        return read_steps(
+            torch.utils.data.DataLoader(range(10), 8, sampler=sampler, generator=generator), [7]
+        )
+
+    assert read(1) == read(1) != read(2)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"shuffle": True},
+        {"num_workers": 1, "collate_fn": lambda rows: np.add(rows, random.random())},
+    ],
+)
+def test_order_and_augmentations_follow_the_global_seed(torch, options):
+    def read(seed):
+        torch.manual_seed(seed)
+        return read_steps(torch.utils.data.DataLoader(range(99), 4, **options), [0])
+
+    assert read(1) == read(1) != read(2)
+
+
+def test_random_augmentations_without_processes_get_a_warning(torch):
+    for draw in (torch.randn, np.random.mtrand.rand, lambda n: np.full(n, random.random())):
+        loader = torch.utils.data.DataLoader(range(8), 4, collate_fn=lambda _, draw=draw: draw(4))
+        with pytest.warns(jd.ResultWarning, match="num_workers=1"):
+            read_steps(loader, [0])
+
+
+def test_one_rank_of_a_distributed_sampler_gets_a_warning(torch):
+    sampler = torch.utils.data.DistributedSampler(range(8), 2, 0)
+    with pytest.warns(jd.ResultWarning, match="only 1 of 2 parts"):
+        read_steps(torch.utils.data.DataLoader(range(8), 4, sampler=sampler), [0])
