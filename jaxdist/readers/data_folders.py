@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 from urllib.parse import unquote
@@ -47,6 +48,17 @@ def parse_partition(name: str) -> dict[str, str]:
         if column and equals:
             columns[unquote(column)] = "" if value == HIVE_NULL else unquote(value)
     return columns
+
+
+def find_partition_columns(paths: Sequence[str]) -> list[str]:
+    """The columns in the names of folders that all files have, and in which they differ.
+
+    >>> find_partition_columns(["year=2024/city=Oslo/a.csv", "year=2024/city=Rome/a.csv"])
+    ['city']
+    """
+    partitions = [parse_partition(path) for path in paths]
+    shared = [name for name in next(iter(partitions), ()) if all(name in x for x in partitions)]
+    return [name for name in shared if len({x[name] for x in partitions}) > 1]
 
 
 def drop_earlier_saves(folder: Path, names: list[str]) -> list[str]:

@@ -120,6 +120,11 @@ def _match_pattern(pattern: Path, is_wanted: Callable[[str], bool]) -> list[Matc
 
 
 def _describe_missing(path: Path) -> str:
+    if str(path).startswith("tfds:"):
+        return (
+            f"{path} names a data set of TFDS, but files are expected here: give it to jd.tasks.text or "
+            f'jd.tasks.sentiment as the only source, or read it with jd.data.tfds.load("{path}", "train")'
+        )
     parent = path.parent if os.path.isdir(path.parent) else Path()
     names = [entry.name for entry in list_folder(parent)]
     shown = " ".join(str(path)[:200].splitlines())

@@ -26,6 +26,7 @@ class Sheet(NamedTuple):
       place: `place(row)` returns where a row stands, for messages.
       left_out: what is not in the columns, and why.
       path: the real path of the file; empty for a table in memory.
+      prefix: the folders at the start of `name` that only tell it from other files of the same name.
     """
 
     name: str
@@ -33,6 +34,7 @@ class Sheet(NamedTuple):
     place: Place
     left_out: Mapping[str, str] = MappingProxyType({})
     path: str = ""
+    prefix: str = ""
 
     @property
     def rows(self) -> int:

@@ -26,6 +26,7 @@ from jaxdist.readers.sheet import (
     header_row,
     made_of,
     no_column,
+    same_name,
     without_empty_rows,
 )
 from jaxdist.result_warnings import warn
@@ -47,6 +48,7 @@ def read(
     sheet: str | None = None,
     is_test: bool = False,
     test_files: Collection[str] = (),
+    optional: Collection[str] = (),
 ) -> list[Sheet]:
     """Reads tables, each of which must have the `wanted` columns.
 
@@ -57,8 +59,9 @@ def read(
       encoding: the encoding of text files. None detects it, and rejects a file for which several are
         possible.
       sheet: the sheet of workbooks. None takes the one that has these columns.
-      is_test: whether to take the test split of a folder's subfolders, and not the training split.
-      test_files: the real paths of files that are not taken from subfolders.
+      is_test: whether to take the test split of a folder, and not the training split.
+      test_files: the real paths of files that are not taken from a folder.
+      optional: further columns to take from folders such as `year=2024` anywhere in the path of a file.
 
     Returns:
       The table of each file. Strings are as they are written, and `type_inference` turns them into
@@ -77,10 +80,30 @@ def read(
     for are_paths, sources in itertools.groupby(_flatten(files), _is_path):
         if are_paths:
             matches = find_files(sources, select=select)
-            sheets += _read_matches(matches, wanted, encoding=encoding, sheet=sheet)
+            sheets += _read_matches(
+                matches, wanted, optional=optional, encoding=encoding, sheet=sheet
+            )
         else:
             sheets += [_read_object(source, wanted) for source in sources]
-    return [without_empty_rows(each) for each in sheets]
+    return [without_empty_rows(each) for each in _drop_empty_files(sheets)]
+
+
+def resolve_paths(files: Any) -> set[str]:
+    """The real paths that an argument of `read` names itself, without searching folders and patterns."""
+    return {os.path.realpath(os.path.expanduser(x)) for x in _flatten(files) if _is_path(x)}
+
+
+def _drop_empty_files(sheets: list[Sheet]) -> list[Sheet]:
+    """Drops files without rows, if others have some. Empty parts, which Spark writes, need no warning."""
+    if not any(sheet.rows for sheet in sheets):
+        return sheets
+    empty = [sheet.name for sheet in sheets if sheet.path and not sheet.rows]
+    unexpected = [
+        name for name in empty if not os.path.basename(name).startswith(("part-", "part."))
+    ]
+    if unexpected:
+        warn(f"files without rows are left out: {list_names(unexpected, 3)}")
+    return [sheet for sheet in sheets if sheet.rows or not sheet.path]
 
 
 def rows(
@@ -140,15 +163,31 @@ def _read_object(table: Any, wanted: Collection[str]) -> Sheet:
 
 
 def _read_matches(
-    matches: Sequence[Match], wanted: Collection[str], *, encoding: str | None, sheet: str | None
+    matches: Sequence[Match],
+    wanted: Collection[str],
+    *,
+    optional: Collection[str],
+    encoding: str | None,
+    sheet: str | None,
 ) -> list[Sheet]:
     """Reads files. A folder with tables of its own may keep unrelated ones in its subfolders."""
     folders_with_tables = {os.path.dirname(x.path) for x in matches if "/" not in x.name}
+    partition_columns = data_folders.find_partition_columns([match.path for match in matches])
+    requested = {*map(same_name, wanted)} & {*map(same_name, partition_columns)}
+    requested.update(map(same_name, optional))
+
     sheets = []
     problems = []
-    for match in matches:
+    for match, prefix in zip(matches, _find_prefixes(matches), strict=True):
+        in_path = data_folders.parse_partition(match.path)
+        partition = data_folders.parse_partition(match.name)
+        partition |= {name: x for name, x in in_path.items() if same_name(name) in requested}
+        renamed = match._replace(name=prefix + match.name)
         try:
-            sheets.append(_read_match(match, wanted, encoding=encoding, sheet=sheet))
+            table = _read_match(
+                renamed, wanted, partition=partition, encoding=encoding, sheet=sheet
+            )
+            sheets.append(table._replace(prefix=prefix))
         except Refused as error:
             folder = match.path.removesuffix(f"/{match.name}")
             if "/" not in match.name or folder not in folders_with_tables:
@@ -159,11 +198,32 @@ def _read_matches(
     return sheets
 
 
+def _find_prefixes(matches: Sequence[Match]) -> list[str]:
+    """For each file, the folders that tell it from others of the same name.
+
+    >>> _find_prefixes([Match("f/north/a", "a"), Match("f/south/a", "a"), Match("f/b", "b")])
+    ['north/', 'south/', '']
+    """
+    folders = [os.path.abspath(match.path.removesuffix(match.name)) for match in matches]
+    folders_by_name: dict[str, list[str]] = {}
+    for match, folder in zip(matches, folders, strict=True):
+        folders_by_name.setdefault(match.name, []).append(folder)
+    roots = {name: os.path.commonpath(paths) for name, paths in folders_by_name.items()}
+    return [
+        f"{folder}/".removeprefix(roots[match.name]).lstrip("/")
+        for match, folder in zip(matches, folders, strict=True)
+    ]
+
+
 def _read_match(
-    match: Match, wanted: Collection[str], *, encoding: str | None, sheet: str | None
+    match: Match,
+    wanted: Collection[str],
+    *,
+    partition: Mapping[str, str],
+    encoding: str | None,
+    sheet: str | None,
 ) -> Sheet:
     """Reads a file, and adds the columns of its partition."""
-    partition = data_folders.parse_partition(match.name)
     wanted_in_file = [name for name in wanted if finder(partition)(name) is None]
     table = _file(Path(match.path), match.name, wanted_in_file, encoding=encoding, sheet=sheet)
 

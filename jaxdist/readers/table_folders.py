@@ -43,7 +43,20 @@ def select_tables(
             f"{folder} has no files; write files='loans.csv', files='loans/*.csv' or files=frame"
         )
 
-    left_out = sorted(set(nested) - set(tables))
+    untested = {x for x in direct + nested if os.path.realpath(folder / x) not in test_files}
+    if is_test:
+        split = _select_test_split(tables, direct, nested)
+    elif not untested.issuperset(direct):
+        split = [name for name in tables if name in untested]
+        split = [name for name in split if not is_held_out(name)] or split or tables
+    else:
+        split = tables
+    if set(direct) <= set(split) or not data_versions.keeps_fault(
+        f"it mixes the splits of {folder}"
+    ):
+        tables = split
+
+    left_out = sorted(untested - set(tables))
     if is_test:
         left_out = [name for name in left_out if _name_split(name) != "train"]
     if left_out:
@@ -52,6 +65,19 @@ def select_tables(
             f"{list_names(left_out, 5)}; to read them, name them or their folder"
         )
     return tables
+
+
+def is_held_out(name: str) -> bool:
+    """Whether a path is named like validation or test data."""
+    return _name_split(name) in ("validation", "test")
+
+
+def _select_test_split(tables: list[str], direct: list[str], nested: list[str]) -> list[str]:
+    """The validation tables of a data set's folder, or else its test tables, as for texts."""
+    if direct and not any(_name_split(name) == "train" for name in direct + nested):
+        return tables  # This is a folder of test tables, whatever their names are.
+    validation = [name for name in tables if _name_split(name) == "validation"]
+    return validation or [name for name in tables if is_held_out(name)] or tables
 
 
 def _drop_descriptions(names: list[str]) -> list[str]:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.fields.tables import fitting, held_out_checks, summary
+from jaxdist.fields.tables import file_checks, fitting, held_out_checks, summary
 from jaxdist.fields.tables import label as labels
 from jaxdist.fields.tables.columns import Columns
 from jaxdist.fields.tables.joined import (
@@ -26,6 +26,7 @@ from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.totals import without_totals
 from jaxdist.readers.type_inference import MANY, Column, Locale, common_style, infer_types
+from jaxdist.result_warnings import ignore_warnings
 from jaxdist.tasks.overlap import warn_of_overlap
 
 # `exchange(name, value)` all-gathers a JSON value from the processes that read files of their own.
@@ -103,7 +104,9 @@ def load(
       exchange: gathers a value from all processes that have files of their own.
       known: the inputs and the label of a trained model. None fits them to the data.
     """
-    sheets, for_training = sheets_of(source, test, label, options)
+    sheets, for_training = sheets_of(
+        source, test, label, options, further_columns=[by] if by else []
+    )
     branches = None
     if by is not None:
         sheets, branches = without_branches(sheets, by)
@@ -125,6 +128,7 @@ def load(
     if held_out is not None:
         is_reported = held_out_checks.find_shared_files(sheets, for_training)
         held_out_checks.check_rows(joined, name, held_out, compares=not is_reported)
+    file_checks.warn_of_copies(sheets[:for_training], [x.values for x in joined.columns.values()])
     mine = shares(branches, strata_of(cells), held_out, workers=workers, seed=seed)
     train = np.concatenate(mine.train)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
@@ -165,11 +169,24 @@ def load(
     return Dataset(columns, predicted, features, targets, mine, sites, notes, [*lines])
 
 
-def sheets_of(source: Any, test: Any, label: str, options: Options) -> tuple[list[Sheet], int]:
+def sheets_of(
+    source: Any, test: Any, label: str, options: Options, *, further_columns: Sequence[str] = ()
+) -> tuple[list[Sheet], int]:
     """The tables without their totals, and how many of them, from the first on, are for training."""
-    read = partial(files.read, wanted=[label], encoding=options.encoding, sheet=options.sheet)
-    test_sheets = [] if test is None else read(test, is_test=True)
-    sheets = read(source, test_files={sheet.path for sheet in test_sheets})
+    optional = [*options.drop, *options.categories, *further_columns]
+    read = partial(files.read, encoding=options.encoding, sheet=options.sheet, optional=optional)
+    try:
+        test_sheets = [] if test is None else read(test, [label], is_test=True)
+        sheets = read(source, [label], test_files={sheet.path for sheet in test_sheets})
+    except Refused as error:
+        if f"has no column {label!r}" in str(error):
+            held_out_checks.check_label_column(_read_any_columns(read, source, test), label)
+        raise
+
+    # A file that is also given as `test` gets the warning of an overlap.
+    named_files = files.resolve_paths(source) | {sheet.path for sheet in test_sheets}
+    file_checks.warn_of_test_tables(sheets, named_files)
+    file_checks.warn_of_unread_partitions(sheets)
     for_training = len(sheets)
     sheets += test_sheets
 
@@ -177,6 +194,16 @@ def sheets_of(source: Any, test: Any, label: str, options: Options) -> tuple[lis
     if shared_files:
         warn_of_overlap(f"the test rows of {list_names(shared_files, 3)}")
     return [without_totals(x, finder(x.columns)(label) or "") for x in sheets], for_training
+
+
+def _read_any_columns(read: Callable[..., list[Sheet]], source: Any, test: Any) -> list[Sheet]:
+    """Reads all tables without asking for the label, to explain an error; empty if that fails too."""
+    try:
+        with ignore_warnings():
+            test_sheets = [] if test is None else read(test, [], is_test=True)
+            return read(source, []) + test_sheets
+    except Refused:
+        return []
 
 
 def _as_known(

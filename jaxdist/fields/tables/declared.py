@@ -27,7 +27,7 @@ def load(
             f'the schema lacks the label {label}; add a line such as {label} = ["no", "yes"]'
         )
     target = _as_label(features.pop(name))
-    sheets, for_training = sheets_of(source, test, label, options)
+    sheets, for_training = sheets_of(source, test, label, options, further_columns=[*features])
     columns = Columns(
         (*features.values(),), Locale(options.decimal, options.day_first), (*options.missing,)
     )

@@ -8,7 +8,7 @@ from jaxdist.errors import Refused
 from jaxdist.fields.tables.joined import Joined
 from jaxdist.fields.tables.label import Label
 from jaxdist.readers.file_search import list_names
-from jaxdist.readers.sheet import Sheet
+from jaxdist.readers.sheet import Sheet, same_name
 from jaxdist.result_warnings import warn
 from jaxdist.tasks import overlap
 
@@ -20,6 +20,18 @@ def find_shared_files(sheets: Sequence[Sheet], for_training: int) -> list[str]:
     """The names of the test files that are also among the first `for_training` tables."""
     trained = {sheet.path for sheet in sheets[:for_training] if sheet.path}
     return [sheet.name for sheet in sheets[for_training:] if sheet.path in trained]
+
+
+def check_label_column(sheets: Sequence[Sheet], label: str) -> None:
+    """Rejects a table that has the columns of another one without the label, as competitions publish it."""
+    headers = [{*map(same_name, sheet.columns)} for sheet in sheets]
+    labeled = [header for header in headers if same_name(label) in header]
+    for sheet, header in zip(sheets, headers, strict=True):
+        if same_name(label) not in header and any(header < other for other in labeled):
+            raise Refused(
+                f"{sheet.name} has no column {label!r}, as if the labels were hidden: leave this file out; "
+                f"{USE_LABELS}"
+            ) from None
 
 
 def check_rows(joined: Joined, label: str, is_test: np.ndarray, *, compares: bool) -> None:

@@ -6,13 +6,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdist import limits
+from jaxdist import data_versions, limits
 from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.readers.cells import Cells, from_texts
 from jaxdist.readers.data_folders import TEST, VALIDATION
+from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import MANY, as_names
+from jaxdist.result_warnings import warn
 
 FILE = "file"  # with this value of `by` each file is a worker, if no column has the name
 # One row in ONE_IN is held out for testing, but at most about MOST rows per worker.
@@ -47,7 +49,7 @@ def without_branches(sheets: Sequence[Sheet], by: str) -> tuple[list[Sheet], Cel
     """
     names = [finder(sheet.columns)(by) for sheet in sheets]
     if by == FILE and not any(names):
-        stems = [_name_worker(sheet.name) for sheet in sheets]
+        stems = _name_workers(sheets)
         return [*sheets], from_texts(
             stems, np.repeat(np.arange(len(sheets)), [x.rows for x in sheets])
         )
@@ -62,6 +64,24 @@ def without_branches(sheets: Sequence[Sheet], by: str) -> tuple[list[Sheet], Cel
         kept = {other: x for other, x in sheet.columns.items() if other != name}
         rest.append(sheet._replace(columns=kept))
     return rest, from_texts(texts, np.concatenate(codes))
+
+
+def _name_workers(sheets: Sequence[Sheet]) -> list[str]:
+    """Names the worker of each table. If all files have one name, their folders tell them apart."""
+    names = [_name_worker(sheet.name.removeprefix(sheet.prefix)) for sheet in sheets]
+    full_names = [_name_worker(sheet.name) for sheet in sheets]
+    if names == full_names:
+        return names
+
+    namesakes = list_names([sheet.name for sheet in sheets if sheet.prefix], 4)
+    if len(set(names)) == 1:
+        return names if data_versions.keeps_fault(f"{namesakes} are one worker") else full_names
+    # 2023/north.csv and 2024/north.csv may well have one owner.
+    warn(
+        f'with by="file", files of the same name are one worker: {namesakes}; to keep them apart, name '
+        "the folder above them without a pattern"
+    )
+    return names
 
 
 def _name_worker(file: str) -> str:
