@@ -27,7 +27,7 @@ def test_test_rows_that_are_trained_on_get_a_warning(tmp_path):
     csv.write_csv(pa.table(make_rows(0, 100)), tmp_path / "a.csv")
     csv.write_csv(pa.table(make_rows(100, 130)), tmp_path / "b.csv")
     with pytest.warns(jd.ResultWarning, match="rows of b.csv are also in"):
-        jd.tasks.table(tmp_path, label="y", test=tmp_path / "b.csv")
+        jd.tasks.table(tmp_path / "*.csv", label="y", test=tmp_path / "b.csv")
 
 
 @pytest.mark.parametrize("values", [3, 300, 3000])
@@ -95,3 +95,14 @@ def test_hidden_labels_of_prepared_texts_are_rejected(tmp_path):
     prepared_sets.write_texts(tmp_path, "imdb_reviews", features, splits)
     with pytest.raises(jd.Refused, match="'test' of .* has hidden labels"):
         rated_texts.prepared("tfds:imdb_reviews", data_dir=tmp_path)
+
+
+def test_prepared_texts_with_hidden_test_labels_are_tested_on_the_validation_split(tmp_path):
+    features = {"label": tfds.features.ClassLabel(num_classes=2), "sentence": tfds.features.Text()}
+    labels = {"train": 1, "validation": 0, "test": -1}
+    splits = {name: [{"label": label, "sentence": name}] for name, label in labels.items()}
+    prepared_sets.write_texts(tmp_path, "imdb_reviews", features, splits)
+    texts = rated_texts.prepared("tfds:imdb_reviews", data_dir=tmp_path)
+    assert texts.texts == ["train", "validation"]
+    assert texts.test.tolist() == [False, True]
+    assert "'validation' is the test set" in texts.read[0]

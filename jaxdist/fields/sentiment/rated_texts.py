@@ -15,8 +15,9 @@ import numpy as np
 
 from jaxdist import limits
 from jaxdist.data import tfds
+from jaxdist.data.tfds_reading.folder import Folder
 from jaxdist.errors import Refused
-from jaxdist.fields.tables import label, summary
+from jaxdist.fields.tables import file_checks, label, summary
 from jaxdist.fields.tables.joined import Joined, common_kinds, join, possible_kinds
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.workers import without_branches
@@ -147,7 +148,8 @@ def table(
       >>> made.targets.tolist(), made.neutral, int(made.test.sum())
       ([5.0, 4.0, 2.0, 1.0, 3.0], 3.0, 1)
     """
-    sheets = files.read(source, [text, rating], encoding=encoding, sheet=sheet)
+    sheets = files.read(source, [text, rating], encoding=encoding, sheet=sheet, optional=[by or ""])
+    file_checks.warn_of_test_tables(sheets, files.resolve_paths(source))
     branches = None
     if by is not None:
         sheets, branches = without_branches(sheets, by)
@@ -159,6 +161,7 @@ def table(
     ratings = [part._replace(columns={rating: _column(part, rating)}) for part in sheets]
     joined = _joined(ratings, Locale(decimal), missing)
     cells = joined.columns[rating]
+    file_checks.warn_of_copies(sheets, [np.array([*map(hash, every)]), cells.values])
     kept = np.array([bool(x) for x in every]) & ~cells.missing()
     codes = np.zeros(len(every), np.int32) if branches is None else branches.values
     kept &= codes >= 0
@@ -190,21 +193,24 @@ def prepared(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Ra
     """Reads a TFDS data set that has texts with labels, such as `"tfds:imdb_reviews"`.
 
     Args:
-      name: see `jd.data.tfds.load`. It has the splits `train` and `test`.
+      name: see `jd.data.tfds.load`. It has the splits `train` and `test`. If `test` is missing or has
+        hidden labels, as in GLUE, `validation` takes its place.
       data_dir: the folder of all data sets.
 
     Raises:
-      Refused: the data set is not prepared, or has no features `text` and `label`.
+      Refused: the data set is not prepared, or has no features `text` (or `sentence`) and `label`.
     """
     path = tfds.find(name, data_dir=data_dir)
     texts, targets, sizes = [], [], []
-    for part in ("train", "test"):
+    test_split = _choose_test_split(path, name)
+    for part in ("train", test_split):
         split = tfds.open_split(path, name, part)
         sizes.append(len(split))
         for example in split.__getitems__(range(len(split))):
-            if not {"text", "label"} <= {*example}:
+            feature = "text" if "text" in example else "sentence"
+            if not {feature, "label"} <= {*example}:
                 raise Refused(f"{name} has {', '.join(example)}: expected features text and label")
-            texts.append(example["text"].decode("utf-8", "replace"))
+            texts.append(example[feature].decode("utf-8", "replace"))
             targets.append(int(example["label"]))
         if min(targets, default=0) < 0:
             raise Refused(
@@ -216,13 +222,28 @@ def prepared(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Ra
     test = np.arange(len(texts)) >= sizes[0]
     source = np.zeros(len(texts), np.int32)
     about, numbers = Label("label", classes), np.array(targets, np.int32)
-    disjoint = _apart(RatedTexts(texts, about, numbers, 0.0, (), source, test))
+    read = ()
+    if test_split != "test":
+        read = (f"{name} has no test labels, so its split {test_split!r} is the test set",)
+    disjoint = _apart(RatedTexts(texts, about, numbers, 0.0, (), source, test, read))
     copies = len(texts) - len(disjoint.texts)
     if copies:
         warn(
             f"{copies:,} training texts of {name} are left out, because its test split has them too"
         )
     return disjoint
+
+
+def _choose_test_split(path: Path, name: str) -> str:
+    from jaxdist.data.tfds_reading import description
+
+    splits = list(description.read_info(Folder(path, name)).splits)
+    if "validation" not in splits:
+        return "test"
+    if "test" not in splits:
+        return "validation"
+    [example] = tfds.open_split(path, name, "test").__getitems__([0])
+    return "validation" if int(example.get("label", 0)) < 0 else "test"
 
 
 def held_out(groups: Sequence[str], source: np.ndarray) -> np.ndarray:
