@@ -1,6 +1,7 @@
 """Finds the data that an argument names: files, patterns, the folder of a data set, or dicts in Python."""
 
 import os
+import re
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,16 +10,21 @@ from typing import Any, NamedTuple
 
 from jaxdist import data_versions, terminal
 from jaxdist.errors import Refused
+from jaxdist.fields.text.tfds_texts import TfdsSplit
 from jaxdist.readers import data_folders, records
 from jaxdist.readers.byte_streams import CHUNK_BYTES, open_file
 from jaxdist.readers.file_search import SIDE_FILE, find_files, list_names
 from jaxdist.readers.records import Record
+from jaxdist.readers.table_folders import is_held_out
 from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import StrPath
 
 Files = StrPath | Sequence[StrPath]
 Given = Files | Sequence[Mapping[str, Any]]
 PROGRESS_SECONDS = 10
+# val/a.txt and test-00000-of-00002.parquet name a split and nothing else, unlike dev-setup.md.
+SPLIT_WORDS = "|".join(sorted(data_folders.VALIDATION | data_folders.TEST))
+PLAIN_SPLIT = re.compile(rf"(^|[/.=])({SPLIT_WORDS})([-_\d]|of)*([./]|$)", re.IGNORECASE)
 
 
 class Source(NamedTuple):
@@ -37,6 +43,8 @@ class Source(NamedTuple):
     @property
     def name(self) -> str:
         """What messages call it."""
+        if isinstance(self.rows, TfdsSplit):
+            return self.rows.name
         return list_names(self.files, 1) if self.files else f"the {type(self.rows).__name__}"
 
 
@@ -65,10 +73,28 @@ def find(given: Any, *, option: str = "file") -> Source:
         others = sorted(set(names) - set(selected))
         if others:
             remarks.append(f"{option}={str(folder)!r} leaves out {list_names(others, 5)}")
+        if option == "file":
+            _warn_of_left_out(folder, selected, others)
         return selected
 
     matches = find_files(named, select=select, is_wanted=_is_wanted)
     return Source([Path(match.path) for match in matches], remarks=remarks)
+
+
+def _warn_of_left_out(folder: Path, selected: list[str], others: list[str]) -> None:
+    """Warns of files that may be documents, in a folder that has no training split."""
+    if any(data_folders.name_split(name) == "train" for name in selected):
+        return
+    documents = [
+        name
+        for name in others
+        if name.endswith(".py") or (is_held_out(name) and not PLAIN_SPLIT.search(name))
+    ]
+    if documents:
+        warn(
+            f"{folder}: files that are named like another split or like a program are not trained on: "
+            f"{list_names(documents, 5)}; to read them, name them or write a pattern"
+        )
 
 
 def _is_wanted(name: str) -> bool:

@@ -21,6 +21,11 @@ class TfdsSplit:
         self._source = source
         self._encoding = encoding or "utf-8"
 
+    @property
+    def name(self) -> str:
+        """What messages call it."""
+        return f"the split {self._source.split!r} of {tfds.PREFIX}{self._source.dataset_info.name}"
+
     def __len__(self) -> int:
         return len(self._source)
 

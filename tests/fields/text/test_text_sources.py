@@ -1,0 +1,18 @@
+"""Texts that are not read are named in a warning or an error."""
+
+import pytest
+
+import jaxdist as jd
+from jaxdist.fields.text import sources
+
+
+def test_documents_that_a_folder_leaves_out_get_a_warning(tmp_path):
+    for name in ("a.md", "d.py", "dev-setup.md", "README.md", "valid.txt"):
+        (tmp_path / name).write_text(name)
+    with pytest.warns(jd.ResultWarning, match="not trained on: d.py, dev-setup.md;"):
+        assert sources.find(tmp_path).files == [tmp_path / "a.md"]
+
+
+def test_a_tfds_name_among_files_is_not_called_a_missing_file():
+    with pytest.raises(jd.Refused, match="names a data set of TFDS"):
+        sources.find(["tfds:reviews", "a.txt"])
