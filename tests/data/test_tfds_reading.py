@@ -257,6 +257,17 @@ def test_tasks_reject_hidden_labels_and_warn_of_overlapping_splits(wines, task):
         make_task("train[:80%]", "train[50%:]+validation")
 
 
+def test_too_few_classes_of_photographs_are_rejected_with_the_right_number(wines):
+    count = jd.data.tfds.data_source(NAME, "train").dataset_info.features["label"].num_classes
+    with pytest.raises(jd.Refused, match=f"write classes={count},"):
+        jd.tasks.photographs(2, name=NAME, model=jd.models.MLP(), classes=1)
+
+
+def test_a_text_set_is_called_by_its_name(wines):
+    task = jd.tasks.text(2, file=NAME, held_out=NAME, context=16)
+    assert "the split 'train' of tfds:wines" in " ".join(task.read)
+
+
 def test_a_text_set_gives_the_batches_of_its_texts(wines, sets):
     def read_batches(file, held_out):
         task = jd.tasks.text(2, file=file, held_out=held_out, context=16)

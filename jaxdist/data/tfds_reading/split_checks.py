@@ -37,13 +37,22 @@ def check_labels(labels: Any, *, name: str, split: Any) -> None:
         )
 
 
-def check_sampled_labels(source: Any, *, name: str) -> None:
+def check_sampled_labels(source: Any, *, name: str, classes: int | None = None) -> None:
     """Does `check_labels` for evenly spread examples of a data source, which may be too large to read."""
     rows = np.unique(np.linspace(0, len(source) - 1, SAMPLED_EXAMPLES, dtype=int))
     examples = source.__getitems__(rows.tolist())
     if "label" not in examples[0]:
         raise Refused(f"{name} has {', '.join(examples[0])}: expected the features image and label")
-    check_labels([example["label"] for example in examples], name=name, split=source.split)
+    labels = [example["label"] for example in examples]
+    check_labels(labels, name=name, split=source.split)
+
+    largest = int(np.max(labels))
+    if classes is not None and largest >= classes:
+        count = getattr(source.dataset_info.features["label"], "num_classes", None) or largest + 1
+        raise Refused(
+            f"classes={classes}, but {name} has the label {largest}: write classes={count}, with a model "
+            "that has as many outputs"
+        )
 
 
 def _count_overlap(folder: Folder, train: Any, test: Any) -> Arrays:

@@ -66,7 +66,7 @@ def photographs(
     train_source = data.photographs.load(name, train, data_dir=data_dir)
     test_source = data.photographs.load(name, test, data_dir=data_dir)
     for source in (train_source, test_source):
-        split_checks.check_sampled_labels(source, name=name)
+        split_checks.check_sampled_labels(source, name=name, classes=classes)
     data.tfds.warn_of_overlap(name, train=train, test=test, data_dir=data_dir)
 
     functions = classifier(
