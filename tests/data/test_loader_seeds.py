@@ -86,3 +86,11 @@ def test_one_rank_of_a_distributed_sampler_gets_a_warning(torch):
     sampler = torch.utils.data.DistributedSampler(range(8), 2, 0)
     with pytest.warns(jd.ResultWarning, match="only 1 of 2 parts"):
         read_steps(torch.utils.data.DataLoader(range(8), 4, sampler=sampler), [0])
+
+
+def test_whole_batches_under_a_global_seed_keep_the_order_of_pytorch(torch):
+    loader = torch.utils.data.DataLoader(range(10), 4, shuffle=True, drop_last=True)
+    torch.manual_seed(0)
+    expected = np.ravel(list(loader)).tolist()
+    torch.manual_seed(0)
+    assert read_steps(loader, [0, 1]) == expected

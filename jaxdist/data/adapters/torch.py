@@ -39,7 +39,8 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
     process dies.
 
     A random sampler of PyTorch without a generator, as with `shuffle=True` alone, takes the seed of the
-    loader's generator, or else that of `torch.manual_seed` (if it is below 2**32), or else 0.
+    loader's generator, or else that of `torch.manual_seed` (if it is below 2**32), or else 0. But if
+    `torch.manual_seed` is set and all batches are whole, the loader keeps PyTorch's order, and cannot resume.
 
     A loader whose own sampler shuffles without a seed, or whose data set is an IterableDataset, cannot be
     positioned. It is iterated over, epoch by epoch, and resuming at a later step than 0 raises an error
@@ -95,7 +96,8 @@ def _read(loader: Any, source: int) -> Read:
         )
     sampler = loader.sampler if batch_size is not None else batches
     draws = getattr(sampler, "sampler", sampler)  # a batch sampler wraps the sampler that draws
-    if _lacks_generator(loader, draws) and not keeps_fault(f"{NAME} shuffles without a seed"):
+    needs_seed = _lacks_generator(loader, draws) and not _is_repeatable_in_order(loader)
+    if needs_seed and not keeps_fault(f"{NAME} shuffles without a seed"):
         # Loaders of different workers may have the same data set, and must not draw alike.
         order_seed = int(generator(_find_seed(loader, draws), source).integers(2**63))
         sampler = _copy_with_seed(sampler, order_seed)
@@ -131,6 +133,13 @@ def _lacks_generator(loader: Any, draws: Any) -> bool:
     module = sys.modules["torch.utils.data"]
     samplers = (module.RandomSampler, module.SubsetRandomSampler, module.WeightedRandomSampler)
     return type(draws) in samplers and draws.generator is None
+
+
+def _is_repeatable_in_order(loader: Any) -> bool:
+    """Whether `torch.manual_seed` fixes an order of whole batches, on which a program's results may rely."""
+    if sys.modules["torch"].initial_seed() >= MANUAL_SEED_LIMIT:
+        return False
+    return not loader.batch_size or loader.drop_last or len(loader.sampler) % loader.batch_size == 0
 
 
 def _copy_with_seed(sampler: Any, seed: int) -> Any:

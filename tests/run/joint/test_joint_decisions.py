@@ -73,6 +73,7 @@ def test_declared_weights_are_applied_in_the_mean_and_shown(tmp_path, how):
     assert [x.share for x in overview.parts(tmp_path / "joint", now=0)] == pytest.approx([0.9, 0.1])
 
 
+@pytest.mark.filterwarnings("ignore:changed after step 12. the stopping criterion")
 def test_pooled_metrics_stop_all_sites_and_choose_their_best_model(tmp_path):
     """The pooled examples have the mean 3, which the model passes at step 8."""
     stop, keep = (
@@ -95,6 +96,9 @@ def test_pooled_metrics_stop_all_sites_and_choose_their_best_model(tmp_path):
     assert [x.step for x in both(longer)] == [16, 16]
 
 
+@pytest.mark.filterwarnings("ignore:this site has another stop=")
+@pytest.mark.filterwarnings("ignore:the evaluation 'valid' is not")
+@pytest.mark.filterwarnings("ignore:the sites vote on when to stop")
 def test_without_shared_metrics_sites_stop_when_all_want_to(tmp_path):
     def train(number):
         def stop(lines, better):
@@ -110,6 +114,8 @@ def test_without_shared_metrics_sites_stop_when_all_want_to(tmp_path):
 
 
 @pytest.mark.parametrize("fault", ["leaves", "has new examples", "has no finite metric"])
+@pytest.mark.filterwarnings("ignore:.*the (data of the )?evaluation")
+@pytest.mark.filterwarnings("ignore:the sites vote on when to stop")
 def test_the_decisions_follow_the_others_if_a_site_cannot_evaluate_as_before(tmp_path, fault):
     def train(number, steps, deadline=100, target=3):
         examples = np.full(10, np.nan if number and "finite" in fault else target, np.float32)
