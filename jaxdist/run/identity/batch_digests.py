@@ -21,6 +21,7 @@ EXTRA = "batch_digests"  # The key in the `extra` of a checkpoint.
 MAX_STEPS = 1000
 MAX_BYTES = 2**28
 MAX_REPLAY_SECONDS = 20
+MAX_RESUME_SECONDS = 2  # Devices wait for a run that resumes.
 
 
 class BatchDigests:
@@ -56,11 +57,11 @@ def _take_step(batches: PyTree, index: int) -> PyTree:
 
 
 class Replay(NamedTuple):
-    """The result of reading the batches of a finished run again.
+    """The result of reading the batches of a run again.
 
     Attributes:
       change: names the first batch that differs; empty if none does.
-      warning: says how many could not be compared; empty if all were.
+      warning: says how many batches of a finished run could not be compared; empty if all were.
     """
 
     change: str = ""
@@ -73,14 +74,18 @@ def has_unseen_data(experiment: Experiment) -> bool:
     return not (isinstance(task.stream, Stream) or task.data_digest or experiment.privacy)
 
 
-def replay_batches(experiment: Experiment, folder: Path, record: Record) -> Replay:
-    """Compares the batches of an experiment with those on which a finished run was trained."""
-    last_step = step_folders.steps(folder / CHECKPOINTS)[-1]
+def replay_batches(
+    experiment: Experiment, folder: Path, record: Record, *, is_finished: bool
+) -> Replay:
+    """Compares the batches of an experiment with those on which a run was trained."""
+    stream = experiment.task.stream
+    if not is_finished and getattr(stream, "not_resumable", ""):
+        return Replay()
+    last_step = max(step_folders.steps(folder / CHECKPOINTS), default=0)
     digests = manifest.read_extra(folder / CHECKPOINTS / str(last_step)).get(EXTRA, {})
     # The user was told of the changes during the run, and the fingerprint has the batch of step 0.
     first_step = max([1, *(change["step"] for change in recorded_changes(record))])
-    stream = experiment.task.stream
-    deadline = time.monotonic() + MAX_REPLAY_SECONDS
+    deadline = time.monotonic() + (MAX_REPLAY_SECONDS if is_finished else MAX_RESUME_SECONDS)
 
     step = first_step
     while str(step) in digests and jax.process_count() == 1 and time.monotonic() < deadline:
@@ -93,7 +98,7 @@ def replay_batches(experiment: Experiment, folder: Path, record: Record) -> Repl
         except Refused:  # The source cannot be read again.
             break
         step += 1
-    if step >= last_step:
+    if step >= last_step or not is_finished:
         return Replay()
     return Replay(
         warning=f"this finished run is kept, but its training data were compared only up to step {step:,} "

@@ -101,13 +101,14 @@ def find_parts_of_length(
     parts = [part for part in comparison.parts if allows("fingerprint", part, LONGER)]
     if not lengths or not parts:
         return []
-    if not is_edited or not lengths[0].option or comparison.is_upgraded:
+    old_options = {x.option: x.old for x in changes if x.option and x.field_class in (LENGTH, None)}
+    if not is_edited or not old_options or comparison.is_upgraded:
         return parts
     if jax.process_count() > 1:  # Reading a config in one process alone could deadlock.
         return []
-    # The edited config with the old number of steps shows what the edit has done.
+    # The edited config with its old options shows what the edit has done.
     with ignore_warnings():
-        config = _read_again(config, **{lengths[0].option: lengths[0].old})
+        config = _read_again(config, **old_options)
         checked = check_config(config)
         new = fingerprint.of(config, checked)
     edited = compare_fingerprints(config, folder, record, checked, new, changes).parts

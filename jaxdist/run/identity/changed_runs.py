@@ -17,6 +17,7 @@ from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
+from jaxdist.run.evaluation.last_evaluation import lacks_last_evaluation
 from jaxdist.run.identity import changed_computation, fingerprint
 from jaxdist.run.identity.batch_digests import has_unseen_data, replay_batches
 from jaxdist.run.identity.changed_computation import Comparison
@@ -56,7 +57,8 @@ class Differences:
       of_result: describes each change of the result.
       of_length: describes what has changed with the number of steps, such as a schedule.
       doubts: warnings of what may have changed.
-      unseen_data: a warning if a finished run is kept although not all of its data were compared.
+      caveat: a warning that comes with a finished run, such as that not all of its data were compared.
+      is_only_evaluation: whether the evaluations are all that has changed of the result.
       notes: says what cannot be compared.
       has_new_code: whether the config or its modules were edited.
       hyperparameters: the new values of injected hyperparameters, by their paths in the state.
@@ -67,7 +69,8 @@ class Differences:
     of_result: list[str] = field(default_factory=list)
     of_length: str = ""
     doubts: list[str] = field(default_factory=list)
-    unseen_data: str = ""
+    caveat: str = ""
+    is_only_evaluation: bool = False
     notes: list[str] = field(default_factory=list)
     has_new_code: bool = False
     hyperparameters: dict[str, float] = field(default_factory=dict)
@@ -161,13 +164,20 @@ def compare_with_record(
             "a schedule that depends on the steps jumps where the run is extended"
         )
 
-    if not differences.describe_result() and has_unseen_data(config.experiment) and is_finished():
-        change, differences.unseen_data = replay_batches(config.experiment, folder, record)
-        if change:
-            differences.of_result.append(change)
+    if not differences.of_result and has_begun and has_unseen_data(config.experiment):
+        replay = replay_batches(config.experiment, folder, record, is_finished=is_finished())
+        differences.caveat = replay.warning
+        if replay.change:
+            differences.of_result.append(replay.change)
+    if any(x.field == "privacy.ledger" and x.old is None for x in changes) and is_finished():
+        differences.caveat = (
+            "this run has ended without that ledger, which does not count its epsilon"
+        )
     if is_swept and differences.of_result:
         raise _make_error(config, folder, differences.describe_result(), is_swept=True)
     if differences.describe_result() and is_finished():
+        if differences.is_only_evaluation and lacks_last_evaluation(config.experiment, folder):
+            return differences  # This may be the fix of the evaluation that has failed.
         fixes = suggest_fixes(config, folder)
         if "evaluations" in differences.describe_result():
             fixes += "; to evaluate its model again, use jd.load_model or jaxdist eval --config"
@@ -273,6 +283,8 @@ def _sort_parts(
         reasons = filter(None, [describe_changes(causes), what, *edits[:1]])
         raise _make_error(config, folder, "; ".join(reasons), is_swept=is_swept)
 
+    has_other_model = of_model or of_length or differences.of_result or not are_explained
+    differences.is_only_evaluation = bool(parts) and not has_other_model
     if not are_explained:
         differences.of_result.append(
             f"{describe_changes(options)}, with an effect that jaxdist cannot see"
@@ -285,7 +297,9 @@ def _sort_parts(
         differences.of_result.append(comparison.describe(parts))
     if of_length:
         lengths = describe_changes(change for change in changes if change.field_class is LENGTH)
-        differences.of_length = f"{comparison.describe(of_length)}, while {lengths}"
+        differences.of_length = "; ".join(
+            [f"{comparison.describe(of_length)}, while {lengths}", *edits[:1]]
+        )
     if comparison.has_other_remat and not options and not comparison.is_upgraded:
         differences.notes.append(
             "activation checkpointing has changed, which leaves the result as it is"

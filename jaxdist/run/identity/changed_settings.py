@@ -82,8 +82,8 @@ def _find_changed_options(config: Config, record: Record) -> list[Change]:
     if not config.source:
         old = _flatten_signature(old)
         new = _flatten_signature(new)
-        if FINGERPRINT in record:  # It covers the names of the evaluations.
-            del new["evaluations"]
+        if FINGERPRINT in record:  # It covers the evaluations and the stopping criterion.
+            del new["evaluations"], new["stop"]
 
     if not config.source:  # A field that was set and no longer exists is a change.
         new = {name: None for name in old if name.startswith("execution.")} | new

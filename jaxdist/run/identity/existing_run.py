@@ -16,6 +16,12 @@ from jaxdist.storage import paths
 from jaxdist.storage.metric_records import stream_metrics
 from jaxdist.type_aliases import Log
 
+# What the digests in the description of a script stand for.
+MEANINGS = {
+    "data": "the first batch has another batch size, other examples, or random augmentations without a seed",
+    "parameters": "they have other shapes or names, and nn.remat renames a module unless it has a name=",
+}
+
 
 def read_matching_record(
     config: Config, folder: Path, log: Log = lambda line: None
@@ -98,14 +104,22 @@ def _check_changes(config: Config, folder: Path, record: Record, changes: list[C
     if rejected or not config.source or FINGERPRINT not in record:
         rejected = [change for change in changes if not change.field] + rejected
     if rejected:
+        reasons = [describe_changes(rejected)]
+        if not config.source:
+            reasons += [MEANINGS[change.option] for change in rejected if change.option in MEANINGS]
         raise Refused(
-            f"{folder} holds another experiment ({describe_changes(rejected)}): "
+            f"{folder} holds another experiment ({'; '.join(reasons)}): "
             f"{suggest_fixes(config, folder)}"
         )
 
     if any(change.field_class is LENGTH and change.new < change.old for change in changes):
         saved_step = max(step_folders.steps(folder / CHECKPOINTS), default=0)
-        if saved_step >= config.experiment.steps or config.experiment.joint is not None:
+        steps = config.experiment.steps
+        # An extension that has saved nothing can be taken back.
+        is_past_end = saved_step > steps or (
+            saved_step == steps and steps not in record.get(run_folder.EXTENDED, ())
+        )
+        if is_past_end or config.experiment.joint is not None:
             raise Refused(
                 f"{folder} holds a longer run ({describe_changes(changes)}), which is at step {saved_step}: "
                 f"keep its length, {suggest_fixes(config, folder)}"

@@ -27,7 +27,7 @@ from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.jaxprs.table import name_of
-from jaxdist.jaxprs.traversal import equations
+from jaxdist.jaxprs.traversal import equations, propagate
 from jaxdist.keys import is_key
 from jaxdist.result_warnings import ignore_warnings
 from jaxdist.run.checks.task import Checked
@@ -59,6 +59,9 @@ def of(config: Config, checked: Checked) -> Fingerprint:
         "stream": digests.of_function(stream.batch) if _is_users(stream) else "",
         "stop": digests.of_function(config.stop),
         "evaluations": _evaluations(experiment, checked),
+        "evaluation_settings": digests.of_texts(
+            _list_settings(x.compute) for _, x in sorted(experiment.task.evaluations.items())
+        ),
     }
     if isinstance(stream, Stream):
         # One digest for all shards, of which there may be millions.
@@ -149,7 +152,26 @@ def explain_microbatch_effect(checked: Checked) -> str:
         return "the loss draws other random numbers in each microbatch"
     if any(entry.role is Role.MUTABLE for entry, _ in entries_of(checked.params)):
         return "the statistics of the model are computed for each microbatch"
+    if _divides_by_total(loss.program):
+        return "the loss divides by a total of each microbatch, such as the sum of its weights"
     return ""
+
+
+def _divides_by_total(loss: ClosedJaxpr) -> bool:
+    """Whether a loss comes from a division by a scalar that is not a constant."""
+    constant, variable, ratio = range(3)
+
+    def transfer(equation: Any, operands: list[int]) -> int:
+        if (
+            name_of(equation) == "div"
+            and operands[1] != constant
+            and not equation.invars[1].aval.shape
+        ):
+            return ratio
+        return max(operands, default=constant)
+
+    inputs = [variable] * len(loss.in_avals)
+    return propagate(loss, inputs, transfer, empty=constant, join=max)[0] == ratio
 
 
 def _of_step(checked: Checked, constants: set[float | str], *, compares_keys: bool) -> Fingerprint:
@@ -277,6 +299,23 @@ def _examples(batches: Any) -> Any:
     )
     leaves = jax.tree.leaves(batches.args) if is_batched else []
     return [x for x in leaves if isinstance(x, np.ndarray | jax.Array)]
+
+
+def _list_settings(function: Any) -> list[tuple[str, Any]]:
+    """The numbers and strings that a function looks up by name in a dict or an object."""
+    if not inspect.isfunction(function):
+        return []
+    try:
+        variables = inspect.getclosurevars(function)
+    except ValueError:  # A variable has no value yet.
+        return []
+    code = function.__code__
+    names = [name for name in (*code.co_consts, *code.co_names) if isinstance(name, str)]
+    settings = []
+    for holder in [*variables.nonlocals.values(), *variables.globals.values()]:
+        values = holder if isinstance(holder, dict) else getattr(holder, "__dict__", {})
+        settings += [(x, values[x]) for x in names if isinstance(values.get(x), int | float | str)]
+    return sorted(settings, key=repr)
 
 
 def _list_sizes(source: Any, depth: int = 4) -> list[int]:

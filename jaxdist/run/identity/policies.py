@@ -83,6 +83,7 @@ POLICIES: dict[Kind, dict[str, Policy]] = {
         "stop": Policy("the stopping criterion", (UPGRADED, LONGER)),
         "evaluations": Policy("the evaluations", (UPGRADED, UNFINISHED)),
         "evaluation_data": Policy("the data of the evaluations", (UNFINISHED,)),
+        "evaluation_settings": Policy("the evaluations", (UPGRADED, UNFINISHED)),
         "evaluation_sizes": Policy("the data of the evaluations", (UPGRADED, UNFINISHED)),
         "*": Policy(differs=None),  # Versions and constants only explain a difference.
     },

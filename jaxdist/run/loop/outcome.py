@@ -17,6 +17,7 @@ from jaxdist.processes.global_arrays import on_host
 from jaxdist.result_warnings import warn
 from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.context import RunContext, warn_in_first_process
+from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.prepared_run import PreparedRun
@@ -123,6 +124,9 @@ def finish_run(
     """
     config, folder, log = run.config, context.folder, context.log
     experiment, first = config.experiment, coordinator.is_first()
+    has_failed = run.is_complete and run.extra.get(saved_state.EVALUATION) == {}
+    if has_failed and lacks_last_evaluation(experiment, folder):
+        add_to_last_record(folder, run.evaluator.measure(state, list(experiment.task.evaluations)))
     if draw and first and (lines := read_sample(folder)):
         # Imports matplotlib, which a restart need not wait for.
         from jaxdist.run.reports import plots

@@ -146,11 +146,11 @@ def prepare(
     warn_of_settings(run)
     for doubt in differences.doubts:
         warn_in_first_process(doubt)
-    if differences.unseen_data:
+    if differences.caveat:
         with result_warnings.report_to(
             lambda message: None
         ):  # It concerns this start, and not the run.
-            warn_in_first_process(differences.unseen_data)
+            warn_in_first_process(differences.caveat)
     if run.first_step and differences.describe_result():
         warn_in_first_process(
             f"changed after step {run.first_step}: {differences.describe_result()}. The steps so far were "

@@ -132,9 +132,7 @@ class TrainingLoop:
         due = evaluations_due(self.run.evaluator, passed, self.run.experiment.steps)
         if due is not None:
             self._barrier("evaluate")
-            with self._saving_after_error(
-                "its evaluation has failed, which jaxdist eval can repeat"
-            ):
+            with self._saving_after_error("its evaluation has failed"):
                 reason = memory.shortage(lambda: self.tracker.evaluate(self.state, self.step, due))
             if reason:
                 self._save()

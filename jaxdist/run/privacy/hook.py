@@ -114,6 +114,10 @@ class PrivacyHook:
                 f"rest covers {max(covered, 0):,} of {steps:,} steps; write a smaller epsilon, or, if these "
                 f"data may reveal more, total_epsilon={math.ceil(10 * after) / 10:g}"
             )
+        if (
+            not self._is_site and covered <= 0
+        ):  # The record must not take a length that cannot be trained.
+            raise Refused(f"step {run.first_step}: {self._describe_spent_budget()}")
         start = secrets.token_hex(8)
         return [known.to_json(), {**seen, start: entry}, start, covered]
 
@@ -170,11 +174,13 @@ class PrivacyHook:
         """Ends a run that cannot afford its next call. A site has its protocol for that."""
         if self._is_site or self._covers_next_call(step):
             return HookResult(state, step)
-        error = (
+        return HookResult(state, step, is_stopped=True, error=self._describe_spent_budget())
+
+    def _describe_spent_budget(self) -> str:
+        return (
             "the privacy budget is spent, and the model of this step is saved; if these data may reveal "
             f"more, resume with a larger epsilon{' and total_epsilon' * bool(self._path)}"
         )
-        return HookResult(state, step, is_stopped=True, error=error)
 
     def is_due(self, step: int) -> bool:
         """Whether to record epsilon, or the budget ends here."""

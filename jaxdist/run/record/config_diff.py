@@ -3,6 +3,7 @@
 import ast
 import hashlib
 import itertools
+import os
 
 from jaxdist.readers import text_files
 
@@ -26,7 +27,9 @@ def difference(then: str, now: str) -> str:
     old, new = then.splitlines(), now.splitlines()
     for number, (a, b) in enumerate(itertools.zip_longest(old, new, fillvalue=""), 1):
         if a != b:
-            return f"line {number}: {a[:80]!r} then, {b[:80]!r} now"
+            column = len(os.path.commonprefix([a, b]))
+            shown = slice(0, 80) if column < 70 else slice(column - 40, column + 40)
+            return f"line {number}: {a[shown]!r} then, {b[shown]!r} now"
     return "the ends of its lines"
 
 

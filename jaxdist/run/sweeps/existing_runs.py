@@ -109,7 +109,7 @@ def _warn_of_finished_runs(runs: Sequence[KeptRun]) -> None:
     for config, folder, record, differences in runs:
         if config.experiment.steps not in manifest.saved(folder / CHECKPOINTS):
             continue
-        messages = [*differences.doubts, differences.unseen_data, *read_warnings(record)]
+        messages = [*differences.doubts, differences.caveat, *read_warnings(record)]
         for message in dict.fromkeys(filter(None, messages)):
             names.setdefault(message, []).append(folder.name)
     for message, affected in names.items():

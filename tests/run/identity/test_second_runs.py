@@ -1,5 +1,6 @@
 """Changes that people make between two starts, beyond a single field or option."""
 
+import dataclasses
 import json
 from pathlib import Path
 
@@ -85,6 +86,9 @@ def test_more_epochs_warn_of_their_schedule_and_hide_no_other_change(capsys):
     assert train("--decay") == 0
     assert train("--decay --epochs 2 --rate 0.2") == 2
     assert "--rate was 0.1 and is 0.2" in capsys.readouterr().err
+    Path("config.py").write_text(CONFIG.replace("jnp.sin", "jnp.tanh"))
+    assert train("--decay --epochs 2") == 2
+    Path("config.py").write_text(CONFIG)
     with pytest.warns(
         jd.ResultWarning, match="after step 4: the training step .*steps was 4 and is 8"
     ):
@@ -163,6 +167,9 @@ def test_a_finished_private_run_of_an_earlier_release_keeps_its_epsilon():
         return make_experiment(privacy=jd.DPSGD(epsilon=epsilon, delta=1e-5, clip_norm=1))
 
     jd.train(private(2), "run")
+    with pytest.raises(jd.Refused, match="budget is spent"):
+        jd.train(dataclasses.replace(private(2), steps=12), "run")
+    assert run_folder.read_record(Path("run"))["steps"] == 8
     as_of_release_0_4()
     with pytest.raises(jd.Refused, match=r"epsilon was 2\.0 and is 1\.0"):
         jd.train(private(1), "run")
@@ -199,6 +206,8 @@ def test_later_batches_of_a_loader_are_compared_or_named_as_uncompared(monkeypat
     monkeypatch.setattr("jaxdist.run.identity.batch_digests.MAX_REPLAY_SECONDS", 0)
     with pytest.warns(jd.ResultWarning, match="compared only up to step 1 of 8"):
         jd.train(with_batches(5), "run")
+    with pytest.warns(jd.ResultWarning, match="after step 8: the training data of step 4"):
+        jd.train(dataclasses.replace(with_batches(5), steps=12), "run")
 
 
 def test_another_spelling_of_a_path_is_no_change(tmp_path):
@@ -233,3 +242,28 @@ def test_a_bad_test_example_costs_no_training():
         jd.train(with_test_loader(3, fails=True), "run")
     assert jd.load_model("run").step == 4
     assert jd.train(with_test_loader(3), "run").last["step"] == 8
+
+
+def test_a_failed_last_evaluation_is_made_up_for_and_its_settings_are_compared():
+    settings = {}
+    test = jd.tasks.Evaluation(
+        jd.tasks.evaluation.batched(np.ones(2, np.float32)),
+        lambda w, x, key: x.sum(),
+        lambda total: {"scaled": total * settings["scale"]},
+    )
+    experiment = make_experiment(task=make_task()._replace(evaluations={"test": test}), steps=2)
+    with pytest.raises(KeyError):
+        jd.train(experiment, "run")
+    settings["scale"] = 3
+    with pytest.warns(jd.ResultWarning, match="the evaluations"):
+        assert jd.train(experiment, "run").last["test/scaled"] == 6
+    settings["scale"] = 4
+    with pytest.raises(jd.Refused, match="the evaluations"):
+        jd.train(experiment, "run")
+
+
+def test_accumulation_is_a_change_for_a_weighted_mean():
+    task = make_task(loss_fn=lambda w, x, key: (jnp.average(x @ w, weights=abs(x[:, 0])), {}))
+    jd.train(make_experiment(task=task), "run")
+    with pytest.raises(jd.Refused, match="the sum of its weights"):
+        jd.train(make_experiment(task=task, execution=jd.Execution(accumulate=2)), "run")
