@@ -79,7 +79,8 @@ def of(config: Config, checked: Checked) -> Fingerprint:
     if has_all or not any(x.per_worker for x in experiment.task.evaluations.values()):
         evaluations = experiment.task.evaluations
         data = {
-            n: (x.batch, _examples(evaluations[n].batches)) for n, x in checked.evaluations.items()
+            n: (x.batch, list_examples(evaluations[n].batches))
+            for n, x in checked.evaluations.items()
         }
         made["evaluation_data"] = _of_tree(data)
         made["evaluation_sizes"] = {name: _list_sizes(x.batches) for name, x in evaluations.items()}
@@ -288,7 +289,7 @@ def _evaluations(experiment: Experiment, checked: Checked) -> str:
     return digests.of_texts(sorted(parts))
 
 
-def _examples(batches: Any) -> Any:
+def list_examples(batches: Any) -> Any:
     """The arrays behind `evaluation.batched`.
 
     Empty for any other source of batches.

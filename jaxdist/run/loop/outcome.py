@@ -1,6 +1,7 @@
 """The end of a run: draws its metrics, saves samples, and returns the last evaluation."""
 
 import contextlib
+import math
 from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +20,7 @@ from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.export.exported_model import load_model, shape_of
+from jaxdist.run.identity.fingerprint import list_examples
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import checksum_model, describe_pending_gradients
@@ -127,6 +129,8 @@ def finish_run(
     has_failed = run.is_complete and run.extra.get(saved_state.EVALUATION) == {}
     if has_failed and lacks_last_evaluation(experiment, folder):
         add_to_last_record(folder, run.evaluator.measure(state, list(experiment.task.evaluations)))
+    elif run.is_complete:
+        _warn_of_outdated_metrics(run, state)
     if draw and first and (lines := read_sample(folder)):
         # Imports matplotlib, which a restart need not wait for.
         from jaxdist.run.reports import plots
@@ -163,6 +167,25 @@ def finish_run(
         _read_manifest(folder, step),
     )
     return Outcome(step, finished, last, folder, module)
+
+
+def _warn_of_outdated_metrics(run: PreparedRun, state: Any) -> None:
+    """Repeats the evaluations of a finished run whose data the fingerprint does not see, as of a loader."""
+    evaluations = run.experiment.task.evaluations
+    names = [name for name, x in evaluations.items() if not list_examples(x.batches)]
+    recorded = run.extra.get(saved_state.EVALUATION)
+    if not names or not recorded or run.experiment.joint is not None:
+        return
+    changes = [
+        f"{name} was {recorded[name]:.4g} and is {value:.4g}"
+        for name, value in run.evaluator.measure(state, names).items()
+        if name in recorded and not math.isclose(value, recorded[name], rel_tol=1e-3, abs_tol=1e-5)
+    ]
+    if changes:
+        warn_in_first_process(
+            "the recorded metrics of this finished run are not those of its present test data: "
+            f"{', '.join(changes)}"
+        )
 
 
 def _read_manifest(folder: Path, step: int) -> bytes:

@@ -3,7 +3,6 @@
 import ast
 import hashlib
 import itertools
-import os
 
 from jaxdist.readers import text_files
 
@@ -27,7 +26,7 @@ def difference(then: str, now: str) -> str:
     old, new = then.splitlines(), now.splitlines()
     for number, (a, b) in enumerate(itertools.zip_longest(old, new, fillvalue=""), 1):
         if a != b:
-            column = len(os.path.commonprefix([a, b]))
+            column = [x == y for x, y in itertools.zip_longest(a, b)].index(False)
             shown = slice(0, 80) if column < 70 else slice(column - 40, column + 40)
             return f"line {number}: {a[shown]!r} then, {b[shown]!r} now"
     return "the ends of its lines"

@@ -217,24 +217,27 @@ def test_another_spelling_of_a_path_is_no_change(tmp_path):
     assert train("--file other.py") == 2
 
 
-def with_test_loader(count, fails=False):
+def with_test_loader(count, fails=False, later=1):
     class Loader:
         def __len__(self):
             return count
 
         def __iter__(self):
-            for _ in range(count):
-                yield np.ones((2, 2), np.float32)
+            for index in range(count):
+                yield np.full((2, 2), later if index else 1, np.float32)
                 if fails:
                     raise OSError("truncated image")
 
     return make_experiment(task=make_task(test=Loader()), save_every=100)
 
 
-def test_a_shorter_test_loader_does_not_get_the_old_metrics():
+def test_another_test_loader_does_not_get_the_old_metrics():
     jd.train(with_test_loader(3), "run")
     with pytest.raises(jd.Refused, match="the data of the evaluations"):
         jd.train(with_test_loader(2), "run")
+    jd.train(with_test_loader(3), "run")
+    with pytest.warns(jd.ResultWarning, match="present test data: test/error was"):
+        jd.train(with_test_loader(3, later=2), "run")
 
 
 def test_a_bad_test_example_costs_no_training():
