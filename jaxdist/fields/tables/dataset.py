@@ -128,7 +128,11 @@ def load(
     if held_out is not None:
         is_reported = held_out_checks.find_shared_files(sheets, for_training)
         held_out_checks.check_rows(joined, name, held_out, compares=not is_reported)
-    file_checks.warn_of_copies(sheets[:for_training], [x.values for x in joined.columns.values()])
+    values = [column.values for column in joined.columns.values()]
+    has_copies = file_checks.warn_of_copies(sheets[:for_training], values)
+    if test is None and not has_copies:
+        file_checks.warn_of_shared_rows(sheets, values)
+    file_checks.warn_of_hidden_labels(sheets[:for_training], cells, name=name)
     mine = shares(branches, strata_of(cells), held_out, workers=workers, seed=seed)
     train = np.concatenate(mine.train)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
