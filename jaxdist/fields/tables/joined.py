@@ -7,6 +7,7 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.readers.cells import Cells, Kind, from_texts
+from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import MANY, Column, Place, as_text
 
@@ -55,6 +56,12 @@ def with_names_of_first(sheets: Sequence[Sheet], *, drop: Collection[str] = ()) 
         # One column must not match both `bad` and `Bad` of the first table.
         lacking = [name for name, x in names.items() if x is None or (x != name and x in names)]
         further = [x for x in columns if x not in known]
+        if lacking and further:
+            raise Refused(
+                f"{sheet.name} has no column {lacking[0]!r}, which {sheets[0].name} has, but it has "
+                f"{list_names([*map(repr, further)], 3)}; rename columns that mean the same, or write "
+                f"drop={lacking + further} to leave them out"
+            )
         for name in lacking or further:
             lacks, has = (sheet, sheets[0]) if lacking else (sheets[0], sheet)
             raise Refused(

@@ -34,3 +34,9 @@ def test_a_training_table_with_hidden_labels_gets_a_warning(tmp_path, classes):
 
 def test_one_table_for_each_sign_gets_no_warning(tmp_path):
     read_tables(tmp_path, a=[f"{x},1" for x in range(20)], b=[f"{x},-1" for x in range(20)])
+
+
+def test_the_error_for_a_renamed_column_has_both_names(tmp_path):
+    (tmp_path / "b.csv").write_text("\n".join(["size,y", *ROWS[60:]]))
+    with pytest.raises(jd.Refused, match=r"no column 'x'.*it has 'size'; rename"):
+        read_tables(tmp_path, a=ROWS[:60])
