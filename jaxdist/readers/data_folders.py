@@ -18,15 +18,26 @@ NOT_DATA = re.compile(
 )
 VALIDATION = {"validation", "valid", "val", "dev", "eval", "evaluation", "heldout", "holdout"}
 TEST = {"test", "testset", "testing"}
+# A title such as the_girl_on_the_train.txt, or a place such as Val-de-Marne or Val d'Oise. This is narrow,
+# because dev-clean and val-de-en are splits, and training on one does more harm than leaving out a file.
+ORDINARY_NAME = re.compile(
+    r"(?i:[ _-]the[ _-](train|test)(?=\.(txt|md)$))|\bVal[ _-](d[eiu][ _-]|d['’_-])[A-Z][^\W\d_]{3}"
+)
+Split = Literal["train", "validation", "test", "other"]
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
-def name_split(name: str) -> Literal["train", "validation", "test", "other"]:
+def name_split(name: str) -> Split:
     """The split that the words in a path name.
 
     >>> name_split("data/dev-00001.parquet"), name_split("The Night Train to Oslo.txt")
     ('validation', 'other')
     """
+    return name_split_by_words(ORDINARY_NAME.sub(" ", name))
+
+
+def name_split_by_words(name: str) -> Split:
+    """Like `name_split`, but an `ORDINARY_NAME` counts too, as in the first data version."""
     words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)}
     is_title = name.endswith(".txt") and not re.search(r"(?i)(^|/)train|train[\W\d_]*txt$", name)
     if "train" in words and not is_title:

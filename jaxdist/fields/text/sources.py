@@ -112,8 +112,12 @@ def _select_split(folder: Path, names: list[str], option: str) -> list[str]:
         raise Refused(f"{option}={str(folder)!r} is a folder without data: {records.EXPECTED}")
 
     splits: dict[str, list[str]] = {"train": [], "other": [], "validation": [], "test": []}
+    name_split = data_folders.name_split
+    mistaken = [x for x in names if name_split(x) != data_folders.name_split_by_words(x)]
+    if mistaken and data_versions.keeps_fault(f"it takes {list_names(mistaken, 3)} for a split"):
+        name_split = data_folders.name_split_by_words
     for name in names:
-        splits[data_folders.name_split(name)].append(name)
+        splits[name_split(name)].append(name)
     if option == "held_out":
         return splits["validation"] or splits["test"] or names
     if splits["train"] and splits["other"]:

@@ -40,3 +40,9 @@ def test_the_error_for_a_renamed_column_has_both_names(tmp_path):
     (tmp_path / "b.csv").write_text("\n".join(["size,y", *ROWS[60:]]))
     with pytest.raises(jd.Refused, match=r"no column 'x'.*it has 'size'; rename"):
         read_tables(tmp_path, a=ROWS[:60])
+
+
+def test_a_place_is_not_a_validation_split(tmp_path):
+    (tmp_path / "Val-de-Marne").mkdir()
+    task = read_tables(tmp_path, **{"a": ROWS[:60], "Val-de-Marne/b": ROWS[60:]})
+    assert "120 rows" in " ".join(task.read)

@@ -3,6 +3,7 @@
 import pytest
 
 import jaxdist as jd
+from jaxdist import data_versions
 from jaxdist.fields.text import sources
 
 
@@ -16,3 +17,12 @@ def test_documents_that_a_folder_leaves_out_get_a_warning(tmp_path):
 def test_a_tfds_name_among_files_is_not_called_a_missing_file():
     with pytest.raises(jd.Refused, match="names a data set of TFDS"):
         sources.find(["tfds:reviews", "a.txt"])
+
+
+def test_a_title_names_a_split_only_in_a_stored_run(tmp_path):
+    novels = [tmp_path / "emma.txt", tmp_path / "the_girl_on_the_train.txt"]
+    for novel in novels:
+        novel.write_text(novel.name)
+    assert sources.find(tmp_path).files == novels
+    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
+        assert sources.find(tmp_path).files == novels[1:]
