@@ -17,6 +17,7 @@ from jaxdist.readers.file_search import SIDE_FILE, find_files, list_names
 from jaxdist.readers.records import Record
 from jaxdist.readers.table_folders import is_held_out
 from jaxdist.result_warnings import warn
+from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
 
 Files = StrPath | Sequence[StrPath]
@@ -67,6 +68,7 @@ def find(given: Any, *, option: str = "file") -> Source:
             'more paths, or for texts a sequence of dicts, such as dataset["train"]'
         )
     remarks: list[str] = []
+    chosen_files = {home.expanded(os.fspath(path)) for path in named}
 
     def select(folder: Path, names: list[str]) -> list[str]:
         selected = _select_split(folder, sorted(names), option)
@@ -75,10 +77,31 @@ def find(given: Any, *, option: str = "file") -> Source:
             remarks.append(f"{option}={str(folder)!r} leaves out {list_names(others, 5)}")
         if option == "file":
             _warn_of_left_out(folder, selected, others)
+        chosen_files.update(folder / name for name in selected)
         return selected
 
     matches = find_files(named, select=select, is_wanted=_is_wanted)
-    return Source([Path(match.path) for match in matches], remarks=remarks)
+    files = [Path(match.path) for match in matches]
+    if option == "file":
+        _warn_of_test_files([os.path.abspath(file) for file in files if file not in chosen_files])
+    return Source(files, remarks=remarks)
+
+
+def _warn_of_test_files(paths: list[str]) -> None:
+    """Warns if the matches of patterns mix test files with training files."""
+    if not paths:
+        return
+    root = os.path.commonpath(paths)
+    names = [os.path.relpath(path, root) for path in paths]
+    has_training_split = any(data_folders.name_split(name) == "train" for name in names)
+    held_out = [
+        x for x in names if is_held_out(x) and (has_training_split or PLAIN_SPLIT.search(x))
+    ]
+    if 0 < len(held_out) < len(names):
+        warn(
+            f"files that are named like test or validation data are trained on: {list_names(held_out, 5)}; "
+            "write a narrower pattern, or list these files by name if you mean to train on them"
+        )
 
 
 def _warn_of_left_out(folder: Path, selected: list[str], others: list[str]) -> None:

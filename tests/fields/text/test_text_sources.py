@@ -26,3 +26,12 @@ def test_a_title_names_a_split_only_in_a_stored_run(tmp_path):
     assert sources.find(tmp_path).files == novels
     with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
         assert sources.find(tmp_path).files == novels[1:]
+
+
+def test_a_test_file_gets_a_warning_only_if_a_pattern_adds_it(tmp_path):
+    files = [tmp_path / "test.jsonl", tmp_path / "train.jsonl"]
+    for file in files:
+        file.write_text("{}")
+    with pytest.warns(jd.ResultWarning, match="are trained on: test.jsonl;"):
+        assert sources.find(tmp_path / "*.jsonl").files == files
+    assert sources.find(files).files == files
