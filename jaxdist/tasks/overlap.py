@@ -1,5 +1,6 @@
 """Finds test examples that are also training examples."""
 
+import itertools
 import math
 from collections import Counter
 from collections.abc import Sequence
@@ -12,6 +13,8 @@ from jaxdist.result_warnings import warn
 COMPARED_ROWS = 200_000
 COMPARED_BYTES = 1 << 28
 CHUNK_BYTES = 1 << 22
+BLOCK_TOKENS = 128
+COMPARED_PASSAGES = 100
 
 
 def hash_rows(arrays: Sequence[np.ndarray], rows: np.ndarray) -> list[int]:
@@ -46,6 +49,30 @@ def warn_of_equal_rows(train: Sequence[int], test: Sequence[int], *, name: str) 
     variance = (1 + expected * (1 - chance)) * (1 + 2 * len(test) / len(train))
     if shared > expected + 3 * math.sqrt(variance):
         warn_of_overlap(f"at least {shared:,} examples of {name}")
+
+
+def warn_of_equal_passages(train: np.ndarray, test: np.ndarray, *, name: str) -> None:
+    """Warns if a tenth of the passages of a test text are in the training text; both are arrays of tokens.
+
+    The training text is cut into blocks, and a copied passage of twice that length contains one of them.
+    Passages that the training text repeats are boilerplate, and do not count.
+    """
+    passages = min(COMPARED_PASSAGES, len(test) // (2 * BLOCK_TOKENS))
+    owners: dict[bytes, int] = {}
+    for passage in range(passages):
+        start = passage * len(test) // passages
+        tokens = np.asarray(test[start : start + 2 * BLOCK_TOKENS], train.dtype)
+        for offset in range(BLOCK_TOKENS):
+            owners[tokens[offset : offset + BLOCK_TOKENS].tobytes()] = passage
+
+    blocks = np.asarray(train[: len(train) - len(train) % BLOCK_TOKENS]).reshape(-1, BLOCK_TOKENS)
+    # Of a long text the two ends are compared, because test sets are usually cut from there.
+    half = COMPARED_ROWS // 2
+    compared = itertools.chain(blocks[:half], blocks[half:][-half:])
+    occurrences = Counter(owners.get(block.tobytes()) for block in compared)
+    shared = sum(occurrences[passage] == 1 for passage in range(passages))
+    if shared >= max(3, passages / 10):
+        warn_of_overlap(f"at least {shared} of {passages} sampled passages of {name}")
 
 
 def warn_of_overlap(examples: str) -> None:

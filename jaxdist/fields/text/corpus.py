@@ -24,6 +24,7 @@ from jaxdist.fields.text.sources import Files, Source
 from jaxdist.fields.text.special_tokens import Special
 from jaxdist.readers.file_search import list_names
 from jaxdist.result_warnings import warn
+from jaxdist.tasks import overlap
 
 
 class Reading(NamedTuple):
@@ -177,6 +178,9 @@ def of_text(source: Source | None, how: Reading) -> Corpus:
         given = text_windows.documents(other, how.options, how.tokenizer, how.special)
         _training_size(windows(other.name, given), how)
         held, copies = tokens.unseen(given, 0, whole)
+        has_plain_text = not given.remarks or not whole.remarks
+        if has_plain_text:
+            overlap.warn_of_equal_passages(whole.tokens, held.tokens, name=other.name)
         lines.append(f"held out: {other.name}, {len(given.tokens):,} {unit}")
         test = _rows(held, windows(name, held).size, locate, separators)
     elif split is None:

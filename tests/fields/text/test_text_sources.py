@@ -35,3 +35,14 @@ def test_a_test_file_gets_a_warning_only_if_a_pattern_adds_it(tmp_path):
     with pytest.warns(jd.ResultWarning, match="are trained on: test.jsonl;"):
         assert sources.find(tmp_path / "*.jsonl").files == files
     assert sources.find(files).files == files
+
+
+def test_a_held_out_part_of_the_training_text_gets_a_warning(tmp_path):
+    text = " ".join(map(str, range(2000)))
+    (tmp_path / "valid.txt").write_text(text[6001:])
+    (tmp_path / "train.txt").write_text(text[:6001])
+    jd.tasks.text(2, file=tmp_path, held_out=tmp_path, context=16)
+
+    (tmp_path / "train.txt").write_text(text)
+    with pytest.warns(jd.ResultWarning, match=r"11 of 11 sampled passages of .*valid.txt"):
+        jd.tasks.text(2, file=tmp_path, held_out=tmp_path, context=16)
