@@ -93,4 +93,6 @@ def test_whole_batches_under_a_global_seed_keep_the_order_of_pytorch(torch):
     torch.manual_seed(0)
     expected = np.ravel(list(loader)).tolist()
     torch.manual_seed(0)
-    assert read_steps(loader, [0, 1]) == expected
+    with pytest.warns(jd.ResultWarning, match=r"cannot resume.*shuffle=True, generator=torch"):
+        stream = jd.data.from_torch(loader, workers=2)
+    assert np.ravel([stream.batch(0), stream.batch(1)]).tolist() == expected

@@ -41,6 +41,19 @@ def warn_of_short_batch(loader: Any) -> None:
             warn(f"the loader's short last batch will fail at step {steps}; write drop_last=True")
 
 
+def warn_of_global_seed(sampler: Any) -> None:
+    """Warns that a sampler which draws from the generator of `torch.manual_seed` cannot resume."""
+    torch = sys.modules["torch"]
+    argument = f"generator=torch.Generator().manual_seed({torch.initial_seed()})"
+    fix = f"{type(sampler).__name__}(..., {argument})"
+    if type(sampler) is torch.utils.data.RandomSampler:
+        fix = f"DataLoader(..., shuffle=True, {argument}), or give your sampler that generator"
+    warn(
+        "the DataLoader shuffles with the global generator of torch.manual_seed, so this run cannot resume "
+        f"after an interruption; write {fix}"
+    )
+
+
 class RandomnessCheck:
     """Wraps `load(indices)`, and warns if its first call draws from a global generator.
 

@@ -96,8 +96,10 @@ def _read(loader: Any, source: int) -> Read:
         )
     sampler = loader.sampler if batch_size is not None else batches
     draws = getattr(sampler, "sampler", sampler)  # a batch sampler wraps the sampler that draws
-    needs_seed = _lacks_generator(loader, draws) and not _is_repeatable_in_order(loader)
-    if needs_seed and not keeps_fault(f"{NAME} shuffles without a seed"):
+    needs_seed = _lacks_generator(loader, draws)
+    if needs_seed and _is_repeatable_in_order(loader):
+        loader_checks.warn_of_global_seed(draws)
+    elif needs_seed and not keeps_fault(f"{NAME} shuffles without a seed"):
         # Loaders of different workers may have the same data set, and must not draw alike.
         order_seed = int(generator(_find_seed(loader, draws), source).integers(2**63))
         sampler = _copy_with_seed(sampler, order_seed)
