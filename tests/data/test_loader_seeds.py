@@ -96,3 +96,23 @@ def test_whole_batches_under_a_global_seed_keep_the_order_of_pytorch(torch):
     with pytest.warns(jd.ResultWarning, match=r"cannot resume.*shuffle=True, generator=torch"):
         stream = jd.data.from_torch(loader, workers=2)
     assert np.ravel([stream.batch(0), stream.batch(1)]).tolist() == expected
+
+
+def test_only_an_unsharded_iterable_data_set_gets_a_warning(torch):
+    class Unsharded(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(range(8))
+
+    class Sharded(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(range(torch.utils.data.get_worker_info().id, 8, 2))
+
+    def read(dataset):
+        loader = torch.utils.data.DataLoader(
+            dataset, 2, num_workers=2, multiprocessing_context="fork"
+        )
+        return read_steps(loader, range(3))
+
+    assert read(Sharded()) == [0, 2, 1, 3, 4, 6]
+    with pytest.warns(jd.ResultWarning, match="every example 2 times"):
+        assert read(Unsharded()) == [0, 1, 0, 1, 2, 3]

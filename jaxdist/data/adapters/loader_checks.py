@@ -1,13 +1,16 @@
 """Warns of PyTorch DataLoaders that leave out examples, or whose batches a run cannot use or repeat."""
 
+import itertools
 import random
 import sys
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import Any
 
 import jax
 import numpy as np
 
+from jaxdist.data.adapters.loader_processes import is_data_loader
+from jaxdist.data.adapters.reading import fingerprint
 from jaxdist.result_warnings import warn
 
 
@@ -52,6 +55,23 @@ def warn_of_global_seed(sampler: Any) -> None:
         "the DataLoader shuffles with the global generator of torch.manual_seed, so this run cannot resume "
         f"after an interruption; write {fix}"
     )
+
+
+def check_sharding(batches: Iterator[Any], loader: Any, *, name: str) -> Iterator[Any]:
+    """Passes on a loader's batches, and warns if two processes of an IterableDataset begin alike."""
+    if is_data_loader(loader) and loader.num_workers > 1 and not isinstance(loader.sampler, Sized):
+        previous_digest = None
+        for batch in itertools.islice(batches, 2):
+            digest = fingerprint(batch, name=name)
+            if digest == previous_digest:
+                warn(
+                    "the DataLoader's processes begin with the same batch, so its IterableDataset seems to "
+                    f"give every example {loader.num_workers} times; write num_workers=1, or shard it in "
+                    "__iter__ with torch.utils.data.get_worker_info()"
+                )
+            previous_digest = digest
+            yield batch
+    yield from batches
 
 
 class RandomnessCheck:

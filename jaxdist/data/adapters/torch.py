@@ -3,7 +3,7 @@
 import copy
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -159,7 +159,12 @@ def _read_in_order(loader: Any, refusal: str) -> Reader:
     loader_checks.warn_of_short_batch(loader)
     if loader_processes.has_processes(loader):
         loader = loader_processes.copy_loader(loader)
-    open_epochs = partial(epochs, lambda epoch: loader_processes.iterate(loader), name=NAME)
+
+    def open_epoch(epoch: int) -> Iterator[Any]:
+        batches = loader_processes.iterate(loader)
+        return batches if epoch else loader_checks.check_sharding(batches, loader, name=NAME)
+
+    open_epochs = partial(epochs, open_epoch, name=NAME)
     return Reader(open_epochs, name=NAME, refusal=refusal)
 
 
