@@ -65,11 +65,13 @@ class SourceStream:
       reads: for each source, a function step -> batch, a pytree with leaves `[rows, ...]`.
       parts: the number of workers that share the rows of one source.
       name: the name of the adapter, for messages.
+      loaders: the DataLoader of each source, if they are PyTorch's, for checks and messages.
     """
 
     reads: Sequence[Read]
     parts: int = field(kw_only=True)
     name: str = field(kw_only=True)
+    loaders: Sequence[Any] = field(kw_only=True, repr=False, default=())
     _first: dict[int, Any] = field(init=False, repr=False, default_factory=dict)
 
     @property
@@ -175,8 +177,7 @@ class SourceStream:
                 raise Refused(
                     f"{self.name}: {leaf} of step {step} has shape {shape}: expected a "
                     f"multiple of {self.parts} rows, one part per worker; write batches of {self.parts} x "
-                    "examples rows, and drop a short last one (drop_remainder=True, drop_last=True, "
-                    "drop_last_batch=True)"
+                    f"examples rows, and {self._suggest_whole_batches(worker)}"
                 )
         first_step, first = self._first.setdefault(0, (step, shapes))
         if shapes != first:
@@ -186,9 +187,18 @@ class SourceStream:
             raise Refused(
                 f"{self.name}: {leaf} of step {step}{source} is {shapes.get(leaf, 'missing')}, and in step "
                 f"{first_step} it is {first.get(leaf, 'missing')}: expected the same shape and dtype in all "
-                "steps, because the step is compiled once; drop a short last batch (drop_remainder=True, "
-                "drop_last=True, drop_last_batch=True), and pad sequences of different lengths"
+                f"steps, because the step is compiled once; {self._suggest_whole_batches(worker)}, and pad "
+                "sequences of different lengths"
             )
+
+    def _suggest_whole_batches(self, source: int) -> str:
+        """The fix for a batch that lacks rows. A loader that is read by index has no short last batch."""
+        loader = self.loaders[source] if self.loaders else None
+        is_read_in_order = bool(getattr(self.reads[source], "refusal", ""))
+        may_end_short = is_read_in_order and not getattr(loader, "drop_last", False)
+        if getattr(loader, "batch_size", None) and not may_end_short:
+            return "let collate_fn return a row for every example (replace a bad one instead of dropping it)"
+        return "drop a short last batch (drop_remainder=True, drop_last=True, drop_last_batch=True)"
 
     def _cut(self, leaf: np.ndarray) -> np.ndarray:
         """Reshapes `[workers x examples, ...]` to `[workers, examples, ...]`."""

@@ -79,7 +79,7 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
     given, parts = sources(loader, workers, name=NAME)
     reads = [_read(each, source) for source, each in enumerate(given)]
     loader_checks.warn_of_missing_ranks(given)
-    return SourceStream(reads, parts=parts, name=NAME)
+    return SourceStream(reads, parts=parts, name=NAME, loaders=given)
 
 
 def _read(loader: Any, source: int) -> Read:
