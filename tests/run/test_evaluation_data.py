@@ -76,3 +76,27 @@ def test_only_held_out_examples_that_are_trained_on_get_a_warning():
     start_run(make_examples(100, 140))
     start_run(make_examples(90, 140), name="train")
     start_run(make_examples(90, 140), is_private=True)
+
+
+@pytest.mark.interop
+@pytest.mark.medium
+def test_loaders_that_share_examples_of_a_data_set_get_a_warning():
+    data = pytest.importorskip("torch.utils.data")
+    dataset = [{"x": np.float32([x, 1]), "label": np.int32(x % 2)} for x in range(40)]
+
+    def start(test_set):
+        loader = data.DataLoader(test_set, 5, shuffle=True)
+        experiment = make_experiment(make_examples())
+        task = experiment.task._replace(
+            stream=jd.data.from_torch(
+                data.DataLoader(data.Subset(dataset, range(30)), 4), workers=2
+            ),
+            evaluations={"test": jd.tasks.evaluation.accuracy(lambda _, batch: batch["x"], loader)},
+        )
+        checked = check_start(task, trainer_of(experiment), seed=0)
+        check_evaluation_data(task, checked, is_private=False)
+
+    start(data.Subset(dataset, range(30, 40)))
+    for test_set, shared in ((data.Subset(dataset, range(25, 40)), 5), (dataset, 30)):
+        with pytest.warns(jd.ResultWarning, match=f"at least {shared} examples of the evaluation"):
+            start(test_set)

@@ -9,6 +9,8 @@ import jax
 import numpy as np
 
 from jaxdist.data import Stream, check_batch
+from jaxdist.data.adapters import loader_overlap
+from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.data.checks import LABELS
 from jaxdist.errors import Refused
 from jaxdist.keys import is_key
@@ -60,6 +62,7 @@ def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> 
         is_held_out = name_split(name.replace("held_out", "heldout")) in ("validation", "test")
         if is_held_out and not is_private and not checks_itself:
             _compare_with_training(name, examples, rows, task.stream)
+            _compare_loaders(name, evaluation, task.stream)
 
 
 def _name_arrays(tree: PyTree) -> Arrays:
@@ -161,3 +164,12 @@ def _compare_with_training(name: str, examples: Arrays, rows: np.ndarray, stream
         overlap.hash_rows([examples[key] for key in keys], rows),
         name=f"the evaluation {name!r}",
     )
+
+
+def _compare_loaders(name: str, evaluation: Evaluation, stream: object) -> None:
+    if not isinstance(stream, SourceStream):
+        return
+    for loader in loader_overlap.find_loaders(evaluation.batches):
+        shared = loader_overlap.count_shared_examples(stream.loaders, loader)
+        if shared:
+            overlap.warn_of_overlap(f"at least {shared:,} examples of the evaluation {name!r}")

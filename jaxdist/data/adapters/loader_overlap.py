@@ -1,0 +1,62 @@
+"""Counts the examples that PyTorch DataLoaders share, by their indices and without loading any."""
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from jaxdist.data.adapters.loader_processes import is_data_loader
+
+COMPARED_INDICES = 10_000_000
+
+
+def find_loaders(batches: Any) -> list[Any]:
+    """The DataLoaders behind `Evaluation.batches`, which holds them as arguments of nested partials."""
+    if isinstance(batches, partial):
+        return [loader for argument in batches.args for loader in find_loaders(argument)]
+    return [batches] if is_data_loader(batches) else []
+
+
+def count_shared_examples(training_loaders: Sequence[Any], test_loader: Any) -> int:
+    """Counts the test examples that a training loader draws from the same data set object."""
+    test_dataset, test_indices = _resolve_subsets(test_loader)
+    is_trained = np.zeros(len(test_indices), bool)
+    for loader in filter(is_data_loader, training_loaders):
+        dataset, indices = _resolve_subsets(loader)
+        if dataset is test_dataset:
+            is_trained |= np.isin(test_indices, indices)
+    return int(is_trained.sum())
+
+
+def _resolve_subsets(loader: Any) -> tuple[Any, np.ndarray]:
+    """The data set below all Subsets of a loader, and the indices that the loader draws from it."""
+    dataset = loader.dataset
+    indices = np.asarray(_list_indices(loader))
+    while indices.dtype.kind in "iu" and type(dataset) is sys.modules["torch.utils.data"].Subset:
+        indices = np.asarray(dataset.indices)[indices]
+        dataset = dataset.dataset
+    if indices.ndim != 1:
+        return dataset, np.zeros(0, int)
+    return dataset, indices
+
+
+def _list_indices(loader: Any) -> Any:
+    """The indices that a loader may draw; none for a user's sampler, which drawing could change."""
+    torch_data = sys.modules["torch.utils.data"]
+    sampler = loader.batch_sampler
+    if type(sampler) is not torch_data.BatchSampler:
+        return []
+    sampler = sampler.sampler
+    if type(sampler) in (torch_data.SequentialSampler, torch_data.RandomSampler):
+        return np.arange(min(len(sampler.data_source), COMPARED_INDICES))
+    if type(sampler) is torch_data.DistributedSampler:
+        return np.arange(min(len(sampler.dataset), COMPARED_INDICES))
+    if type(sampler) is torch_data.WeightedRandomSampler:
+        return np.flatnonzero(sampler.weights.numpy())
+    if type(sampler) is torch_data.SubsetRandomSampler:
+        sampler = sampler.indices
+    if isinstance(sampler, (list, tuple, range, np.ndarray, sys.modules["torch"].Tensor)):
+        return sampler[:COMPARED_INDICES]
+    return []
