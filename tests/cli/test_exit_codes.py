@@ -191,9 +191,9 @@ def test_a_user_exception_exits_with_70_and_its_traceback_is_kept(tmp_path, caps
     assert re.fullmatch(r"0-\d{8}T\d{6}\.\d{3}Z\.txt", file.name)
     assert re.match(r"process 0, .*Z, in phase \w+ of step \d+\nTraceback", text)
     assert err.endswith("".join(text.splitlines(keepends=True)[-3:]))
-    # What was saved before is still there, and the same command goes on from it.
+    # What was saved before is still there, and so is the step whose evaluation has failed.
     if where == "evaluation":
-        assert checkpoint.steps(tmp_path / "run" / "checkpoints") == [7]
+        assert checkpoint.steps(tmp_path / "run" / "checkpoints") == [7, 10]
 
 
 @pytest.mark.slow

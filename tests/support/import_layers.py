@@ -79,7 +79,7 @@ PARTS: dict[str, dict[str, str]] = {
         "run.loop": "run run.writers run.record run.reports",
         "run.joint": "run run.record run.reports run.loop",
         "run.privacy": "run run.loop run.joint",
-        "run.entry": "run run.privacy run.reports run.record run.loop run.joint",
+        "run.entry": "run run.privacy run.record run.loop run.joint",
         "run.sweeps": "run run.writers run.record run.reports run.loop run.entry",
     },
     "fields": {

@@ -85,6 +85,8 @@ def replay_batches(
     digests = manifest.read_extra(folder / CHECKPOINTS / str(last_step)).get(EXTRA, {})
     # The user was told of the changes during the run, and the fingerprint has the batch of step 0.
     first_step = max([1, *(change["step"] for change in recorded_changes(record))])
+    if record.get("init_from"):  # The earlier steps belong to another run.
+        first_step = max(first_step, min(map(int, digests), default=0))
     deadline = time.monotonic() + (MAX_REPLAY_SECONDS if is_finished else MAX_RESUME_SECONDS)
 
     step = first_step
