@@ -90,6 +90,16 @@ def test_clients_are_drawn_evenly_from_each_workers_own():
     assert (np.stack([jd.cohort(80, 8, 4)(r) for r in range(50)]) != ids[:50]).mean() > 0.8
 
 
+@pytest.mark.parametrize("present", [[], [5], [1, 6], [0, 2, 7], [0, 3, 4, 5, 7]], ids=str)
+def test_a_round_draws_only_present_workers_even_if_they_are_too_few(present):
+    drawn = jd.cohort(8, 8, 0, clients_per_round=3)
+    alive = np.isin(np.arange(8), present)
+    for number in range(10):
+        delivers = drawn.delivers(number, alive=alive)
+        assert not delivers[~alive].any()
+        assert delivers.sum() == min(3, len(present))
+
+
 def test_a_stream_feeds_each_worker_the_client_that_it_drew():
     owner = np.repeat(np.arange(12), 6)  # client c owns examples 6 c to 6 c + 5
     shards = np.split(np.arange(72), 12)

@@ -117,6 +117,23 @@ def test_the_influence_of_a_client_is_bounded_whatever_its_data(standard_promoti
 OPTIMIZER = jd.privacy.clipped(optax.sgd(0.1), norm=1.0)
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize(("clip_norm", "noise_norm"), [(10 * NORM, NORM), (NORM, 10 * NORM)])
+def test_the_smaller_of_the_norms_of_clipping_and_noise_bounds_a_client(
+    standard_promotion, clip_norm, noise_norm
+):
+    """Two runs have the same noise, and one client pulls far in opposite directions."""
+    noise = jd.privacy.gaussian_noise(norm=noise_norm, multiplier=1.0, clients=WORKERS, seed=3)
+    options = dict(
+        inner=jd.privacy.clipped(optax.sgd(0.3), norm=clip_norm),
+        outer=optax.chain(noise, optax.sgd(1.0)),
+    )
+    targets = np.zeros((WORKERS, 50), np.float32)
+    targets[2] = 1000
+    change = np.linalg.norm(after(1, targets, **options) - after(1, -targets, **options))
+    assert change == pytest.approx(2 * NORM / WORKERS, rel=1e-3)
+
+
 def noisy(clients):
     noise = jd.privacy.gaussian_noise(norm=1.0, multiplier=1.0, clients=clients, seed=0)
     return optax.chain(noise, optax.sgd(1.0))
