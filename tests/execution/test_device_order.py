@@ -45,6 +45,11 @@ def test_a_worker_stays_within_a_host_or_else_within_a_slice():
     assert hosts_of((2, 8), chips(2, 2)) == [[0] * 4 + [1] * 4, [2] * 4 + [3] * 4]
 
 
+def test_a_worker_stays_within_a_slice_whose_processes_are_not_numbered_in_a_row():
+    devices = [Device(i, process_index=i // 4, slice_index=i // 4 % 2) for i in range(16)]
+    assert hosts_of((2, 8), devices) == [[0] * 4 + [2] * 4, [1] * 4 + [3] * 4]
+
+
 def test_every_host_gives_its_share_of_fewer_devices():
     assert hosts_of((4, 1), chips(1, 2)) == [[0], [0], [1], [1]]
     assert hosts_of((3, 2), chips(1, 3)) == [[0, 0], [1, 1], [2, 2]]
