@@ -67,6 +67,13 @@ def test_the_step_that_is_saved_is_always_kept(tmp_path):
     assert step_folders.steps(tmp_path) == [1]
 
 
+@pytest.mark.parametrize(("better", "best"), [("higher", 30), ("lower", 40)])
+def test_of_steps_with_equal_scores_the_newest_is_kept_as_the_best(better, best):
+    scores = {10: 0.9, 20: 0.1, 30: 0.9, 40: 0.1, 50: 0.5}
+    keep = Keep(newest=1, best="test/x")
+    assert retention.kept(keep, [*scores], scores=scores, better=better) == {best, 50}
+
+
 @pytest.fixture(scope="module")
 def made(tmp_path_factory):
     """The small experiment, whose accuracy is best at its end and first at its worst."""
