@@ -1,6 +1,7 @@
 """An iterator of Grain resumes from the state that a checkpoint holds."""
 
 import json
+from unittest import mock
 
 import grain
 import jax.numpy as jnp
@@ -53,6 +54,19 @@ def test_a_new_stream_continues_from_a_state_without_the_earlier_batches(make, a
     np.testing.assert_array_equal(second.batch(70), first.batch(70))
     assert min(source.reads) >= 280
     np.testing.assert_array_equal(second.batch(1), first.batch(1))
+
+
+def test_each_of_many_processes_gets_back_only_the_state_of_its_own_stream():
+    streams = [mock.Mock(**{"get_state.return_value": {"0": index}}) for index in range(12)]
+    states = {}
+    for index, stream in enumerate(streams):
+        with mock.patch("jax.process_index", return_value=index):
+            states |= jd.data.ProcessLocal(stream, workers=12).get_state(5)
+
+    for index, stream in enumerate(streams):
+        with mock.patch("jax.process_index", return_value=index):
+            jd.data.ProcessLocal(stream, workers=12).set_state(states)
+        stream.set_state.assert_called_once_with({"0": index})
 
 
 def test_an_iterator_that_rejects_a_state_reads_from_the_start_and_warns():

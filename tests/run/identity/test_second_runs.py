@@ -210,6 +210,19 @@ def test_later_batches_of_a_loader_are_compared_or_named_as_uncompared(monkeypat
         jd.train(dataclasses.replace(with_batches(5), steps=12), "run")
 
 
+def test_a_resumed_run_remembers_the_batches_from_before_the_kill():
+    def with_batches(values):
+        batches = [np.full((4, 2), value / 8, np.float32) for value in values]
+        stream = jd.data.from_iterable(lambda epoch: batches, workers=2)
+        return make_experiment(task=make_task()._replace(stream=stream))
+
+    with killed_at_first_save():
+        jd.train(with_batches([0, 1, 2]), "run")
+    jd.train(with_batches([0, 1, 2]), "run")
+    with pytest.raises(jd.Refused, match="the training data of step 3"):
+        jd.train(with_batches([0, 1, 7]), "run")
+
+
 def test_another_spelling_of_a_path_is_no_change(tmp_path):
     Path("config.py").write_text(CONFIG.replace("*, epochs", "*, file: tuple[str, ...], epochs"))
     assert train("--file config.py") == 0
