@@ -64,6 +64,25 @@ def test_a_quorum_waits_for_a_slow_site_only_in_the_last_round():
     assert members(world.run())[4:] == [[0, 1, 2]]
 
 
+class WithAnotherModel(Site):
+    """Site 2 claims to have started each round from a model that no other site has."""
+
+    def Send(self, number, stamp, other):
+        if self.rules.site == 2:
+            stamp = stamp._replace(version="another")
+        return super().Send(number, stamp, other)
+
+
+def test_a_late_message_that_started_from_another_model_is_ignored():
+    """The message for round 1 counts, because the version of the initial model is unknown."""
+    world = started(rounds=8, speeds={2: 2.4}, quorum=2, kind=WithAnotherModel).run(23)
+    assert [x.site for x in world.history[5].deliveries] == [0, 1]
+    assert (
+        "step 20: the message of site 2 for round 3 is ignored: it started from another model"
+        in lines(world, 0)
+    )
+
+
 def test_all_sites_are_warned_if_the_model_has_never_seen_the_data_of_one():
     world = started(2, late={1: 100.0}, quorum=1).run()
     for site in (0, 1):
