@@ -60,7 +60,7 @@ def test_without_the_join_call_each_process_trains_its_own_and_reports_it(tmp_pa
     code, out, err = runs.ended(launched(tmp_path, line=""))
     assert code == 0, err
     assert sorted(out.splitlines()) == ["model 1.000", "model 2.000"]
-    assert len(re.findall(r"my\.py:\d+: UserWarning: JAX_NUM_PROCESSES=2, but", err)) == 2
+    assert len(re.findall(r"my\.py:\d+: ResultWarning: JAX_NUM_PROCESSES=2, but", err)) == 2
 
 
 @pytest.mark.processes
