@@ -20,7 +20,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from jaxdist import compat, error_texts
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.storage import atomic, home, retries
+from jaxdist.storage import atomic, home, retries, time_limits
 
 Rest = ParamSpec("Rest")
 Result = TypeVar("Result")
@@ -69,7 +69,8 @@ def folder(text: str | os.PathLike[str]) -> Path:
     path = None
     try:
         # A cached listing would hide what other processes have just written.
-        path = UPath(text, use_listings_cache=False, **OPTIONS.get(scheme, {}))
+        options = OPTIONS.get(scheme, {}) | time_limits.options_for_store(scheme)
+        path = UPath(text, use_listings_cache=False, **options)
         if not retries.is_restarted():
             with retries.without_logged_errors(path):
                 path.fs.exists(path.path)
@@ -306,7 +307,8 @@ def write(file: Path, data: str | bytes) -> None:
 def _put(fs: Any, file: Path, data: bytes) -> None:
     path = cast(Any, file).path
     if not _renames(fs):
-        fs.pipe_file(path, data)  # objects are written atomically
+        # Objects are written atomically.
+        fs.pipe_file(path, data, **time_limits.options_for_upload(fs, len(data)))
         return
     # Two processes may write a lock at the same time.
     with atomic.replacing(Path(path), suffix=f".{secrets.token_hex(8)}.tmp") as handle:
@@ -335,7 +337,7 @@ def create(file: Path, data: str | bytes) -> bool:
     if _renames(fs):
         return atomic.create(Path(path), data)
     try:
-        fs.pipe_file(path, data, mode="create")
+        fs.pipe_file(path, data, mode="create", **time_limits.options_for_upload(fs, len(data)))
     except FileExistsError:
         return False
     except OSError as error:

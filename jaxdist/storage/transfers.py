@@ -9,7 +9,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, BinaryIO, TypeVar, cast
 
-from jaxdist.storage import atomic, paths, scratch
+from jaxdist.storage import atomic, paths, scratch, time_limits
 
 Item = TypeVar("Item")
 
@@ -136,9 +136,9 @@ def _next(ended: "SimpleQueue[BaseException | None]") -> BaseException | None:
 @paths.retried
 def _upload_file(copy: Path, file: Path, progress: Any) -> None:
     remote = cast(Any, copy)
-    remote.fs.put_file(
-        str(file), remote.path, callback=progress, **PARTS_AT_ONCE.get(remote.protocol, {})
-    )
+    time_limit = time_limits.options_for_upload(remote.fs, file.stat().st_size)
+    parts = PARTS_AT_ONCE.get(remote.protocol, {})
+    remote.fs.put_file(str(file), remote.path, callback=progress, **parts, **time_limit)
 
 
 @paths.retried
