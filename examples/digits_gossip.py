@@ -48,13 +48,15 @@ def main() -> None:
     trainer = jd.execute(algorithm, loss_fn, workers=args.workers, seed=0)
     params = model.init(jax.random.key(0), jnp.zeros((1, 8, 8, 1)))["params"]
     state = trainer.init(params)
-    print(f"{topology}; {trainer.mesh.size} x {trainer.mesh.devices.flat[0].device_kind}")
+    jd.processes.print_once(
+        f"{topology}; {trainer.mesh.size} x {trainer.mesh.devices.flat[0].device_kind}"
+    )
 
     began = time.monotonic()
     for step in range(args.steps):
         state, metrics = trainer.step(state, stream.batch(step))
         if (step + 1) % 100 == 0:
-            print(f"step {step + 1:4d}  loss {float(metrics['loss']):.4f}")
+            jd.processes.print_once(f"step {step + 1:4d}  loss {float(metrics['loss']):.4f}")
     seconds = time.monotonic() - began
 
     test = {"image": digits.test_images, "label": digits.test_labels}
@@ -65,12 +67,15 @@ def main() -> None:
         trainer.readout(state),
     )
     sent = sum(algorithm.bytes_per_step(params, step) for step in range(args.steps))
-    print(f"test accuracy          {float(measured.readout):.4f}")
-    print(f"  of the worst worker  {float(measured.workers.min()):.4f}")
-    print(f"consensus distance     {float(jnp.sqrt(sum(jax.tree.leaves(spread)))):.2e}")
-    print(f"bytes sent per worker  {sent:,}")
-    print(f"seconds                {seconds:.1f}")
+    jd.processes.print_once(f"test accuracy          {float(measured.readout):.4f}")
+    jd.processes.print_once(f"  of the worst worker  {float(measured.workers.min()):.4f}")
+    jd.processes.print_once(
+        f"consensus distance     {float(jnp.sqrt(sum(jax.tree.leaves(spread)))):.2e}"
+    )
+    jd.processes.print_once(f"bytes sent per worker  {sent:,}")
+    jd.processes.print_once(f"seconds                {seconds:.1f}")
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     main()

@@ -33,8 +33,11 @@ def main(*, workers: int = 8, steps: int = 200) -> None:
         for step in range(steps):
             state, _ = trainer.step(state, task.stream.batch(step))
         answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
-        print(f"{name:11}  test accuracy {(answers == test.test_labels).mean():.3f}")
+        jd.processes.print_once(
+            f"{name:11}  test accuracy {(answers == test.test_labels).mean():.3f}"
+        )
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     tyro.cli(main)

@@ -38,8 +38,11 @@ def main(*, seconds: int = 300) -> None:
             step, now = step + 1, float(metrics["simulated_seconds"])
         answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
         accuracy = (answers == test.test_labels).mean()
-        print(f"{name:10}  {step:3d} steps in {now:.0f} s  test accuracy {accuracy:.3f}")
+        jd.processes.print_once(
+            f"{name:10}  {step:3d} steps in {now:.0f} s  test accuracy {accuracy:.3f}"
+        )
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     tyro.cli(main)

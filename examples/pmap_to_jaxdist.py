@@ -60,10 +60,11 @@ def main(*, workers: int = 8, steps: int = 100) -> None:
     task, optimizer = jd.tasks.digits(workers), optax.sgd(0.1, momentum=0.9)
     classic = with_pmap(task, optimizer, workers=workers, steps=steps)
     ours = with_jaxdist(task, optimizer, workers=workers, steps=steps)
-    print("step    pmap  jaxdist")
+    jd.processes.print_once("step    pmap  jaxdist")
     for step in range(0, steps, max(steps // 4, 1)):
-        print(f"{step:4d}  {classic[step]:.4f}   {ours[step]:.4f}")
+        jd.processes.print_once(f"{step:4d}  {classic[step]:.4f}   {ours[step]:.4f}")
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     tyro.cli(main)

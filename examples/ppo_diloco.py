@@ -60,7 +60,10 @@ def train(key):
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     # With a device for each worker, write jax.pmap(train, axis_name="actor").
     of_all = jax.jit(jax.vmap(train, axis_name="actor"))
     first, last = map(jnp.mean, of_all(jax.random.split(jax.random.key(0), WORKERS)))
-    print(f"reward per step: {first:.2f} in the first rollout, {last:.2f} with the trained policy")
+    jd.processes.print_once(
+        f"reward per step: {first:.2f} in the first rollout, {last:.2f} with the trained policy"
+    )

@@ -29,8 +29,10 @@ def main(*, workers: int = 8, steps: int = 200) -> None:
 
     test = jd.data.digits.load()
     answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
-    print(f"loss {metrics['loss']:.3f}, test accuracy {(answers == test.test_labels).mean():.3f}")
+    accuracy = (answers == test.test_labels).mean()
+    jd.processes.print_once(f"loss {metrics['loss']:.3f}, test accuracy {accuracy:.3f}")
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     tyro.cli(main)

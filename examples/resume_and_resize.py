@@ -1,16 +1,18 @@
-"""Saves a run with eight workers, restores it, and continues it with three.
+"""Saves a run with 16 workers, restores it, and continues it with eight.
 
-    python examples/resume_and_resize.py [--before 8] [--after 3] [--steps 100]
+    python examples/resume_and_resize.py [--before 16] [--after 8] [--steps 100] [--folder gs://BUCKET/demo]
 
-This is what you do when a machine is lost, or when you get a larger one.
+This is what you do when a machine is lost, or when you get a larger one. Several hosts share no temporary
+folder, so there the state goes through a checkpoint only if you name a `--folder` that all of them reach.
 
 It prints:
 
-    step 100, 8 workers: test accuracy 0.956
+    step 100, 16 workers: test accuracy 0.950
     shared state is kept; every worker continues from the workers' mean parameters and mean optimizer state
-    step 200, 3 workers: test accuracy 0.975
+    step 200, 8 workers: test accuracy 0.975
 """
 
+import sys
 import tempfile
 
 import jax
@@ -34,28 +36,39 @@ def train(task, trainer, state, *, steps: int):
     test = jd.data.digits.load()
     answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
     accuracy = (answers == test.test_labels).mean()
-    print(f"step {int(state.step)}, {trainer.workers} workers: test accuracy {accuracy:.3f}")
+    jd.processes.print_once(
+        f"step {int(state.step)}, {trainer.workers} workers: test accuracy {accuracy:.3f}"
+    )
     return state
 
 
-def main(*, before: int = 8, after: int = 3, steps: int = 100) -> None:
+def save_and_restore(trainer, state, params, folder: str):
+    """Saves a state in a folder that does not have this step yet, and reads it back."""
+    step = int(state.step)
+    jd.checkpoint.save(folder, step, state)
+    # Another program can begin here, with the same trainer.
+    return jd.checkpoint.restore(folder, trainer.abstract_state(params), step=step).state
+
+
+def main(*, before: int = 16, after: int = 8, steps: int = 100, folder: str | None = None) -> None:
     """Trains, saves, restores, changes the number of workers, and continues."""
     task, trainer = trainer_of(before)
     params = task.init(jax.random.key(0))
-    with tempfile.TemporaryDirectory() as folder:
-        state = train(task, trainer, trainer.init(params), steps=steps)
-        jd.checkpoint.save(folder, int(state.step), state)
-
-        # Another program can begin here, with the same trainer. A new state gives the expected shapes.
-        start = trainer.init(params)
-        saved = jd.checkpoint.restore(folder, start)
-        state = saved.state if saved else start
+    state = train(task, trainer, trainer.init(params), steps=steps)
+    if folder is not None:
+        state = save_and_restore(trainer, state, params, folder)
+    elif jax.process_count() == 1:
+        with tempfile.TemporaryDirectory() as temporary:
+            state = save_and_restore(trainer, state, params, temporary)
+    else:
+        jd.processes.print_once("Without --folder, no checkpoint is saved.", file=sys.stderr)
 
     task, resized = trainer_of(after)
     state, summary = jd.resize(state, trainer, resized)
-    print(summary)
+    jd.processes.print_once(summary)
     train(task, resized, state, steps=steps)
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     tyro.cli(main)

@@ -36,9 +36,12 @@ def main(*, seeds: int = 5, workers: int = 8, steps: int = 100) -> None:
 
     # Mapped over seeds; all of them see the same batches.
     accuracies = jax.jit(jax.vmap(accuracy_of, in_axes=(0, None)))(jnp.arange(seeds), batches)
-    print("test accuracies", *(f"{x:.3f}" for x in accuracies))
-    print(f"mean {accuracies.mean():.3f}, standard deviation {accuracies.std(ddof=1):.3f}")
+    jd.processes.print_once("test accuracies", *(f"{x:.3f}" for x in accuracies))
+    jd.processes.print_once(
+        f"mean {accuracies.mean():.3f}, standard deviation {accuracies.std(ddof=1):.3f}"
+    )
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     tyro.cli(main)

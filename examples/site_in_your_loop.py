@@ -2,8 +2,8 @@
 
     python examples/site_in_your_loop.py [--site 0 --folder shared] [--steps 200]
 
-Without --site, both sites run as threads. With it, start each site in a terminal of its own. If you kill one
-and start it again, it continues with the model of the other.
+Without --site, the script starts both sites as programs on the CPU. With it, start each site in a terminal or
+on a machine of its own. If you kill one and start it again, it continues with the model of the other.
 
 It prints:
 
@@ -11,9 +11,10 @@ It prints:
     site 1 has trained on the digits 5 to 9: test accuracy 0.91 on all digits
 """
 
+import os
+import subprocess
 import sys
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import numpy as np
@@ -57,13 +58,28 @@ def train(number: int, *, folder: str, steps: int) -> str:
     return f"site {number} has trained on {seen}: test accuracy {accuracy:.2f} on all digits"
 
 
+def run_both_sites(steps: int) -> None:
+    """Runs this script twice, as two machines would. Only one program can use a TPU, so both get the CPU."""
+    alone = {"JAX_PLATFORMS": "cpu", "JAX_NUM_PROCESSES": "1", "JAX_COORDINATOR_ADDRESS": ""}
+    with tempfile.TemporaryDirectory() as folder:
+        command = [sys.executable, __file__, f"--folder={folder}", f"--steps={steps}"]
+        start = partial(subprocess.Popen, env=os.environ | alone, stdout=subprocess.PIPE, text=True)
+        sites = [start([*command, f"--site={number}"]) for number in range(2)]
+        for site in sites:
+            output, _ = site.communicate()
+            jd.processes.print_once(output, end="")
+    if any(site.returncode for site in sites):
+        raise RuntimeError("a site has failed; see its error above")
+
+
 def main(*, site: int | None = None, folder: str = "shared", steps: int = 200) -> None:
     """Runs one site in a folder, or both in a temporary one."""
-    if site is not None:
-        return print(train(site, folder=folder, steps=steps))
-    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(2) as pool:
-        print(*pool.map(partial(train, folder=folder, steps=steps), range(2)), sep="\n")
+    if site is None:
+        run_both_sites(steps)
+    else:
+        jd.processes.print_once(train(site, folder=folder, steps=steps))
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # With --site, all hosts of a TPU slice are one site.
     tyro.cli(main)

@@ -23,8 +23,8 @@ It prints:
 import os
 from typing import Any, NamedTuple
 
-# Eight simulated devices, with two threads each.
-os.environ.update(JAX_PLATFORMS="cpu", JAX_NUM_CPU_DEVICES="8", NPROC="16")
+# Eight simulated CPU devices, with two threads each. The training still uses accelerators if there are any.
+os.environ.update(JAX_NUM_CPU_DEVICES="8", NPROC="16")
 
 import jax
 import jax.numpy as jnp
@@ -65,14 +65,15 @@ def clipped_mean(inner: optax.GradientTransformation, *, norm: float) -> jd.Algo
 def main(*, steps: int = 100) -> None:
     """Checks the algorithm, and trains with it."""
     algorithm = clipped_mean(optax.sgd(0.1, momentum=0.9), norm=1.0)
-    print(jd.testing.check(algorithm, workers=8))
+    jd.processes.print_once(jd.testing.check(algorithm, workers=8))
     task = jd.tasks.digits(8)
     trainer = jd.execute(algorithm, task.loss_fn, workers=8)
     state = trainer.init(task.init(jax.random.key(0)))
     for step in range(steps):
         state, metrics = trainer.step(state, task.stream.batch(step))
-    print(f"loss after {steps} steps: {metrics['loss']:.3f}")
+    jd.processes.print_once(f"loss after {steps} steps: {metrics['loss']:.3f}")
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     tyro.cli(main)

@@ -70,8 +70,9 @@ def main(*, workers: int = 8, steps: int = 100) -> None:
     """Trains the three models and prints their accuracies."""
     for name, make in {"plain JAX": in_plain_jax, "Linen": in_linen, "NNX": in_nnx}.items():
         accuracy = accuracy_of(*make(jax.random.key(0)), workers=workers, steps=steps)
-        print(f"{name:9}  test accuracy {accuracy:.3f}")
+        jd.processes.print_once(f"{name:9}  test accuracy {accuracy:.3f}")
 
 
 if __name__ == "__main__":
+    jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
     tyro.cli(main)

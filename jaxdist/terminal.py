@@ -1,25 +1,44 @@
-"""Handles a terminal that closes, as with an ssh session: SIGHUP, and output that nobody can read."""
+"""Handles a terminal or a pipe that closes, as with an ssh session: SIGHUP, and output that nobody reads."""
 
+import contextlib
 import errno
 import io
 import os
 import select
 import signal
 import sys
-from collections.abc import Callable
-from typing import Any, NamedTuple, TextIO, cast
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, TextIO, cast
 
 NUMBER = signal.SIGHUP
+CLOSED_TERMINAL = (errno.EIO,)
+NO_READER = (*CLOSED_TERMINAL, errno.EPIPE, errno.ECONNRESET)
 
 
-class Stream(NamedTuple):
-    """The methods of a text stream that `print` and rich use; see `io`."""
+class _DiscardingStream:
+    """A text stream that discards all output after one of some errors, and is otherwise like another."""
 
-    write: Callable[[str], int]
-    flush: Callable[[], None]
-    isatty: Callable[[], bool]
-    fileno: Callable[[], int]
-    encoding: str
+    def __init__(self, stream: TextIO, errors: Collection[int]) -> None:
+        self._stream = stream
+        self._errors = errors
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def write(self, text: str) -> int:
+        return self._call(self._stream.write, text)
+
+    def flush(self) -> None:
+        self._call(self._stream.flush)
+
+    def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        try:
+            return method(*arguments)
+        except OSError as error:
+            if error.errno not in self._errors:
+                raise
+        _lead_nowhere(self._stream)
+        return 0
 
 
 def stops_run() -> bool:
@@ -29,22 +48,36 @@ def stops_run() -> bool:
 
 def survived(stream: TextIO) -> TextIO:
     """Wraps a stream so that writing to a closed terminal does not raise; the output is discarded."""
+    return cast(TextIO, _DiscardingStream(stream, CLOSED_TERMINAL))
 
-    def unless_gone(do: Callable[..., Any]) -> Callable[..., Any]:
-        def done(*given: Any) -> Any:
-            try:
-                return do(*given)
-            except OSError as error:
-                if error.errno != errno.EIO:
-                    raise
-            _lead_nowhere(stream)
-            return 0
 
-        return done
+@contextlib.contextmanager
+def outlive_reader() -> Iterator[None]:
+    """A context in which `print`, also that of the user's code, discards output that has lost its reader.
 
-    encoding = getattr(stream, "encoding", None) or "utf-8"
-    write, flush = unless_gone(stream.write), unless_gone(stream.flush)
-    return cast(TextIO, Stream(write, flush, stream.isatty, stream.fileno, encoding))
+    `ssh HOST COMMAND` gives the command pipes and no terminal. If the connection drops, there is no SIGHUP,
+    and the next line of progress would end a training with a BrokenPipeError.
+    """
+    with _discard_if_unread("stdout"), _discard_if_unread("stderr"):
+        yield
+
+
+@contextlib.contextmanager
+def _discard_if_unread(name: str) -> Iterator[None]:
+    original = getattr(sys, name)
+    # The streams of a notebook have no pipe, and those of an outer context are wrapped already.
+    if not isinstance(original, io.TextIOWrapper):
+        yield
+        return
+
+    wrapped = _DiscardingStream(original, NO_READER)
+    setattr(sys, name, wrapped)
+    try:
+        yield
+    finally:
+        if getattr(sys, name) is wrapped:
+            setattr(sys, name, original)
+            wrapped.flush()
 
 
 def _lead_nowhere(stream: TextIO) -> None:

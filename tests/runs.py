@@ -155,7 +155,7 @@ def join(process, port, config, folder, *arguments, processes=2, **more):
     return start("train", config, "--workdir", str(folder), *arguments, **{**joined, **more})
 
 
-def together(program: str, *, codes=(0, 0), **more: str) -> list[tuple[str, str]]:
+def together(program: str, *, codes=(0, 0), seconds=100, **more: str) -> list[tuple[str, str]]:
     """Output and errors of two processes that run a Python program, which calls `coordinator.join()`."""
     joined = {
         "JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{free_port()}",
@@ -174,7 +174,7 @@ def together(program: str, *, codes=(0, 0), **more: str) -> list[tuple[str, str]
         for process in range(2)
     ]
     try:
-        ends = [ended(process, seconds=100) for process in job]
+        ends = [ended(process, seconds=seconds) for process in job]
     finally:
         for process in job:
             if process.poll() is None:

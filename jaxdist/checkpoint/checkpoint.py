@@ -65,6 +65,7 @@ def save(
       [100]
       >>> folder.cleanup()
     """
+    coordinator.check_connected("jd.checkpoint.save")
     step = check_period("step", step, least=0)
     if keep is not None:
         keep = check_period("keep", keep)

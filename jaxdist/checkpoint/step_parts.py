@@ -13,6 +13,7 @@ from typing import Any
 import jax
 
 from jaxdist.checkpoint import chunk_files, orbax_folders
+from jaxdist.errors import Refused
 from jaxdist.storage import atomic, manifest, paths, transfers
 
 STATE = "state"
@@ -72,6 +73,7 @@ def commit(
     state, remote = folder / STATE, paths.is_remote(path)
     listed = {name: entry for part in parts for name, entry in part["files"].items()}
     if not remote:
+        _check_shared(folder, parts)
         orbax_folders.merge_parts(state)
     elif others := parts[1:]:
         nodes = f"{STATE}/{orbax_folders.NODES}/"
@@ -92,3 +94,15 @@ def commit(
     if not remote:
         folder.rename(path)
         atomic.sync_folder(path.parent)
+
+
+def _check_shared(folder: Path, parts: Sequence[dict[str, Any]]) -> None:
+    """Rejects a step of which some process has written its part onto a disk of its own."""
+    for process, part in enumerate(parts):
+        name = next(iter(part["files"]), None)
+        if name is not None and not (folder / name).exists():
+            raise Refused(
+                f"process {process} has written its part of the checkpoint where process 0 does not see it: "
+                f"expected a folder that all hosts share, not {folder.parent}; write gs://BUCKET/FOLDER, or "
+                "a path that all hosts mount"
+            )

@@ -190,7 +190,6 @@ def run_with(
     and the size of an average batch.
     """
     checks.check_algorithm(algorithm)
-    script.warn_if_alone()
     check_function("loss_fn", at_step(loss_fn, 0), "params", "batch", "key")
     warn_of_default(loss_fn)
     if untrained.after_update is not None:
@@ -204,6 +203,7 @@ def run_with(
         mesh = state_sharding.default_mesh(
             int(count), model_axes=execution.model_axes, by_process=by_process
         )
+    script.warn_if_alone()
     state_sharding.check_mesh(mesh, workers)
     workers = int(workers)
     execution = execution._replace(accumulate=check_count("accumulate", execution.accumulate))

@@ -72,7 +72,8 @@ NO_ROOM = 74
 RESTART = 75
 # Stopped at once by Ctrl-C, without saving. As in a shell, 128 + n means: ended by signal n.
 INTERRUPTED = 130
-# The reader of the standard output is gone, as after `| head`. A shell reports SIGPIPE by the same code.
+# The output of a command that trains nothing has lost its reader, as after `| head`.
+# A shell reports SIGPIPE by the same code.
 UNREAD = 141
 # After these codes a restart would fail in the same way, so there is none, and the error is printed as one
 # line. Python's own exit code 1 is the exception. `jaxdist launch` recognizes it by the missing error file

@@ -6,5 +6,6 @@ from jaxdist import lazy_names
 
 if TYPE_CHECKING:
     from jaxdist.processes.script import initialize as initialize
+    from jaxdist.processes.script import print_once as print_once
 else:
     __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)

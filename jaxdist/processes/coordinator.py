@@ -33,6 +33,9 @@ UNREAD_JOB = (
     f"jobs and services, or set {VARIABLES} as in the manifest that jaxdist launch --on gke-jobset "
     "--dry-run prints; a pod that trains alone needs JAX_NUM_PROCESSES=1"
 )
+INITIALIZE_FIRST = (
+    "write jd.processes.initialize() before the script makes its first array or asks for devices"
+)
 # Number of uses of each name. It is the same in all processes, because they use names in the same order.
 _used: Counter[str] = Counter()
 _alone: ContextVar[bool] = ContextVar("alone", default=False)
@@ -44,7 +47,9 @@ def join() -> bool:
 
     Call it before any other function of JAX. JAX detects TPU slices and SLURM, Open MPI and Kubernetes jobs.
     Elsewhere set `JAX_COORDINATOR_ADDRESS`, `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID`; under any MPI the
-    address is enough. A process that is alone on its host uses all visible GPUs. A coordinator on the
+    address is enough. `JAX_NUM_PROCESSES=1` without an address turns the detection off.
+
+    A process that is alone on its host uses all visible GPUs. A coordinator on the
     loopback address listens only there.
 
     If some processes do not connect within `JAXDIST_START_SECONDS` (default 300), the process prints how many
@@ -59,6 +64,8 @@ def join() -> bool:
     """
     address = os.environ.get(protocol.COORDINATOR_ADDRESS, "")
     count, mine = environment.given()
+    if count == 1 and not address:  # JAX would still look for the other hosts of a TPU slice.
+        return False
     seconds = environment.number(protocol.START_TIMEOUT) or START_SECONDS
     if mine == 0 and address.startswith(LOOPBACK):
         _check_free(address)
@@ -102,6 +109,22 @@ def connected() -> bool:
     return jax.distributed.is_initialized()
 
 
+def check_connected(caller: str) -> None:
+    """Rejects work on shared files if JAX sees several processes, but they have no coordinator.
+
+    That is the case on a TPU slice, whose runtime finds the other hosts by itself. Steps work there without a
+    coordinator, but every process would take itself for the first, and write the same files.
+
+    Raises:
+      Refused: the message names `jd.processes.initialize`.
+    """
+    if not connected() and not is_alone() and jax.process_count() > 1:
+        raise Refused(
+            f"JAX sees {jax.process_count()} hosts, and {caller} needs them to be connected: "
+            f"{INITIALIZE_FIRST}"
+        )
+
+
 def client() -> Any:
     """The coordinator's client.
 
@@ -123,7 +146,7 @@ def client() -> Any:
 
 def rank_and_size() -> tuple[int, int]:
     """Returns (rank, process count) without initializing devices."""
-    return _numbers() if connected() and not _alone.get() else (0, 1)
+    return _numbers() if connected() and not is_alone() else (0, 1)
 
 
 def is_first() -> bool:
@@ -161,6 +184,11 @@ def alone() -> Iterator[None]:
         yield
     finally:
         _alone.reset(before)
+
+
+def is_alone() -> bool:
+    """Whether this is called in the context `alone`."""
+    return _alone.get()
 
 
 def expected() -> tuple[int, int]:

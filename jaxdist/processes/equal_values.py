@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.core import Tracer
 
 from jaxdist.errors import Refused
 from jaxdist.keys import as_numpy
@@ -23,7 +24,7 @@ def check_close(name: str, tree: PyTree) -> None:
 
     Args:
       name: what the arrays are.
-      tree: process-local arrays. Arrays that span several processes are skipped.
+      tree: process-local arrays. Arrays that span several processes are skipped, and so are traced ones.
 
     Raises:
       Refused: in all processes, if an array of any process differs by more than rounding.
@@ -34,7 +35,7 @@ def check_close(name: str, tree: PyTree) -> None:
     mine = {
         f"{name}{jax.tree_util.keystr(path)}": _sample(x)
         for path, x in jax.tree_util.tree_leaves_with_path(tree)
-        if getattr(x, "is_fully_addressable", True)
+        if not isinstance(x, Tracer) and getattr(x, "is_fully_addressable", True)
     }
     first = coordinator.broadcast_json(f"numbers of {name}", mine, seconds=DAY)
     with barriers.refusing_together(f"refused {name}"):

@@ -1,4 +1,4 @@
-"""`jd.processes.initialize`, the one line with which a user's script runs in several processes."""
+"""What a user's script needs to run in several processes: `initialize` and `print_once`."""
 
 import atexit
 import os
@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import jax
 
@@ -17,10 +17,6 @@ from jaxdist.lifecycle import environment, exits, protocol
 from jaxdist.processes import coordinator, signals, threads
 from jaxdist.result_warnings import warn
 
-FIRST = (
-    "write jd.processes.initialize() before the script makes its first array or asks for devices"
-)
-
 
 def initialize() -> None:
     """Connects the processes that run this script, so that they train one model on the devices of all.
@@ -28,7 +24,8 @@ def initialize() -> None:
     Call it before the script makes an array or asks for devices. It finds the other processes as `jaxdist
     train` does: under `jaxdist launch -- python my.py`, SLURM, MPI, Kubernetes and on TPU slices, or by
     `JAX_COORDINATOR_ADDRESS`, `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID`. A single process continues alone, and
-    a second call does nothing. Afterwards `jax.process_index()` tells the processes apart.
+    a second call does nothing. Afterwards `jax.process_index()` tells the processes apart, and
+    `jd.processes.print_once` prints in only one of them.
 
     An exception that the script does not catch then ends its process at once, without the functions of
     `atexit`: JAX would wait there for the others, which wait in their next step. As after
@@ -49,18 +46,41 @@ def initialize() -> None:
     if coordinator.join():
         sys.excepthook = partial(_end_after_error, sys.excepthook)
     elif sign := _unconnected():
-        raise Refused(f"{sign}, but JAX has been used already, and can no longer connect: {FIRST}")
+        raise Refused(
+            f"{sign}, but JAX has been used already, and can no longer connect: "
+            f"{coordinator.INITIALIZE_FIRST}"
+        )
     threads.size_pool()
     if exits.restarted():
         atexit.register(_end_unfinished)
 
 
+def print_once(*values: object, **options: Any) -> None:
+    """Like `print`, but in the first process only. All processes call it.
+
+    Its arguments are computed in every process. So unlike the body of `if jax.process_index() == 0:`, they
+    may be the results of programs in which all processes must take part.
+
+    Example:
+      >>> import jaxdist as jd
+      >>> jd.processes.print_once("accuracy", 0.97)
+      accuracy 0.97
+    """
+    if coordinator.connected():
+        is_first = coordinator.is_first()
+    else:  # Without a coordinator, only their devices tell the hosts of a TPU slice apart.
+        is_first = jax.devices()[0] in jax.local_devices()
+    if is_first:
+        print(*values, **options)
+
+
 def warn_if_alone() -> None:
-    """Warns the caller of `jd.execute` if this process is one of several, and not connected to the others."""
-    if sign := _unconnected():
+    """Warns the caller of `jd.execute` if this process is one of several, and does not see the others."""
+    sign = _unconnected()
+    if sign and jax.process_count() == 1:  # The hosts of a TPU slice see each other in any case.
         warn(
-            f"{sign}, but this process is not connected to others, and trains a model of its own: {FIRST}; "
-            f"if it is meant to be alone, set {protocol.PROCESS_COUNT}=1",
+            f"{sign}, but this process is not connected to others, and trains a model of its own: "
+            f"{coordinator.INITIALIZE_FIRST}; if it is meant to be alone, set {protocol.PROCESS_COUNT}=1",
             stacklevel=4,
         )
 

@@ -16,6 +16,8 @@ from jaxdist.checkpoint import checkpoint
 from jaxdist.errors import Refused
 from jaxdist.execution.execute import execute
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes import coordinator
+from jaxdist.processes.global_arrays import host_device, on_host
 from jaxdist.testing import laws
 from jaxdist.testing.report import Held, LawBroken, Report
 from jaxdist.type_aliases import Params, PyTree
@@ -36,6 +38,7 @@ class Run(NamedTuple):
 
 
 @under_any_mesh
+@coordinator.alone()
 def check(
     algorithm: Algorithm, *, workers: int = 8, params: Params | None = None, steps: int = 12
 ) -> Report:
@@ -55,7 +58,9 @@ def check(
 
     Args:
       algorithm: the algorithm, for this number of workers.
-      workers: the number of workers, at least 2; each needs a device.
+      workers: the number of workers, at least 2. Each needs a device of this process; simulated CPU devices
+        are preferred to accelerators. Several processes each run the whole check by themselves, and restore
+        the state from a copy on the host in place of a checkpoint.
       params: the initial parameters, any pytree of floats. None means a matrix and a vector.
       steps: the steps of each run. Use more than the period of the algorithm: within these steps every worker
         has to take part, and to influence another one.
@@ -76,19 +81,14 @@ def check(
     """
     workers = check_period("workers", workers, least=2)
     steps = check_period("steps", steps, least=2)
-    if len(jax.devices()) < workers:
-        raise Refused(
-            f"workers={workers} and there are {len(jax.devices())} devices: expected one for each worker; at "
-            f"the start of the program write jax.config.update('jax_num_cpu_devices', {workers}), and run it "
-            "with JAX_PLATFORMS=cpu"
-        )
+    available = _choose_devices(workers)
     start = _start() if params is None else params
     dtype = jnp.result_type(float)
     tolerance = 1e-9 if dtype == np.float64 else 1e-4
     batches = _batches(workers, steps, sum(x.size for x in jax.tree.leaves(start)), dtype)
     layouts = next((d for d in range(2, workers) if workers % d == 0), 1), workers
     try:
-        trainers = {devices: _trainer(algorithm, workers, devices) for devices in layouts}
+        trainers = {count: _trainer(algorithm, workers, available[:count]) for count in layouts}
         state = trainers[workers].init(start)
         trainers[workers].step(state, batches[0])
     except Refused as error:
@@ -118,8 +118,20 @@ def check(
     return Report(algorithm.name, workers, tuple(held))
 
 
-def _trainer(algorithm: Algorithm, workers: int, devices: int) -> Trainer:
-    mesh = Mesh(np.array(jax.devices()[:devices]), (worker.AXIS,))
+def _choose_devices(workers: int) -> list[Any]:
+    """A device of this process for each worker. CPUs come first, because accelerators round more coarsely."""
+    cpus = jax.local_devices(backend=host_device().platform)
+    devices = cpus if len(cpus) >= workers else jax.local_devices()
+    if len(devices) < workers:
+        raise Refused(
+            f"workers={workers} and there are {len(devices)} devices: expected one for each worker; at "
+            f"the start of the program write jax.config.update('jax_num_cpu_devices', {workers})"
+        )
+    return devices
+
+
+def _trainer(algorithm: Algorithm, workers: int, devices: list[Any]) -> Trainer:
+    mesh = Mesh(np.array(devices), (worker.AXIS,))
     # With metrics="workers" the metrics need no communication, so the program sends only what the algorithm
     # does.
     return execute(algorithm, _loss, workers=workers, mesh=mesh, metrics="workers")
@@ -193,6 +205,8 @@ def _finite(algorithm: Algorithm, run: Run) -> Held:
 
 
 def _through_a_checkpoint(state: State) -> State:
+    if jax.process_count() > 1:  # Orbax then saves only arrays that span all processes.
+        return jax.tree.map(lambda x: jax.device_put(on_host(x), x.sharding), state)
     with tempfile.TemporaryDirectory() as folder:
         checkpoint.save(folder, int(state.step), state)
         restored = checkpoint.restore(folder, state)

@@ -1,5 +1,6 @@
 """Every example runs, and prints what its docstring shows."""
 
+import ast
 import contextlib
 import io
 import json
@@ -10,9 +11,10 @@ import sys
 import jax
 import pytest
 import runs
+from stand_ins import tpu_slice
 
 EXAMPLES = runs.ROOT / "examples"
-# These two have tests of their own: test_readme.py and test_tpu_vm.py.
+# The first prints its devices and its time, so test_readme.py checks it. The second has test_tpu_vm.py.
 TESTED_ELSEWHERE = {"digits_gossip", "tpu_vm"}
 SCRIPTS = {path.stem: path for path in EXAMPLES.glob("*.py") if path.stem not in TESTED_ELSEWHERE}
 NOTEBOOKS = sorted(EXAMPLES.glob("*.ipynb"))
@@ -23,6 +25,13 @@ NUMBER = r"\d+(?:\.\d+)?(?:e-?\d+)?"
 def marks(name: str) -> list[pytest.MarkDecorator]:
     """The lane of an example, by how long it takes to compile."""
     return [pytest.mark.slow] * (name not in QUICK)
+
+
+def documented_output(name: str) -> str:
+    docstring = ast.get_docstring(ast.parse(SCRIPTS[name].read_text()))
+    shown = re.search(r"\nIt prints:\n\n(.*)", docstring, re.DOTALL)
+    assert shown, "write the output at the end of the docstring"
+    return shown.group(1) + "\n"
 
 
 def assert_same(printed: str, shown: str) -> None:
@@ -43,10 +52,40 @@ def test_an_example_prints_what_its_docstring_shows(name, monkeypatch, capsys):
     if name != "your_own_algorithm":  # it needs eight devices; the others run as on a laptop
         first = jax.devices()[:1]
         monkeypatch.setattr(jax, "devices", lambda *_: first)
-    names = runpy.run_path(str(SCRIPTS[name]), run_name="__main__")
-    shown = re.search(r"\nIt prints:\n\n(.*)", names["__doc__"], re.DOTALL)
-    assert shown, "write the output at the end of the docstring"
-    assert_same(capsys.readouterr().out, shown.group(1))
+    runpy.run_path(str(SCRIPTS[name]), run_name="__main__")
+    assert_same(capsys.readouterr().out, documented_output(name))
+
+
+ON_A_SLICE = """
+import runpy
+for script in SCRIPTS:
+    hide_coordinator()
+    sys.argv = [script]
+    runpy.run_path(script, run_name="__main__")
+"""
+# The devices of a process are fixed when it starts, and one example asks for eight.
+GROUPS = {
+    2: [*sorted(SCRIPTS.keys() - {"your_own_algorithm"}), "digits_gossip"],
+    8: ["your_own_algorithm"],
+}
+
+
+@pytest.mark.essential
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("devices", GROUPS)
+def test_on_all_hosts_of_a_slice_the_examples_print_their_results_once(devices, tmp_path):
+    names = GROUPS[devices]
+    scripts = [str(EXAMPLES / f"{name}.py") for name in names]
+    program = f"SCRIPTS = {scripts}{ON_A_SLICE}"
+    (first, _), (second, _) = tpu_slice.run(program, tmp_path, devices=devices)
+    if "digits_gossip" in names:
+        first, _, of_gossip = first.partition("one_peer_exponential")
+        (accuracy,) = re.findall(r"test accuracy +([\d.]+)", of_gossip)
+        assert float(accuracy) >= 0.95
+    assert second == ""
+    others = [name for name in names if name != "digits_gossip"]
+    assert_same(first, "".join(map(documented_output, others)))
 
 
 @pytest.mark.essential

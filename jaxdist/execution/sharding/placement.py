@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.data import aligned_arrays
@@ -166,7 +167,7 @@ def _local_index(index: Any, rows: Rows | None) -> tuple[slice, ...]:
 
 def put_global(x: Any, where: Any) -> jax.Array:
     """Puts a value on the devices of all processes; each process reads only the part of its own devices."""
-    if where.is_fully_addressable:
+    if where.is_fully_addressable or isinstance(x, Tracer):
         return jax.device_put(x, where)
     if is_key(x):  # Between processes, device_put moves plain arrays only.
         data = put_global(jax.random.key_data(x), where)

@@ -18,6 +18,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.annotations import SPARE, Annotation, Annotations, check_axes
 from jaxdist.execution.sharding.device_order import ordered_mesh
+from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS, layout
 
@@ -129,7 +130,7 @@ def check_mesh(mesh: Mesh, workers: Any) -> None:
         )
     count = jax.process_count()
     lost = {*range(count)} - {device.process_index for device in mesh.devices.flat}
-    if lost and count > 1:
+    if lost and count > 1 and not coordinator.is_alone():
         up = -(-workers // count) * count
         if up == workers:  # more workers would not help
             raise Refused(

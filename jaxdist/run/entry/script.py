@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from jaxdist import data_versions
+from jaxdist import data_versions, terminal
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
@@ -26,6 +26,7 @@ from jaxdist.type_aliases import Resume
 
 
 @under_any_mesh
+@terminal.outlive_reader()
 def train(
     experiment: Experiment,
     workdir: str | os.PathLike[str] | None = None,
@@ -87,6 +88,7 @@ def train(
             f"jd.train was given a {type(experiment).__name__}: expected a jd.Experiment; a config file "
             "defines a function that returns one: write jd.train(experiment(), workdir)"
         )
+    coordinator.check_connected("jd.train")
     first = coordinator.is_first()
     log = log_of(log, say, verbose=verbose)
     log = log if first else lambda line: None

@@ -9,11 +9,12 @@ from typing import Any, Self
 
 import jax
 
+from jaxdist import terminal
 from jaxdist.adapter import roles
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.arguments import check_count, check_period, log_of
+from jaxdist.arguments import check_count, check_period, log_nothing, log_of
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.features.partition import with_frozen
@@ -115,7 +116,8 @@ class Site:
         self._untrained = roles.checked(mutable, frozen, average=False)
         self._workdir = None if workdir is None else paths.folder(workdir)
         log = log_of(None, log, verbose=verbose)
-        self._log: Log = lambda line: log(line) if coordinator.is_first() else None
+        coordinator.check_connected("jd.Site")
+        self._log: Log = terminal.outlive_reader()(log if coordinator.is_first() else log_nothing)
         self._stack = contextlib.ExitStack()
         self._state: State | None = None  # None while the site is closed.
         self._is_checked = self._has_warned = False

@@ -5,11 +5,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import data_versions, result_warnings
+from jaxdist import data_versions, result_warnings, terminal
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
-from jaxdist.processes import signals
+from jaxdist.processes import coordinator, signals
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.options import as_config
@@ -56,6 +56,7 @@ class Sweep(NamedTuple):
 
 
 @under_any_mesh
+@terminal.outlive_reader()
 def sweep(
     experiment: Callable[..., Experiment],
     workdir: str | os.PathLike[str],
@@ -105,6 +106,7 @@ def sweep(
       >>> tried.runs, tried.finished
       (('learning_rate=0.1', 'learning_rate=0.2'), True)
     """
+    coordinator.check_connected("jd.sweep")
     log = log_of(log, say, verbose=verbose)
     signals.check_not_stopped(log)
     folder = paths.folder(workdir)
