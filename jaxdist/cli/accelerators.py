@@ -1,23 +1,20 @@
-"""Configures JAX's accelerator plugins for the commands, before JAX is imported."""
+"""Decides whether a command uses the accelerators of its host, before JAX is imported."""
 
 import contextlib
 import glob
 import logging
 import os
 import pkgutil
+import sys
 from importlib import metadata, util
 
-from jaxdist import compat, patches
+from jaxdist import compat, patches, terminal
 
 # The device files that JAX looks for (jax/_src/hardware_utils.py), and those of TPU VMs.
-CHIPS = (
-    "/dev/nvidia0",
-    "/dev/nvidiactl",
-    "/dev/dxg",
-    "/dev/kfd",
-    "/dev/accel*",
-    "/dev/vfio/[0-9]*",
-)
+GPUS = ("/dev/nvidia0", "/dev/nvidiactl", "/dev/dxg", "/dev/kfd")
+TPUS = ("/dev/accel*", "/dev/vfio/[0-9]*")
+# Only programs that compute on a GPU open these. A desktop has the other device files open too.
+GPU_COMPUTE_FILES = ("/dev/nvidia-uvm", "/dev/kfd")
 # The extra `aot` installs this plugin, next to libtpu, to compile for chips that this host lacks.
 COMPILERS = {"jax_plugins.xla_cuda13"}
 
@@ -31,13 +28,66 @@ def use_cpu_without_chips() -> None:
     folders = (namespace.submodule_search_locations if namespace else None) or ()
     plugins = {module.name for module in pkgutil.iter_modules(folders, "jax_plugins.")}
     plugins |= {entry.value for entry in metadata.entry_points(group="jax_plugins")}
-    if plugins <= COMPILERS and not any(map(glob.glob, CHIPS)):
+    if plugins <= COMPILERS and not _any_exists(GPUS + TPUS):
         leave_accelerators_alone()
 
 
 def leave_accelerators_alone() -> None:
-    """Makes JAX use the CPU in commands that only compile."""
-    os.environ["JAX_PLATFORMS"] = os.environ.get("JAX_PLATFORMS") or "cpu"
+    """Makes JAX use only the CPU, even if `JAX_PLATFORMS` names the accelerators for the trainings here."""
+    if _any_exists(GPUS + TPUS) or not os.environ.get("JAX_PLATFORMS"):
+        os.environ["JAX_PLATFORMS"] = "cpu"
+
+
+def _leave_accelerators_to_trainings() -> bool:
+    """Makes JAX use the CPU, and says so, unless this host has GPUs on which no other program computes.
+
+    Only one process can open a TPU, and on a slice it then waits for all other hosts. On a GPU, a training
+    has reserved most of the memory.
+
+    Returns:
+      Whether there are accelerators that JAX will not use.
+    """
+    if os.environ.get("JAX_PLATFORMS") == "cpu":
+        return False
+    if _any_exists(GPUS):
+        process = _find_gpu_process()
+        reason = f"process {process} uses a GPU" if process else ""
+    elif _any_exists(TPUS) and util.find_spec("libtpu"):
+        reason = "a TPU serves only one program, and only on all hosts of its slice"
+    else:
+        reason = ""
+    if not reason:
+        return False
+
+    leave_accelerators_alone()
+    message = f"jaxdist: using the CPU, because {reason}; --use-accelerators overrides this"
+    terminal.print_line(message, sys.stderr)
+    return True
+
+
+def _any_exists(patterns: tuple[str, ...]) -> bool:
+    return any(map(glob.glob, patterns))
+
+
+def _find_gpu_process() -> int | None:
+    """The id of another process that computes on a GPU, as far as this user may see its open files."""
+    for descriptor in glob.iglob("/proc/[0-9]*/fd/*"):
+        process = int(descriptor.split("/")[2])
+        with contextlib.suppress(OSError):
+            if os.readlink(descriptor) in GPU_COMPUTE_FILES and process != os.getpid():
+                return process
+    return None
+
+
+def choose_devices(*, use_accelerators: bool) -> bool:
+    """Applies the option `--use-accelerators`; returns whether there are accelerators that stay unused."""
+    if not use_accelerators:
+        return _leave_accelerators_to_trainings()
+
+    from jaxdist.processes import script
+
+    script.initialize()
+    return False
 
 
 def short_plugin_errors() -> contextlib.AbstractContextManager[None]:

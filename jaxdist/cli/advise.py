@@ -20,6 +20,7 @@ def run(
     arguments: Suppress[Sequence[str]] = (),
     machines: int | None = None,
     slower: float = 1.0,
+    use_accelerators: bool = False,
 ) -> None:
     """Rank algorithms for a model, its data and a network.
 
@@ -33,6 +34,7 @@ def run(
       arguments: the options of the config
       machines: the number of machines; the workers of a machine share its link (default: one per worker)
       slower: how many times slower the slowest worker (the straggler) is than the others
+      use_accelerators: measure on the TPUs of a single host, or on GPUs that are in use
     """
     if config is None and (model_bytes is None or step_seconds is None):
         printing.refuse(
@@ -41,7 +43,9 @@ def run(
         )
     if config is not None and model_bytes is not None:
         printing.refuse(f"--model-bytes: {config} already defines a model; leave one of them out")
-    if step_seconds is not None:
+    if step_seconds is None:
+        accelerators.choose_devices(use_accelerators=use_accelerators)
+    else:
         accelerators.leave_accelerators_alone()
     import jax
 

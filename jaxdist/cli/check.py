@@ -6,7 +6,7 @@ from typing import Annotated
 
 from tyro.conf import Suppress
 
-from jaxdist.cli import printing
+from jaxdist.cli import accelerators, printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.result_warnings import warn
 
@@ -17,6 +17,7 @@ def run(
     *,
     workdir: Annotated[Path | None, FOLDER_OR_URL] = None,
     arguments: Suppress[Sequence[str]] = (),
+    use_accelerators: bool = False,
 ) -> None:
     """Build a config and check it, without training.
 
@@ -24,7 +25,10 @@ def run(
       config: a config file; CONFIG --help shows its options
       workdir: the folder of an existing run, to check that the config can resume it
       arguments: the options of the config
+      use_accelerators: use TPUs, and GPUs that are in use; on a TPU slice, run the command on all hosts
     """
+    has_unused_accelerators = accelerators.choose_devices(use_accelerators=use_accelerators)
+
     import jax
 
     from jaxdist.data.checks import unscaled_columns
@@ -43,6 +47,8 @@ def run(
     made = config_file.read(config, arguments, data_version=data_version)
     made = config_file.with_inputs_of(made, workdir) if workdir else made
     planned = made.experiment
+    if has_unused_accelerators:
+        planned = experiment.fit_to_devices(planned)
     with printing.memory_explained(), config_file.naming_flags(made):
         trainer = experiment.trainer_of(planned)
         checked = check_start(planned.task, trainer, seed=planned.seed, is_new=True)

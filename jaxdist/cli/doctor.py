@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
-from jaxdist.cli import printing
+from jaxdist.cli import accelerators, printing
 from jaxdist.cli.types import FOLDER_OR_URL, LOCAL_FOLDER
 from jaxdist.errors import Refused
 
@@ -32,6 +32,7 @@ def run(
     network: bool = False,
     train: bool = False,
     checkpoints: Annotated[Path | None, FOLDER_OR_URL] = None,
+    use_accelerators: bool = False,
 ) -> int:
     """Show versions, devices, ports, disk space and data sets, and optionally test training on the devices.
 
@@ -43,6 +44,8 @@ def run(
         devices; this takes a minute or two, and must run on every host of a job
       checkpoints: a folder or URL that all hosts share, in which --train makes a run and removes it (default:
         the temporary folder)
+      use_accelerators: open TPUs, and GPUs that are in use, as --train does; on a TPU slice, run the command
+        on all hosts
 
     Returns:
       The exit code: 1 if a check of --train has failed.
@@ -50,6 +53,7 @@ def run(
     if checkpoints and not train:
         printing.refuse("--checkpoints is for the run that --train makes: write --train as well")
     if not train:
+        accelerators.choose_devices(use_accelerators=use_accelerators)
         for name, value in examine(workdir, network=network):
             printing.row(name, value)
         return 0

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from jaxdist import terminal
-from jaxdist.cli import predict, printing
+from jaxdist.cli import accelerators, predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.lifecycle import watchdog
 from jaxdist.supervise import status
@@ -25,6 +25,7 @@ def run(
     sheet: str | None = None,
     decimal: Literal[".", ","] | None = None,
     day_first: bool | None = None,
+    use_accelerators: bool = False,
 ) -> None:
     """Evaluate the newest checkpoint of a run.
 
@@ -42,8 +43,10 @@ def run(
       sheet: with --file: the sheet to read from a workbook
       decimal: with --file: the decimal separator, if it is ambiguous
       day_first: with --file: whether 01/02/2024 is in February, if the dates are ambiguous
+      use_accelerators: use TPUs, and GPUs that are in use; on a TPU slice, run the command on all hosts
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist eval WORKDIR")
+    accelerators.choose_devices(use_accelerators=use_accelerators)
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
     options |= {"decimal": decimal, "day_first": day_first}
     if file is not None:
@@ -56,6 +59,7 @@ def run(
         printing.refuse("these options are for new data: run jaxdist eval WORKDIR --file july.xlsx")
     # Slow work, such as a download, is announced.
     with printing.tracebacks_kept(folder), watchdog.watching(lambda: (0, 1)) as watch:
+        from jaxdist.processes import coordinator
         from jaxdist.run.evaluation.evaluate import evaluator_of
         from jaxdist.run.state import restored
 
@@ -69,6 +73,8 @@ def run(
         watch.enter("restore", 0)
         saved = restored.restore(folder, config=config, log=print)
         watch.enter("evaluate", saved.step)
-        printing.row("step", f"{saved.step} of {saved.experiment.steps}")
         evaluator = evaluator_of(saved.experiment, saved.trainer)
-        printing.rows(evaluator.measure(saved.state, [*saved.experiment.task.evaluations]))
+        metrics = evaluator.measure(saved.state, [*saved.experiment.task.evaluations])
+        if coordinator.is_first():
+            printing.row("step", f"{saved.step} of {saved.experiment.steps}")
+            printing.rows(metrics)

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from tyro.conf import Suppress
 
-from jaxdist.cli import accelerators, printing
+from jaxdist.cli import printing
 from jaxdist.cli.types import FILE
 from jaxdist.storage import paths
 
@@ -29,8 +29,6 @@ def run(
       json: also write the result to this file
       arguments: the options of the config
     """
-    accelerators.leave_accelerators_alone()
-
     from jaxdist import audit
     from jaxdist.execution.sharding import state_sharding
     from jaxdist.models import planning

@@ -62,6 +62,21 @@ COMMANDS: Mapping[str, Callable[..., int | None]] = {
 }
 # These pass their options on to library functions, whose errors name them as Python arguments.
 FORWARDING = {"eval", "predict", "export", "advise", "plan"}
+# These continue when their output loses its reader. The output of any other command is its only purpose.
+TRAINING = {"train", "launch", "sweep"}
+# These work during a training, and on one host of a TPU slice. The other commands choose their devices.
+ON_CPU = {
+    "status",
+    "watch",
+    "export",
+    "compare",
+    "new",
+    "key",
+    "inspect",
+    "plan",
+    "topology",
+    "data",
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -77,7 +92,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         74: the disk is full or gone
         75: stopped and saved, to be restarted by the supervisor or scheduler
         130: interrupted
-        141: the output was closed, as by `| head`
+        141: the output was closed, as by `| head`; train, launch and sweep continue instead
     """
     given = sys.argv[1:] if arguments is None else list(arguments)
     accelerators.use_cpu_without_chips()
@@ -126,11 +141,17 @@ def _run(name: str, words: list[str]) -> int:
     targets = {tuple(flag.values) for flag in split_flags(words) if flag.name == "to"}
     if name in ("export", "predict") and len(targets) > 1:
         printing.refuse(f"jaxdist {name} takes one --to: run it once for each")
+    if name in ON_CPU:
+        accelerators.leave_accelerators_alone()
     command = COMMANDS[name]
     of_config = "arguments" in signatures.signature(command).parameters
     read = command_line.read_with_config if of_config else command_line.read
     bound = read(command, words, program=f"jaxdist {name}")
-    with flag_names.of(command) if name in FORWARDING else contextlib.nullcontext():
+    with contextlib.ExitStack() as stack:
+        if name in FORWARDING:
+            stack.enter_context(flag_names.of(command))
+        if name in TRAINING:
+            stack.enter_context(terminal.outlive_reader())
         return command(*bound.args, **bound.kwargs) or 0
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from tyro.conf import Suppress
 
-from jaxdist.cli import accelerators, printing
+from jaxdist.cli import printing
 from jaxdist.cli.types import COUNTS, FAILURES, FILE, FRACTION, RATE, SECONDS
 from jaxdist.storage import paths
 
@@ -62,7 +62,6 @@ def run(
     Returns:
       The exit code.
     """
-    accelerators.leave_accelerators_alone()
     from jaxdist.cli import plan_check, plan_job
     from jaxdist.models import planning
     from jaxdist.plan import goodput, predict

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from jaxdist import terminal
-from jaxdist.cli import default_files, printing, table_writing
+from jaxdist.cli import accelerators, default_files, printing, table_writing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
@@ -25,6 +25,7 @@ def run(
     sheet: str | None = None,
     decimal: Literal[".", ","] | None = None,
     day_first: bool | None = None,
+    use_accelerators: bool = False,
 ) -> None:
     """Predict for the rows of a table, or for texts, images or audio files.
 
@@ -41,7 +42,9 @@ def run(
       sheet: the sheet to read from a workbook that has several
       decimal: the decimal separator, if neither this file nor the training files show it
       day_first: whether 01/02/2024 is in February, if neither this file nor the training files show it
+      use_accelerators: use the TPUs of a single host, and GPUs that are in use
     """
+    accelerators.choose_devices(use_accelerators=use_accelerators)
     is_named = to is not None
     to = to or Path(f"{file.absolute().stem}_predicted.csv")
     write = table_writing.writer(to)

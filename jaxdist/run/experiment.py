@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal
 
@@ -21,6 +21,7 @@ from jaxdist.execution.checks.arguments import warn_of_numbers
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.sharding.placement import check_integers
 from jaxdist.execution.sharding.sharded_init import param_shapes, traced
+from jaxdist.execution.sharding.state_sharding import devices_per_worker
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
@@ -225,6 +226,24 @@ def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
         by_process=isinstance(experiment.task.stream, ProcessLocal),
         clipping=privacy and (privacy.clip_norm, records_of(experiment.task.stream).batch_size),
     )
+
+
+def fit_to_devices(experiment: Experiment) -> Experiment:
+    """Spreads each worker over fewer devices if there are too few, which changes results only by rounding.
+
+    Each model axis keeps its name, and shrinks to a divisor of its size, so that all shardings still apply.
+    """
+    execution = experiment.execution
+    available = jax.device_count()
+    if devices_per_worker(execution.model_axes) <= available:
+        return experiment
+
+    model_axes = []
+    for name, size in execution.model_axes:
+        fitting = max(divisor for divisor in range(1, available + 1) if size % divisor == 0)
+        model_axes.append((name, fitting))
+        available //= fitting
+    return replace(experiment, execution=execution._replace(model_axes=tuple(model_axes)))
 
 
 def first_worker(experiment: Experiment) -> int:

@@ -46,6 +46,7 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
     made = config_file.read_recorded(folder, config=config, log=log).experiment
     if not step_folders.steps(folder / saved_state.CHECKPOINTS):
         raise Refused(f"{folder} has no checkpoint yet; run jaxdist train first")
+    made = experiment.fit_to_devices(made)
     trainer = experiment.trainer_of(made)
     like = trainer.abstract_state(initializer(made))
     restored = role_migration.read(folder, trainer, like, step=step)
