@@ -4,6 +4,7 @@ Dao et al., FlashAttention: Fast and Memory-Efficient Exact Attention with IO-Aw
 arXiv:2205.14135
 """
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
 
@@ -146,8 +147,35 @@ def splash(
             segments.astype(jnp.int32), ((0, 0), (0, padded - length)), constant_values=-1
         )
         of_example, arrays = kernel, [*arrays, kernels.SegmentIds(numbers, numbers)]
-    attended = jax.vmap(of_example)(*arrays)
+    of_batch = jax.vmap(of_example)
+    if query.dtype == jnp.bfloat16 and jax.config.values["jax_default_matmul_precision"]:
+        of_batch = _at_default_precision(of_batch)
+    attended = of_batch(*arrays)
     return attended.swapaxes(1, 2)[:, :length]
+
+
+def _at_default_precision(kernel: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
+    """Keeps `jax.default_matmul_precision` out of a kernel and of its gradient.
+
+    The TPU compiler rejects a kernel that multiplies bfloat16 at a higher precision, which could not improve
+    such products anyway (https://github.com/jax-ml/jax/issues/21408).
+    """
+
+    def forward(*arrays: Any) -> tuple[jax.Array, Any]:
+        with jax.default_matmul_precision("default"):
+            return jax.vjp(kernel, *arrays)
+
+    def backward(pull_back: Any, cotangent: jax.Array) -> Any:
+        with jax.default_matmul_precision("default"):
+            return pull_back(cotangent)
+
+    @jax.custom_vjp
+    def call(*arrays: Any) -> jax.Array:
+        with jax.default_matmul_precision("default"):
+            return kernel(*arrays)
+
+    call.defvjp(forward, backward)
+    return call
 
 
 def _spread() -> set[str]:

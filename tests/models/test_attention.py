@@ -37,6 +37,22 @@ def test_the_kernel_for_tpus_has_the_values_and_gradients_of_xla(length, causal)
         np.testing.assert_allclose(x, y, atol=3e-6 * np.abs(y).max())
 
 
+@pytest.mark.medium
+def test_the_kernel_for_tpus_multiplies_bfloat16_at_its_own_precision():
+    """The TPU compiler rejects a higher one, also in the kernels of the gradient."""
+    x = jnp.asarray(np.random.default_rng(0).normal(size=(1, 128, 1, 16)), jnp.bfloat16)
+
+    def gradient(x):
+        attend_to_itself = partial(splash, causal=True, most=128, interpret=True)
+        return jax.grad(lambda x: attend_to_itself(x, x, x).astype(jnp.float32).sum())(x)
+
+    with jax.default_matmul_precision("highest"):
+        traced = jax.jit(gradient).trace(x)
+    assert str(traced.jaxpr).count("pallas_call") >= 2
+    assert "HIGHEST" not in str(traced.jaxpr)
+    np.testing.assert_array_equal(traced.lower().compile()(x), jax.jit(gradient)(x))
+
+
 def gradient_of_gpt(*, axes=(), workers=2, length=512, **fields):
     """The gradient of a small GPT for each worker, traced for two devices, or two on each of `axes`."""
     model = GPT(vocabulary=8, context=length, layers=2, heads=2, width=16, **fields)

@@ -49,28 +49,35 @@ def jobs_of(line):
 JOBS = sorted({job for line in commands() for job in jobs_of(line)})
 
 
-def check(mode, job, folder):
+def run_script(name, folder, *words, **variables):
+    """The last line of a script next to this file, which runs in a folder with a small model and chats."""
     model = small_llama.MODEL.clone(context=8192, width=64, hidden=64, head_size=64, qk_norm=True)
     params, tokenizer = small_llama.random_params(model), small_llama.tokenizer()
     jd.models.save_pretrained(folder / "model", model, params, tokenizer)
     chats = [small_llama.chat(f"Who is {i}?", "Z" * 1000) for i in range(80)]
     small_llama.write_chats(folder / "chats.jsonl", chats)
-    target, config, *options = job
-    script = runs.ROOT / "tests" / "project" / "accelerator_programs.py"
-    variables = {"PYTHONPATH": f"{runs.ROOT}:{runs.ROOT / 'tests'}", "XDG_CACHE_HOME": str(folder)}
+    variables |= {"PYTHONPATH": f"{runs.ROOT}:{runs.ROOT / 'tests'}", "XDG_CACHE_HOME": str(folder)}
     done = subprocess.run(
-        [sys.executable, script, mode, target, runs.ROOT / config, *options],
+        [sys.executable, runs.ROOT / "tests" / "project" / name, *words],
         cwd=folder,
         env=runs.environment(**variables),
         capture_output=True,
         text=True,
     )
     assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def check(mode, job, folder):
+    target, config, *options = job
+    kernels = run_script(
+        "accelerator_programs.py", folder, mode, target, runs.ROOT / config, *options
+    )
     if target.startswith("h100"):
         expected = ["fmhaSoftmax"] * ("--bfloat16" in job)  # the kernel without a mask
     else:
         expected = ["tpu_custom_call"] * bool({"--size", "--context"} & {*job})
-    assert json.loads(done.stdout.splitlines()[-1]) == [expected] * 3
+    assert kernels == [expected] * 3
 
 
 OF_LLAMA = [job for job in JOBS if "configs/language_model.py" in job]
@@ -83,6 +90,46 @@ def test_the_commands_for_one_gpu_and_for_two_slices_are_among_them():
 @pytest.mark.parametrize("job", JOBS, ids=" ".join)
 def test_a_command_lowers_with_its_evaluation(job, tmp_path):
     check("lower", job, tmp_path)
+
+
+# The largest values with which a command can really train on CPUs. A context of 512 still gets the kernel.
+SMALL = {
+    "--fsdp": 2,
+    "--context": 512,
+    "--batch-size": 2,
+    "--layers": 1,
+    "--width": 64,
+    "--vocabulary": 512,
+}
+AS_SITE = "--site 0 --sites 2 --initial-sites 1 --folder shared --period 1"
+
+
+def shrink(job):
+    """The words that train a command's config for two steps, with the same features."""
+    words = re.sub(r" --(size|steps|test-windows|workers) \S+", "", " ".join(job[1:]))
+    for name, most in SMALL.items():
+        if value := option(words.split(), name):
+            words = words.replace(f"{name} {value}", f"{name} {min(int(value), most)}")
+    is_llama = "language_model" in words
+    return f"{words} --workers 2 --steps 2" + (" --test-windows 2" if is_llama else "")
+
+
+def list_trainings():
+    for words in sorted({*map(shrink, JOBS)}):
+        yield words
+        if "--model" in words and "--fsdp" in words:
+            yield pytest.param(f"{words} {AS_SITE}", marks=pytest.mark.essential)
+
+
+@pytest.mark.parametrize("words", [*list_trainings()])
+def test_every_program_of_a_training_lowers_for_tpus(words, tmp_path):
+    """Besides the step these are the programs that initialize, check, evaluate, save and exchange."""
+    config, *options = words.split()
+    command = ["train", runs.ROOT / config, *options]
+    programs = run_script("programs_for_tpus.py", tmp_path, *command, JAX_NUM_CPU_DEVICES="4")
+    assert [x for x in programs if "has_kernel" not in x or x["rejected_products"]] == []
+    assert any(x["has_kernel"] for x in programs) == ("--context 512" in words)
+    assert any("of_state" in x["name"] for x in programs) == ("--site" in words)
 
 
 @pytest.mark.tpu

@@ -5,6 +5,7 @@ import json
 import re
 from functools import partial
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -18,7 +19,7 @@ from jaxdist.joint import overview, shared_folder
 from jaxdist.joint.protocol import records
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.identity import policies
-from jaxdist.run.joint import joint_record
+from jaxdist.run.joint import joint_record, model_probe
 from jaxdist.storage import paths
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("standard_promotion")]
@@ -191,6 +192,44 @@ def test_a_model_that_computes_another_function_is_named(tmp_path, has_predict):
     else:
         train(1, jnp.exp)
         assert any("warning: the task's loss_fn computes another function" in x for x in lines)
+
+
+def test_a_model_with_large_outputs_is_compared_at_a_few_positions(tmp_path, monkeypatch):
+    monkeypatch.setattr(model_probe, "OUTPUT_BYTES", 1000)
+    traced_lengths = []
+    compile_program = jax.stages.Lowered.compile
+
+    def note_length(lowered, *arguments, **options):
+        if "of_state" in lowered.as_text()[:100]:
+            traced_lengths.append(jax.tree.leaves(lowered.args_info)[-1].shape[1])
+        return compile_program(lowered, *arguments, **options)
+
+    def train(number, activation):
+        task = {
+            "predict": lambda w, tokens: activation(w * tokens.astype(w.dtype)),
+            "example": np.ones((1, 500), np.int32),
+        }
+        site(tmp_path, number, task=task, steps=2, joint={"deadline_seconds": 0})
+
+    monkeypatch.setattr(jax.stages.Lowered, "compile", note_length)
+    train(0, jnp.tanh)
+    with pytest.raises(jd.Refused, match="predict computes another function"):
+        train(1, jnp.exp)
+    assert traced_lengths == [model_probe.POSITIONS] * 2
+
+
+def test_a_comparison_that_does_not_compile_is_skipped_with_a_warning(tmp_path, monkeypatch):
+    compile_program = jax.stages.Lowered.compile
+
+    def reject_probe(lowered, *arguments, **options):
+        if "of_state" in lowered.as_text()[:100]:
+            raise jax.errors.JaxRuntimeError("INTERNAL: Bad lhs type")
+        return compile_program(lowered, *arguments, **options)
+
+    monkeypatch.setattr(jax.stages.Lowered, "compile", reject_probe)
+    with pytest.warns(jd.ResultWarning, match="not compared between the sites, .* Bad lhs type"):
+        site(tmp_path, 0, steps=2, joint={"deadline_seconds": 0})
+    assert jd.checkpoint.steps(tmp_path / "0" / "checkpoints")[-1] == 2
 
 
 def keys_in(value):
