@@ -21,6 +21,7 @@ from jax.sharding import PartitionSpec
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
 from jaxdist.models.attention import Attention, attend
+from jaxdist.models.source import Source
 from jaxdist.worker import layout
 
 # From this number of entries on, `gpt_sharding` splits an array over all devices, whatever its path is.
@@ -139,6 +140,7 @@ class GPT(nn.Module):
         too. Every policy but `"nothing"` implies `remat`.
       generation_config: the defaults with which transformers generates; `save_pretrained` writes them.
       name_or_path: the model whose weights `load_pretrained` has read, for `save_adapter`.
+      source: the config and the side files that `load_pretrained` has read, for `save_pretrained`.
 
     Example:
       GPT-2 has 124 million parameters. `jax.eval_shape` does not allocate them.
@@ -171,6 +173,7 @@ class GPT(nn.Module):
         default_factory=FrozenDict, kw_only=True, compare=False
     )
     name_or_path: str | None = field(default=None, kw_only=True, compare=False, repr=False)
+    source: Source | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:
         """The logits of the token after each position."""

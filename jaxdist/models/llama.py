@@ -20,6 +20,7 @@ from flax.typing import Dtype
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
 from jaxdist.models.attention import Attention, attend
+from jaxdist.models.source import Source
 
 # The cosines and sines of RoPE, [length, head size / 2], and the documents of the tokens.
 Places = tuple[jax.Array, jax.Array, jax.Array | None]
@@ -84,6 +85,7 @@ class Llama(nn.Module):
       generation_config: the defaults with which transformers generates; `save_pretrained` writes them.
       remat_policy: what activation checkpointing keeps, see `GPT`.
       name_or_path: the model whose weights `load_pretrained` has read, for `save_adapter`.
+      source: the config and the side files that `load_pretrained` has read, for `save_pretrained`.
 
     Example:
       >>> tokens = jnp.zeros((8, 1024), int)
@@ -120,6 +122,7 @@ class Llama(nn.Module):
     # Keyword-only, because `parent` and `name`, which Flax adds, keep their positions.
     remat_policy: decoder.RematPolicy = field(default="nothing", kw_only=True)
     name_or_path: str | None = field(default=None, kw_only=True, compare=False, repr=False)
+    source: Source | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:
         """The logits of the token after each position."""

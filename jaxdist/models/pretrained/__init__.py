@@ -5,7 +5,7 @@ Each family has a file that maps its tensors to the parameters of a model of jax
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -30,6 +30,7 @@ from jaxdist.models.pretrained import (
     llama,
     peft,
     resnet,
+    source_files,
     tokenizer_settings,
     vit,
 )
@@ -133,22 +134,18 @@ def load_pretrained(
       True
     """
     dtype = checked_dtype(dtype)
-    given = hub.folder_of(os.fspath(name), weights=weights)
     trained = None if adapter is None else hub.folder_of(os.fspath(adapter), weights=False)
-    folder = _base_folder(given, weights=weights)
+    check = partial(_check_supported, name)
+    given = hub.folder_of(os.fspath(name), weights=weights, check=check)
+    folder = _base_folder(given, weights=weights, check=check)
     config = read_json(folder / CONFIG)
     folders = [*dict.fromkeys(x for x in (trained, given, folder) if x)]
     loaded_models.remember(*folders)
     generation = next((read_json(x / GENERATION) for x in folders if (x / GENERATION).exists()), {})
-    kind = config.get("model_type", "" if "architecture" in config else "unknown")
-    family = FAMILIES.get(kind)
-    if family is None:
-        raise Refused(
-            f"{name} is a model of type {kind}: expected Llama, Qwen2, Qwen3, GPT-2, ViT or a ResNet of timm"
-        )
+    family = _family_of(name, config)
     is_language = family in (gpt2, llama)
     if not weights and not is_language:  # its config does not have all shapes
-        folder = hub.folder_of(os.fspath(name))
+        folder = hub.folder_of(os.fspath(name), check=check)
     try:
         model = _model_of(family, config, generation)
         leaves = (
@@ -175,12 +172,36 @@ def load_pretrained(
     classes = None if is_language else family.classes_of(config)
     tokenizer = _tokenizer(family, folders)
     _name_unused(folders, tokenizer)
+    if is_language:
+        model = model.clone(source=source_files.read_source(config, folders, tokenizer))
     return Pretrained(
         model, params, tokenizer, _pixels(folder, config), tuple(classes) if classes else None
     )
 
 
-def _base_folder(folder: Path, *, weights: bool) -> Path:
+def _family_of(name: str | os.PathLike[str], config: Mapping[str, Any]) -> ModuleType:
+    kind = config.get("model_type", "" if "architecture" in config else "unknown")
+    if kind not in FAMILIES:
+        raise Refused(
+            f"{name} is a model of type {kind}: expected Llama, Qwen2, Qwen3, GPT-2, ViT or a ResNet of timm"
+        )
+    return FAMILIES[kind]
+
+
+def _check_supported(name: str | os.PathLike[str], folder: Path) -> None:
+    """Rejects a model by its config.json. A folder with only an adapter has none."""
+    if (folder / peft.CONFIG).exists():
+        peft.read_config(folder)
+        if not (folder / CONFIG).exists():
+            return
+    config = read_json(folder / CONFIG)
+    try:
+        _model_of(_family_of(name, config), config, {})
+    except KeyError as error:
+        raise Refused(f"{folder} has no {error} in its {CONFIG}") from None
+
+
+def _base_folder(folder: Path, *, weights: bool, check: Callable[[Path], None]) -> Path:
     """The folder itself, or that of the base model if it has only an adapter."""
     has_model = (folder / CONFIG).exists() and (not weights or files_in(folder))
     if has_model or not (folder / peft.CONFIG).exists():
@@ -190,7 +211,8 @@ def _base_folder(folder: Path, *, weights: bool) -> Path:
     if not config.get(peft.BASE):
         raise Refused(f"the adapter in {folder} has no {peft.BASE}; {fix}")
     try:
-        base = hub.folder_of(config[peft.BASE], weights=weights, revision=config.get("revision"))
+        revision = config.get("revision")
+        base = hub.folder_of(config[peft.BASE], weights=weights, revision=revision, check=check)
     except Refused as error:
         raise Refused(f"the adapter in {folder} needs its base model, but {error}; {fix}") from None
     if (base / peft.CONFIG).exists():
@@ -240,6 +262,8 @@ def about(model: GPT | Llama, tokenizer: Any) -> dict[str, Any]:
             metadata["tokenizer_config"] = settings
         if remark := tokenizer_settings.difference(tokenizer, is_gpt=isinstance(model, GPT)):
             metadata["tokenizer_remark"] = remark
+    if model.source is not None:
+        metadata["source"] = source_files.to_json(model.source)
     config = gpt2.config_of(model, {}) if isinstance(model, GPT) else llama.config_of(model, {})
     if not (isinstance(model, Llama) or model.generation_config):
         return {"config": config, **metadata}
@@ -272,6 +296,8 @@ def described(trained: Trained) -> Pretrained:
     if "tie_word_embeddings" not in config:
         config = {name: value for name, value in config.items() if name not in gpt2.SPECIAL}
     model = _model_of(FAMILIES[config["model_type"]], config, metadata.get("generation_config", {}))
+    if "source" in metadata:
+        model = model.clone(source=source_files.from_json(metadata["source"]))
     if "tokenizer" not in metadata:
         return Pretrained(model, trained.params)
     tokenizer = hub.tokenizer_of(metadata["tokenizer"])

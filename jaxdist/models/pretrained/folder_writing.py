@@ -16,12 +16,14 @@ from typing import Any
 from jaxdist.errors import Refused
 from jaxdist.models.pretrained import hub, peft, tokenizer_settings
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, TOKENIZER
+from jaxdist.models.pretrained.source_files import VOCABULARY_FILES
 from jaxdist.models.pretrained.tensor_files import INDEX, WEIGHTS
 from jaxdist.result_warnings import warn
 from jaxdist.storage import paths, tensor_writing, transfers
 from jaxdist.storage.tensor_writing import Tensor
 
 Tensors = Mapping[str, Tensor]
+Texts = Mapping[str, str | bytes]  # the content of the other files, by name
 SHARD_BYTES = 5_000_000_000
 WEIGHT_FILE = r"model((-new)?-\d+-of-\d+)?\.safetensors(\.jaxdist\.tmp)?"
 # `jaxdist export` stores the model once more in one of these, for `jd.load_model`.
@@ -38,9 +40,7 @@ def check_folder(folder: Path, *, is_adapter: bool) -> None:
         )
 
 
-def write_model(
-    folder: Path, tensors: Tensors, texts: Mapping[str, str], *, shard_bytes: int
-) -> None:
+def write_model(folder: Path, tensors: Tensors, texts: Texts, *, shard_bytes: int) -> None:
     """Writes the weights and the other files of a model."""
     check_folder(folder, is_adapter=False)
     paths.make(folder)
@@ -72,7 +72,7 @@ def write_model(
         warn(f"{OLD_COPY} from {folder}; jaxdist export replaces that too", stacklevel=3)
 
 
-def write_adapter(folder: Path, tensors: Tensors, texts: Mapping[str, str]) -> None:
+def write_adapter(folder: Path, tensors: Tensors, texts: Texts) -> None:
     """Writes the matrices and the other files of an adapter."""
     check_folder(folder, is_adapter=True)
     paths.make(folder)
@@ -115,11 +115,15 @@ def _index(files: Mapping[str, Tensors]) -> str:
     return as_text({"metadata": {"total_size": size}, "weight_map": places})
 
 
-def _differs(folder: Path, texts: Mapping[str, str], present: Collection[str]) -> bool:
+def _differs(folder: Path, texts: Texts, present: Collection[str]) -> bool:
     """Whether the files in a folder would describe the new weights wrongly."""
-    return bool(_outdated(folder, texts, present)) or any(
-        name in present and paths.read(folder / name) != x.encode() for name, x in texts.items()
-    )
+    if _outdated(folder, texts, present):
+        return True
+    for name, text in texts.items():
+        content = text.encode() if isinstance(text, str) else text
+        if name in present and paths.read(folder / name) != content:
+            return True
+    return False
 
 
 def _write(file: Path, tensors: Tensors, *, outdates: str | None = None) -> None:
@@ -132,9 +136,7 @@ def _write(file: Path, tensors: Tensors, *, outdates: str | None = None) -> None
             paths.unlink(file.parent / outdates, missing_ok=True)
 
 
-def _write_texts(
-    folder: Path, texts: Mapping[str, str], present: Collection[str], *, last: str
-) -> None:
+def _write_texts(folder: Path, texts: Texts, present: Collection[str], *, last: str) -> None:
     outdated = _outdated(folder, texts, present)
     for name in outdated:
         paths.unlink(folder / name)
@@ -152,12 +154,21 @@ def _write_texts(
         )
 
 
-def _outdated(folder: Path, texts: Mapping[str, str], present: Collection[str]) -> list[str]:
+def _outdated(folder: Path, texts: Texts, present: Collection[str]) -> list[str]:
     """The files of an earlier model that would override the settings of the new one."""
-    names = [GENERATION, *(tokenizer_settings.FILES if TOKENIZER in texts else ())]
+    names = [GENERATION]
+    if TOKENIZER in texts:
+        names += tokenizer_settings.FILES
+    if TOKENIZER in texts and _has_other_tokenizer(folder, texts, present):
+        names += VOCABULARY_FILES
     names = [name for name in names if name in present and name not in texts]
     if TOKENIZER in texts and (further := tokenizer_settings.TEMPLATES) in present:
         names += [
             f"{further}/{x.name}" for x in paths.children(folder / further) if x.suffix == ".jinja"
         ]
     return names
+
+
+def _has_other_tokenizer(folder: Path, texts: Texts, present: Collection[str]) -> bool:
+    """Whether the folder has a tokenizer.json that differs. If it has none, the user has put files there."""
+    return TOKENIZER in present and paths.read(folder / TOKENIZER).decode() != texts[TOKENIZER]

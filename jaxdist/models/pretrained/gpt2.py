@@ -83,6 +83,7 @@ def config_of(model: GPT, params: Mapping[tuple[str, ...], np.ndarray]) -> dict[
         "layer_norm_epsilon": 1e-5,
         "vocab_size": model.vocabulary,
         "n_positions": model.context,
+        "n_ctx": model.context,  # The converter of llama.cpp reads this older name.
         "n_layer": model.layers,
         "n_head": model.heads,
         "n_embd": model.width,

@@ -1,6 +1,7 @@
 """Downloads of models from Hugging Face, and their tokenizers."""
 
 import errno
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,9 @@ ADDED = "added_tokens.json"
 # transformers can use these two, and jaxdist cannot.
 SENTENCEPIECE, CUSTOM_GENERATE = "tokenizer.model", "custom_generate/generate.py"
 FILES = ["*.json", "adapter_model.safetensors", "*.jinja", MERGES]
+LICENSES = ("LICENSE*", "NOTICE*", "USE_POLICY*")
+# Only an export needs these.
+SIDE_FILES = [SENTENCEPIECE, *LICENSES]
 INSTALL = "pip install 'tokenizers<1' huggingface_hub"
 
 
@@ -101,20 +105,38 @@ def local_folder(name: str, file: str = CONFIG) -> Path | None:
     return Path(cached).parent.resolve() if isinstance(cached, str) else None
 
 
-def folder_of(name: str, *, weights: bool = True, revision: str | None = None) -> Path:
+def folder_of(
+    name: str,
+    *,
+    weights: bool = True,
+    revision: str | None = None,
+    check: Callable[[Path], object] = lambda folder: None,
+) -> Path:
     """The folder of a model; one from Hugging Face is downloaded into its cache.
 
     Args:
       name: a folder, or a name on Hugging Face such as `openai-community/gpt2`.
       weights: whether to download the weights too.
       revision: a branch, tag or commit on Hugging Face.
+      check: called with the folder of the small files, so that it can reject a model before its weights come.
 
     Raises:
       Refused: there is neither a folder nor a model of this name, or no network.
     """
     if Path(name).is_dir():
         return Path(name)
-    files = [*FILES, "*.safetensors"] if weights else FILES
+    try:
+        folder = _download(name, [*FILES, *SIDE_FILES], revision)
+    except Refused:
+        # Without a network, a cache that lacks only the side files still has the model.
+        folder = _download(name, FILES, revision)
+    if not weights:
+        return folder
+    check(folder)
+    return _download(name, [*FILES, "*.safetensors"], revision)
+
+
+def _download(name: str, files: list[str], revision: str | None) -> Path:
     try:
         import huggingface_hub as hub
     except ModuleNotFoundError:

@@ -28,14 +28,16 @@ from jaxdist.models.pretrained import (
     llama,
     peft,
     resnet,
+    source_files,
     tokenizer_settings,
     vit,
 )
 from jaxdist.models.pretrained.folder_writing import SHARD_BYTES, as_text
-from jaxdist.models.pretrained.hub import CONFIG, GENERATION, TOKENIZER
+from jaxdist.models.pretrained.hub import CONFIG, GENERATION, SENTENCEPIECE, TOKENIZER
 from jaxdist.models.pretrained.tensor_files import checked_dtype
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
+from jaxdist.result_warnings import warn
 from jaxdist.storage import paths
 from jaxdist.storage.tensor_writing import Tensor, of_array
 from jaxdist.type_aliases import Params
@@ -56,8 +58,10 @@ def save_pretrained(
 ) -> None:
     """Writes a model into a folder that transformers opens: `AutoModelForCausalLM.from_pretrained(folder)`.
 
-    A language model is converted and written one tensor at a time. The tensors of a ResNet get timm's names,
-    but loading such a folder in timm has not been tested.
+    A language model is converted and written one tensor at a time. If it comes from `load_pretrained`, it
+    keeps the other options of its config, its licenses, and `tokenizer.model`, `vocab.json` and `merges.txt`
+    unless `tokenizer` has another vocabulary. The tensors of a ResNet get timm's names, but loading such a
+    folder in timm has not been tested.
 
     Args:
       folder: a path or a URL; created if missing. An earlier model is replaced when the new one is complete.
@@ -102,9 +106,13 @@ def save_pretrained(
         if len(classes) != outputs:
             raise Refused(f"classes={[*classes]}: expected {outputs} names, one for each logit")
         config |= family.labelled(classes)
-    texts = _tokenizer_files(model, tokenizer)
-    if isinstance(model, GPT | Llama) and (generation := model.generation_config.unfreeze()):
-        texts[GENERATION] = as_text(generation)
+    texts: dict[str, str | bytes] = {}
+    if isinstance(model, GPT | Llama):
+        config = source_files.complete_config(config, model.source)
+        texts |= source_files.select_files(model.source, tokenizer)
+        if model.generation_config:
+            texts[GENERATION] = as_text(model.generation_config.unfreeze())
+    texts |= _tokenizer_files(model, tokenizer, lists_added_tokens=SENTENCEPIECE in texts)
     if pixels is not None and family is resnet:
         config["pretrained_cfg"] = dict(zip(("mean", "std"), map(list, pixels), strict=True))
     elif pixels is not None and family is vit:
@@ -127,7 +135,7 @@ def save_adapter(
 ) -> None:
     """Writes only the LoRA matrices of a `Llama` or a `GPT`, for `PeftModel.from_pretrained(base, folder)`.
 
-    `load_pretrained(name, adapter=folder)` reads them back.
+    `load_pretrained(name, adapter=folder)` reads them back. A warning says if vLLM and llama.cpp cannot.
 
     Args:
       folder: a path or a URL; created if missing.
@@ -180,6 +188,12 @@ def save_adapter(
     ):
         texts[GENERATION] = as_text(generation.unfreeze())
     folder_writing.write_adapter(paths.folder(_path(folder)), tensors, texts)
+    if peft.TOKENS in config:
+        warn(
+            "PEFT loads this adapter, but vLLM and llama.cpp cannot, because it has trained rows of the "
+            "embedding; for them, export the merged model: jaxdist export RUN --to FOLDER --transformers, or "
+            "jd.models.save_pretrained"
+        )
 
 
 def _path(folder: Any) -> Any:
@@ -203,10 +217,15 @@ def _stored_form(
     }
 
 
-def _tokenizer_files(model: Any, tokenizer: Any) -> dict[str, str]:
+def _tokenizer_files(
+    model: Any, tokenizer: Any, *, lists_added_tokens: bool = False
+) -> dict[str, str]:
     if tokenizer is None:
         return {}
     texts = {TOKENIZER: tokenizer_settings.file_of(tokenizer)}
-    if settings := tokenizer_settings.to_save(tokenizer, is_gpt=isinstance(model, GPT)):
+    settings = tokenizer_settings.to_save(tokenizer, is_gpt=isinstance(model, GPT))
+    if lists_added_tokens:  # A reader of tokenizer.model finds these only here.
+        settings[tokenizer_settings.LISTED] = tokenizer_settings.list_added_tokens(tokenizer)
+    if settings:
         texts[tokenizer_settings.FILE] = as_text(settings)
     return texts

@@ -188,3 +188,12 @@ def to_save(tokenizer: Any, *, is_gpt: bool) -> dict[str, Any]:
         settings["chat_template"] = template
     # Without a class, transformers takes that of the model's family, which may split texts in another way.
     return settings if is_gpt else {"tokenizer_class": "PreTrainedTokenizerFast", **settings}
+
+
+def list_added_tokens(tokenizer: Any) -> dict[str, dict[str, Any]]:
+    """The tokens that were added to a vocabulary, by their number, as tokenizer_config.json lists them."""
+    fields = ("content", "lstrip", "normalized", "rstrip", "single_word", "special")
+    return {
+        str(number): {name: getattr(token, name) for name in fields}
+        for number, token in sorted(plain(tokenizer).get_added_tokens_decoder().items())
+    }

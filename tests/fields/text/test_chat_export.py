@@ -47,7 +47,9 @@ def test_transformers_stops_at_a_closing_token_that_lora_has_learned(tmp_path, t
         state, _ = trainer.step(state, task.stream.batch(step))
     trained = SimpleNamespace(params=jax.device_get(trainer.readout(state)), metadata=task.metadata)
     jd.models.save_pretrained(tmp_path / "tuned", trained)
-    jd.models.save_adapter(adapter := tmp_path / "adapter", trained)
+    adapter = tmp_path / "adapter"
+    with pytest.warns(jd.ResultWarning, match="vLLM and llama.cpp cannot.* --transformers"):
+        jd.models.save_adapter(adapter, trained)
 
     words = transformers.AutoTokenizer.from_pretrained(tmp_path / "tuned")
     inputs = words.apply_chat_template(chat("3?"), add_generation_prompt=True, return_tensors="pt")
