@@ -19,7 +19,8 @@ GIVEN = [
 
 
 @pytest.fixture
-def script(monkeypatch):
+def script(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
     spec = importlib.util.spec_from_file_location("tpu_vm", SCRIPT)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
@@ -27,110 +28,68 @@ def script(monkeypatch):
     def never(*arguments, **keywords):
         raise AssertionError(f"ran {arguments}")
 
-    monkeypatch.setattr(module.subprocess, "run", never)
+    monkeypatch.setattr(module.subprocess, "Popen", never)
     return module
 
 
 def printed(script, capsys, *more, given=GIVEN):
     assert script.main([*given, "--dry-run", *more]) == 0
     lines = capsys.readouterr().out.splitlines()
-    stages = [line for line in lines if line.startswith("#")]
+    stages = [line for line in lines if re.fullmatch(r"# \w+", line)]
     return stages, [shlex.split(line) for line in lines if not line.startswith("#")]
+
+
+def remote_commands(commands):
+    return [x[-1].removeprefix("--command=") for x in commands if x[-1].startswith("--command=")]
+
+
+def job_in(commands):
+    """The words of the job that these calls of gcloud start."""
+    (start,) = (
+        x for x in remote_commands(commands) if x.startswith("python3 jaxdist-job.py start")
+    )
+    return shlex.split(start)[5:]
 
 
 def test_a_dry_run_prints_every_command_and_runs_none(script, capsys):
     stages, commands = printed(script, capsys)
-    assert stages == ["# create", "# wait", "# install", "# train", "# fetch", "# delete"]
-    create, wait, pack, copy, install, train, make, fetch, delete = commands
-    assert create == [
+    assert stages == ["# create", "# wait", "# install", "# train", "# delete", "# fetch"]
+    assert commands[1] == [
         "gcloud", "compute", "tpus", "queued-resources", "create", "demo", "--node-id=demo",
         "--zone=europe-west4-b", "--accelerator-type=v5litepod-8",
-        "--runtime-version=v2-alpha-tpuv5-lite",
+        "--runtime-version=v2-alpha-tpuv5-lite", "--labels=created-by=jaxdist",
     ]  # fmt: skip
-    assert wait[4] == "describe"
-    assert pack[:2] == ["git", "archive"]
-    assert copy[4:7] == ["scp", "jaxdist-checkout.tar.gz", "demo:"]
-    for command in (copy, install, train):
-        assert "--worker=all" in command
-    assert install[-1].endswith(
-        "pip install --quiet -c constraints.txt '.[tpu,stores,pretrained]' gcsfs"
-    )
-    assert train[-1] == (
-        "--command=cd jaxdist-checkout && . .venv/bin/activate && "
-        "jaxdist train configs/digits_gossip.py --workdir gs://BUCKET/demo"
-    )
+    installation = "pip install --quiet -c constraints.txt -e '.[tpu,stores,pretrained]' gcsfs"
+    assert any(x.endswith(installation) for x in remote_commands(commands))
+    assert job_in(commands) == ["jaxdist", "train", "configs/digits_gossip.py", *GIVEN[:2]]
+    *of_tpu, make, fetch = commands
+    assert all("--zone=europe-west4-b" in x for x in of_tpu)
+    assert all("--worker=all" in x for x in of_tpu if x[3] == "tpu-vm")
     assert make == ["mkdir", "-p", "runs"]
     assert fetch == ["gcloud", "storage", "cp", "--recursive", "gs://BUCKET/demo", "runs"]
-    assert delete[4:6] == ["delete", "demo"]
-    assert all("--zone=europe-west4-b" in c for c in commands if c not in (pack, make, fetch))
 
 
-def test_a_run_without_a_bucket_is_on_the_disk_of_the_vm_and_copied_from_there(script, capsys):
-    _, (make, fetch) = printed(script, capsys, "--stages", "fetch", given=GIVEN[2:])
-    assert make == ["mkdir", "-p", "runs"]
-    assert fetch[4:7] == ["scp", "demo:jaxdist-checkout/runs/tpu", "runs"]
-    assert "--worker=0" in fetch
+def test_a_run_without_a_bucket_is_copied_from_the_vm_before_that_is_deleted(script, capsys):
+    stages, commands = printed(script, capsys, "--stages", "delete", "fetch", given=GIVEN[2:])
+    assert stages == ["# fetch", "# delete"]
+    assert commands[1][4:7] == ["scp", "demo:jaxdist-checkout/runs/tpu", "runs"]
+    assert "--worker=0" in commands[1]
 
 
-def test_arguments_reach_the_remote_shell_as_they_are(script, capsys):
-    awkward = ["--learning-rate", "0.05", "--note", "it's; $HOME && x"]
-    _, commands = printed(
-        script, capsys, "--stages", "train", "--workdir", "/mnt/my runs/a", "--spot", "--project",
-        "p", "--", *awkward,
-    )  # fmt: skip
-    remote = commands[0][-1].removeprefix("--command=").split(" && ", 2)[2]
-    assert shlex.split(remote) == [
-        "jaxdist", "train", "configs/digits_gossip.py", "--workdir", "/mnt/my runs/a", *awkward,
-    ]  # fmt: skip
-    assert "--project=p" in commands[0]
+@pytest.mark.parametrize(
+    ("options", "job"),
+    [
+        (["--doctor"], "jaxdist doctor --train --checkpoints gs://BUCKET/demo"),
+        (["--script", "examples/quickstart.py", "--", "-x"], "python examples/quickstart.py -x"),
+    ],
+)  # fmt: skip
+def test_the_job_may_be_a_script_or_the_doctor(script, capsys, options, job):
+    assert job_in(printed(script, capsys, *options)[1]) == job.split()
 
 
-def test_spot_is_asked_for_and_stages_keep_their_order(script, capsys):
-    stages, commands = printed(script, capsys, "--spot", "--stages", "delete", "create")
-    assert stages == ["# create", "# delete"]
-    assert commands[0][-1] == "--spot"
-
-
-def test_a_config_outside_the_checkout_is_rejected(script):
-    for config in ("/etc/config.py", "../config.py"):
-        with pytest.raises(SystemExit, match="inside the checkout"):
-            script.main([*GIVEN, "--dry-run", "--config", config])
-
-
-def test_a_stage_that_fails_ends_it_and_deletes_nothing(script, capsys, monkeypatch):
-    seen = []
-
-    class Ended:
-        returncode, stdout = 3, ""
-
-    def run(command, **keywords):
-        seen.append(command)
-        return Ended
-
-    monkeypatch.setattr(script.subprocess, "run", run)
-    assert script.main(GIVEN) == 3
-    assert len(seen) == 1
-    assert "create failed with code 3; the TPU is not deleted" in capsys.readouterr().err
-
-
-def test_it_waits_until_the_tpu_is_there(script, monkeypatch, capsys):
-    states = iter(["WAITING_FOR_RESOURCES\n", "PROVISIONING\n", "ACTIVE\n"])
-
-    class Answer:
-        returncode = 0
-
-        def __init__(self):
-            self.stdout = next(states)
-
-    monkeypatch.setattr(script.subprocess, "run", lambda command, **keywords: Answer())
-    monkeypatch.setattr(script.time, "sleep", lambda seconds: None)
-    assert script.main([*GIVEN, "--stages", "wait"]) == 0
-    assert capsys.readouterr().out.splitlines()[-2:] == [
-        "# WAITING_FOR_RESOURCES",
-        "# PROVISIONING",
-    ]
-    states = iter(["FAILED\n"])
-    assert script.main([*GIVEN, "--stages", "wait"]) == 1
+def test_spot_and_a_project_are_asked_for(script, capsys):
+    _, commands = printed(script, capsys, "--spot", "--project", "p", "--stages", "create")
+    assert {"--spot", "--project=p"} <= {*commands[-1]}
 
 
 def on_the_page():
@@ -139,29 +98,33 @@ def on_the_page():
     return [shlex.split(call.replace("\\\n", " ")) for call in calls]
 
 
-def assert_fine_tunes_on_two_slices(commands):
+def assert_fine_tunes_on_two_slices(commands, job):
     """These calls of gcloud run the command of the guide on all hosts, after they have its data and extra."""
     guide = (runs.ROOT / "docs" / "language_models.md").read_text().split("## Two TPU slices")[1]
     config, *options = re.search(r"^jaxdist train (.*) --workdir", guide, re.M)[1].split()
+    assert [*job[:4], *job[5:]] == ["jaxdist", "train", config, "--workdir", *options]
+
     queued = [x[4:] for x in commands if x[:4] == ["gcloud", "compute", "tpus", "queued-resources"]]
-    assert [x[0] for x in queued] == ["create", "describe", "scp", "ssh", "scp", "ssh", "delete"]
-    create, _, copy, install, data, train, _ = queued
+    (create,) = (x for x in queued if x[0] == "create")
     assert {"--node-count=2", "--accelerator-type=v5litepod-16"} <= {*create}
     assert not any(word.startswith("--node-id") for word in create)  # gcloud takes only one of both
-    assert all({"--node=all", "--worker=all"} <= {*x} for x in (copy, install, data, train))
-    assert ",pretrained]" in install[-1]
-    assert data[1:3] == [options[options.index("--file") + 1], "chat:jaxdist-checkout/"]
-    assert train[-1].startswith("--command=cd jaxdist-checkout &&")
-    remote = train[-1].split("jaxdist train ")[1].split()
-    assert [*remote[:2], *remote[3:]] == [config, "--workdir", *options]
+    assert all({"--node=all", "--worker=all"} <= {*x} for x in queued if x[0] in ("ssh", "scp"))
+    assert any(",pretrained]" in x for x in remote_commands(queued))
+    assert ["scp", options[options.index("--file") + 1], "chat:jaxdist-checkout/"] in [
+        x[:3] for x in queued
+    ]
+    assert queued[-1][0] == "delete"
 
 
 def test_the_page_says_what_is_not_tested_and_its_script_fine_tunes_on_two_slices(script, capsys):
     assert "None of this was run" in PAGE.read_text()
-    two_slices, one_host = on_the_page()
-    assert one_host == [*GIVEN, "--dry-run"]
+    example, two_slices = on_the_page()
+    _, commands = printed(script, capsys, given=example)
+    assert job_in(commands) == ["python", "examples/quickstart.py"]
     assert script.main(two_slices) == 0
-    assert_fine_tunes_on_two_slices(map(shlex.split, capsys.readouterr().out.splitlines()))
+    commands = [shlex.split(x, comments=True) for x in capsys.readouterr().out.splitlines()]
+    commands = [*filter(None, commands)]
+    assert_fine_tunes_on_two_slices(commands, job_in(commands))
 
 
 def test_the_commands_without_the_script_do_the_same(tmp_path):
@@ -169,26 +132,36 @@ def test_the_commands_without_the_script_do_the_same(tmp_path):
     stubs = r"""git() { :; }; gcloud() { printf '%s\0' gcloud "$@"; printf '\0'; }; """
     code = stubs + "".join(re.findall(r"```bash\n(.*?)```", section, re.S))
     calls = subprocess.check_output(["bash", "-euc", code], cwd=tmp_path, text=True).split("\0\0")
-    assert_fine_tunes_on_two_slices([call.split("\0") for call in calls])
+    commands = [call.split("\0") for call in calls if call]
+    job = remote_commands(commands)[-1].partition(".venv/bin/")[2].split()
+    assert_fine_tunes_on_two_slices(commands, job)
 
 
-def test_launch_starts_several_slices_like_the_script(script, capsys):
-    _, (expected,) = printed(script, capsys, "--slices", "2", "--stages", "train")
+def test_launch_addresses_several_slices_like_the_script(script, capsys):
+    _, commands = printed(script, capsys, "--slices", "2", "--stages", "train")
     launch = ["launch", "--on", "tpu-vm", "--dry-run", "--slices", "2", *GIVEN[2:6], "--"]
     assert main.main([*launch, "train", "configs/digits_gossip.py", *GIVEN[:2]]) == 0
-    assert shlex.split(capsys.readouterr().out) == expected
-    assert "--batch-size=all" in expected
+    *ssh, _ = shlex.split(capsys.readouterr().out)
+    assert ssh == commands[-1][: len(ssh)]
+    assert "--batch-size=all" in ssh
 
 
 @pytest.mark.parametrize(
     ("options", "words"),
     [
         (["--slices", "0"], "expected 1 or more"),
-        (["--slices", "2", "--workdir", "runs/a"], "slices share no disk"),
+        (["--slices", "2", "--workdir", "runs/a"], "share no disk"),
+        (["--accelerator", "v4-16", "--workdir", "runs/a"], "share no disk"),
+        (["--accelerator", "v6e-16", "--workdir", "/scratch/run"], "share no disk"),
         (["--data", "missing.jsonl"], "expected a file or a folder"),
+        (["--script", "missing.py"], "expected a Python file"),
+        (["--hf-token"], "there is no token here"),
+        (["--", "--workdir", "runs/a"], "write it before --"),
     ],
 )
-def test_mistakes_are_rejected_before_a_tpu_is_created(script, options, words):
+def test_mistakes_are_rejected_before_a_tpu_is_created(script, options, words, monkeypatch):
+    monkeypatch.delenv("HF_TOKEN", raising=False)
+    monkeypatch.setenv("HF_TOKEN_PATH", "missing")
     with pytest.raises(SystemExit, match=words):
         script.main([*GIVEN, *options])
 

@@ -56,6 +56,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "AWS_ENDPOINT_URL": "The server for `s3://` folders, if it is not Amazon's. `s3fs` reads it, along "
         "with the usual variables for credentials.",
         "HF_HUB_CACHE": "The folder into which pretrained models are downloaded.",
+        "HF_TOKEN": "Your token of Hugging Face, for gated models. `examples/tpu_vm.py --hf-token` passes it "
+        "to the hosts.",
         "WANDB_MODE": "`offline` makes `jd.writers.wandb` write to `wandb/` in the run folder.",
         "MLFLOW_TRACKING_URI": "The server of `jd.writers.mlflow`, unless you pass `tracking_uri`.",
         "COLUMNS": "The width of the terminal, for `--help`.",

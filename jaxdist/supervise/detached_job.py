@@ -1,0 +1,213 @@
+"""Runs a command on a host so that it outlives the ssh connection that has started it.
+
+`examples/tpu_vm.py` copies this file to each host, and calls it before anything is installed there. So it
+needs only the standard library of Python 3.8. Every action may be repeated, because gcloud repeats a command
+when its connection fails. The answers are lines of JSON, since those of all hosts arrive on one stream.
+
+A job has a folder in ~/jaxdist-jobs, with these files:
+
+    job.json     its id, its command, the version of its files, and the time of its start
+    lock         locked while the job runs
+    pid          the process group of the command
+    output.log   the output and the errors of the command
+    outputs/     hard links to the files that this job and earlier ones have written
+    exit_code    written last
+    stopped      exists if `stop` has signaled the command
+    closed       exists once the user has seen how the job ended
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+JOBS = Path.home() / "jaxdist-jobs"
+CURRENT = JOBS / "current"  # a link to the folder of the newest job
+CHECKOUT = Path.home() / "jaxdist-checkout"
+TOKEN = Path.home() / "jaxdist-hf-token"
+NOT_OUTPUTS = {".venv", ".uv", "__pycache__"}
+POLL_SECONDS = 0.2
+SAVE_SECONDS = 300  # How long a job may take to save its state after SIGTERM.
+
+
+def send(**fields: Any) -> None:
+    """Prints a record with the name of this host."""
+    print(json.dumps({"jaxdist_host": socket.gethostname(), **fields}), flush=True)
+
+
+def is_running(job: Path) -> bool:
+    """Whether a job holds its lock, which also a crash and a reboot release."""
+    if not (job / "lock").exists():
+        return False
+    with (job / "lock").open() as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def send_status(job: Path) -> None:
+    """Says whether a job runs or how it has ended. Its exit code is None if the host has lost it."""
+    if not (job / "job.json").exists():
+        send(job=None)
+        return
+
+    status = json.loads((job / "job.json").read_text())
+    status["is_running"] = is_running(job)
+    status["exit_code"] = None
+    if (job / "exit_code").exists():
+        status["exit_code"] = int((job / "exit_code").read_text())
+    status["has_outputs"] = (job / "outputs").exists()
+    status["is_stopped"] = (job / "stopped").exists()
+    status["is_closed"] = (job / "closed").exists()
+    send(job=status)
+
+
+def start(job_id: str, version: str, command: list[str]) -> None:
+    """Starts a job in the background, unless one with this id has been started before."""
+    job = JOBS / job_id
+    JOBS.mkdir(exist_ok=True)
+    with (JOBS / "starting").open("w") as starting:
+        fcntl.flock(starting, fcntl.LOCK_EX)
+        if (job / "job.json").exists():
+            return
+        if is_running(CURRENT):
+            sys.exit(f"another command is running on {socket.gethostname()}")
+
+        job.mkdir(exist_ok=True)
+        description = {"id": job_id, "version": version, "command": command, "start": time.time()}
+        with (job / "lock").open("w") as lock, (job / "output.log").open("w") as log:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            write_atomically(job / "job.json", json.dumps(description))
+            previous = str(CURRENT.resolve())
+            (JOBS / "next").unlink(missing_ok=True)
+            (JOBS / "next").symlink_to(job_id)
+            (JOBS / "next").replace(CURRENT)
+            subprocess.Popen(
+                [sys.executable, os.path.abspath(__file__), "supervise", job_id, previous],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                pass_fds=[lock.fileno()],
+                start_new_session=True,
+            )
+
+
+def supervise(job: Path, previous_job: Path) -> None:
+    """Runs the command of a job in the environment of the checkout, and records how it has ended."""
+    description = json.loads((job / "job.json").read_text())
+    environment = dict(os.environ, PYTHONUNBUFFERED="1", VIRTUAL_ENV=str(CHECKOUT / ".venv"))
+    environment["PATH"] = f"{CHECKOUT / '.venv' / 'bin'}:{environment['PATH']}"
+    environment["PYTHONPATH"] = str(CHECKOUT)  # The user's packages arrive there as data.
+    if TOKEN.exists():
+        environment["HF_TOKEN"] = TOKEN.read_text().strip()
+        TOKEN.unlink()
+
+    if (CHECKOUT / ".venv" / "bin").is_dir():
+        process = subprocess.Popen(
+            description["command"], cwd=CHECKOUT, env=environment, start_new_session=True
+        )
+        write_atomically(job / "pid", str(process.pid))
+        code = process.wait()
+        link_outputs(job, previous_job, since=description["start"])
+    else:
+        print("jaxdist is not installed on this host: add the stage install", flush=True)
+        code = 127
+    # A shell also reports signal n as 128 + n.
+    write_atomically(job / "exit_code", str(code if code >= 0 else 128 - code))
+
+
+def link_outputs(job: Path, previous_job: Path, *, since: float) -> None:
+    """Links the new files of the checkout into `outputs`, with those of a job that this one has resumed."""
+    for file in list_files(CHECKOUT):
+        name = file.relative_to(CHECKOUT)
+        if file.stat().st_mtime >= since or (previous_job / "outputs" / name).exists():
+            link = job / "outputs" / name
+            link.parent.mkdir(parents=True, exist_ok=True)
+            os.link(file, link)
+
+
+def list_files(root: Path) -> Iterator[Path]:
+    """Yields the regular files below a folder, without the environment and caches of Python."""
+    for folder, subfolders, names in os.walk(root):
+        subfolders[:] = [name for name in subfolders if name not in NOT_OUTPUTS]
+        files = [Path(folder, name) for name in names]
+        yield from (file for file in files if file.is_file() and not file.is_symlink())
+
+
+def follow(job: Path) -> None:
+    """Sends each line of a job's output with its number until the job ends, and then its status."""
+    with (job / "output.log").open(encoding="utf-8", errors="replace") as log:
+        number = 0
+        line = ""
+        while True:
+            was_running = is_running(job)
+            line += log.readline()
+            if line.endswith("\n") or (line and not was_running):
+                send(number=number, text=line.rstrip("\n"))
+                number += 1
+                line = ""
+            elif was_running:
+                time.sleep(POLL_SECONDS)
+            else:
+                break
+    send_status(job)
+
+
+def stop(job: Path, *, after_seconds: float) -> None:
+    """Unless a job ends by itself in some time, asks it to save and stop, and at last kills it."""
+    for seconds, signal_number in (after_seconds, signal.SIGTERM), (SAVE_SECONDS, signal.SIGKILL):
+        deadline = time.monotonic() + seconds
+        while is_running(job) and (time.monotonic() < deadline or not (job / "pid").exists()):
+            time.sleep(POLL_SECONDS)
+        if not is_running(job):
+            return
+        # A second SIGTERM, from a repeated command, would end a run before it has saved.
+        if signal_number == signal.SIGTERM and (job / "stopped").exists():
+            continue
+        (job / "stopped").touch()
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(int((job / "pid").read_text()), signal_number)
+
+
+def write_atomically(file: Path, text: str) -> None:
+    """Writes a file that no reader sees half written."""
+    unfinished = file.with_suffix(".tmp")
+    unfinished.write_text(text)
+    unfinished.replace(file)
+
+
+def main(action: str, *arguments: str) -> None:
+    """Carries out `status`, `start ID VERSION COMMAND...`, `follow ID`, `stop SECONDS` or `close ID`."""
+    if action == "status":
+        send_status(CURRENT)
+    elif action == "start":
+        job_id, version, *command = arguments
+        start(job_id, version, command)
+        send_status(JOBS / job_id)
+    elif action == "supervise":
+        supervise(JOBS / arguments[0], Path(arguments[1]))
+    elif action == "follow":
+        follow(JOBS / arguments[0])
+    elif action == "stop":
+        stop(CURRENT, after_seconds=float(arguments[0]))
+    elif action == "close":
+        with contextlib.suppress(FileNotFoundError):  # The job has never reached this host.
+            (JOBS / arguments[0] / "closed").touch()
+    else:
+        sys.exit(f"{action}: expected status, start, follow, stop or close")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
