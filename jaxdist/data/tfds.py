@@ -4,12 +4,14 @@ The files may be TFRecord, ArrayRecord or Parquet, on a disk or in object storag
 indices, downloads and decoded arrays go into `~/.cache/jaxdist/tfds`.
 """
 
+import fnmatch
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxdist import result_warnings
+from jaxdist import limits, result_warnings
 from jaxdist.data.tfds_reading import arrays, split_checks
 from jaxdist.data.tfds_reading.folder import Folder
 from jaxdist.data_versions import keeps_fault
@@ -131,15 +133,23 @@ def warn_of_overlap(
 
 
 def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
-    """The folder of a prepared data set; the newest version unless the name has one.
+    """The folder of a prepared data set; the default config and the newest version unless the name has them.
 
     Raises:
       Refused: the data set is not prepared. The message shows the command that prepares it.
     """
     folder, version = _parse(name)
     root = directory(data_dir)
+    if paths.exists(root / INFO):
+        raise Refused(
+            f"{root} is the folder of one version of a data set: expected the folder of all data sets, which "
+            f"has {folder.partition('/')[0]} in it"
+        )
+    if not _versions(root / folder):
+        folder += _find_default_config(root / folder)
+
     versions = sorted(_versions(root / folder), key=lambda p: [int(n) for n in p.name.split(".")])
-    versions = [p for p in versions if version in ("", p.name)]
+    versions = [p for p in versions if fnmatch.fnmatchcase(p.name, version or "*")]
     if not versions:
         configs = [p.name for p in _folders(root / folder) if _versions(p)]
         if configs and not version:
@@ -157,6 +167,15 @@ def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
             "set TFDS_DATA_DIR to the folder that has it"
         )
     return versions[-1]
+
+
+def _find_default_config(folder: Path) -> str:
+    """The suffix "/CONFIG" that TFDS gives a name without a config; empty if that one is not prepared."""
+    file = folder / ".config" / "metadata.json"
+    if not paths.exists(file):
+        return ""
+    config = limits.parsed_json(paths.read(file), file).get("default_config_name")
+    return f"/{config}" if config and _versions(folder / config) else ""
 
 
 def directory(data_dir: str | os.PathLike[str] | None = None) -> Path:
@@ -193,6 +212,11 @@ def _parse(name: str) -> tuple[str, str]:
         or not all(p.isidentifier() for p in parts[:1])
     ):
         raise Refused(f"{name!r} is not a data set: write {PREFIX}mnist or {PREFIX}mnist:3.0.1")
+    if not re.fullmatch(r"[\d.*]*", version):
+        raise Refused(
+            f"{name!r} has {version!r} in place of a version such as 3.0.1 or 3.*.*; a split is not part of "
+            "the name"
+        )
     if any(part in ("", ".", "..") for part in parts):
         raise Refused(f"{name!r} has no valid config: write {PREFIX}emnist/balanced")
     return folder, version

@@ -125,7 +125,7 @@ def accuracy(
       logits: `logits(params, batch)` -> `[examples, classes]`.
       examples: a dict or tuple of arrays, or a loader, see `mean`.
       label: the key in `examples` of the integer labels, or their position: 1 for `(inputs, labels)`.
-        Negative labels, which mark hidden ones, get a warning; arrays with no others are rejected.
+        Negative labels, which mark hidden ones, get a warning; examples with no others are rejected.
       top: if at least 2, there is another metric. For 5 it is `top_5_accuracy`: how often the label is among
         the 5 classes with the largest logits.
       weight: see `mean`.
@@ -141,14 +141,17 @@ def accuracy(
       0.667
     """
 
+    label_range = evaluation_labels.LabelRange()
     if _are_arrays(examples):
         evaluation_labels.check_class_labels(examples, label=label, weight=weight)
+        label_range.add_labels(examples, label=label, weight=weight)
     elif evaluation_loader.is_loader(examples):
         examples = functools.partial(
             evaluation_labels.watch_class_labels,
             batched(examples, batch_size),
             label=label,
             weight=weight,
+            label_range=label_range,
         )
 
     def correct(params: Params, batch: PyTree) -> dict[str, jax.Array]:
@@ -158,9 +161,11 @@ def accuracy(
             returned = getattr(scores, "shape", None)
             raise Refused(
                 "the function given to evaluation.accuracy returned "
-                f"{type(scores).__name__ if returned is None else returned}: expected logits [examples, "
-                "classes]; for other metrics write jd.tasks.evaluation.mean(function, examples)"
+                f"{type(scores).__name__ if returned is None else returned} for labels of the shape "
+                f"{batch[label].shape}: expected logits [examples, classes] and labels [examples]; for other "
+                "metrics write jd.tasks.evaluation.mean(function, examples)"
             )
+        label_range.set_classes(scores.shape[-1])
         is_valid = ~jnp.isnan(scores).any(-1)  # `argmax` would take a NaN for the answer
         hits = {"accuracy": is_valid & (jnp.argmax(scores, -1) == batch[label])}
         if top == 1:

@@ -1,6 +1,7 @@
 """Checks the labels of an evaluation on the host, in arrays or in the batches of a loader."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 
 import numpy as np
 
@@ -10,6 +11,10 @@ from jaxdist.type_aliases import PyTree
 
 Key = str | int
 Batches = Callable[[], Iterable[PyTree]]
+ALL_ARE_HIDDEN = (
+    "all labels of evaluation.accuracy are negative, as hidden labels are: expected classes from 0; use "
+    "examples with labels, such as a validation split"
+)
 SOME_ARE_HIDDEN = (
     "examples of evaluation.accuracy have negative labels, as hidden labels are, and count as wrong; leave "
     "them out, or give them the weight 0"
@@ -46,20 +51,58 @@ def check_class_labels(examples: PyTree, *, label: Key, weight: Key | None) -> N
     if not is_hidden.any():
         return
     if is_hidden.all():
-        raise Refused(
-            "all labels of evaluation.accuracy are negative, as hidden labels are: expected classes from 0; "
-            "use examples with labels, such as a validation split"
-        )
+        raise Refused(ALL_ARE_HIDDEN)
     result_warnings.warn(SOME_ARE_HIDDEN, stacklevel=3)
 
 
-def watch_class_labels(batches: Batches, *, label: Key, weight: Key | None) -> Iterator[PyTree]:
-    """Yields the batches, and warns at the first one with a hidden label."""
+class LabelRange:
+    """Warns of labels that have no logit. The host sees the labels, and only a trace sees the classes."""
+
+    def __init__(self) -> None:
+        self._largest_label = 0
+        self._classes: int | None = None
+        self._has_warned = False
+
+    def add_labels(self, examples: PyTree, *, label: Key, weight: Key | None) -> None:
+        """Notes the labels of some examples."""
+        labels = _find_counted_labels(examples, label=label, weight=weight)
+        self._largest_label = max(
+            self._largest_label, int(labels[np.isfinite(labels)].max(initial=0))
+        )
+        self._check()
+
+    def set_classes(self, classes: int) -> None:
+        """Notes the number of logits of an example."""
+        self._classes = classes
+        self._check()
+
+    def _check(self) -> None:
+        if self._has_warned or self._classes is None or self._largest_label < self._classes:
+            return
+        self._has_warned = True
+        result_warnings.warn(
+            f"evaluation.accuracy has the label {self._largest_label} and only {self._classes} logits, so "
+            "such examples count as wrong; number the classes from 0"
+        )
+
+
+def watch_class_labels(
+    batches: Batches, *, label: Key, weight: Key | None, label_range: LabelRange
+) -> Iterator[PyTree]:
+    """Yields the batches, and warns at the first one with a hidden label.
+
+    Raises:
+      Refused: all labels are hidden. A first batch without any label is held back until that is known.
+    """
+    find_hidden = partial(_find_hidden_labels, label=label, weight=weight)
     has_warned = False
-    for batch in batches():
-        if not has_warned and _find_hidden_labels(batch, label=label, weight=weight).any():
+    for number, batch in enumerate(batches()):
+        if not has_warned and find_hidden(batch).any():
+            if number == 0 and all(find_hidden(other).all() for other in batches()):
+                raise Refused(ALL_ARE_HIDDEN)
             result_warnings.warn(SOME_ARE_HIDDEN)
             has_warned = True
+        label_range.add_labels(batch, label=label, weight=weight)
         yield batch
 
 
@@ -75,12 +118,17 @@ def check_binary_labels(examples: PyTree, *, label: Key, mask: Key | None) -> No
 
 def _find_hidden_labels(examples: PyTree, *, label: Key, weight: Key | None) -> np.ndarray:
     """Tells for each example that counts whether its label is negative."""
+    return _find_counted_labels(examples, label=label, weight=weight) < 0
+
+
+def _find_counted_labels(examples: PyTree, *, label: Key, weight: Key | None) -> np.ndarray:
+    """The labels of the examples that count; empty unless they are numbers that this process holds."""
     check_keys("accuracy", examples, label, weight)
     if not getattr(examples[label], "is_fully_addressable", True):
-        return np.zeros(0, bool)
+        return np.zeros(0, int)
     labels = np.asarray(examples[label])
     if labels.dtype.kind not in "if":
-        return np.zeros(0, bool)
+        return np.zeros(0, int)
     if weight is not None and np.shape(examples[weight]) == labels.shape:
         labels = labels[np.asarray(examples[weight]) != 0]
-    return labels < 0
+    return labels

@@ -1,5 +1,6 @@
 """Streams over Grain, PyTorch loaders and iterables: a run that goes on sees what it would have seen."""
 
+import collections
 import copy
 import shutil
 from types import SimpleNamespace
@@ -316,3 +317,17 @@ def test_a_distributed_sampler_inside_a_batch_sampler_shuffles_each_epoch():
     for epoch, order in enumerate(orders):
         sampler.set_epoch(epoch)
         assert order == list(sampler)
+
+
+def test_a_batch_may_be_any_mapping():
+    """The collators of transformers return a UserDict, which is no pytree."""
+    batch = collections.UserDict(tokens=np.arange(4), more=collections.UserDict(mask=np.ones(4)))
+    read = jd.data.from_iterable([batch], workers=2).batch(0)
+    assert (read["tokens"].tolist(), read["more"]["mask"].shape) == ([[0, 1], [2, 3]], (2, 2))
+
+
+def test_batches_that_are_padded_to_their_longest_row_are_told_to_take_a_fixed_length():
+    stream = jd.data.from_iterable([np.ones((4, 3)), np.ones((4, 5))], workers=2)
+    stream.batch(0)
+    with pytest.raises(jd.Refused, match="once; pad every batch to one fixed length"):
+        stream.batch(1)

@@ -66,3 +66,21 @@ def test_hidden_labels_are_noticed_unless_they_have_no_weight():
     with pytest.warns(jd.ResultWarning, match="negative labels"):
         list(evaluation.accuracy(get_scores, make_loader(labels), label=1).batches())
     evaluation.accuracy(get_scores, (SCORES, labels, labels >= 0), label=1, weight=2)
+
+
+def test_a_loader_is_rejected_only_if_none_of_its_batches_has_a_label():
+    with pytest.raises(jd.Refused, match="all labels .* are negative"):
+        next(evaluation.accuracy(get_scores, make_loader(np.full(23, -1)), label=1).batches())
+    only_last = np.append(np.full(22, -1), 0)
+    with pytest.warns(jd.ResultWarning, match="negative labels"):
+        next(evaluation.accuracy(get_scores, make_loader(only_last), label=1).batches())
+
+
+@pytest.mark.parametrize("is_loader", [False, True])
+def test_a_label_without_a_logit_gets_a_warning(is_loader):
+    labels = np.append(LABELS[:-1], SCORES.shape[1])
+    accuracy = evaluation.accuracy(
+        get_scores, make_loader(labels) if is_loader else (SCORES, labels), label=1
+    )
+    with pytest.warns(jd.ResultWarning, match=f"the label {SCORES.shape[1]} and only"):
+        [accuracy.measure(None, batch, None) for batch in accuracy.batches()]

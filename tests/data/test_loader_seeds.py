@@ -88,14 +88,24 @@ def test_one_rank_of_a_distributed_sampler_gets_a_warning(torch):
         read_steps(torch.utils.data.DataLoader(range(8), 4, sampler=sampler), [0])
 
 
-def test_whole_batches_under_a_global_seed_keep_the_order_of_pytorch(torch):
-    loader = torch.utils.data.DataLoader(range(10), 4, shuffle=True, drop_last=True)
-    torch.manual_seed(0)
-    expected = np.ravel(list(loader)).tolist()
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1, "persistent_workers": True}])
+@pytest.mark.filterwarnings(r"ignore:.*\bfork\(\)")
+def test_whole_batches_under_a_global_seed_keep_the_order_of_pytorch_and_resume(torch, options):
+    def make_loader():
+        torch.manual_seed(0)
+        return torch.utils.data.DataLoader(range(10), 4, shuffle=True, drop_last=True, **options)
+
+    loader = make_loader()
+    expected = np.ravel([*loader, *loader, *loader]).tolist()
+    assert read_steps(make_loader(), range(6)) == expected
+    assert read_steps(make_loader(), [0, 5, 3]) == expected[:4] + expected[20:] + expected[12:16]
+
+
+def test_several_loaders_that_share_the_global_generator_say_that_they_cannot_resume(torch):
+    loader = torch.utils.data.DataLoader(range(8), 4, shuffle=True)
     torch.manual_seed(0)
     with pytest.warns(jd.ResultWarning, match=r"cannot resume.*shuffle=True, generator=torch"):
-        stream = jd.data.from_torch(loader, workers=2)
-    assert np.ravel([stream.batch(0), stream.batch(1)]).tolist() == expected
+        assert jd.data.from_torch([loader, loader]).not_resumable
 
 
 def test_only_an_unsharded_iterable_data_set_gets_a_warning(torch):

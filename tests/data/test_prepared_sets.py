@@ -269,3 +269,17 @@ def test_importing_jaxdist_imports_no_tfds():
     code = "import sys, jaxdist; jaxdist.data.tfds; print('tensorflow_datasets' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "False\n"
+
+
+def test_a_name_finds_the_default_config_and_a_version_with_wildcards(tmp_path):
+    for folder in ("plain/1.0.0", "plain/1.2.0", "plain/2.0.0", "bytes/1.0.0", ".config"):
+        (tmp_path / "reviews" / folder).mkdir(parents=True)
+        (tmp_path / "reviews" / folder / "dataset_info.json").touch()
+    (tmp_path / "reviews/.config/metadata.json").write_text('{"default_config_name": "plain"}')
+    newest = data.tfds.find("tfds:reviews", data_dir=tmp_path)
+    assert newest == tmp_path / "reviews/plain/2.0.0"
+    assert data.tfds.find("tfds:reviews:1.*.*", data_dir=tmp_path) == newest.with_name("1.2.0")
+    with pytest.raises(ValueError, match="a split is not part of the name"):
+        data.tfds.find("tfds:reviews:train[:90%]", data_dir=tmp_path)
+    with pytest.raises(ValueError, match="expected the folder of all data sets"):
+        data.tfds.find("tfds:reviews", data_dir=newest)

@@ -106,3 +106,11 @@ def test_prepared_texts_with_hidden_test_labels_are_tested_on_the_validation_spl
     assert texts.texts == ["train", "validation"]
     assert texts.test.tolist() == [False, True]
     assert "'validation' is the test set" in texts.read[0]
+
+
+def test_a_table_of_rated_texts_whose_labels_are_hidden_is_named(tmp_path):
+    for name, labels in {"train": [0, 1] * 10, "unsupervised": [-1] * 20}.items():
+        rows = [f"{name} review {number},{label}" for number, label in enumerate(labels)]
+        (tmp_path / f"{name}.csv").write_text("\n".join(["text,label", *rows]))
+    with pytest.warns(jd.ResultWarning, match="label is -1 in all rows of .*unsupervised.csv"):
+        rated_texts.table(tmp_path, text="text", rating="label")

@@ -1,5 +1,6 @@
 """A new run checks the data of its evaluations before anything is compiled."""
 
+import dataclasses
 from functools import partial
 
 import numpy as np
@@ -100,3 +101,30 @@ def test_loaders_that_share_examples_of_a_data_set_get_a_warning():
     for test_set, shared in ((data.Subset(dataset, range(25, 40)), 5), (dataset, 30)):
         with pytest.warns(jd.ResultWarning, match=f"at least {shared} examples of the evaluation"):
             start(test_set)
+
+
+@pytest.mark.interop
+@pytest.mark.medium
+def test_equal_rows_in_two_sets_of_tensors_get_a_warning():
+    torch = pytest.importorskip("torch")
+    rows = torch.arange(80.0).reshape(40, 2)
+
+    def make_loader(rows):
+        labels = torch.zeros(len(rows), dtype=torch.int32)
+        return torch.utils.data.DataLoader(torch.utils.data.TensorDataset(rows.clone(), labels), 4)
+
+    def start(test_rows):
+        experiment = make_experiment(make_examples())
+        test = jd.tasks.evaluation.accuracy(lambda _, x: x[0], make_loader(test_rows), label=1)
+        task = jd.tasks.Task(
+            init=experiment.task.init,
+            loss_fn=lambda w, batch, key: ((w * batch[0]).mean(), {}),
+            stream=jd.data.from_torch(make_loader(rows[:28]), workers=2),
+            evaluations={"test": test},
+        )
+        checked = check_start(task, trainer_of(dataclasses.replace(experiment, task=task)), seed=0)
+        check_evaluation_data(task, checked, is_private=False)
+
+    start(rows[28:])
+    with pytest.warns(jd.ResultWarning, match="at least 8 examples of the evaluation"):
+        start(rows[20:])

@@ -1,4 +1,4 @@
-"""Counts the examples that PyTorch DataLoaders share, by their indices and without loading any."""
+"""Counts the examples that PyTorch DataLoaders share, by their indices or tensors and without loading any."""
 
 import sys
 from collections.abc import Sequence
@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist.data.adapters.loader_processes import is_data_loader
+from jaxdist.data.adapters.source_stream import arrays
 
 COMPARED_INDICES = 10_000_000
 
@@ -28,6 +29,16 @@ def count_shared_examples(training_loaders: Sequence[Any], test_loader: Any) -> 
         if dataset is test_dataset:
             is_trained |= np.isin(test_indices, indices)
     return int(is_trained.sum())
+
+
+def find_tensors(loader: Any) -> tuple[list[np.ndarray], np.ndarray] | None:
+    """The arrays of a loader's `TensorDataset`, and the rows that it draws; None for another data set."""
+    if not is_data_loader(loader):
+        return None
+    dataset, indices = _resolve_subsets(loader)
+    if type(dataset) is not sys.modules["torch.utils.data"].TensorDataset or not len(indices):
+        return None
+    return arrays(list(dataset.tensors), step=0, name="a TensorDataset"), indices
 
 
 def _resolve_subsets(loader: Any) -> tuple[Any, np.ndarray]:

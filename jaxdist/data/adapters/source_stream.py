@@ -184,11 +184,16 @@ class SourceStream:
             changed = [leaf for leaf in {**first, **shapes} if first.get(leaf) != shapes.get(leaf)]
             leaf = changed[0]
             source = "" if len(self.reads) == 1 else f" from the source of worker {worker}"
+            fix = f"{self._suggest_whole_batches(worker)}, and pad sequences of different lengths"
+            if _differ_only_in_length(first.get(leaf), shapes.get(leaf)):
+                fix = (
+                    "pad every batch to one fixed length, and not to its longest row; with transformers, "
+                    'write padding="max_length"'
+                )
             raise Refused(
                 f"{self.name}: {leaf} of step {step}{source} is {shapes.get(leaf, 'missing')}, and in step "
                 f"{first_step} it is {first.get(leaf, 'missing')}: expected the same shape and dtype in all "
-                f"steps, because the step is compiled once; {self._suggest_whole_batches(worker)}, and pad "
-                "sequences of different lengths"
+                f"steps, because the step is compiled once; {fix}"
             )
 
     def _suggest_whole_batches(self, source: int) -> str:
@@ -247,6 +252,7 @@ def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:
     Raises:
       Refused: the batch is empty, or a leaf is not a numeric array.
     """
+    batch = _with_dicts(batch)
     if not jax.tree.leaves(batch):
         raise Refused(
             f"{name}: the batch of step {step} is {batch!r}: expected a pytree of arrays; where a filter "
@@ -264,6 +270,19 @@ def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:
         return made
 
     return jax.tree_util.tree_map_with_path(array, batch)
+
+
+def _differ_only_in_length(first: Any, second: Any) -> bool:
+    """Whether two pairs of a shape and a dtype, or None for a missing leaf, have the same rows and dtype."""
+    if first is None or second is None:
+        return False
+    (first_shape, first_dtype), (second_shape, second_dtype) = first, second
+    return first_shape[0] == second_shape[0] and first_dtype == second_dtype
+
+
+def _with_dicts(batch: Any) -> PyTree:
+    """Converts the mappings that are no pytrees, such as the `BatchEncoding` of transformers, to dicts."""
+    return jax.tree.map(lambda x: _with_dicts(dict(x)) if isinstance(x, Mapping) else x, batch)
 
 
 def _numpy(leaf: Any) -> np.ndarray | None:

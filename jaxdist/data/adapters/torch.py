@@ -40,7 +40,8 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
 
     A random sampler of PyTorch without a generator, as with `shuffle=True` alone, takes the seed of the
     loader's generator, or else that of `torch.manual_seed` (if it is below 2**32), or else 0. But if
-    `torch.manual_seed` is set and all batches are whole, the loader keeps PyTorch's order, and cannot resume.
+    `torch.manual_seed` is set and all batches are whole, the loader keeps PyTorch's order. It then resumes by
+    reading all earlier batches again, and a list of several such loaders cannot resume.
 
     A loader whose own sampler shuffles without a seed, or whose data set is an IterableDataset, cannot be
     positioned. It is iterated over, epoch by epoch, and resuming at a later step than 0 raises an error
@@ -77,12 +78,12 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
       [[4, 5], [0, 1]]
     """
     given, parts = sources(loader, workers, name=NAME)
-    reads = [_read(each, source) for source, each in enumerate(given)]
+    reads = [_read(each, source, is_only=len(given) == 1) for source, each in enumerate(given)]
     loader_checks.warn_of_missing_ranks(given)
     return SourceStream(reads, parts=parts, name=NAME, loaders=given)
 
 
-def _read(loader: Any, source: int) -> Read:
+def _read(loader: Any, source: int, *, is_only: bool) -> Read:
     """The function step -> batch for the loader with the number `source`."""
     missing = [x for x in ("dataset", "sampler", "collate_fn") if not hasattr(loader, x)]
     batch_size = getattr(loader, "batch_size", None)
@@ -98,6 +99,8 @@ def _read(loader: Any, source: int) -> Read:
     draws = getattr(sampler, "sampler", sampler)  # a batch sampler wraps the sampler that draws
     needs_seed = _lacks_generator(loader, draws)
     if needs_seed and _is_repeatable_in_order(loader):
+        if is_only:
+            return _read_with_global_generator(loader)
         loader_checks.warn_of_global_seed(draws)
     elif needs_seed and not keeps_fault(f"{NAME} shuffles without a seed"):
         # Loaders of different workers may have the same data set, and must not draw alike.
@@ -166,6 +169,23 @@ def _read_in_order(loader: Any, refusal: str) -> Reader:
 
     open_epochs = partial(epochs, open_epoch, name=NAME)
     return Reader(open_epochs, name=NAME, refusal=refusal)
+
+
+def _read_with_global_generator(loader: Any) -> Reader:
+    """Iterates over a loader that draws from PyTorch's global generator, which it rewinds to start again."""
+    torch = sys.modules["torch"]
+    first_states = []
+
+    def open_epochs() -> Iterator[Any]:
+        if first_states:
+            torch.set_rng_state(first_states[0])
+        else:
+            first_states.append(torch.get_rng_state())
+        # Persistent processes draw a seed only when they start, so each pass needs new ones.
+        duplicate = loader_processes.copy_loader(loader)
+        return epochs(lambda epoch: loader_processes.iterate(duplicate), name=NAME)
+
+    return Reader(open_epochs, name=NAME)
 
 
 def _find_seed(loader: Any, draws: Any) -> int:

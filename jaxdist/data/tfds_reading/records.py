@@ -91,7 +91,8 @@ def _open_shard(file: Path, instruction: Any, cache: Path, *, file_format: str) 
     if len(spans) != instruction.examples_in_shard:
         raise Refused(
             f"{file} has {len(spans):,} examples: expected {instruction.examples_in_shard:,}, as "
-            "dataset_info.json says; copy the file again"
+            "dataset_info.json says; copy the file again, or, if TFDS has written too few rows of Parquet, "
+            "prepare the data set in another folder as ArrayRecord"
         )
     # A memory map would hold a file descriptor for each of a thousand shards.
     return Shard(records_file, spans[instruction.skip : instruction.skip + instruction.take].copy())

@@ -162,6 +162,7 @@ def table(
     joined = _joined(ratings, Locale(decimal), missing)
     cells = joined.columns[rating]
     file_checks.warn_of_copies(sheets, [np.array([*map(hash, every)]), cells.values])
+    file_checks.warn_of_hidden_labels(sheets, cells, name=rating)
     kept = np.array([bool(x) for x in every]) & ~cells.missing()
     codes = np.zeros(len(every), np.int32) if branches is None else branches.values
     kept &= codes >= 0

@@ -2,8 +2,9 @@
 
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import jax
 import numpy as np
@@ -173,3 +174,16 @@ def _compare_loaders(name: str, evaluation: Evaluation, stream: object) -> None:
         shared = loader_overlap.count_shared_examples(stream.loaders, loader)
         if shared:
             overlap.warn_of_overlap(f"at least {shared:,} examples of the evaluation {name!r}")
+        else:
+            _compare_tensors(name, stream.loaders, loader)
+
+
+def _compare_tensors(name: str, training_loaders: Sequence[Any], test_loader: Any) -> None:
+    """Compares the content of loaders whose data sets are tensors in memory."""
+    test = loader_overlap.find_tensors(test_loader)
+    if test is None:
+        return
+    training = filter(None, map(loader_overlap.find_tensors, training_loaders))
+    training_hashes = [row for tensors in training for row in overlap.hash_rows(*tensors)]
+    test_hashes = overlap.hash_rows(*test)
+    overlap.warn_of_equal_rows(training_hashes, test_hashes, name=f"the evaluation {name!r}")
