@@ -31,7 +31,13 @@ from jaxdist.run.identity.field_classes import (
     RESULT,
     describe_fields,
 )
-from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, UNTRACED, Fingerprint
+from jaxdist.run.identity.fingerprint import (
+    ALL_EXAMPLES,
+    HYPERPARAMETERS,
+    SAMPLED_ONLY,
+    UNTRACED,
+    Fingerprint,
+)
 from jaxdist.run.identity.policies import UNFINISHED, UPGRADED, allows
 from jaxdist.run.record import config_diff, provenance, run_folder
 from jaxdist.run.record.run_folder import (
@@ -169,6 +175,11 @@ def compare_with_record(
         differences.caveat = replay.warning
         if replay.change:
             differences.of_result.append(replay.change)
+    if new.get(ALL_EXAMPLES) == SAMPLED_ONLY and "data" not in new and is_finished():
+        differences.caveat = (
+            "only a sample of these large training data is compared with those of the finished run; if you "
+            f"have edited single examples, {suggest_fixes(config, folder)}"
+        )
     if any(x.field == "privacy.ledger" and x.old is None for x in changes) and is_finished():
         differences.caveat = (
             "this run has ended without that ledger, which does not count its epsilon"

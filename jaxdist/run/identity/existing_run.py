@@ -7,20 +7,16 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run.config.config_file import Config
+from jaxdist.run.identity import handshake
 from jaxdist.run.identity.changed_settings import Change, describe_changes, find_changes
 from jaxdist.run.identity.field_classes import LENGTH, RESULT
+from jaxdist.run.identity.fingerprint import BATCH_SIZE, count_examples
 from jaxdist.run.record import config_diff, provenance, run_folder
 from jaxdist.run.record.run_folder import FINGERPRINT, Record
 from jaxdist.run.state.saved_state import CHECKPOINTS, MODEL
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import stream_metrics
 from jaxdist.type_aliases import Log
-
-# What the digests in the description of a script stand for.
-MEANINGS = {
-    "data": "the first batch has another batch size, other examples, or random augmentations without a seed",
-    "parameters": "they have other shapes or names, and nn.remat renames a module unless it has a name=",
-}
 
 
 def read_matching_record(
@@ -104,11 +100,9 @@ def _check_changes(config: Config, folder: Path, record: Record, changes: list[C
     if rejected or not config.source or FINGERPRINT not in record:
         rejected = [change for change in changes if not change.field] + rejected
     if rejected:
-        reasons = [describe_changes(rejected)]
-        if not config.source:
-            reasons += [MEANINGS[change.option] for change in rejected if change.option in MEANINGS]
+        reasons = [_describe_change(change, config, record) for change in rejected]
         raise Refused(
-            f"{folder} holds another experiment ({'; '.join(reasons)}): "
+            f"{folder} holds another experiment ({', '.join(reasons)}): "
             f"{suggest_fixes(config, folder)}"
         )
 
@@ -124,3 +118,31 @@ def _check_changes(config: Config, folder: Path, record: Record, changes: list[C
                 f"{folder} holds a longer run ({describe_changes(changes)}), which is at step {saved_step}: "
                 f"keep its length, {suggest_fixes(config, folder)}"
             )
+
+
+def _describe_change(change: Change, config: Config, record: Record) -> str:
+    """Describes a change. The data and the parameters of a script are digests, which need an explanation."""
+    if not config.source and change.option == "data":
+        return _describe_other_batch(config, record)
+    if not config.source and change.option == "parameters":
+        old_size, new_size = (str(x).rpartition(",")[0] for x in (change.old, change.new))
+        if old_size != new_size:
+            return f"the parameters were {old_size} arrays and are {new_size}"
+        return (
+            "the parameters have other shapes, dtypes or names; nn.remat renames a module unless it has a "
+            "name="
+        )
+    return describe_changes([change])
+
+
+def _describe_other_batch(config: Config, record: Record) -> str:
+    old_size = record.get(FINGERPRINT, {}).get(BATCH_SIZE)
+    new_size = count_examples(handshake.read_first_batch(config.experiment.task.stream))
+    if old_size is None:
+        return "the data differ: the first batch has another size, or other examples"
+    if old_size != new_size:
+        return f"the data differ: the batch size of a worker was {old_size} and is {new_size}"
+    return (
+        "the data differ: the first batch has other examples, as from another seed, another split or random "
+        "augmentations without a seed"
+    )

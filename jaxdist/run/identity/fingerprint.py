@@ -7,6 +7,7 @@ that the checks of a task have not loaded.
 import contextlib
 import inspect
 import warnings
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial, reduce
 from typing import Any
@@ -33,6 +34,7 @@ from jaxdist.result_warnings import ignore_warnings
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity.changed_step import describe_step
 from jaxdist.run.identity.hyperparameters import compute_initial_values
 from jaxdist.run.identity.policies import policy_of
 from jaxdist.run.record import digests, run_folder
@@ -43,6 +45,10 @@ Fingerprint = dict[str, Any]
 
 UNTRACED = "untraced"  # The field that says why there is no digest of the step.
 HYPERPARAMETERS = "hyperparameters"  # The field with those of `optax.inject_hyperparams`.
+BATCH_SIZE, ALL_EXAMPLES = "examples_per_batch", "all_examples"
+SAMPLED_ONLY = (
+    "sampled"  # It stands for the checksum of examples that are too large to be read whole.
+)
 FORMAT = 5  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # elements sampled from each parameter, and indices from each shard
@@ -69,6 +75,7 @@ def of(config: Config, checked: Checked) -> Fingerprint:
         shards = np.concatenate([shard[:SAMPLED] for shard in stream.shards[:MOST_SHARDS]])
         made["stream"] += digests.of_function(stream.visit)
         made["examples"] = _of_tree([stream.examples, sizes, shards])
+        made |= _of_large_arrays(ALL_EXAMPLES, stream.examples)
     if experiment.task.data_digest:
         made["data"] = experiment.task.data_digest()
     # A process may read the rows of its own workers only. What it has not read is not compared.
@@ -83,22 +90,39 @@ def of(config: Config, checked: Checked) -> Fingerprint:
             for n, x in checked.evaluations.items()
         }
         made["evaluation_data"] = _of_tree(data)
+        made |= _of_large_arrays("all_evaluation_data", [x for _, x in data.values()])
         made["evaluation_sizes"] = {name: _list_sizes(x.batches) for name, x in evaluations.items()}
+    made[BATCH_SIZE] = count_examples(checked.batch)
+    synchronization = experiment.algorithm.synchronization
+    if synchronization is not None:
+        made["period"] = synchronization.period
     return made | trace_step(experiment, checked)
+
+
+def count_examples(batch: Any) -> int | None:
+    """The number of examples of one worker in a batch; None if it has no such axis."""
+    return next((x.shape[1] for x in jax.tree.leaves(batch) if x.ndim > 1), None)
+
+
+def _of_large_arrays(name: str, tree: Any) -> Fingerprint:
+    """The checksum of the arrays of which `_of_tree` reads only a sample; empty if there are none."""
+    arrays = [x for x in jax.tree.leaves(tree) if x.nbytes > digests.WHOLE_BYTES]
+    return {name: digests.of_all_values(arrays) or SAMPLED_ONLY} if arrays else {}
 
 
 def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
     """The parts of a fingerprint that describe the step, the initial state and the readout."""
-    constants: set[float | str] = set()
+    constants = Counter[float | str]()
     try:
         with contextlib.chdir("."):
             # A site may seed the noise of its optimizer with a new secret at each start.
             parts = _of_step(checked, constants, compares_keys=experiment.joint is None)
     except Exception as error:  # If the real step fails too, the run's own checks explain it.
         parts = {UNTRACED: f"{type(error).__name__}: {error}".splitlines()[0][:200]}
-    numbers = sorted(x for x in constants if isinstance(x, float))
+    numbers = sorted(x for x in constants if isinstance(x, float))[:MOST_NUMBERS]
+    uses = [constants[number] for number in numbers]
     every = digests.of_texts(sorted(map(str, constants)))
-    return {**parts, "numbers": numbers[:MOST_NUMBERS], "constants": every}
+    return {**parts, "numbers": numbers, "uses": uses, "constants": every}
 
 
 def versions() -> dict[str, Any]:
@@ -107,7 +131,7 @@ def versions() -> dict[str, Any]:
 
 
 def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Names the parts that differ, with the constants that occur in only one of the two steps.
+    """Names the parts that differ, with what is known of the old and the new values.
 
     >>> described(["step", "batch"], {"numbers": [0.1, 1.0]}, {"numbers": [0.001, 1.0]})
     'the training step (0.1 then, 0.001 now) and the first batch'
@@ -115,14 +139,9 @@ def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any])
     if HYPERPARAMETERS in parts or "step" in parts:  # These say more than that the state differs.
         parts = [part for part in parts if part != "initial_state"]
     names = {policy_of("fingerprint", part).label: "" for part in parts}
-    old, new = ({*each.get("numbers", ())} for each in (then, now))
-    lists = [
-        f"{', '.join(f'{x:g}' for x in sorted(only)[:4])} {when}"
-        for only, when in ((old - new, "then"), (new - old, "now"))
-        if only
-    ]
-    if "step" in parts and lists:
-        names[policy_of("fingerprint", "step").label] = f" ({', '.join(lists)})"
+    details = describe_step(then, now) if "step" in parts else ""
+    if details:
+        names[policy_of("fingerprint", "step").label] = f" ({details})"
     values = [
         f"{path.rpartition('/')[2]} was {then[HYPERPARAMETERS][path]:g} and is {value:g}"
         for path, value in find_new_hyperparameters(then, now).items()
@@ -175,7 +194,9 @@ def _divides_by_total(loss: ClosedJaxpr) -> bool:
     return propagate(loss, inputs, transfer, empty=constant, join=max)[0] == ratio
 
 
-def _of_step(checked: Checked, constants: set[float | str], *, compares_keys: bool) -> Fingerprint:
+def _of_step(
+    checked: Checked, constants: Counter[float | str], *, compares_keys: bool
+) -> Fingerprint:
     """Computes the digests of the step and the readout, reusing the run's own trace of the loss."""
     trainer, rows = checked.trainer, worker_traces.without_axes(checked.batch, 1)
     given = trainer.spec, trainer.mesh, checked.params, rows
@@ -190,13 +211,15 @@ def _of_step(checked: Checked, constants: set[float | str], *, compares_keys: bo
     except Exception:  # Some operations cannot be mapped over the workers of a device.
         step, others = trace(devices=trainer.workers)
         made["versions"] = {**versions(), "devices": jax.device_count()}
-    parts = [digests.of_program(x, constants) for x in (*programs, step)]
+    operations: set[str] = set()
+    parts = [digests.of_program(x, constants, operations) for x in (*programs, step)]
     return {
         **made,
         **others,
         "step": digests.of_texts(parts),
         # Activation checkpointing changes the jaxpr of a gradient, but not the digest of the loss.
         "forward": digests.of_texts([parts[0], parts[-1]]),
+        "operations": sorted(operations),
         "remat": _describe_remat(loss.program),
     }
 

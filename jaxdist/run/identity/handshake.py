@@ -106,14 +106,17 @@ def data_fingerprint(stream: Any) -> str:
     The rows of one worker show whether the processes have the same data. If each process has its own data,
     only names, dtypes and shapes are compared.
     """
+    batch = read_first_batch(stream)
     if isinstance(stream, ProcessLocal):
-        shapes = jax.tree.map(
-            lambda x: np.zeros((0, *x.shape[1:]), x.dtype), stream.stream.batch(0)
-        )
-        return fingerprint(shapes)
-    return fingerprint(
-        stream.batch(0, workers=[0]) if accepts_keyword(stream, "workers") else stream.batch(0)
-    )
+        batch = jax.tree.map(lambda x: np.zeros((0, *x.shape[1:]), x.dtype), batch)
+    return fingerprint(batch)
+
+
+def read_first_batch(stream: Any) -> Any:
+    """The first batch, with as few workers as the stream can load."""
+    if isinstance(stream, ProcessLocal):
+        return stream.stream.batch(0)
+    return stream.batch(0, workers=[0]) if accepts_keyword(stream, "workers") else stream.batch(0)
 
 
 def is_hash_of_whole_batch(digest: Any, stream: Any) -> bool:

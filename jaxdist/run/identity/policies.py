@@ -78,11 +78,13 @@ POLICIES: dict[Kind, dict[str, Policy]] = {
         "hyperparameters": Policy("the injected hyperparameters", (LONGER,)),
         "batch*": Policy("the first batch"),
         "examples": Policy("the training data"),
+        "all_examples": Policy("the training data"),
         "data": Policy("the training data"),
         "stream": Policy("the code of the stream", (UPGRADED, LONGER)),
         "stop": Policy("the stopping criterion", (UPGRADED, LONGER)),
         "evaluations": Policy("the evaluations", (UPGRADED, UNFINISHED)),
         "evaluation_data": Policy("the data of the evaluations", (UNFINISHED,)),
+        "all_evaluation_data": Policy("the data of the evaluations", (UNFINISHED,)),
         "evaluation_settings": Policy("the evaluations", (UPGRADED, UNFINISHED)),
         "evaluation_sizes": Policy("the data of the evaluations", (UPGRADED, UNFINISHED)),
         "*": Policy(differs=None),  # Versions and constants only explain a difference.

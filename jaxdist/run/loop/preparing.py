@@ -29,7 +29,7 @@ from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import changed_runs, handshake
 from jaxdist.run.identity.batch_digests import BatchDigests
 from jaxdist.run.identity.changed_settings import describe_changes
-from jaxdist.run.identity.existing_run import read_matching_record
+from jaxdist.run.identity.existing_run import read_matching_record, suggest_fixes
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
 from jaxdist.run.identity.hyperparameters import replace_hyperparameters
 from jaxdist.run.loop.call_sizes import Cadence, cadence
@@ -152,10 +152,16 @@ def prepare(
         ):  # It concerns this start, and not the run.
             warn_in_first_process(differences.caveat)
     if run.first_step and differences.describe_result():
-        warn_in_first_process(
+        message = (
             f"changed after step {run.first_step}: {differences.describe_result()}. The steps so far were "
             "taken without this change"
         )
+        if differences.of_length:
+            message += (
+                ". A learning-rate schedule that depends on the steps jumps here, so the result differs from "
+                f"that of an uninterrupted run; for that one, {suggest_fixes(config, context.folder)}"
+            )
+        warn_in_first_process(message)
 
     # Write the folder. Every check that may reject the run has to come before this.
     for hook in hooks:

@@ -11,6 +11,8 @@ import functools
 import hashlib
 import math
 import re
+import zlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import CodeType, FunctionType, MethodType
 from typing import Any
@@ -35,6 +37,8 @@ ADDRESS = re.compile(r"0x[0-9a-f]{6,}")
 # Of a larger array, only evenly spaced blocks of this total size are read.
 WHOLE_BYTES = 16 * 2**20
 BLOCKS = 128
+# Examples of up to this size in all are also read whole, which takes about a second.
+WHOLE_EXAMPLES_BYTES = 2**30
 
 
 def of_texts(parts: Iterable[Any]) -> str:
@@ -67,30 +71,52 @@ def of_array(x: Any) -> str:
     return of_texts([array.dtype, np.shape(x), digest.hexdigest()])
 
 
-def of_program(program: ClosedJaxpr, constants: set[float | str] | None = None) -> str:
+def of_all_values(arrays: Sequence[Any]) -> str | None:
+    """A checksum of all values of some arrays; None if they are too large to be read at each start."""
+    if sum(x.nbytes for x in arrays) > WHOLE_EXAMPLES_BYTES:
+        return None
+    checksum = 0
+    for array in map(on_host, arrays):
+        rows = np.atleast_1d(array)
+        rows_at_once = 1 + WHOLE_BYTES // max(rows[:1].nbytes, 1)
+        for start in range(0, len(rows), rows_at_once):
+            checksum = zlib.crc32(rows[start : start + rows_at_once].tobytes(), checksum)
+    return f"{checksum:08x}"
+
+
+def of_program(
+    program: ClosedJaxpr,
+    constants: Counter[float | str] | None = None,
+    operations: set[str] | None = None,
+) -> str:
     """The digest of what a program computes, with its constants.
 
     Args:
       program: a traced function.
-      constants: collects the magnitudes of the program's floating-point scalars, such as learning rates, and
+      constants: counts the magnitudes of the program's floating-point scalars, such as learning rates, and
         a string for each other constant. Unlike the equations, these are usually the same in another version
         of JAX.
+      operations: collects the names of the primitives.
 
     >>> def digest(function): return of_program(jax.make_jaxpr(function)(1.0))
     >>> halves = digest(lambda x: x / 2)
     >>> halves == digest(jax.jit(lambda y: (jnp.sin(y), y / 2)[1])), halves == digest(lambda x: x / 3)
     (True, False)
     """
-    walk = _Walk(set() if constants is None else constants)
+    walk = _Walk(Counter() if constants is None else constants)
     given = [of_texts([place, _type(x)]) for place, x in enumerate(program.in_avals)]
-    return of_texts([*walk.results(program, given), *walk.writes])
+    results = walk.results(program, given)
+    if operations is not None:
+        operations |= walk.operations
+    return of_texts([*results, *walk.writes])
 
 
 class _Walk:
     """Computes digests in one pass over a jaxpr and its nested jaxprs."""
 
-    def __init__(self, constants: set[float | str]) -> None:
+    def __init__(self, constants: Counter[float | str]) -> None:
         self.constants = constants
+        self.operations: set[str] = set()
         # Equations on mutable arrays count even if they have no results.
         self.writes: list[str] = []
 
@@ -106,12 +132,13 @@ class _Walk:
             return of_array(value)
         array = on_host(value).astype(aval.dtype, copy=False)
         if array.shape:
-            self.constants.add(digest := of_array(array))
+            digest = of_array(array)
+            self.constants[digest] += 1
             return digest
         if jnp.issubdtype(aval.dtype, jnp.integer):
-            self.constants.add(str(array.item()))
+            self.constants[str(array.item())] += 1
         elif jnp.issubdtype(aval.dtype, jnp.floating) and math.isfinite(array.item()):
-            self.constants.add(float(f"{abs(array.item()):.6g}"))
+            self.constants[float(f"{abs(array.item()):.6g}")] += 1
         return f"{array.dtype} {array.item()!r}"
 
     def equation(self, equation: Any, operands: list[str]) -> list[str]:
@@ -132,6 +159,7 @@ class _Walk:
             for option, value in sorted(params.items())
             if option not in UNREAD and value is not None
         ]
+        self.operations.add(name)
         whole = of_texts([name, *operands, *options, *types])
         if any(hasattr(x.aval, "inner_aval") for x in equation.invars):
             self.writes.append(whole)

@@ -25,6 +25,8 @@ from jaxdist.result_warnings import warn
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
+from jaxdist.run.identity.changed_settings import describe_changes, find_changes
+from jaxdist.run.identity.field_classes import EXECUTION, MONITORING
 from jaxdist.run.record import config_diff, run_folder
 from jaxdist.run.state import role_migration
 from jaxdist.run.state.reshuffled_examples import describe_reshuffling
@@ -128,6 +130,7 @@ def inherit_state(
     where = f"from step {restored.step} of {folder}, {other.experiment.workers} workers"
     where = "; ".join([*restored.refused, where])
     if not goes_on:
+        _warn_of_lost_state(config, other, folder, differs - MEMBERSHIP)
         params = old.programs.readout(restored.state)
         del restored  # A large model has no room for both states.
         params = _with_arrays(model_shapes(config.experiment), params, config)
@@ -150,6 +153,20 @@ def inherit_state(
         if reshuffling:
             warn(reshuffling)
     return state, f"{where}, {config.experiment.workers} from now on: {summary}"
+
+
+def _warn_of_lost_state(config: Config, other: Config, folder: Path, options: set[str]) -> None:
+    """Warns if only options that a resumed run may change keep a new run from taking the whole state."""
+    if not coordinator.is_first() or not config_diff.same_source(other.source, config.source):
+        return
+    changes = find_changes(config, folder, run_folder.read_record(folder))
+    causes = [change for change in changes if change.option in options]
+    if causes and all(change.field_class in (MONITORING, EXECUTION) for change in causes):
+        warn(
+            "--init-from copies only the parameters, and the step and the optimizer start again, because "
+            f"{describe_changes(causes)}; to keep them, start a new run with the earlier value, and change "
+            "it when you resume that run"
+        )
 
 
 def _read_other(config: Config, folder: Path, named: str | None, log: Log) -> Config:

@@ -9,11 +9,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from support.second_runs import killed_at_first_save, make_experiment, make_task, squared_error
+from support.second_runs import X, killed_at_first_save, make_experiment, make_task, squared_error
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.record import run_folder
+from jaxdist.run.record import digests, run_folder
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 
@@ -283,3 +283,63 @@ def test_accumulation_is_a_change_for_a_weighted_mean():
     jd.train(make_experiment(task=task), "run")
     with pytest.raises(jd.Refused, match="the sum of its weights"):
         jd.train(make_experiment(task=task, execution=jd.Execution(accumulate=2)), "run")
+
+
+def with_stream(examples=X, **options):
+    stream = jd.data.Stream(examples, jd.data.split.iid(64, 2, seed=0), **options)
+    return make_experiment(task=make_task()._replace(stream=stream))
+
+
+def with_activation(function):
+    return make_experiment(task=make_task(loss_fn=lambda w, x, key: (function(x @ w).mean(), {})))
+
+
+def with_period(period):
+    return make_experiment(algorithm=jd.local_sgd(optax.sgd(0.1), period=period))
+
+
+@pytest.mark.parametrize(
+    ("make", "old", "new", "words"),
+    [
+        # Adam has 0.001 among its own constants.
+        (lambda rate: make_experiment(optax.adam(rate)), 0.01, 0.001, "(0.01 then, 0.001 now)"),
+        (with_period, 4, 2, "the period was 4 and is 2"),
+        (with_activation, jnp.sin, jnp.tanh, "(sin then, tanh now)"),
+        (lambda size: with_stream(batch_size=size, seed=0), 4, 8, "a worker was 4 and is 8"),
+    ],
+    ids=["rate", "period", "activation", "batch size"],
+)
+def test_the_error_has_the_old_and_the_new_value(make, old, new, words):
+    jd.train(make(old), "run", verbose=False)
+    with pytest.raises(jd.Refused) as error:
+        jd.train(make(new), "run", verbose=False)
+    assert words in str(error.value)
+
+
+def test_one_edited_example_of_a_large_array_is_noticed_or_else_a_warning_says_so(monkeypatch):
+    monkeypatch.setattr(digests, "WHOLE_BYTES", 8)
+    monkeypatch.setattr(digests, "BLOCKS", 2)
+    experiment = with_stream(batch_size=4, seed=0)
+    first_batch = experiment.task.stream.batch(0)
+    edited = X.copy()
+    edited[next(row for row in range(20, 40) if X[row, 0] not in first_batch)] += 1
+    jd.train(experiment, "run", verbose=False)
+    with pytest.raises(jd.Refused, match="the training data"):
+        jd.train(with_stream(edited, batch_size=4, seed=0), "run", verbose=False)
+
+    monkeypatch.setattr(digests, "WHOLE_EXAMPLES_BYTES", 100)
+    jd.train(experiment, "larger", verbose=False)
+    with pytest.warns(jd.ResultWarning, match="only a sample of these large training data"):
+        jd.train(with_stream(edited, batch_size=4, seed=0), "larger", verbose=False)
+
+
+def test_more_epochs_under_a_schedule_name_the_schedule_and_the_way_out():
+    assert train("--decay") == 0
+    with pytest.warns(jd.ResultWarning, match="schedule .* jumps here.* --resume overwrite"):
+        assert train("--decay --epochs 2") == 0
+
+
+def test_a_harmless_option_that_keeps_a_new_run_from_the_whole_state_is_named():
+    assert train() == 0
+    with pytest.warns(jd.ResultWarning, match="only the parameters.*--save-every was 2 and is 3"):
+        assert train("--init-from run --save-every 3", folder="second") == 0

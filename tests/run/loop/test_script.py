@@ -99,8 +99,11 @@ class Later:
 OTHERS = {
     "steps": (lambda e: dataclasses.replace(e, steps=11), "steps was 12 and is 11"),
     "seed": (lambda e: dataclasses.replace(e, seed=1), "seed was 0 and is 1"),
-    "data": (lambda e: dataclasses.replace(e, task=e.task._replace(stream=Later(e))), "data was '"),
-    "parameters": (of_three, "parameters was '4 numbers in 2, "),
+    "data": (
+        lambda e: dataclasses.replace(e, task=e.task._replace(stream=Later(e))),
+        "the data differ",
+    ),
+    "parameters": (of_three, "the parameters were 4 numbers in 2 arrays and are "),
     "method": (
         lambda e: dataclasses.replace(e, algorithm=jd.all_reduce(optax.sgd(0.05))),
         "algorithm was 'gossip' and is 'all_reduce'",
