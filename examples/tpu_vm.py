@@ -34,6 +34,7 @@ CHECKOUT = "jaxdist-checkout"
 ARCHIVE = "jaxdist-checkout.tar.gz"
 JOB_PROGRAM = "jaxdist-job.py"
 TOKEN = "jaxdist-hf-token"
+USER_FOLDER = "user"  # in the checkout, for a program from elsewhere
 
 STAGES = ("create", "wait", "install", "data", "train", "fetch", "delete")
 DEFAULT_CONFIG = "configs/digits_gossip.py"
@@ -120,12 +121,16 @@ class Tpu:
         """Yields the records with which jaxdist/supervise/detached_job.py answers on all hosts."""
         command = self.make_ssh_command(shlex.join(["python3", JOB_PROGRAM, *arguments]))
         for line in self.read_lines(command):
-            try:
-                record = json.loads(line[line.index('{"jaxdist_host"') :])
-            except ValueError:  # a message of ssh, or of the host's shell
-                print(line, end="", flush=True)
-            else:
-                yield record
+            # The records of two hosts may share a line.
+            for part in filter(str.strip, re.split(r'(?=\{"jaxdist_host")', line)):
+                try:
+                    record = json.loads(part) if part.startswith('{"jaxdist_host"') else None
+                except ValueError:
+                    record = None
+                if record:
+                    yield record
+                else:  # a message of ssh, or of the host's shell
+                    print(part.rstrip(), flush=True)
 
     def upload(self, path: str | Path, target: str) -> None:
         """Copies a file or a folder to a place below the home folder of all hosts."""
@@ -149,6 +154,7 @@ class Pipeline:
         self.options = options
         self.tpu = Tpu(options)
         self.command = make_remote_command(options)
+        self.folder = choose_remote_folder(options)
         self.files = list_files_to_send(options)
         self.version = digest_files(self.files, options.data)
         self.jobs: dict[str, Job | None] = {}  # by the name of the host
@@ -156,6 +162,7 @@ class Pipeline:
         self.is_deleted = False
         self._has_asked_hosts = False
         self._has_sent_code = False
+        self._has_followed = False
 
     def create(self) -> None:
         """Requests the TPU, unless this script has requested the same one before."""
@@ -216,19 +223,19 @@ class Pipeline:
         )
 
     def data(self) -> None:
-        """Copies the user's data into the checkout of all hosts."""
+        """Copies the user's data into the working directory of all hosts."""
         if self._is_attached():
             return
-        self._send_code()
         # scp would merge a folder with its earlier copy, which may have files that are gone here.
-        names = [Path(os.path.abspath(path)).name for path in self.options.data]
-        own_folders = {name.partition("/")[0] for name in [*self.files, ".venv", "runs"]}
-        own_folders.add((self.options.workdir or "").partition("/")[0])
-        stale = [f"{CHECKOUT}/{name}" for name in names if name and name not in own_folders]
-        if stale:
-            self.tpu.run(self.tpu.make_ssh_command(shlex.join(["rm", "-rf", *stale])))
+        names = {
+            Path(os.path.abspath(path)).name for path in self.options.data if os.path.isdir(path)
+        }
+        if names:
+            self._update_jobs("remove-data", self.folder, *sorted(names - {""}))
+            self._has_sent_code = False  # Such a folder may also have had code.
+        self._send_code()
         for path in self.options.data:
-            self.tpu.upload(path, f"{CHECKOUT}/")
+            self.tpu.upload(path, f"{self.folder}/")
 
     def train(self) -> None:
         """Starts the job on each host that has not had it yet, and shows its output until it has ended."""
@@ -238,10 +245,11 @@ class Pipeline:
         job_id = self.attached_id or time.strftime(f"%Y%m%d-%H%M%S-{secrets.token_hex(2)}")
         if not is_attached or any(not job or job["id"] != job_id for job in self.jobs.values()):
             self._send_token()
-            self._update_jobs("start", job_id, self.version, *self.command)
+            self._update_jobs("start", job_id, self.version, self.folder, *self.command)
         self.attached_id = job_id
 
         self._follow(job_id)
+        self._has_followed = True
         failure = describe_failure(self.jobs)
         if failure:
             self.close_job()
@@ -290,10 +298,26 @@ class Pipeline:
         """Asks the job to save and stop, and waits for that."""
         self._ask_hosts()
         self._update_jobs("stop", "0")
-        self.attached_id = next((job["id"] for job in self.jobs.values() if job), None)
-        self.close_job()
+        self.fetch_log()
         self._update_jobs("status")
-        self.attached_id = None
+
+    def fetch_log(self) -> None:
+        """Shows and keeps the output of a job that has ended unseen, so that a new one may start."""
+        self._ask_hosts()
+        jobs = [job for job in self.jobs.values() if job]
+        if not jobs or jobs[0]["is_closed"] or any(map(is_running, jobs)):
+            return
+        self._follow(jobs[0]["id"])
+        self._update_jobs("close", jobs[0]["id"])
+
+    def _is_active(self) -> bool:
+        try:
+            return self.tpu.describe("value(state.state)") == "ACTIVE" or self.options.dry_run
+        except StageFailed:
+            # The cause may be the network, and what has not been fetched must not be deleted.
+            if "delete" in self.options.stages:
+                raise
+            return False
 
     def close_job(self) -> None:
         """Notes that the user has seen the end of the job, so that the same command starts a new one."""
@@ -301,10 +325,17 @@ class Pipeline:
             self._update_jobs("close", self.attached_id)
 
     def fetch_from_hosts(self) -> None:
-        """Copies the run folder on a disk, and the files that a script has written, to this machine."""
+        """Copies the log, a run folder on a disk, and the files that a script has written."""
         options = self.options
-        if options.workdir and not is_url(options.workdir):
-            folder = os.path.join(CHECKOUT, options.workdir)
+        if not self._has_followed:
+            if not self._is_active():
+                if is_url(options.workdir):
+                    return
+                raise StageFailed(f"{options.name} is not active, so its disks cannot be read")
+            self.fetch_log()
+
+        if options.workdir and not is_url(options.workdir) and not options.doctor:
+            folder = os.path.join(self.folder, options.workdir)
             if not options.script or os.path.isabs(folder):
                 self.tpu.download(folder, self._prepare_target(Path(folder).name))
         if not options.script:
@@ -443,11 +474,21 @@ def find_same_job(jobs: dict[str, Job | None], command: list[str], version: str)
         note(f"attaching to the running job {job['id']}")
         return job["id"]
 
-    for job in filter(None, jobs.values()):
-        if not job["is_closed"] and (job["command"], job["version"]) == (command, version):
-            note(f"the job {job['id']} has ended while nobody was attached")
-            return job["id"]
-    return None
+    unseen = [job for job in jobs.values() if job and not job["is_closed"]]
+    if not unseen:
+        return None
+    job = unseen[0]
+    if (job["command"], job["version"]) == (command, version):
+        note(f"the job {job['id']} has ended while nobody was attached")
+        return job["id"]
+    if describe_failure(jobs):
+        note(f"the earlier job has failed while nobody was attached: {shlex.join(job['command'])}")
+        return None
+    changed = "your files have" if job["command"] == command else "the command has"
+    raise StageFailed(
+        f"{shlex.join(job['command'])} has finished while nobody was attached, and {changed} changed since "
+        "it began: get its results with --stages fetch; then delete the TPU, or run this command again"
+    )
 
 
 def describe_failure(jobs: dict[str, Job | None]) -> StageFailed | None:
@@ -500,26 +541,53 @@ def find_program(name: str) -> Path:
     return Path(name).resolve() if os.path.exists(name) else ROOT / name
 
 
+def is_in_checkout(options: argparse.Namespace) -> bool:
+    """Whether the job's program is part of the checkout."""
+    return options.doctor or find_program(options.script or options.config).is_relative_to(ROOT)
+
+
+def choose_remote_folder(options: argparse.Namespace) -> str:
+    """The working directory of the job, which stands for the checkout or for the folder of the program."""
+    return CHECKOUT if is_in_checkout(options) else f"{CHECKOUT}/{USER_FOLDER}"
+
+
 def name_on_host(name: str) -> str:
-    """A file of the checkout keeps its place on the hosts. Any other goes into the folder `user`."""
+    """The path of a script or a config in the working directory of the job."""
     file = find_program(name)
-    return file.relative_to(ROOT).as_posix() if file.is_relative_to(ROOT) else f"user/{file.name}"
+    return file.relative_to(ROOT).as_posix() if file.is_relative_to(ROOT) else file.name
 
 
 def list_files_to_send(options: argparse.Namespace) -> dict[str, Path]:
-    """The files that the hosts get, by their name there: the checkout, and the user's Python files."""
+    """The files that the hosts get, by their path in the checkout there."""
     files = [file for file in ROOT.iterdir() if file.suffix in (".md", ".py", ".toml", ".txt")]
     files += ROOT.glob("LICENSE*")
     for folder in ("jaxdist", "configs", "examples", "benchmarks"):
         files += (file for file in (ROOT / folder).rglob("*") if "__pycache__" not in file.parts)
     by_name = {file.relative_to(ROOT).as_posix(): file for file in sorted(files) if file.is_file()}
+    if options.doctor:
+        return by_name
 
-    if not options.doctor:
-        program = find_program(options.script or options.config)
-        for file in sorted([program, *program.parent.glob("*.py")]):  # It may import its neighbors.
-            name = Path(name_on_host(str(program))).with_name(file.name)
-            by_name[name.as_posix()] = file
-    return {name: file for name, file in by_name.items() if file.is_file()}
+    program = find_program(options.script or options.config)
+    place = program.parent.relative_to(ROOT) if is_in_checkout(options) else Path(USER_FOLDER)
+    for file in list_own_code(program):
+        by_name[(place / file.relative_to(program.parent)).as_posix()] = file
+    return by_name
+
+
+def list_own_code(program: Path) -> list[Path]:
+    """A program, the Python files next to it, and those in the folders there that any of them imports."""
+    files = {file for file in [program, *program.parent.glob("*.py")] if file.is_file()}
+    unread = list(files)
+    while unread:
+        text = unread.pop().read_text(errors="replace")
+        for package in re.findall(r"(?m)^\s*(?:from|import)\s+(\w+)", text):
+            if (program.parent / package).is_dir() and not ROOT.is_relative_to(
+                program.parent / package
+            ):
+                new_files = set((program.parent / package).rglob("*.py")) - files
+                files |= new_files
+                unread += new_files
+    return sorted(files)
 
 
 def digest_files(files: dict[str, Path], data: list[str]) -> str:
@@ -591,7 +659,7 @@ def check_path(word: str, options: argparse.Namespace) -> None:
     copied = [Path(os.path.abspath(path)) for path in options.data]
     if not word or any(Path(word).is_relative_to(path.name) for path in copied):
         return
-    if glob.glob(word) and set(glob.glob(word)) <= list_files_to_send(options).keys():
+    if glob.glob(word) and all(is_sent(path, options) for path in glob.glob(word)):
         return
     for path in copied:
         if place.is_relative_to(path):
@@ -607,11 +675,16 @@ def check_path(word: str, options: argparse.Namespace) -> None:
         )
 
 
+def is_sent(path: str, options: argparse.Namespace) -> bool:
+    """Whether a relative path names a file that the hosts get with the code."""
+    name = path if is_in_checkout(options) else f"{USER_FOLDER}/{path}"
+    return name in list_files_to_send(options)
+
+
 def run_stages(pipeline: Pipeline) -> int:
     """Runs the chosen stages in order, and stops at the first failure; returns the exit code."""
     options = pipeline.options
     has_bucket_results = is_url(options.workdir) and not options.doctor
-    has_disk_results = options.script or not (options.doctor or has_bucket_results)
     stages = [
         ("create", pipeline.create, True),
         ("wait", pipeline.wait, True),
@@ -619,7 +692,7 @@ def run_stages(pipeline: Pipeline) -> int:
         ("install", pipeline.install, True),
         ("data", pipeline.data, options.data),
         ("train", pipeline.train, True),
-        ("fetch", pipeline.fetch_from_hosts, has_disk_results),
+        ("fetch", pipeline.fetch_from_hosts, True),
         ("delete", pipeline.delete, True),
         # A download can take hours, for which nobody should pay for chips.
         ("fetch", pipeline.fetch_from_bucket, has_bucket_results),

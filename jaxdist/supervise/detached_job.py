@@ -6,7 +6,7 @@ when its connection fails. The answers are lines of JSON, since those of all hos
 
 A job has a folder in ~/jaxdist-jobs, with these files:
 
-    job.json     its id, its command, the version of its files, and the time of its start
+    job.json     its id, its folder, its command, and the version of its files
     lock         locked while the job runs
     pid          the process group of the command
     output.log   the output and the errors of the command
@@ -42,7 +42,8 @@ SAVE_SECONDS = 300  # How long a job may take to save its state after SIGTERM.
 
 def send(**fields: Any) -> None:
     """Prints a record with the name of this host."""
-    print(json.dumps({"jaxdist_host": socket.gethostname(), **fields}), flush=True)
+    sys.stdout.write(json.dumps({"jaxdist_host": socket.gethostname(), **fields}) + "\n")
+    sys.stdout.flush()
 
 
 def is_running(job: Path) -> bool:
@@ -74,8 +75,8 @@ def send_status(job: Path) -> None:
     send(job=status)
 
 
-def start(job_id: str, version: str, command: list[str]) -> None:
-    """Starts a job in the background, unless one with this id has been started before."""
+def start(job_id: str, version: str, folder: str, command: list[str]) -> None:
+    """Starts a job in a folder below the home folder, unless one with this id has been started before."""
     job = JOBS / job_id
     JOBS.mkdir(exist_ok=True)
     with (JOBS / "starting").open("w") as starting:
@@ -86,7 +87,7 @@ def start(job_id: str, version: str, command: list[str]) -> None:
             sys.exit(f"another command is running on {socket.gethostname()}")
 
         job.mkdir(exist_ok=True)
-        description = {"id": job_id, "version": version, "command": command, "start": time.time()}
+        description = {"id": job_id, "version": version, "folder": folder, "command": command}
         with (job / "lock").open("w") as lock, (job / "output.log").open("w") as log:
             fcntl.flock(lock, fcntl.LOCK_EX)
             write_atomically(job / "job.json", json.dumps(description))
@@ -109,18 +110,19 @@ def supervise(job: Path, previous_job: Path) -> None:
     description = json.loads((job / "job.json").read_text())
     environment = dict(os.environ, PYTHONUNBUFFERED="1", VIRTUAL_ENV=str(CHECKOUT / ".venv"))
     environment["PATH"] = f"{CHECKOUT / '.venv' / 'bin'}:{environment['PATH']}"
-    environment["PYTHONPATH"] = str(CHECKOUT)  # The user's packages arrive there as data.
+    folder = Path.home() / description["folder"]
+    environment["PYTHONPATH"] = str(folder)  # A config may import the packages next to it.
     if TOKEN.exists():
         environment["HF_TOKEN"] = TOKEN.read_text().strip()
         TOKEN.unlink()
 
     if (CHECKOUT / ".venv" / "bin").is_dir():
         process = subprocess.Popen(
-            description["command"], cwd=CHECKOUT, env=environment, start_new_session=True
+            description["command"], cwd=folder, env=environment, start_new_session=True
         )
         write_atomically(job / "pid", str(process.pid))
         code = process.wait()
-        link_outputs(job, previous_job, since=description["start"])
+        link_outputs(folder, job, previous_job)
     else:
         print("jaxdist is not installed on this host: add the stage install", flush=True)
         code = 127
@@ -128,22 +130,37 @@ def supervise(job: Path, previous_job: Path) -> None:
     write_atomically(job / "exit_code", str(code if code >= 0 else 128 - code))
 
 
-def link_outputs(job: Path, previous_job: Path, *, since: float) -> None:
-    """Links the new files of the checkout into `outputs`, with those of a job that this one has resumed."""
-    for file in list_files(CHECKOUT):
-        name = file.relative_to(CHECKOUT)
-        if file.stat().st_mtime >= since or (previous_job / "outputs" / name).exists():
+def link_outputs(folder: Path, job: Path, previous_job: Path) -> None:
+    """Links the new files of a folder into `outputs`, with those of the jobs before."""
+    # A copied file may keep its time of modification, but never that of its last change of status.
+    start_ns = (job / "job.json").stat().st_ctime_ns
+    for file in list_files(folder):
+        name = file.relative_to(folder)
+        is_new = file.lstat().st_ctime_ns > start_ns
+        if file.is_symlink():
+            if is_new:
+                print(f"\nThe link {name} -> {os.readlink(file)} is not fetched.", flush=True)
+        elif file.is_file() and (is_new or (previous_job / "outputs" / name).exists()):
             link = job / "outputs" / name
             link.parent.mkdir(parents=True, exist_ok=True)
             os.link(file, link)
 
 
 def list_files(root: Path) -> Iterator[Path]:
-    """Yields the regular files below a folder, without the environment and caches of Python."""
+    """Yields the files and links below a folder, without the environment and caches of Python."""
     for folder, subfolders, names in os.walk(root):
         subfolders[:] = [name for name in subfolders if name not in NOT_OUTPUTS]
-        files = [Path(folder, name) for name in names]
-        yield from (file for file in files if file.is_file() and not file.is_symlink())
+        links = [name for name in subfolders if Path(folder, name).is_symlink()]
+        yield from (Path(folder, name) for name in [*names, *links])
+
+
+def remove_data(folder: Path, names: list[str]) -> None:
+    """Removes the files in some subfolders, except those that a job has written."""
+    for name in names:
+        for file in [*list_files(folder / name)]:
+            is_output = (CURRENT / "outputs" / file.relative_to(folder)).exists()
+            if not is_output and not file.is_symlink():
+                file.unlink(missing_ok=True)
 
 
 def follow(job: Path) -> None:
@@ -189,12 +206,16 @@ def write_atomically(file: Path, text: str) -> None:
 
 
 def main(action: str, *arguments: str) -> None:
-    """Carries out `status`, `start ID VERSION COMMAND...`, `follow ID`, `stop SECONDS` or `close ID`."""
+    """Carries out an action.
+
+    These are `status`, `start ID VERSION FOLDER COMMAND...`, `follow ID`, `stop SECONDS`, `close ID` and
+    `remove-data FOLDER NAME...`.
+    """
     if action == "status":
         send_status(CURRENT)
     elif action == "start":
-        job_id, version, *command = arguments
-        start(job_id, version, command)
+        job_id, version, folder, *command = arguments
+        start(job_id, version, folder, command)
         send_status(JOBS / job_id)
     elif action == "supervise":
         supervise(JOBS / arguments[0], Path(arguments[1]))
@@ -205,8 +226,11 @@ def main(action: str, *arguments: str) -> None:
     elif action == "close":
         with contextlib.suppress(FileNotFoundError):  # The job has never reached this host.
             (JOBS / arguments[0] / "closed").touch()
+    elif action == "remove-data":
+        folder, *names = arguments
+        remove_data(Path.home() / folder, names)
     else:
-        sys.exit(f"{action}: expected status, start, follow, stop or close")
+        sys.exit(f"{action}: expected status, start, follow, stop, close or remove-data")
 
 
 if __name__ == "__main__":

@@ -48,12 +48,20 @@ def job_in(commands):
     (start,) = (
         x for x in remote_commands(commands) if x.startswith("python3 jaxdist-job.py start")
     )
-    return shlex.split(start)[5:]
+    return shlex.split(start)[6:]
 
 
 def test_a_dry_run_prints_every_command_and_runs_none(script, capsys):
     stages, commands = printed(script, capsys)
-    assert stages == ["# create", "# wait", "# install", "# train", "# delete", "# fetch"]
+    assert stages == [
+        "# create",
+        "# wait",
+        "# install",
+        "# train",
+        "# fetch",
+        "# delete",
+        "# fetch",
+    ]
     assert commands[1] == [
         "gcloud", "compute", "tpus", "queued-resources", "create", "demo", "--node-id=demo",
         "--zone=europe-west4-b", "--accelerator-type=v5litepod-8",
@@ -72,8 +80,8 @@ def test_a_dry_run_prints_every_command_and_runs_none(script, capsys):
 def test_a_run_without_a_bucket_is_copied_from_the_vm_before_that_is_deleted(script, capsys):
     stages, commands = printed(script, capsys, "--stages", "delete", "fetch", given=GIVEN[2:])
     assert stages == ["# fetch", "# delete"]
-    assert commands[1][4:7] == ["scp", "demo:jaxdist-checkout/runs/tpu", "runs"]
-    assert "--worker=0" in commands[1]
+    assert commands[-2][4:7] == ["scp", "demo:jaxdist-checkout/runs/tpu", "runs"]
+    assert "--worker=0" in commands[-2]
 
 
 @pytest.mark.parametrize(

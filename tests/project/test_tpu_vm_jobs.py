@@ -237,3 +237,60 @@ def test_a_config_trains_on_two_hosts_while_the_script_is_killed(cloud, tmp_path
     assert second.returncode == 0, second.stdout + second.stderr
     assert second.stdout.count("run folder") == 1
     assert runs.lines(tmp_path / "runs" / "run")[-1]["step"] == 20
+
+
+@pytest.mark.slow
+def test_a_finished_job_is_fetched_before_changed_files_start_another(
+    cloud, script, monkeypatch, capfd, tmp_path
+):
+    start_and_lose_laptop(cloud, script, monkeypatch, job_command(cloud))
+    (cloud / "wait").unlink()
+    runs.until(lambda: len([*cloud.glob("hosts/*/jaxdist-jobs/current/exit_code")]) == 2)
+    (tmp_path / "plot.py").touch()
+    assert script.main(job_command(cloud)) == 1
+    assert "your files have changed since it began: get its results" in capfd.readouterr().err
+    assert len(starts(cloud)) == 2
+
+    assert script.main(job_command(cloud, "--stages", "fetch")) == 0
+    assert (tmp_path / "runs" / "demo.log").read_text().splitlines().count("done") == 2
+    assert script.main(job_command(cloud)) == 0
+    assert len(starts(cloud)) == 4
+
+
+PROJECT = """
+import os, pathlib, shutil, sys
+from models.small import WIDTH
+
+data = pathlib.Path(__file__).parent / "data"
+print("found", WIDTH, sorted(os.listdir(data)))
+if not (data / "checkpoint").exists():
+    (data / "checkpoint").touch()
+    sys.exit(1)
+shutil.copy2("data/new.txt", "copy.txt")
+os.symlink("data", "latest")
+"""
+
+
+@pytest.mark.slow
+def test_a_project_keeps_its_layout_and_what_its_job_has_written(cloud, script, capfd, tmp_path):
+    files = {"job.py": PROJECT, "models/small.py": "WIDTH = 3", "data/old.txt": ""}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    command = job_command(cloud, "--data", "data", hosts=ONE_HOST)
+    assert script.main(command) == 1
+    (tmp_path / "data" / "old.txt").rename(tmp_path / "data" / "new.txt")
+    assert script.main(command) == 0
+
+    shown = capfd.readouterr().out
+    assert "found 3 ['checkpoint', 'new.txt']" in shown
+    assert "The link latest -> data is not fetched." in shown
+    outputs = tmp_path / "runs" / "demo_outputs"
+    fetched = [str(x.relative_to(outputs)) for x in outputs.rglob("*") if x.is_file()]
+    assert sorted(fetched) == ["copy.txt", "data/checkpoint"]
+
+
+def test_a_bucket_is_fetched_after_the_tpu_is_gone(cloud, script, tmp_path):
+    (cloud / "buckets" / "b" / "run").mkdir(parents=True)
+    assert script.main(job_command(cloud, "--workdir", "gs://b/run", "--stages", "fetch")) == 0
+    assert (tmp_path / "runs" / "run").is_dir()
