@@ -93,11 +93,13 @@ def test_a_launcher_that_is_asked_to_stop_leaves_after_a_save(calm, tmp_path):
     first, second = join(config, folder), join(config, folder)
     number = runs.stepping(folder, 2)
     step = len(runs.lines(folder))
+    # On a busy host the job may have begun with one launcher, and stopped to take in the other.
+    earlier_events = len(runs.events(folder))
     first.send_signal(signal.SIGTERM)
     code, _, err = runs.ended(first)
     assert code == 0, err
     runs.stepping(folder, 1, after=number)
-    saved = [event for event in runs.events(folder) if event["event"] == "stopped"]
+    saved = [x for x in runs.events(folder)[earlier_events:] if x["event"] == "stopped"]
     assert [f"process {first.pid} on " in event["cause"] for event in saved] == [True]
     assert saved[0]["step"] >= step
     stopped(folder, second)

@@ -123,6 +123,7 @@ def test_missing_or_contradictory_arguments_are_rejected(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:at least 2 test images")
 def test_each_box_counts_the_same_in_the_batch_of_any_worker(tmp_path):
     for i in range(2):
         Image.new("RGB", (48, 48), (90 * i,) * 3).save(tmp_path / f"{i}.png")
