@@ -194,6 +194,12 @@ def text(
     reader, template = source and examples.Reader(source, options), ""
     if reader and not is_bytes and reader.holds_chats(prefers_text=is_gpt):
         tokenizer, template = chat_templates.with_template(tokenizer, chat_template, special)
+    elif chat_template is not None and tokenizer is None and params is not None:
+        raise Refused(
+            "chat_template needs the model's tokenizer, and there is none: jaxdist reads it from "
+            "tokenizer.json, which AutoTokenizer.from_pretrained(model).save_pretrained(model) of "
+            "transformers writes"
+        )
     elif chat_template is not None:
         raise Refused("chat_template is only for chats with a tokenizer: leave it out")
     adapter = trained_tokens.added(

@@ -262,9 +262,10 @@ def about(model: GPT | Llama, tokenizer: Any) -> dict[str, Any]:
             metadata["tokenizer_config"] = settings
         if remark := tokenizer_settings.difference(tokenizer, is_gpt=isinstance(model, GPT)):
             metadata["tokenizer_remark"] = remark
-    if model.source is not None:
-        metadata["source"] = source_files.to_json(model.source)
     config = gpt2.config_of(model, {}) if isinstance(model, GPT) else llama.config_of(model, {})
+    source = model.source
+    if source is not None and (source.files or source.config.keys() - config.keys()):
+        metadata["source"] = source_files.to_json(source)
     if not (isinstance(model, Llama) or model.generation_config):
         return {"config": config, **metadata}
     return {"config": config, "generation_config": model.generation_config.unfreeze(), **metadata}

@@ -88,6 +88,7 @@ WITHOUT_EFFECT = (
     r"_.*|unsloth_.*|output_.*|return_dict.*|transformers[._].*|architectures|(torch_)?dtype|use_cache"
     r"|initializer_range|pretraining_tp|is_llama_config|max_window_layers|gradient_checkpointing|is_decoder"
     r"|id2label|label2id|problem_type|chunk_size_feed_forward|torchscript|tokenizer_class|name_or_path"
+    r"|max_length|max_sequence_length"
 )
 
 

@@ -255,9 +255,11 @@ def _check_signed_by_user(folder: Path, record: dict[str, Any]) -> None:
     path = record["config"]
     unsigned = "signature" not in record and unsigned_records.written_here(folder)
     if not (unsigned or provenance.is_signed_by_user(record)):
+        name = Path(path).name
         raise Refused(
-            f"{folder} was not created by you on this machine, so its config {path} is not executed: read "
-            "that file, and write --config FILE to run it"
+            f"{folder} was not created by you on this machine, so its config is not executed: write "
+            f"--config FILE with the path of your {name}. If you lack it, read {folder / run_folder.SOURCE}, "
+            "and copy it to another folder"
         )
     try:
         text = source_of(Path(path))

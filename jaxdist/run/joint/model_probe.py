@@ -66,9 +66,7 @@ def probe(run: PreparedRun) -> dict[str, Any]:
         return {"skipped": "it calls the host"}
     try:
         program = traced.lower().compile()
-    except (
-        Exception
-    ) as error:  # Each compiler has its own errors. The step may compile all the same.
+    except Exception as error:  # Each compiler has its own errors.
         reason = " ".join(str(error).split())[:200]
         warn_in_first_process(
             "what the model computes is not compared between the sites, because the program for that does "

@@ -104,7 +104,8 @@ def changed(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
         # Records of older versions have no modules.
         if not isinstance(old, Mapping) or not isinstance(new, Mapping):
             continue
-        for name in sorted({*old, *new}):
+        moved = _find_moved_files(old, new) if field == "modules" else set()
+        for name in sorted({*old, *new} - moved):
             a, b = old.get(name), new.get(name)
             word = "" if field == "versions" else "file " if name.startswith("./") else "module "
             if field == "modules" and a and b:
@@ -116,6 +117,18 @@ def changed(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     if before and processes and before != processes:
         lines.append(f"the number of processes was {_short(before)} and is {processes}")
     return lines
+
+
+def _find_moved_files(old: Mapping[str, Any], new: Mapping[str, Any]) -> set[str]:
+    """The old and new paths of files that have kept their name and content, as on another machine.
+
+    >>> sorted(_find_moved_files({"./../a.csv": "1", "./b": "2"}, {"./data/a.csv": "1", "./c/b": "3"}))
+    ['./../a.csv', './data/a.csv']
+    """
+    gone = {path: (Path(path).name, str(old[path])) for path in old.keys() - new.keys()}
+    added = {path: (Path(path).name, str(new[path])) for path in new.keys() - old.keys()}
+    on_both_sides = set(gone.values()) & set(added.values())
+    return {path for path, identity in (gone | added).items() if identity in on_both_sides}
 
 
 def edits(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
