@@ -37,6 +37,11 @@ def check_keys(evaluation: str, examples: PyTree, *names: Key | None) -> None:
     if all(key in available for key in keys):
         return
 
+    if "label" in keys and "label" not in available and "labels" in available:
+        raise Refused(
+            f"the examples of evaluation.{evaluation} have {content}, and no 'label'; write "
+            'label="labels", which is the name that the collators of transformers give it'
+        )
     wanted = ", ".join(f'"{key}": ...' for key in ("x", *keys))
     raise Refused(
         f"the examples of evaluation.{evaluation} have {content}: expected a dict of arrays with "

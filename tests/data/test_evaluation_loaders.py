@@ -84,3 +84,8 @@ def test_a_label_without_a_logit_gets_a_warning(is_loader):
     )
     with pytest.warns(jd.ResultWarning, match=f"the label {SCORES.shape[1]} and only"):
         [accuracy.measure(None, batch, None) for batch in accuracy.batches()]
+
+
+def test_the_name_that_transformers_gives_the_labels_is_suggested():
+    with pytest.raises(jd.Refused, match='write label="labels"'):
+        evaluation.accuracy(get_scores, {"x": SCORES, "labels": LABELS})

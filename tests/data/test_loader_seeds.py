@@ -134,3 +134,15 @@ def test_the_error_for_dropped_examples_names_the_collate_function(torch, bad):
     with pytest.raises(jd.Refused, match="let collate_fn return a row") as error:
         read_steps(loader, [0, 1])
     assert "drop_last" not in str(error.value)
+
+
+def test_an_evaluation_that_draws_random_numbers_without_processes_gets_a_warning(torch):
+    loader = torch.utils.data.DataLoader(range(8), 4, collate_fn=lambda _: torch.randn(4))
+    with pytest.warns(jd.ResultWarning, match="metrics differ from one pass to the next"):
+        assert len(list(jd.tasks.evaluation.batched(loader)())) == 2
+
+
+def test_a_loader_under_a_global_seed_says_when_it_repeats_its_batches(torch):
+    torch.manual_seed(0)
+    stream = jd.data.from_torch(torch.utils.data.DataLoader(range(8), 4, shuffle=True), workers=2)
+    assert "torch.manual_seed, and with the same num_workers" in stream.why_batches_may_differ

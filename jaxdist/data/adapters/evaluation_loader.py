@@ -1,5 +1,6 @@
 """Reads the batches of an evaluation from a data loader, in the same order at every pass."""
 
+import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from functools import partial
@@ -8,12 +9,13 @@ from typing import Any
 import jax
 
 from jaxdist import result_warnings
-from jaxdist.data.adapters import loader_processes
+from jaxdist.data.adapters import loader_checks, loader_processes
 from jaxdist.data.adapters.source_stream import arrays
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 
 NAME = "the loader of an evaluation"
+END = object()  # stands for the batch after the last
 
 
 def is_loader(examples: Any) -> bool:
@@ -35,14 +37,25 @@ def make_batches(loader: Any) -> Callable[[], Iterator[PyTree]]:
     if loader_processes.is_data_loader(loader):
         _warn_of_unused_examples(loader)
         loader = _copy_without_shuffling(loader)
+        if not loader.num_workers:
+            check = loader_checks.RandomnessCheck(_read_next, loader_checks.RANDOM_EVALUATION)
+            return partial(_read_batches, loader, read_next=check)
     return partial(_read_batches, loader)
 
 
-def _read_batches(loader: Any) -> Iterator[PyTree]:
+def _read_next(batches: Iterator[Any]) -> Any:
+    return next(batches, END)
+
+
+def _read_batches(loader: Any, *, read_next: Callable[[Any], Any] = _read_next) -> Iterator[PyTree]:
     if loader_processes.is_data_loader(loader):
         # This seeds the worker processes alike at every pass, and leaves the user's generators alone.
         loader.generator = sys.modules["torch"].Generator().manual_seed(0)
-    for number, batch in enumerate(loader_processes.iterate(loader)):
+    batches = loader_processes.iterate(loader)
+    for number in itertools.count():
+        batch = read_next(batches)
+        if batch is END:
+            return
         yield arrays(batch, step=number, name=NAME)
 
 

@@ -13,6 +13,16 @@ from jaxdist.data.adapters.loader_processes import is_data_loader
 from jaxdist.data.adapters.reading import fingerprint
 from jaxdist.result_warnings import warn
 
+RANDOM_TRAINING = (
+    "the DataLoader draws random numbers for its examples, which are not seeded with num_workers=0, so its "
+    "batches cannot be repeated and this run may not resume; write DataLoader(..., num_workers=1), and start "
+    "a new run"
+)
+RANDOM_EVALUATION = (
+    "the DataLoader of an evaluation draws random numbers, which are not seeded with num_workers=0, so its "
+    "metrics differ from one pass to the next; write DataLoader(..., num_workers=1)"
+)
+
 
 def warn_of_missing_ranks(loaders: Sequence[Any]) -> None:
     """Warns if the loaders have DistributedSamplers, but not one for each part of the data."""
@@ -75,29 +85,26 @@ def check_sharding(batches: Iterator[Any], loader: Any, *, name: str) -> Iterato
 
 
 class RandomnessCheck:
-    """Wraps `load(indices)`, and warns if its first call draws from a global generator.
+    """Wraps a function that loads a batch, and warns if its first call draws from a global generator.
 
     These generators cannot be seeded for each example here, because all threads of the program share them.
     """
 
-    def __init__(self, load: Callable[[Sequence[Any]], Any]) -> None:
+    def __init__(self, load: Callable[[Any], Any], warning: str) -> None:
         self._load = load
+        self._warning = warning
         self._is_checked = False
 
-    def __call__(self, indices: Sequence[Any]) -> Any:
-        """Loads the examples with these indices."""
+    def __call__(self, source: Any) -> Any:
+        """Loads a batch."""
         if self._is_checked:
-            return self._load(indices)
+            return self._load(source)
 
         states = _read_generator_states()
-        batch = self._load(indices)
+        batch = self._load(source)
         self._is_checked = True
         if _read_generator_states() != states:
-            warn(
-                "the DataLoader draws random numbers for its examples, which are not seeded with "
-                "num_workers=0, so its batches cannot be repeated and this run may not resume; write "
-                "DataLoader(..., num_workers=1), and start a new run"
-            )
+            warn(self._warning)
         return batch
 
 

@@ -39,6 +39,7 @@ class Reader:
       get_state: `get_state(iterator)` -> its state; None if it has none.
       set_state: `set_state(iterator, state)` restores a state.
       is_stored: whether the states go into checkpoints. They must then be cheap, and JSON or its bytes.
+      why_batches_may_differ: what else than its data decides the batches of the source, for messages.
     """
 
     open: Callable[[], Iterator[Any]]
@@ -48,6 +49,7 @@ class Reader:
     get_state: Callable[[Any], Any] | None = field(default=None, kw_only=True)
     set_state: Callable[[Any, Any], Any] | None = field(default=None, kw_only=True)
     is_stored: bool = field(default=False, kw_only=True)
+    why_batches_may_differ: str = field(default="", kw_only=True)
     _iterator: Iterator[Any] | None = field(default=None, init=False, repr=False)
     _next: int = field(default=0, init=False, repr=False)
     _latest: Any = field(default=None, init=False, repr=False)

@@ -160,6 +160,11 @@ class SourceStream:
         self._check_shapes(batch, step, source)
         return jax.tree.map(lambda x: _read_only(self._cut(x)[taken]), batch)
 
+    @property
+    def why_batches_may_differ(self) -> str:
+        """What else than the data decides the batches, for messages; empty if nothing is known to."""
+        return getattr(self.reads[0], "why_batches_may_differ", "")
+
     def _check_shapes(self, batch: PyTree, step: int, worker: int, *, missing: int = 0) -> None:
         """Rejects rows that the workers cannot share evenly, and shapes that differ from the first batch.
 

@@ -185,7 +185,11 @@ def _read_with_global_generator(loader: Any) -> Reader:
         duplicate = loader_processes.copy_loader(loader)
         return epochs(lambda epoch: loader_processes.iterate(duplicate), name=NAME)
 
-    return Reader(open_epochs, name=NAME)
+    cause = (
+        "this DataLoader draws from PyTorch's global generator, so it repeats its batches only after the "
+        "same call of torch.manual_seed, and with the same num_workers"
+    )
+    return Reader(open_epochs, name=NAME, why_batches_may_differ=cause)
 
 
 def _find_seed(loader: Any, draws: Any) -> int:
@@ -300,7 +304,7 @@ def _indexed(loader: Any, indices: Callable[[int], list[Any]], *, seed: Sequence
 
     load = partial(_collated, loader)
     if loader_processes.is_data_loader(loader) and not loader.num_workers:
-        load = loader_checks.RandomnessCheck(load)
+        load = loader_checks.RandomnessCheck(load, loader_checks.RANDOM_TRAINING)
 
     torch: Any = sys.modules.get("torch.utils.data")
     if loader.collate_fn in (np.stack, getattr(torch, "default_collate", np.stack)):
