@@ -95,7 +95,9 @@ def replay_batches(
             digest = fingerprint(stream.batch(step))
             if digest != digests[str(step)]:
                 if digest == fingerprint(stream.batch(step)):
-                    return Replay(change=f"the training data of step {step + 1}")
+                    cause = getattr(stream, "why_batches_may_differ", "")
+                    change = f"the training data of step {step + 1}"
+                    return Replay(change=f"{change}; {cause}" if cause else change)
                 break  # The stream is not a function of the step.
         except Refused:  # The source cannot be read again.
             break

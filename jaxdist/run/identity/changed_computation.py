@@ -1,7 +1,7 @@
 """Finds the parts of a fingerprint that differ because an experiment computes something else.
 
-Digests also differ for other reasons: gradient accumulation, activation checkpointing, another sharding,
-initial values without a seed, and other versions of the libraries. This module rules those out.
+Digests also differ for other reasons: gradient accumulation, activation checkpointing, other metrics, another
+sharding, initial values without a seed, and other versions of the libraries. This module rules those out.
 """
 
 import dataclasses
@@ -22,7 +22,7 @@ from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.identity import fingerprint
 from jaxdist.run.identity.changed_settings import Change
 from jaxdist.run.identity.field_classes import EXECUTION, LENGTH
-from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, Fingerprint
+from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, WITHOUT_METRICS, Fingerprint
 from jaxdist.run.identity.policies import LONGER, UNSEEDED, UPGRADED, allows, differences
 from jaxdist.run.record.run_folder import FINGERPRINT, Record
 from jaxdist.storage.metric_records import stream_metrics
@@ -40,6 +40,7 @@ class Comparison(NamedTuple):
       is_upgraded: whether the versions differ, which may be why some parts do.
       is_resharded: whether the initial parameters cannot be compared.
       has_other_remat: whether activation checkpointing has changed.
+      has_other_metrics: whether the step differs only in the metrics that its loss reports.
     """
 
     old: Mapping[str, Any]
@@ -48,6 +49,7 @@ class Comparison(NamedTuple):
     is_upgraded: bool
     is_resharded: bool
     has_other_remat: bool
+    has_other_metrics: bool
 
     def describe(self, parts: list[str]) -> str:
         """Names some parts, with the numbers that differ."""
@@ -82,9 +84,16 @@ def compare_fingerprints(
     has_other_remat = "forward" in old and old.get("remat") != new.get("remat")
     if has_other_remat and old["forward"] == new.get("forward") and "step" in parts:
         parts.remove("step")
+    is_same_training = WITHOUT_METRICS in old and old[WITHOUT_METRICS] == new.get(WITHOUT_METRICS)
+    # A stopping criterion may read the metrics.
+    has_other_metrics = "step" in parts and is_same_training and config.stop is None
+    if has_other_metrics:
+        parts.remove("step")
     if parts and all(allows("fingerprint", part, UNSEEDED) for part in parts):
         parts = _drop_unseeded(config, parts, new)
-    return Comparison(old, new, parts, is_upgraded, is_resharded, has_other_remat)
+    return Comparison(
+        old, new, parts, is_upgraded, is_resharded, has_other_remat, has_other_metrics
+    )
 
 
 def find_parts_of_length(

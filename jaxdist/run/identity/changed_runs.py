@@ -33,6 +33,7 @@ from jaxdist.run.identity.field_classes import (
 )
 from jaxdist.run.identity.fingerprint import (
     ALL_EXAMPLES,
+    EVALUATION_ROWS,
     HYPERPARAMETERS,
     SAMPLED_ONLY,
     UNTRACED,
@@ -65,6 +66,8 @@ class Differences:
       doubts: warnings of what may have changed.
       caveat: a warning that comes with a finished run, such as that not all of its data were compared.
       is_only_evaluation: whether the evaluations are all that has changed of the result.
+      error_unless_same_metrics: the error for a finished run with another batch size in its evaluations,
+        unless these still give its last metrics.
       notes: says what cannot be compared.
       has_new_code: whether the config or its modules were edited.
       hyperparameters: the new values of injected hyperparameters, by their paths in the state.
@@ -77,6 +80,7 @@ class Differences:
     doubts: list[str] = field(default_factory=list)
     caveat: str = ""
     is_only_evaluation: bool = False
+    error_unless_same_metrics: str = ""
     notes: list[str] = field(default_factory=list)
     has_new_code: bool = False
     hyperparameters: dict[str, float] = field(default_factory=dict)
@@ -192,11 +196,24 @@ def compare_with_record(
         fixes = suggest_fixes(config, folder)
         if "evaluations" in differences.describe_result():
             fixes += "; to evaluate its model again, use jd.load_model or jaxdist eval --config"
-        raise Refused(
+        error = (
             f"{folder} holds a finished run of another experiment ({differences.describe_result()}): "
             f"{fixes}"
         )
+        if not (
+            differences.is_only_evaluation and _has_other_evaluation_batches(config, record, new)
+        ):
+            raise Refused(error)
+        differences.error_unless_same_metrics = error
+        differences.of_result = []
     return differences
+
+
+def _has_other_evaluation_batches(config: Config, record: Record, new: Fingerprint) -> bool:
+    """Whether a batch size may be why the evaluations differ, and this process alone can repeat them."""
+    old = record[FINGERPRINT]
+    is_alone = coordinator.rank_and_size()[1] == 1 and config.experiment.joint is None
+    return is_alone and EVALUATION_ROWS in old and old[EVALUATION_ROWS] != new.get(EVALUATION_ROWS)
 
 
 def _sort_fields(differences: Differences, changes: list[Change], checked: Checked) -> None:
@@ -315,6 +332,11 @@ def _sort_parts(
         differences.notes.append(
             "activation checkpointing has changed, which leaves the result as it is"
         )
+    if comparison.has_other_metrics and not comparison.is_upgraded:
+        differences.doubts.append(
+            "the loss reports other metrics now, which leaves the model as it is; the steps so far keep the "
+            "metrics that they have recorded"
+        )
     if HYPERPARAMETERS in comparison.parts:
         differences.hyperparameters = fingerprint.find_new_hyperparameters(
             comparison.old, comparison.new
@@ -337,7 +359,8 @@ def _count_explanations(changes: list[Change], comparison: Comparison) -> int:
     has_other_evaluations = any(allows("fingerprint", x, UNFINISHED) for x in comparison.parts)
     if comparison.is_upgraded:  # Digests of programs then differ by themselves.
         return len(classes)
-    return len(classes) + comparison.has_other_remat + has_other_evaluations
+    other_effects = comparison.has_other_remat + comparison.has_other_metrics
+    return len(classes) + other_effects + has_other_evaluations
 
 
 def _may_cause_difference(change: Change) -> bool:
@@ -390,7 +413,7 @@ def renew_fields(
     """The fields of a record that change when its run resumes from a step."""
     if (
         is_finished
-        and (differences.harmless or differences.doubts)
+        and (differences.harmless or differences.doubts or differences.error_unless_same_metrics)
         and not differences.has_new_code
     ):
         return {}  # The record says how the run was trained.

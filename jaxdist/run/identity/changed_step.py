@@ -22,6 +22,9 @@ def describe_step(then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
 
     old_numbers, new_numbers = _compare_numbers(then, now)
     details += _list_values(map("{:g}".format, old_numbers), map("{:g}".format, new_numbers))
+    if "is_random" in then and then["is_random"] != now.get("is_random", then["is_random"]):
+        when = "now" if now["is_random"] else "then"
+        details.append(f"random numbers in the loss, as for dropout, only {when}")
     if not details and "operations" in then and "operations" in now:
         old_operations = set(then["operations"])
         new_operations = set(now["operations"])
@@ -37,11 +40,17 @@ def _compare_numbers(
     """The numbers that only the old step has, and those that only the new one has."""
     old = Counter(set(then.get("numbers", ())))
     new = Counter(set(now.get("numbers", ())))
-    # Other totals mean other equations, in which common numbers such as 1 are used more or less often.
-    if "uses" in then and "uses" in now and sum(then["uses"]) == sum(now["uses"]):
-        old = Counter(dict(zip(then["numbers"], then["uses"], strict=True)))
-        new = Counter(dict(zip(now["numbers"], now["uses"], strict=True)))
-    return sorted(old - new), sorted(new - old)
+    if "uses" not in then or "uses" not in now:
+        return sorted(old - new), sorted(new - old)
+
+    old_uses = Counter(dict(zip(then["numbers"], then["uses"], strict=True)))
+    new_uses = Counter(dict(zip(now["numbers"], now["uses"], strict=True)))
+    # In other equations, numbers such as 1 and 0.5 are used more or less often without being settings.
+    if old_uses.total() != new_uses.total():
+        for number in old & new:
+            if (2 * number).is_integer():
+                del old_uses[number], new_uses[number]
+    return sorted(old_uses - new_uses), sorted(new_uses - old_uses)
 
 
 def _list_values(old: Iterable[str], new: Iterable[str]) -> list[str]:

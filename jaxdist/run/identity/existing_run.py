@@ -142,7 +142,8 @@ def _describe_other_batch(config: Config, record: Record) -> str:
         return "the data differ: the first batch has another size, or other examples"
     if old_size != new_size:
         return f"the data differ: the batch size of a worker was {old_size} and is {new_size}"
-    return (
-        "the data differ: the first batch has other examples, as from another seed, another split or random "
-        "augmentations without a seed"
+    cause = getattr(config.experiment.task.stream, "why_batches_may_differ", "")
+    return "the data differ: the first batch has other values; " + (
+        cause
+        or "the rows, their preprocessing, the split or the seed have changed, or there is no seed"
     )

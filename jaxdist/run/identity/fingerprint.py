@@ -23,6 +23,7 @@ from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program
 from jaxdist.execution.execute import loss_for
 from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.jaxprs import ClosedJaxpr
@@ -46,6 +47,10 @@ Fingerprint = dict[str, Any]
 UNTRACED = "untraced"  # The field that says why there is no digest of the step.
 HYPERPARAMETERS = "hyperparameters"  # The field with those of `optax.inject_hyperparams`.
 BATCH_SIZE, ALL_EXAMPLES = "examples_per_batch", "all_examples"
+WITHOUT_METRICS = (
+    "step_without_metrics"  # The digest of the step, if its loss reported nothing else.
+)
+EVALUATION_ROWS = "evaluation_rows"  # The size of the first batch of each evaluation.
 SAMPLED_ONLY = (
     "sampled"  # It stands for the checksum of examples that are too large to be read whole.
 )
@@ -91,6 +96,10 @@ def of(config: Config, checked: Checked) -> Fingerprint:
         }
         made["evaluation_data"] = _of_tree(data)
         made |= _of_large_arrays("all_evaluation_data", [x for _, x in data.values()])
+        made[EVALUATION_ROWS] = [
+            [list(np.shape(x)[:2]) for x in jax.tree.leaves(batch)[:1]]
+            for batch, _ in data.values()
+        ]
         made["evaluation_sizes"] = {name: _list_sizes(x.batches) for name, x in evaluations.items()}
     made[BATCH_SIZE] = count_examples(checked.batch)
     synchronization = experiment.algorithm.synchronization
@@ -136,8 +145,10 @@ def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any])
     >>> described(["step", "batch"], {"numbers": [0.1, 1.0]}, {"numbers": [0.001, 1.0]})
     'the training step (0.1 then, 0.001 now) and the first batch'
     """
-    if HYPERPARAMETERS in parts or "step" in parts:  # These say more than that the state differs.
-        parts = [part for part in parts if part != "initial_state"]
+    if (
+        HYPERPARAMETERS in parts or "step" in parts
+    ):  # These say more than that state and readout differ.
+        parts = [part for part in parts if part not in ("initial_state", "readout")]
     names = {policy_of("fingerprint", part).label: "" for part in parts}
     details = describe_step(then, now) if "step" in parts else ""
     if details:
@@ -205,23 +216,40 @@ def _of_step(
     if has_custom_derivative(loss.program) is Answer.YES:
         programs.append(worker_traces.gradient_trace(*given))
     made: Fingerprint = {}
-    trace = partial(_trace_with_stand_in, loss.result, checked, compares_keys=compares_keys)
+    trace = partial(_trace_with_stand_in, checked=checked, compares_keys=compares_keys, devices=1)
     try:
-        step, others = trace(devices=1)
+        step, others = trace(loss.result)
     except Exception:  # Some operations cannot be mapped over the workers of a device.
-        step, others = trace(devices=trainer.workers)
+        trace = partial(trace, devices=trainer.workers)
+        step, others = trace(loss.result)
         made["versions"] = {**versions(), "devices": jax.device_count()}
     operations: set[str] = set()
     parts = [digests.of_program(x, constants, operations) for x in (*programs, step)]
+    result, metric_places = _split_off_metrics(loss.result)
+    training_parts = parts
+    if metric_places:
+        training_parts = [digests.of_program(x, left_out=metric_places) for x in programs]
+        training_parts.append(digests.of_program(trace(result, only_step=True)[0]))
     return {
         **made,
         **others,
+        WITHOUT_METRICS: digests.of_texts(training_parts),
         "step": digests.of_texts(parts),
         # Activation checkpointing changes the jaxpr of a gradient, but not the digest of the loss.
         "forward": digests.of_texts([parts[0], parts[-1]]),
         "operations": sorted(operations),
+        "is_random": "random_bits" in map(name_of, equations(loss.program)),
         "remat": _describe_remat(loss.program),
     }
+
+
+def _split_off_metrics(result: Any) -> tuple[Any, list[int]]:
+    """The result of a loss without the metrics in its aux, and their positions among its leaves."""
+    value, aux = result
+    state_updates = {name: x for name, x in aux.items() if name == UPDATED}
+    is_metric = (False, {name: name != UPDATED for name in aux})
+    flags = jax.tree.leaves(jax.tree.broadcast(is_metric, (value, dict(aux))))
+    return (value, state_updates), [place for place, flag in enumerate(flags) if flag]
 
 
 def _describe_remat(loss: ClosedJaxpr) -> str:
@@ -233,12 +261,12 @@ def _describe_remat(loss: ClosedJaxpr) -> str:
 
 
 def _trace_with_stand_in(
-    result: Any, checked: Checked, *, devices: int, compares_keys: bool
+    result: Any, checked: Checked, *, devices: int, compares_keys: bool, only_step: bool = False
 ) -> tuple[ClosedJaxpr, Fingerprint]:
     """Traces the step with a dummy loss whose outputs have the shapes of `result`.
 
     Returns:
-      The step, and the parts of the fingerprint for the readout and the initial state.
+      The step, and unless `only_step` the parts of the fingerprint for the readout and the initial state.
     """
 
     def stand_in(*arguments: Any) -> Any:
@@ -260,6 +288,8 @@ def _trace_with_stand_in(
         made = program.build(spec, mesh)
         state = program.abstract_state(spec, mesh, checked.params, ())
         step = made.step.trace(state, worker_traces.without_axes(checked.batch, 0))
+        if only_step:
+            return step.jaxpr, {}
         read = jax.make_jaxpr(lambda state: (made.readout(state), made.evaluated_at(state)))
 
         def init_leaves(params: Any) -> list[jax.Array]:

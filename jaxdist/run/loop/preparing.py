@@ -1,6 +1,7 @@
 """Prepares a run before its loop: checks shapes, creates shardings, restores the state."""
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -46,7 +47,7 @@ from jaxdist.run.record import run_folder
 from jaxdist.run.state import saved_state, warm_start
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.storage import loaded_models, paths
-from jaxdist.storage.metric_records import Sums
+from jaxdist.storage.metric_records import Sums, metric_names
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Resume
 
@@ -142,6 +143,9 @@ def prepare(
     config = _with_true_base_model(config, context, checked, initial)
     run = _with_state(config, context, checked, initial, evaluator=evaluator, meter=meter)
 
+    if differences.error_unless_same_metrics and not _gives_recorded_metrics(run):
+        raise Refused(differences.error_unless_same_metrics)
+
     # Warnings precede all writing, because a filter may turn them into errors.
     warn_of_settings(run)
     for doubt in differences.doubts:
@@ -158,8 +162,8 @@ def prepare(
         )
         if differences.of_length:
             message += (
-                ". A learning-rate schedule that depends on the steps jumps here, so the result differs from "
-                f"that of an uninterrupted run; for that one, {suggest_fixes(config, context.folder)}"
+                ". If it comes from a schedule that depends on the steps, that jumps here. For the result of "
+                f"an uninterrupted run, {suggest_fixes(config, context.folder)}"
             )
         warn_in_first_process(message)
 
@@ -359,3 +363,15 @@ def _write_folder(
             saver.save(begin, with_frozen(run.state, {}), run.sums.as_extra())
     for message in step_folders.set_aside(saves, after=begin):
         context.log(message)
+
+
+def _gives_recorded_metrics(run: PreparedRun) -> bool:
+    """Whether the evaluations give the metrics that were saved with the state, and no others."""
+    recorded = run.extra.get(saved_state.EVALUATION, {})
+    measured = run.evaluator.measure(run.state, [*run.experiment.task.evaluations])
+    if set(metric_names([recorded])) != set(metric_names([measured])):
+        return False
+    return all(
+        math.isclose(measured[name], recorded[name], rel_tol=1e-5, abs_tol=1e-7)
+        for name in metric_names([measured])
+    )

@@ -13,7 +13,7 @@ import math
 import re
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
@@ -88,6 +88,8 @@ def of_program(
     program: ClosedJaxpr,
     constants: Counter[float | str] | None = None,
     operations: set[str] | None = None,
+    *,
+    left_out: Collection[int] = (),
 ) -> str:
     """The digest of what a program computes, with its constants.
 
@@ -97,6 +99,7 @@ def of_program(
         a string for each other constant. Unlike the equations, these are usually the same in another version
         of JAX.
       operations: collects the names of the primitives.
+      left_out: the positions of the results that do not count.
 
     >>> def digest(function): return of_program(jax.make_jaxpr(function)(1.0))
     >>> halves = digest(lambda x: x / 2)
@@ -105,7 +108,7 @@ def of_program(
     """
     walk = _Walk(Counter() if constants is None else constants)
     given = [of_texts([place, _type(x)]) for place, x in enumerate(program.in_avals)]
-    results = walk.results(program, given)
+    results = [x for place, x in enumerate(walk.results(program, given)) if place not in left_out]
     if operations is not None:
         operations |= walk.operations
     return of_texts([*results, *walk.writes])

@@ -294,6 +294,13 @@ def with_activation(function):
     return make_experiment(task=make_task(loss_fn=lambda w, x, key: (function(x @ w).mean(), {})))
 
 
+def with_noise(is_noisy):
+    def loss_fn(w, x, key):
+        return squared_error(w, x * jax.random.bernoulli(key) if is_noisy else x, key)
+
+    return make_experiment(task=make_task(loss_fn=loss_fn))
+
+
 def with_period(period):
     return make_experiment(algorithm=jd.local_sgd(optax.sgd(0.1), period=period))
 
@@ -305,9 +312,10 @@ def with_period(period):
         (lambda rate: make_experiment(optax.adam(rate)), 0.01, 0.001, "(0.01 then, 0.001 now)"),
         (with_period, 4, 2, "the period was 4 and is 2"),
         (with_activation, jnp.sin, jnp.tanh, "(sin then, tanh now)"),
+        (with_noise, False, True, "as for dropout, only now"),
         (lambda size: with_stream(batch_size=size, seed=0), 4, 8, "a worker was 4 and is 8"),
     ],
-    ids=["rate", "period", "activation", "batch size"],
+    ids=["rate", "period", "activation", "dropout", "batch size"],
 )
 def test_the_error_has_the_old_and_the_new_value(make, old, new, words):
     jd.train(make(old), "run", verbose=False)
@@ -343,3 +351,39 @@ def test_a_harmless_option_that_keeps_a_new_run_from_the_whole_state_is_named():
     assert train() == 0
     with pytest.warns(jd.ResultWarning, match="only the parameters.*--save-every was 2 and is 3"):
         assert train("--init-from run --save-every 3", folder="second") == 0
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_another_metric_of_the_loss_is_harmless_and_another_loss_beside_it_is_not(is_finished):
+    def with_metric(scale):
+        def loss_fn(w, x, key):
+            loss, _ = squared_error(w, x, key)
+            return (loss if scale == 1 else scale * loss), {"root": jnp.sqrt(loss)}
+
+        return make_experiment(task=make_task(loss_fn=loss_fn))
+
+    expected = jd.train(make_experiment(), "whole", verbose=False).params
+    if not is_finished:
+        with killed_at_first_save():
+            jd.train(make_experiment(), "run", verbose=False)
+    folder = "whole" if is_finished else "run"
+    with pytest.warns(jd.ResultWarning, match="the loss reports other metrics now"):
+        outcome = jd.train(with_metric(1), folder, verbose=False)
+    np.testing.assert_allclose(outcome.params, expected, rtol=1e-6)
+    with pytest.raises(jd.Refused, match="the training step"):
+        jd.train(with_metric(3), folder, verbose=False)
+
+
+def test_a_finished_run_takes_another_batch_size_of_its_evaluation_but_no_other_examples():
+    def with_test(examples, batch_size):
+        def measure(w, x):
+            return {"error": (x @ w) ** 2}
+
+        test = jd.tasks.evaluation.mean(measure, examples, batch_size=batch_size)
+        return make_experiment(task=make_task()._replace(evaluations={"test": test}))
+
+    first = jd.train(with_test(X[:12] + 1, 4), "run", verbose=False)
+    for _ in range(2):
+        assert jd.train(with_test(X[:12] + 1, 6), "run", verbose=False).last == first.last
+    with pytest.raises(jd.Refused, match="finished run of another experiment .*evaluations"):
+        jd.train(with_test(X[:12] + 2, 6), "run", verbose=False)
