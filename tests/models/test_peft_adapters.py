@@ -212,7 +212,12 @@ def test_no_adapter_names_a_base_model_that_it_was_not_trained_on(
         return last["test/perplexity_before"]
 
     merged = perplexity_before(write_adapter(tmp_path / "first"), 1, "has merged the adapter")
-    assert perplexity_before(base, 2, "frozen weights are not those of") != pytest.approx(merged)
+    with (
+        pytest.warns(jd.ResultWarning, match="changed after step 1: the initial parameters"),
+        pytest.warns(jd.ResultWarning, match="the frozen weights come from the checkpoint"),
+    ):
+        of_base = perplexity_before(base, 2, "frozen weights are not those of")
+    assert of_base != pytest.approx(merged)
 
 
 @pytest.mark.slow

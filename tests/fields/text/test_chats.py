@@ -174,7 +174,7 @@ def test_every_chat_is_in_one_row_and_those_that_are_cut_are_reported(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "accumulate", "fsdp"), [(2, 2, 2), (4, 1, 1)])
-@pytest.mark.filterwarnings("ignore:the evaluation leaves out")
+@pytest.mark.filterwarnings("ignore:the evaluation leaves out", "ignore:nothing is evaluated")
 def test_a_step_follows_the_mean_over_all_answer_tokens(tmp_path, workers, accumulate, fsdp):
     """The reference has one chat in each row, and divides once."""
     chats = [chat("?" * (i % 4), "It was the worst"[: 1 + i]) for i in range(14)]
