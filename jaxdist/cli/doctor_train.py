@@ -5,6 +5,7 @@ import secrets
 import statistics
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ from jaxdist.execution.program import link_of
 from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.processes import coordinator
+from jaxdist.result_warnings import ResultWarning
 from jaxdist.run.entry.script import train
 from jaxdist.run.experiment import Experiment
 from jaxdist.storage import paths
@@ -97,7 +99,11 @@ def _resumed(case: references.Case, workers: int, parent: Path) -> str:
             run = Experiment(
                 algorithm=case.algorithm, task=task, steps=steps, workers=workers, writers=()
             )
-            outcome = train(run, folder / "run", resume=resume, log=lambda line: None)
+            with (
+                warnings.catch_warnings()
+            ):  # The first part ends between two outer steps on purpose.
+                warnings.filterwarnings("ignore", ".* steps never reach the model", ResultWarning)
+                outcome = train(run, folder / "run", resume=resume, verbose=False)
             model = np.asarray(outcome.model)
         return _compared(float(np.abs(model - case.expected(workers)).max()))
 
