@@ -226,6 +226,7 @@ class Pipeline:
         """Copies the user's data into the working directory of all hosts."""
         if self._is_attached():
             return
+        self._check_no_output_is_replaced()
         # scp would merge a folder with its earlier copy, which may have files that are gone here.
         names = {
             Path(os.path.abspath(path)).name for path in self.options.data if os.path.isdir(path)
@@ -236,6 +237,30 @@ class Pipeline:
         self._send_code()
         for path in self.options.data:
             self.tpu.upload(path, f"{self.folder}/")
+
+    def _check_no_output_is_replaced(self) -> None:
+        """Protects what a job has changed among its data, such as a checkpoint, unless only data are sent."""
+        if not any(job and job["has_outputs"] for job in self.jobs.values()):
+            return
+        folders = {
+            path.name: path.parent for path in map(Path, map(os.path.abspath, self.options.data))
+        }
+        outputs = {
+            record["output"] for record in self.tpu.call_job_program("list-outputs", *folders)
+        }
+        replaced = sorted(
+            name for name in outputs if (folders[name.partition("/")[0]] / name).exists()
+        )
+        if not replaced:
+            return
+        if "train" in self.options.stages:
+            raise StageFailed(
+                f"the earlier job has written {replaced[0]}, which your copy in --data would replace: to "
+                "continue with the job's, run this command with --stages train fetch delete; to replace it, "
+                "first run it with --stages data"
+            )
+        links = [f"jaxdist-jobs/current/outputs/{name}" for name in replaced]
+        self.tpu.run(self.tpu.make_ssh_command(shlex.join(["rm", "-f", *links])))
 
     def train(self) -> None:
         """Starts the job on each host that has not had it yet, and shows its output until it has ended."""
@@ -618,6 +643,13 @@ def check(options: argparse.Namespace) -> None:
     for path in options.data if "data" in options.stages and not options.dry_run else ():
         if not os.path.exists(path):
             raise SystemExit(f"--data {path}: expected a file or a folder on this machine")
+    paths_by_name: dict[str, str] = {}
+    for path in map(os.path.abspath, options.data):
+        other = paths_by_name.setdefault(os.path.basename(path), path)
+        if other != path:
+            raise SystemExit(
+                f"--data {other} {path}: both would have the same name on the hosts; name a folder above them"
+            )
     if "train" in options.stages:
         check_job(options)
     if not options.dry_run and not shutil.which("gcloud"):
@@ -648,6 +680,13 @@ def check_job(options: argparse.Namespace) -> None:
                 f"--workdir {options.workdir}: the hosts of {options.slices} x {options.accelerator} share "
                 "no disk; write --workdir gs://BUCKET/NAME"
             )
+
+    if options.spot and not options.doctor and not is_url(options.workdir):
+        print(
+            "# warning: a preemption deletes the disks of a spot TPU, with all checkpoints there; keep the "
+            "run in a bucket, and write --workdir gs://BUCKET/NAME",
+            file=sys.stderr,
+        )
 
     for word in options.rest:
         check_path(word.partition("=")[2] if word.startswith("--") else word, options)
@@ -721,8 +760,13 @@ def describe_what_is_left(pipeline: Pipeline) -> str:
     """Says what the user still has to do after a failure."""
     if pipeline.is_deleted or set(pipeline.options.stages) == {"fetch"}:
         return "To get the results, run this command with --stages fetch."
+    if set(pipeline.options.stages) == {"delete"}:
+        return "If it is NOT_FOUND, the TPU is gone. Otherwise it still costs money: try again."
+    if not any(pipeline.jobs.values()):
+        return "The TPU is not deleted, and costs money until you run this command with --stages delete."
     return (
-        "The TPU is not deleted, and costs money until you run this command with --stages delete."
+        "The TPU is not deleted, and costs money until you run this command with --stages fetch delete, or "
+        "with --stages delete, which discards what is on its disks."
     )
 
 

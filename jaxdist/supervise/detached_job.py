@@ -27,7 +27,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -154,6 +154,15 @@ def list_files(root: Path) -> Iterator[Path]:
         yield from (Path(folder, name) for name in [*names, *links])
 
 
+def send_outputs(names: Sequence[str]) -> None:
+    """Sends the path of each file that jobs have written at or below some paths."""
+    outputs = CURRENT / "outputs"
+    for name in names:
+        for file in [outputs / name, *list_files(outputs / name)]:
+            if file.is_file():
+                send(output=str(file.relative_to(outputs)))
+
+
 def remove_data(folder: Path, names: list[str]) -> None:
     """Removes the files in some subfolders, except those that a job has written."""
     for name in names:
@@ -208,8 +217,8 @@ def write_atomically(file: Path, text: str) -> None:
 def main(action: str, *arguments: str) -> None:
     """Carries out an action.
 
-    These are `status`, `start ID VERSION FOLDER COMMAND...`, `follow ID`, `stop SECONDS`, `close ID` and
-    `remove-data FOLDER NAME...`.
+    These are `status`, `start ID VERSION FOLDER COMMAND...`, `follow ID`, `stop SECONDS`, `close ID`,
+    `list-outputs NAME...` and `remove-data FOLDER NAME...`.
     """
     if action == "status":
         send_status(CURRENT)
@@ -226,11 +235,13 @@ def main(action: str, *arguments: str) -> None:
     elif action == "close":
         with contextlib.suppress(FileNotFoundError):  # The job has never reached this host.
             (JOBS / arguments[0] / "closed").touch()
+    elif action == "list-outputs":
+        send_outputs(arguments)
     elif action == "remove-data":
         folder, *names = arguments
         remove_data(Path.home() / folder, names)
     else:
-        sys.exit(f"{action}: expected status, start, follow, stop, close or remove-data")
+        sys.exit(f"{action}: expected an action that main() of {__file__} names")
 
 
 if __name__ == "__main__":

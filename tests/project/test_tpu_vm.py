@@ -163,6 +163,7 @@ def test_launch_addresses_several_slices_like_the_script(script, capsys):
         (["--accelerator", "v6e-16", "--workdir", "/scratch/run"], "share no disk"),
         (["--data", "missing.jsonl"], "expected a file or a folder"),
         (["--script", "missing.py"], "expected a Python file"),
+        (["--dry-run", "--data", "en/train.txt", "de/train.txt"], "both would have the same name"),
         (["--hf-token"], "there is no token here"),
         (["--", "--workdir", "runs/a"], "write it before --"),
     ],
@@ -182,3 +183,10 @@ def test_a_local_path_that_the_hosts_lack_is_reported(script, tmp_path, capsys):
     assert not capsys.readouterr().err
     script.main([*GIVEN, "--dry-run", "--", "--file", str(file)])
     assert f"write --data {file} before --" in capsys.readouterr().err
+
+
+def test_a_spot_tpu_without_a_bucket_gets_a_warning(script, capsys):
+    script.main([*GIVEN, "--spot", "--dry-run"])
+    assert not capsys.readouterr().err
+    script.main([*GIVEN[2:], "--spot", "--dry-run"])
+    assert "a preemption deletes the disks" in capsys.readouterr().err

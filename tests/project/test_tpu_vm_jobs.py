@@ -159,7 +159,7 @@ def test_a_failed_host_stops_the_others_and_the_same_command_starts_again(cloud,
     assert script.main(job_command(cloud)) == 7
     errors = capfd.readouterr().err
     assert "failed with code 7 on demo-w-1" in errors
-    assert "The TPU is not deleted" in errors
+    assert "costs money until you run this command with --stages fetch delete" in errors
 
     (cloud / "wait").unlink()
     (cloud / "fail on demo-w-1").unlink()
@@ -294,3 +294,23 @@ def test_a_bucket_is_fetched_after_the_tpu_is_gone(cloud, script, tmp_path):
     (cloud / "buckets" / "b" / "run").mkdir(parents=True)
     assert script.main(job_command(cloud, "--workdir", "gs://b/run", "--stages", "fetch")) == 0
     assert (tmp_path / "runs" / "run").is_dir()
+
+
+@pytest.mark.slow
+def test_data_replace_what_a_failed_job_has_written_only_on_request(cloud, script, capfd, tmp_path):
+    program = "file = pathlib.Path('step'); file.write_text(file.read_text() + '+'); print(file.read_text())"
+    (tmp_path / "job.py").write_text(f"import pathlib; {program}; exit(1)")
+    (tmp_path / "step").write_text("step ")
+
+    def run(*stages):
+        script.main(job_command(cloud, "--data", "step", *stages, hosts=ONE_HOST))
+        out, err = capfd.readouterr()
+        return [line for line in out.splitlines() if line.startswith("step ")], err
+
+    assert run()[0] == ["step +"]
+    steps, errors = run()
+    assert not steps
+    assert "has written step, which your copy in --data would replace" in errors
+    assert run("--stages", "train")[0] == ["step ++"]
+    run("--stages", "data")
+    assert run()[0] == ["step +"]
