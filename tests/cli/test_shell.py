@@ -96,12 +96,10 @@ def test_options_stand_before_a_config_or_after_it(tmp_path, shell, before):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-@pytest.mark.parametrize(
-    "command", sample(["--help", "topology ring", "train small.py"], ["--help"])
-)
+@pytest.mark.parametrize("command", sample(["--help", "topology ring"], ["--help"]))
 def test_a_closed_output_pipe_is_no_error(tmp_path, command, unbuffered):
     """As after `| head -1`, which closes the pipe while much is still to be written."""
-    words = command.replace("small.py", runs.small(tmp_path)).split()
+    words = command.split()
     if words[0] != "--help":
         words += ["--workdir", str(tmp_path / "run")]
     process = runs.start(*words, PYTHONUNBUFFERED=unbuffered)

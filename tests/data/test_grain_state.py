@@ -80,9 +80,10 @@ def test_an_iterator_that_rejects_a_state_reads_from_the_start_and_warns():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:steps 31 to 40 have left the model as it was")
 def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path):
     def train(steps):
-        source, lines = Numbers(), []
+        source = Numbers()
         task = jd.tasks.Task(
             init=lambda key: jnp.zeros((), jnp.bfloat16),
             loss_fn=lambda x, batch, key: (batch.mean() + 0 * jnp.float32(x), {}),
@@ -92,11 +93,11 @@ def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path):
         experiment = jd.Experiment(
             algorithm=algorithm, task=task, steps=steps, workers=2, writers=()
         )
-        jd.train(experiment, tmp_path, log=lines.append)
-        return source.reads, lines
+        with pytest.warns(jd.ResultWarning, match="the trained weights are bfloat16, which rounds"):
+            jd.train(experiment, tmp_path, verbose=False)
+        return source.reads
 
-    _, lines = train(30)
-    assert any("the trained weights are bfloat16, which rounds away" in line for line in lines)
-    reads, _ = train(40)
+    train(30)
+    reads = train(40)
     assert not {*reads} & {*range(10, 150)}
     assert [line["loss"] for line in runs.lines(tmp_path)] == [2.5 + 5 * step for step in range(40)]

@@ -101,7 +101,7 @@ SMALL = {
     "--width": 64,
     "--vocabulary": 512,
 }
-AS_SITE = "--site 0 --sites 2 --initial-sites 1 --folder shared --period 1"
+AS_SITE = "--site 0 --sites 2 --initial-sites 1 --folder shared"
 
 
 def shrink(job):
@@ -110,8 +110,12 @@ def shrink(job):
     for name, most in SMALL.items():
         if value := option(words.split(), name):
             words = words.replace(f"{name} {value}", f"{name} {min(int(value), most)}")
-    is_llama = "language_model" in words
-    return f"{words} --workers 2 --steps 2" + (" --test-windows 2" if is_llama else "")
+    words += " --workers 2 --steps 2"
+    if "language_model" in words:
+        words += " --test-windows 2"
+    if "language_model" in words and "diloco" in words:
+        words += " --period 1"
+    return words
 
 
 def list_trainings():
