@@ -661,7 +661,9 @@ def check(options: argparse.Namespace) -> None:
 def check_job(options: argparse.Namespace) -> None:
     """Rejects a program, a run folder or arguments that cannot work on the hosts."""
     program = options.script or options.config
-    if not options.doctor and not find_program(program).is_file():
+    is_data = Path(program).parts[:1] in [(Path(path).name,) for path in options.data]
+    may_be_on_hosts = is_data or "create" not in options.stages
+    if not (options.doctor or may_be_on_hosts or find_program(program).is_file()):
         raise SystemExit(f"{program}: expected a Python file on this machine")
     if options.hf_token and not read_hf_token():
         raise SystemExit("--hf-token: there is no token here; set HF_TOKEN, or run hf auth login")

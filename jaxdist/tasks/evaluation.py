@@ -161,8 +161,8 @@ def accuracy(
             returned = getattr(scores, "shape", None)
             raise Refused(
                 "the function given to evaluation.accuracy returned "
-                f"{type(scores).__name__ if returned is None else returned} for labels of the shape "
-                f"{batch[label].shape}: expected logits [examples, classes] and labels [examples]; for other "
+                f"{type(scores).__name__ if returned is None else returned}: expected logits [examples, "
+                f"classes] for labels [examples], which have the shape {batch[label].shape}; for other "
                 "metrics write jd.tasks.evaluation.mean(function, examples)"
             )
         label_range.set_classes(scores.shape[-1])

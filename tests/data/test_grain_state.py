@@ -11,6 +11,7 @@ import pytest
 import runs
 
 import jaxdist as jd
+from jaxdist.run.identity import batch_digests
 
 
 class Numbers:
@@ -81,7 +82,10 @@ def test_an_iterator_that_rejects_a_state_reads_from_the_start_and_warns():
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:steps 31 to 40 have left the model as it was")
-def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path):
+def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path, monkeypatch):
+    # The comparison of the data with those of the run would read some, for a fixed time.
+    monkeypatch.setattr(batch_digests, "MAX_RESUME_SECONDS", 0)
+
     def train(steps):
         source = Numbers()
         task = jd.tasks.Task(

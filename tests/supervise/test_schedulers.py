@@ -14,7 +14,7 @@ import runs
 
 from jaxdist.cli import accelerators, main
 from jaxdist.lifecycle import protocol
-from jaxdist.supervise import children, schedulers
+from jaxdist.supervise import children
 
 NASTY = ["train", "a b.py", "--workdir", "runs/it's; rm -rf ~"]
 AFAR = ["train", "a b.py", "--workdir", "gs://bucket/it's; rm -rf ~"]
@@ -48,9 +48,11 @@ def test_a_tpu_vm_gets_the_command_that_the_example_script_runs(capsys):
     given += ["--stages", "train", "--dry-run"]
     given += ["--config", "c.py", "--workdir", "d"]
     assert script.main([*given, "--", "--steps", "3"]) == 0
-    shown = capsys.readouterr().out.splitlines()[1]
-    command = ["train", "c.py", "--workdir", "d", "--steps", "3"]
-    assert schedulers.tpu_vm.text(command, schedulers.JobSpec("demo", zone="here")) == shown
+    calls = [shlex.split(line, comments=True) for line in capsys.readouterr().out.splitlines()]
+    (start,) = (call for call in calls if call and " start " in call[-1])
+    assert start[:8] == words[:8]
+    assert start[-1].endswith(" jaxdist-checkout jaxdist train c.py --workdir d --steps 3")
+    assert inside.startswith("cd jaxdist-checkout && ")
 
 
 @pytest.mark.medium
@@ -339,7 +341,7 @@ def test_the_launchers_of_an_elastic_job_leave_the_gpus_of_their_nodes_to_jax(
     _, (inherited,) = ran(text, tmp_path, "printenv JAX_PLATFORMS", **platforms)
     monkeypatch.setenv("JAX_PLATFORMS", inherited)
     (tmp_path / "nvidia0").touch()
-    monkeypatch.setattr(accelerators, "CHIPS", (f"{tmp_path}/nvidia*",))
+    monkeypatch.setattr(accelerators, "GPUS", (f"{tmp_path}/nvidia*",))
     accelerators.use_cpu_without_chips()
     monkeypatch.setattr(subprocess, "Popen", popen := mock.Mock())
     with children.servers(NASTY, 1) as server:
