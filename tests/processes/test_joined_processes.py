@@ -164,7 +164,7 @@ def test_runs_of_one_and_three_processes_resume_in_four_and_two(tmp_path):
         ),
     ],
 )
-@pytest.mark.filterwarnings("ignore:with 6 workers instead of 4 the data may have another order")
+@pytest.mark.filterwarnings("ignore:with . workers instead of . the data may have another order")
 def test_two_processes_begin_from_the_run_of_one(tmp_path, change, message):
     config = tmp_path / "any.py"
     config.write_text(runs.TWO_METHODS)
