@@ -14,6 +14,10 @@ from jax._src import distributed
 from jax._src.lib import xla_client
 from jaxdist.processes import threads
 
+# The collectives of CPU processes announce themselves on descriptor 1, from several threads at once.
+sys.stdout = open(os.dup(1), "w", buffering=1)
+os.dup2(2, 1)
+
 address = os.environ.pop("JAX_COORDINATOR_ADDRESS")
 host = int(os.environ.pop("JAX_PROCESS_ID"))
 hosts = int(os.environ.pop("JAX_NUM_PROCESSES"))
@@ -39,11 +43,4 @@ hide_coordinator()
 def run(program, folder, *, devices=1):
     """The output and the errors of a program on each host. It may call `hide_coordinator()` again."""
     whole = f"{PRELUDE}{program}\njax.distributed.initialize()\n"
-    ends = runs.together(whole, seconds=500, DISKS=str(folder), JAX_NUM_CPU_DEVICES=str(devices))
-    return [(without_gloo(output), errors) for output, errors in ends]
-
-
-def without_gloo(output):
-    """Removes the lines by which the collectives of CPU processes announce themselves."""
-    lines = output.splitlines(keepends=True)
-    return "".join(line for line in lines if "[Gloo]" not in line)
+    return runs.together(whole, seconds=500, DISKS=str(folder), JAX_NUM_CPU_DEVICES=str(devices))
