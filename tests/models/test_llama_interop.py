@@ -90,6 +90,7 @@ def assert_same_ids(words, ours, folder):
 
 
 @pytest.mark.parametrize("name", [*KINDS, pytest.param("smollm2", marks=pytest.mark.optimized)])
+@pytest.mark.filterwarnings("ignore:the evaluation leaves out", "ignore:nothing is evaluated")
 def test_a_model_has_the_logits_gradients_and_answers_of_transformers(transformers, tmp_path, name):
     if name == "smollm2":
         compare_smollm2(transformers, tmp_path)
@@ -136,6 +137,7 @@ def compare_smollm2(transformers, tmp_path):
     assert_same_answer(transformers, tmp_path / "ours", loaded)
 
 
+@pytest.mark.filterwarnings("ignore:the evaluation leaves out", "ignore:nothing is evaluated")
 def test_chats_have_the_ids_and_the_mask_of_transformers(transformers, tmp_path):
     marked = TEMPLATE.replace(
         "' + m.content + '<|im_end|>\n' }}",
