@@ -136,10 +136,10 @@ def load_pretrained(
     dtype = checked_dtype(dtype)
     trained = None if adapter is None else hub.folder_of(os.fspath(adapter), weights=False)
     check = partial(_check_supported, name)
-    given = hub.folder_of(os.fspath(name), weights=weights, check=check)
-    folder = _base_folder(given, weights=weights, check=check)
+    named_folder = hub.folder_of(os.fspath(name), weights=weights, check=check)
+    folder = _base_folder(named_folder, weights=weights, check=check)
     config = read_json(folder / CONFIG)
-    folders = [*dict.fromkeys(x for x in (trained, given, folder) if x)]
+    folders = [*dict.fromkeys(x for x in (trained, named_folder, folder) if x)]
     loaded_models.remember(*folders)
     generation = next((read_json(x / GENERATION) for x in folders if (x / GENERATION).exists()), {})
     family = _family_of(name, config)
@@ -157,10 +157,14 @@ def load_pretrained(
         raise Refused(f"{folder} has no {error} in its {CONFIG} or its weights") from None
     matrices = trained and peft.read(trained, model, is_trained=True)
     if is_language:
-        base = base_models.name_of(os.fspath(name), given, trained, folder=folder)
+        base = base_models.name_of(os.fspath(name), named_folder, trained, folder=folder)
         model = model.clone(name_or_path=base)
-    if weights and (given / peft.CONFIG).exists() and not (trained and trained.samefile(given)):
-        leaves = layer_tensors.with_merged(leaves, peft.read(given, model, is_trained=False))
+    if (
+        weights
+        and (named_folder / peft.CONFIG).exists()
+        and not (trained and trained.samefile(named_folder))
+    ):
+        leaves = layer_tensors.with_merged(leaves, peft.read(named_folder, model, is_trained=False))
     mesh = mesh if needs_weights() else None  # each simulated worker would get a copy
     params = unflatten_dict(
         {

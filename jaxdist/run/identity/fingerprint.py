@@ -47,13 +47,11 @@ Fingerprint = dict[str, Any]
 UNTRACED = "untraced"  # The field that says why there is no digest of the step.
 HYPERPARAMETERS = "hyperparameters"  # The field with those of `optax.inject_hyperparams`.
 BATCH_SIZE, ALL_EXAMPLES = "examples_per_batch", "all_examples"
-WITHOUT_METRICS = (
-    "step_without_metrics"  # The digest of the step, if its loss reported nothing else.
-)
+# The digest of the step, if its loss reported nothing else.
+WITHOUT_METRICS = "step_without_metrics"
 EVALUATION_ROWS = "evaluation_rows"  # The size of the first batch of each evaluation.
-SAMPLED_ONLY = (
-    "sampled"  # It stands for the checksum of examples that are too large to be read whole.
-)
+# It stands for the checksum of examples that are too large to be read whole.
+SAMPLED_ONLY = "sampled"
 FORMAT = 5  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # elements sampled from each parameter, and indices from each shard

@@ -43,17 +43,17 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
     Raises:
       Refused: the checkpoint does not exist, or see `config_file.read_recorded`.
     """
-    made = config_file.read_recorded(folder, config=config, log=log).experiment
+    as_configured = config_file.read_recorded(folder, config=config, log=log).experiment
     if not step_folders.steps(folder / saved_state.CHECKPOINTS):
         raise Refused(f"{folder} has no checkpoint yet; run jaxdist train first")
-    made = experiment.fit_to_devices(made)
-    trainer = experiment.trainer_of(made)
-    like = trainer.abstract_state(initializer(made))
+    fitted = experiment.fit_to_devices(as_configured)
+    trainer = experiment.trainer_of(fitted)
+    like = trainer.abstract_state(initializer(fitted))
     restored = role_migration.read(folder, trainer, like, step=step)
     assert restored is not None, "the checkpoints were removed while they were read"
     for line in restored.refused:
         log(line)
-    return RestoredRun(made, trainer, restored.state, restored.step)
+    return RestoredRun(fitted, trainer, restored.state, restored.step)
 
 
 def recorded_evaluation(folder: Path) -> dict[str, Any]:
