@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 from tyro.conf import UseAppendAction, arg
 
 from jaxdist import terminal
-from jaxdist.cli import default_files, printing
+from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDERS_OR_URLS, LOCAL_FOLDER
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import goodput
-from jaxdist.storage import home, paths
+from jaxdist.storage import default_files, home, paths
 
 if TYPE_CHECKING:
     from jaxdist.run.reports.comparison import Run
@@ -93,7 +93,7 @@ def run(
             _note(f"{plot} has at most {figures.MOST} metrics; for others write --metric")
         contents[plot] = paper.content(whole, plot.suffix)
     for place in {folder, *(file.parent for file in contents)}:
-        printing.check_writable(place)
+        paths.check_writable(place)
     for report, text in page.texts(compared, target=target, link=link).items():
         # A folder's name may have bytes that are not UTF-8.
         contents.setdefault(folder / report, text.encode("utf-8", "replace"))

@@ -23,7 +23,7 @@ def run(file: Annotated[Path, FILE], /) -> None:
         raise Refused(
             f"{file}: a key does not belong in object storage; write a path, such as sites.key"
         )
-    printing.check_writable(file.parent)
+    paths.check_writable(file.parent)
     try:
         handle = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(handle, "w", encoding="utf-8") as new:

@@ -15,7 +15,7 @@ from jaxdist.cli import printing, status, train
 from jaxdist.cli.types import LOCAL_FOLDER, SITE
 from jaxdist.lifecycle import protocol
 from jaxdist.run.config import command_line
-from jaxdist.storage import scratch
+from jaxdist.storage import paths, scratch
 from jaxdist.supervise import children, hooks, schedulers
 
 
@@ -186,7 +186,7 @@ def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
         hooks.check(hook)
         given[protocol.HOOK] = hook
     if log_dir is not None:
-        printing.check_writable(log_dir)
+        paths.check_writable(log_dir)
         given[protocol.LOG_FOLDER] = str(log_dir.absolute())
         terminal.print_line(
             f"jaxdist launch: the output of the processes is in {log_dir}", sys.stderr

@@ -9,6 +9,7 @@ import tyro
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE
 from jaxdist.errors import Refused
+from jaxdist.storage import paths
 
 TEMPLATES = resources.files("jaxdist") / "templates"
 FIELDS = tuple(
@@ -35,7 +36,7 @@ def run(
     if field not in FIELDS:
         raise Refused(f"--from {field}: expected a template; write one of {', '.join(FIELDS)}")
     file = name if name.suffix == ".py" else name.with_name(f"{name.name}.py")
-    printing.check_writable(file.parent)
+    paths.check_writable(file.parent)
     template = (TEMPLATES / f"{field}.py").read_text("utf-8")
     try:
         with file.open("x", encoding="utf-8") as new:

@@ -114,7 +114,7 @@ def run(
     if picture:
         from jaxdist.plan.plot import draw_plan
 
-        printing.check_writable(picture.parent)
+        paths.check_writable(picture.parent)
         draw_plan(scaling.rows, picture, title=f"{config} on {target}")
         printing.row("drawn", picture)
     _warn_of_memory(jobs, target, chips)

@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from jaxdist import terminal
-from jaxdist.cli import accelerators, default_files, printing, table_writing
+from jaxdist.cli import accelerators, printing, table_writing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.errors import Refused
-from jaxdist.storage import paths
+from jaxdist.storage import default_files, paths
 
 
 def run(
@@ -52,7 +52,7 @@ def run(
         raise Refused(
             f"--to {to} would overwrite the input; write --to {to.stem}_predicted{to.suffix}"
         )
-    printing.check_writable(to.parent)
+    paths.check_writable(to.parent)
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
     made = results(
         run_folder, file, threshold, worker, decimal=decimal, day_first=day_first, **options

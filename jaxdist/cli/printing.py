@@ -12,7 +12,6 @@ from typing import NoReturn
 from jaxdist import error_texts, terminal
 from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused
 from jaxdist.lifecycle import exits, protocol, tracebacks
-from jaxdist.storage import paths
 from jaxdist.storage.metric_records import as_text, metric_names, worst_of
 
 
@@ -63,16 +62,6 @@ def in_words(name: str, names: Iterable[str]) -> str:
     start = max((other for other in names if name.startswith(f"{other}_")), key=len, default=name)
     words = re.sub("[/_]", " ", start)
     return words if start == name else f"{words} {name[len(start) + 1 :]}"
-
-
-def check_writable(folder: Path) -> None:
-    """Creates a folder, and rejects it if no file can be written there."""
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise Refused(f"{folder}: {error.strerror}; choose another folder") from None
-    if not os.access(folder, os.W_OK | os.X_OK):
-        raise Refused(f"{folder}: {paths.remedy(folder)}")
 
 
 @contextlib.contextmanager

@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from jaxdist import limits
-from jaxdist.cli import default_files, printing
+from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, LOCAL_FOLDER
 from jaxdist.errors import Refused
+from jaxdist.storage import default_files, paths
 
 
 def run(
@@ -50,7 +51,7 @@ def run(
     printing.row("spectral gap", f"{made.spectral_gap:.4g}")
     printing.row("rounds to consensus", _rounds(made))
     file = output or workdir / f"{name}_{size}.png"
-    printing.check_writable(file.parent)
+    paths.check_writable(file.parent)
     image = io.BytesIO()
     plots.draw_topology(made, output or image, title=f"{name}, size {made.size}")
     printing.row("drawn", output or default_files.write(file, image.getvalue()))

@@ -413,6 +413,16 @@ def explain_os_errors(folder: Path, what: str) -> Iterator[None]:
         ) from error
 
 
+def check_writable(folder: Path) -> None:
+    """Creates a folder, and rejects it if no file can be written there."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise Refused(f"{folder}: {error.strerror}; choose another folder") from None
+    if not os.access(folder, os.W_OK | os.X_OK):
+        raise Refused(f"{folder}: {remedy(folder)}")
+
+
 def remedy(folder: Path) -> str:
     """What to do if a folder cannot be written to."""
     if is_remote(folder):

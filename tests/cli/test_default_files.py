@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from jaxdist.cli import default_files, export, main, predict
+from jaxdist.cli import export, main, predict
 from jaxdist.errors import Refused
 from jaxdist.run.export import model_folder
-from jaxdist.storage import paths, tensor_writing
+from jaxdist.storage import default_files, paths, tensor_writing
 
 
 def test_an_output_is_renewed_until_the_user_edits_it(tmp_path, capsys):

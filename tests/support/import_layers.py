@@ -32,7 +32,7 @@ PACKAGES: dict[str, str] = {
     "keys": "errors arguments",
     "jaxprs": "compat keys",
     "adapter": "errors keys",
-    "storage": "errors compat",
+    "storage": "errors compat terminal",
     "readers": "errors storage",
     "topology": "errors arguments",
     "worker": "errors jaxprs topology",
