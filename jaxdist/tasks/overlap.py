@@ -34,21 +34,33 @@ def hash_rows(arrays: Sequence[np.ndarray], rows: np.ndarray) -> list[int]:
     return hashes
 
 
-def warn_of_equal_rows(train: Sequence[int], test: Sequence[int], *, name: str) -> None:
+def drop_repeated_rows(hashes: Sequence[int]) -> list[int]:
+    """The hashes that occur only once. A row that repeats is so common that other sets may have it too."""
+    return [row for row, count in Counter(hashes).items() if count == 1]
+
+
+def warn_of_equal_rows(train: Sequence[int], test: Sequence[int], *, name: str) -> bool:
     """Warns if more test rows equal a training row than chance explains; both are from `hash_rows`.
 
     Different examples with few features are often equal. How often shows among the training rows.
+
+    Returns:
+      Whether it has warned.
     """
+    if not test:
+        return False
     counts = Counter(train)
     shared = sum(row in counts for row in test)
     if not shared:
-        return
+        return False
     chance = sum(count for count in counts.values() if count > 1) / len(train)
     expected = chance * len(test)
     # The second term is the uncertainty of `chance`, whose equal rows come in pairs.
     variance = (1 + expected * (1 - chance)) * (1 + 2 * len(test) / len(train))
-    if shared > expected + 3 * math.sqrt(variance):
-        warn_of_overlap(f"at least {shared:,} examples of {name}")
+    if shared <= expected + 3 * math.sqrt(variance):
+        return False
+    warn_of_overlap(f"at least {shared:,} examples of {name}")
+    return True
 
 
 def warn_of_equal_passages(train: np.ndarray, test: np.ndarray, *, name: str) -> None:

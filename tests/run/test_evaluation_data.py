@@ -128,3 +128,85 @@ def test_equal_rows_in_two_sets_of_tensors_get_a_warning():
     start(rows[28:])
     with pytest.warns(jd.ResultWarning, match="at least 8 examples of the evaluation"):
         start(rows[20:])
+
+
+def train_on_loader(folder, training_rows, test_rows, *, steps_per_call=1):
+    """Trains for three epochs on an iterable that reshuffles, and evaluates on another."""
+
+    def read_epoch(epoch):
+        rows = np.random.default_rng(epoch).permutation(training_rows)
+        return [{"x": batch} for batch in rows.reshape(-1, 20, *rows.shape[1:])]
+
+    def read_test_batches():
+        return ({"x": batch} for batch in np.split(test_rows, 2))
+
+    evaluation = jd.tasks.evaluation.mean(lambda _, x: {"x": x["x"][:, 0]}, read_test_batches)
+    task = jd.tasks.Task(
+        init=lambda key: np.zeros((), np.float32),
+        loss_fn=lambda params, batch, key: ((params * batch["x"]).mean(), {}),
+        stream=jd.data.from_iterable(read_epoch, workers=2),
+        evaluations={"test": evaluation},
+    )
+    experiment = jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(0.1)),
+        task=task,
+        steps=3 * len(training_rows) // 20,
+        workers=2,
+        evaluate_every=12,
+        steps_per_call=steps_per_call,
+        writers=(),
+    )
+    jd.train(experiment, folder, verbose=False)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("steps_per_call", [1, 2])
+def test_examples_that_any_two_loaders_share_get_one_warning(tmp_path, steps_per_call):
+    rows = np.random.default_rng(0).normal(size=(200, 3000)).astype(np.float32)
+    with pytest.warns(jd.ResultWarning, match="at least 20 examples of the evaluation") as caught:
+        train_on_loader(tmp_path, rows[:160], rows[140:], steps_per_call=steps_per_call)
+    assert len(caught) == 1
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("values", [3, 200, 10**6])
+def test_examples_of_loaders_that_are_equal_by_chance_get_no_warning(tmp_path, values):
+    rows = np.random.default_rng(0).integers(values, size=(200, 1)).astype(np.float32)
+    train_on_loader(tmp_path, rows[:160], rows[160:])
+
+
+@pytest.mark.interop
+@pytest.mark.medium
+@pytest.mark.parametrize("attribute", ["samples", "data"])
+def test_two_views_of_the_same_images_get_a_warning_whatever_their_transforms(attribute):
+    data = pytest.importorskip("torch.utils.data")
+    stored = {
+        "samples": [(f"photos/{number}.jpg", 0) for number in range(40)],
+        "data": np.arange(160).reshape(40, 2, 2),
+    }
+
+    class VisionDataset:
+        def __init__(self, brightness):
+            self.brightness = brightness
+            setattr(self, attribute, stored[attribute])
+
+        def __len__(self):
+            return 40
+
+        def __getitem__(self, index):
+            return {"x": np.float32([index, self.brightness]), "label": np.int32(index % 2)}
+
+    def start(test_indices):
+        experiment = make_experiment(make_examples())
+        training = data.DataLoader(data.Subset(VisionDataset(1), range(30)), 4)
+        test = data.DataLoader(data.Subset(VisionDataset(2), test_indices), 5)
+        task = experiment.task._replace(
+            stream=jd.data.from_torch(training, workers=2),
+            evaluations={"test": jd.tasks.evaluation.accuracy(lambda _, batch: batch["x"], test)},
+        )
+        checked = check_start(task, trainer_of(experiment), seed=0)
+        check_evaluation_data(task, checked, is_private=False)
+
+    start(range(30, 40))
+    with pytest.warns(jd.ResultWarning, match="at least 10 examples of the evaluation"):
+        start(range(20, 40))

@@ -1,5 +1,6 @@
-"""Counts the examples that PyTorch DataLoaders share, by their indices or tensors and without loading any."""
+"""Finds the examples that PyTorch DataLoaders share, without loading any."""
 
+import os
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -31,14 +32,36 @@ def count_shared_examples(training_loaders: Sequence[Any], test_loader: Any) -> 
     return int(is_trained.sum())
 
 
-def find_tensors(loader: Any) -> tuple[list[np.ndarray], np.ndarray] | None:
-    """The arrays of a loader's `TensorDataset`, and the rows that it draws; None for another data set."""
+def find_stored_examples(loader: Any) -> tuple[list[np.ndarray], np.ndarray] | None:
+    """Arrays with a row for each example of a loader's data set, and the rows that the loader draws.
+
+    They tell examples apart before any random augmentation. The result is None if the data set has none.
+    """
     if not is_data_loader(loader):
         return None
     dataset, indices = _resolve_subsets(loader)
-    if type(dataset) is not sys.modules["torch.utils.data"].TensorDataset or not len(indices):
+    if not len(indices) or indices.dtype.kind not in "iu":
         return None
-    return arrays(list(dataset.tensors), step=0, name="a TensorDataset"), indices
+    if type(dataset) is sys.modules["torch.utils.data"].TensorDataset:
+        return arrays(list(dataset.tensors), step=0, name="a TensorDataset"), indices
+    rows = _find_torchvision_rows(dataset)
+    return None if rows is None else ([rows], indices)
+
+
+def _find_torchvision_rows(dataset: Any) -> np.ndarray | None:
+    """Hashes of the paths of a data set like ImageFolder, or the images of one like MNIST."""
+    if not any(cls.__name__ == "VisionDataset" for cls in type(dataset).__mro__):
+        return None
+    samples = getattr(dataset, "samples", None)
+    if not isinstance(samples, list) or len(samples) != len(dataset):
+        samples = []
+    if samples and all(isinstance(x, tuple) and isinstance(x[0], str) for x in samples):
+        return np.array([hash(os.path.abspath(sample[0])) for sample in samples])
+
+    images = getattr(dataset, "data", None)
+    if isinstance(images, np.ndarray | sys.modules["torch"].Tensor) and len(images) == len(dataset):
+        return None if images.dtype == object else np.asarray(images)
+    return None
 
 
 def _resolve_subsets(loader: Any) -> tuple[Any, np.ndarray]:

@@ -30,7 +30,7 @@ COMPARED_SHARDS = 4096
 SELF_CHECKING = ("jaxdist.fields.tables", "jaxdist.fields.text", "jaxdist.fields.sentiment")
 
 
-def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> None:
+def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> set[str]:
     """Checks the examples of each evaluation that are in memory, or else its first batch.
 
     Args:
@@ -38,15 +38,18 @@ def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> 
       checked: the result of `check_start`.
       is_private: whether no count of training examples may reach the record of the run.
 
+    Returns:
+      The names of the evaluations that have got a warning of an overlap.
+
     Raises:
       Refused: all labels of an evaluation are hidden. Other findings are warnings, because a `measure` may
         handle values that the loss cannot.
     """
-    training = _name_arrays(checked.loaded)
-    checks_itself = str(getattr(task.loss_fn, "__module__", "")).startswith(SELF_CHECKING)
+    training = name_arrays(checked.loaded)
+    overlapping = set()
     for name, evaluation in task.evaluations.items():
         examples = _collect_examples(evaluation, checked.evaluations[name].batch)
-        rows = _find_counted_rows(examples)
+        rows = find_counted_rows(examples)
         if not len(rows):
             continue
 
@@ -60,13 +63,28 @@ def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> 
                 f"the data of the evaluation {name!r} fail the check of the training data: {reason}"
             )
 
-        is_held_out = name_split(name.replace("held_out", "heldout")) in ("validation", "test")
-        if is_held_out and not is_private and not checks_itself:
-            _compare_with_training(name, examples, rows, task.stream)
-            _compare_loaders(name, evaluation, task.stream)
+        if is_private or not needs_comparison(task, name):
+            continue
+        if _compare_with_training(name, examples, rows, task.stream):
+            overlapping.add(name)
+        if _compare_loaders(name, evaluation, task.stream):
+            overlapping.add(name)
+    return overlapping
 
 
-def _name_arrays(tree: PyTree) -> Arrays:
+def needs_comparison(task: Task, name: str) -> bool:
+    """Whether an evaluation is meant to be held out, and its task does not compare the examples itself."""
+    is_held_out = name_split(name.replace("held_out", "heldout")) in ("validation", "test")
+    checks_itself = str(getattr(task.loss_fn, "__module__", "")).startswith(SELF_CHECKING)
+    return is_held_out and not checks_itself
+
+
+def list_compared_keys(training: Arrays) -> list[str]:
+    """The names of the arrays that make two examples equal."""
+    return [key for key in training if not WEIGHT.search(key)]
+
+
+def name_arrays(tree: PyTree) -> Arrays:
     """The leaves by their paths; empty unless all are arrays that this process holds."""
     arrays = {}
     for path, leaf in jax.tree.leaves_with_path(tree):
@@ -79,27 +97,38 @@ def _name_arrays(tree: PyTree) -> Arrays:
 
 def _collect_examples(evaluation: Evaluation, first_batch: PyTree) -> Arrays:
     """The arrays [examples, ...] of an evaluation; empty if they have no common axis of examples."""
-    examples = first_batch
-    batches = evaluation.batches
-    # `batched` keeps arrays in memory as the first argument of a partial.
-    if (
-        isinstance(batches, partial)
-        and getattr(batches.func, "__module__", "") == batched.__module__
-    ):
-        has_arrays = jax.tree.structure(batches.args[0]) == jax.tree.structure(first_batch)
-        examples = batches.args[0] if has_arrays else first_batch
-    if isinstance(examples, tuple) and examples and isinstance(examples[0], Mapping):
-        examples = examples[0]  # `evaluation.binary` adds the worker of each example.
+    if holds_arrays(evaluation, first_batch):
+        batches: Any = evaluation.batches
+        return split_batch(evaluation, batches.args[0])
+    return split_batch(evaluation, first_batch)
 
-    arrays = _name_arrays(examples)
-    axes = 2 if evaluation.per_worker else 1
+
+def holds_arrays(evaluation: Evaluation, first_batch: PyTree) -> bool:
+    """Whether an evaluation has all its examples in memory, as `batched` keeps them in a partial."""
+    batches = evaluation.batches
+    if not isinstance(batches, partial):
+        return False
+    if getattr(batches.func, "__module__", "") != batched.__module__:
+        return False
+    return jax.tree.structure(batches.args[0]) == jax.tree.structure(first_batch)
+
+
+def split_batch(evaluation: Evaluation, batch: PyTree) -> Arrays:
+    """The arrays [examples, ...] of a batch of an evaluation; see `flatten_examples`."""
+    if isinstance(batch, tuple) and batch and isinstance(batch[0], Mapping):
+        batch = batch[0]  # `evaluation.binary` adds the worker of each example.
+    return flatten_examples(name_arrays(batch), 2 if evaluation.per_worker else 1)
+
+
+def flatten_examples(arrays: Arrays, axes: int) -> Arrays:
+    """Merges the leading axes of all arrays into one of examples; empty if these axes differ."""
     shapes = {array.shape[:axes] for array in arrays.values()}
     if len(shapes) != 1 or any(x.ndim < axes or not x.size for x in arrays.values()):
         return {}
     return {name: array.reshape(-1, *array.shape[axes:]) for name, array in arrays.items()}
 
 
-def _find_counted_rows(examples: Arrays) -> np.ndarray:
+def find_counted_rows(examples: Arrays) -> np.ndarray:
     """The indices of the examples that are not padding."""
     counts = np.ones(max(map(len, examples.values()), default=0), bool)
     for name, array in examples.items():
@@ -139,7 +168,7 @@ def _apply_check(task: Task, examples: Arrays, rows: np.ndarray, training_batch:
 
     # The user's check may rely on the structure and the shapes of a training batch.
     leaves = []
-    for name, array in _name_arrays(training_batch).items():
+    for name, array in name_arrays(training_batch).items():
         if name not in examples or examples[name].shape[1:] != array.shape[2:]:
             return
         leaves.append(examples[name][np.resize(rows, array.shape[:2])])
@@ -147,43 +176,47 @@ def _apply_check(task: Task, examples: Arrays, rows: np.ndarray, training_batch:
         check(jax.tree.unflatten(jax.tree.structure(training_batch), leaves))
 
 
-def _compare_with_training(name: str, examples: Arrays, rows: np.ndarray, stream: object) -> None:
+def _compare_with_training(name: str, examples: Arrays, rows: np.ndarray, stream: object) -> bool:
+    """Warns of examples that a `Stream` has too, and returns whether it has warned."""
     if not isinstance(stream, Stream):
-        return
-    training = _name_arrays(stream.examples)
-    keys = [key for key in training if not WEIGHT.search(key)]
+        return False
+    training = name_arrays(stream.examples)
+    keys = list_compared_keys(training)
     if not keys or any(key not in examples for key in keys):
-        return
+        return False
     if all(examples[key].__array_interface__ == training[key].__array_interface__ for key in keys):
-        return  # Whoever passes the very same arrays to both has made no split.
+        return False  # Whoever passes the very same arrays to both has made no split.
 
     is_trained = np.zeros(len(training[keys[0]]), bool)
     for shard in stream.shards[:COMPARED_SHARDS]:
         is_trained[shard] = True
-    overlap.warn_of_equal_rows(
+    return overlap.warn_of_equal_rows(
         overlap.hash_rows([training[key] for key in keys], np.flatnonzero(is_trained)),
         overlap.hash_rows([examples[key] for key in keys], rows),
         name=f"the evaluation {name!r}",
     )
 
 
-def _compare_loaders(name: str, evaluation: Evaluation, stream: object) -> None:
+def _compare_loaders(name: str, evaluation: Evaluation, stream: object) -> bool:
+    """Warns of examples that two DataLoaders share, and returns whether it has warned."""
     if not isinstance(stream, SourceStream):
-        return
+        return False
     for loader in loader_overlap.find_loaders(evaluation.batches):
         shared = loader_overlap.count_shared_examples(stream.loaders, loader)
         if shared:
             overlap.warn_of_overlap(f"at least {shared:,} examples of the evaluation {name!r}")
-        else:
-            _compare_tensors(name, stream.loaders, loader)
+            return True
+        if _compare_stored_examples(name, stream.loaders, loader):
+            return True
+    return False
 
 
-def _compare_tensors(name: str, training_loaders: Sequence[Any], test_loader: Any) -> None:
-    """Compares the content of loaders whose data sets are tensors in memory."""
-    test = loader_overlap.find_tensors(test_loader)
+def _compare_stored_examples(name: str, training_loaders: Sequence[Any], test_loader: Any) -> bool:
+    """Compares loaders whose data sets show their examples without loading them."""
+    test = loader_overlap.find_stored_examples(test_loader)
     if test is None:
-        return
-    training = filter(None, map(loader_overlap.find_tensors, training_loaders))
-    training_hashes = [row for tensors in training for row in overlap.hash_rows(*tensors)]
+        return False
+    training = filter(None, map(loader_overlap.find_stored_examples, training_loaders))
+    training_hashes = [row for stored in training for row in overlap.hash_rows(*stored)]
     test_hashes = overlap.hash_rows(*test)
-    overlap.warn_of_equal_rows(training_hashes, test_hashes, name=f"the evaluation {name!r}")
+    return overlap.warn_of_equal_rows(training_hashes, test_hashes, name=f"the evaluation {name!r}")

@@ -141,10 +141,12 @@ def _on_devices(make: Callable[[], Params], trainer: Trainer, state: PyTree) -> 
     return program.put_model(trainer.spec, trainer.mesh, params, shared)
 
 
-def evaluator_of(experiment: Experiment, trainer: Trainer) -> Evaluator:
-    """The evaluations of an experiment, on the devices of its trainer."""
+def evaluator_of(
+    experiment: Experiment, trainer: Trainer, evaluations: Mapping[str, Evaluation] | None = None
+) -> Evaluator:
+    """The evaluations of an experiment, or `evaluations` in their place, on the devices of its trainer."""
     return evaluator(
-        experiment.task.evaluations,
+        evaluations or experiment.task.evaluations,
         trainer,
         seed=experiment.seed,
         every=experiment.evaluate_every,

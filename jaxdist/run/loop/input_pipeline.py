@@ -91,6 +91,12 @@ def batches_of_run(
     """Yields `batches_from(step)`, which starts prefetching at a step and stops the previous prefetcher."""
     experiment, size = run.experiment, run.cadence.steps_per_call
     stream, resident = stream or experiment.task.stream, experiment.resident
+
+    def observe(parts: Parts) -> None:
+        run.batch_digests.add(parts)
+        if run.loaded_overlap is not None:
+            run.loaded_overlap.add(parts)
+
     # The prefetcher stops first, because its next batch would start the processes again.
     with _close_loaders(stream), contextlib.ExitStack() as opened:
 
@@ -104,7 +110,7 @@ def batches_of_run(
                     call,
                     resident=resident,
                     loaded=loaded,
-                    observe=run.batch_digests.add,
+                    observe=observe,
                 )
             )
 

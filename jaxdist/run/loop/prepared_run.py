@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from jaxdist.execution.sent_bytes import Sent
 from jaxdist.execution.trainer import Trainer
+from jaxdist.run.checks.loaded_overlap import LoadedOverlap
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.evaluation.evaluate import Evaluator
 from jaxdist.run.experiment import Experiment
@@ -37,6 +38,7 @@ class PreparedRun(NamedTuple):
       batch_digests: remembers the first batches, for the checkpoints.
       batch: the shapes of the first batch.
       model_checksum: that of the model at `first_step`, if the run is being extended.
+      loaded_overlap: compares the training batches with those of the evaluations.
     """
 
     config: Config
@@ -56,6 +58,7 @@ class PreparedRun(NamedTuple):
     batch_digests: BatchDigests
     batch: Any = None
     model_checksum: list[int] | None = None
+    loaded_overlap: LoadedOverlap | None = None
 
     @property
     def experiment(self) -> Experiment:

@@ -21,6 +21,7 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.run.batch_loading import resumed_batch
 from jaxdist.run.checks.evaluation_data import check_evaluation_data
 from jaxdist.run.checks.evaluations import directions
+from jaxdist.run.checks.loaded_overlap import LoadedOverlap
 from jaxdist.run.checks.task import Checked, check_next_step, check_start
 from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.context import RunContext, warn_in_first_process
@@ -123,11 +124,17 @@ def prepare(
         is_finished=partial(is_run_finished, experiment, folder),
     )
     check_first_data(task.evaluations)
+    overlapping = set()
     if is_new:
-        check_evaluation_data(task, checked, is_private=experiment.privacy is not None)
+        is_private = experiment.privacy is not None
+        overlapping = check_evaluation_data(task, checked, is_private=is_private)
+    loaded_overlap = LoadedOverlap(experiment, checked, overlapping)
     for hook in hooks:
         hook.check(checked.trained, is_new=not record)
-    evaluator = compiled.evaluations if compiled else evaluator_of(experiment, trainer)
+    if compiled:
+        evaluator = compiled.evaluations
+    else:
+        evaluator = evaluator_of(experiment, trainer, loaded_overlap.watch_evaluations())
     meter = meter_of(
         trainer, checked.params, checked.batch, task.tokens_per_example, experiment.peak_flops
     )
@@ -142,6 +149,7 @@ def prepare(
     initial = _apply_new_hyperparameters(initial, record, differences)
     config = _with_true_base_model(config, context, checked, initial)
     run = _with_state(config, context, checked, initial, evaluator=evaluator, meter=meter)
+    run = run._replace(loaded_overlap=loaded_overlap)
 
     if differences.error_unless_same_metrics and not _gives_recorded_metrics(run):
         raise Refused(differences.error_unless_same_metrics)
