@@ -10,13 +10,15 @@ import optax
 
 from jaxdist import keys, worker
 from jaxdist.adapter.roles import NOTHING
+from jaxdist.algorithms.asynchronous.parameter_server import ServerState
 from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.outer_guards import skipped_by_another, warn_if_chained
 from jaxdist.execution.gradient import where_active
-from jaxdist.features.changed_params import holds_params, with_params
+from jaxdist.features.changed_params import holds_params, with_common_start, with_params
 from jaxdist.features.compose import compose
+from jaxdist.jaxprs.editing import pruned
 from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
 from jaxdist.worker import devices, scope
@@ -45,6 +47,9 @@ def as_optax(
     you have changed them. Before the first step, and directly after an outer step, their mean replaces the
     global model; otherwise a change counts as local progress of that worker. If the workers share one model,
     change it in the same way on all of them.
+
+    If workers call `init` with different parameters, the first update gives them all those of worker 0, as
+    PyTorch's DDP does. Algorithms that store no global model, such as `jd.gossip`, keep the different starts.
 
     Args:
       algorithm: any `Algorithm`.
@@ -112,13 +117,17 @@ def as_optax(
         elif reduced == "sum":
             updates = jax.tree.map(_mean_from_sum, updates)
         skipped = None if reduced else skipped_by_another(updates)
-        if {*map(id, jax.tree.leaves(algorithm.gradient_at(state)))} - {
-            *map(id, jax.tree.leaves(state.shared))
-        }:
-            warn_if_chained()  # Each worker has parameters of its own.
-        old, state = state, _with_shared_types(state)
+        point_ids = {*map(id, jax.tree.leaves(algorithm.gradient_at(state)))}
+        is_shared = point_ids <= {*map(id, jax.tree.leaves(state.shared))}
+        if not is_shared:
+            warn_if_chained()
+        old = state
+        state = _with_shared_types(state)
         if worker.in_scope():  # A custom algorithm that sends nothing needs no axis.
-            state = with_params(algorithm, state, params)
+            start = params
+            if _needs_common_start(algorithm, state):
+                state, start = with_common_start(algorithm, state, params, is_shared=is_shared)
+            state = with_params(algorithm, state, start)
         if not (worker.in_scope() and holds_params(algorithm, state)):
             params = algorithm.gradient_at(state)  # A change then stays in the caller's copy.
         # As in `worker_step`: the same keys, and zero gradients from idle workers.
@@ -139,6 +148,18 @@ def as_optax(
     optimizer = Optimizer(_over_axis(init, axis_name), _over_axis(update, axis_name))
     optimizer.readout = _over_axis(readout, axis_name)
     return optimizer
+
+
+def _needs_common_start(algorithm: Algorithm, state: State) -> bool:
+    """Whether each worker makes a part of one global model from its own initial parameters."""
+    if worker.count() == 1 or not holds_params(algorithm, state):
+        return False
+    nodes = jax.tree.leaves(state.local, lambda x: isinstance(x, ServerState))
+    if any(isinstance(x, ServerState) for x in nodes):  # Each worker has a shard of the server.
+        return True
+    init_shared = jax.make_jaxpr(lambda params: algorithm.init(params).shared)
+    _, is_read = pruned(init_shared(algorithm.gradient_at(state)))
+    return any(is_read)
 
 
 def _over_axis(function: Callable[..., Any], axis: str) -> Callable[..., Any]:

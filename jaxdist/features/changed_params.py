@@ -56,6 +56,43 @@ def with_params(algorithm: Algorithm, state: State, params: Params) -> State:
     return _typed_like(_with_last_term(algorithm, state, new), state)
 
 
+def with_common_start(
+    algorithm: Algorithm, state: State, params: Params, *, is_shared: bool
+) -> tuple[State, Params]:
+    """The state and the parameters of the first worker, if the workers begin with different models.
+
+    Their mean would be a poor start, because the mean of random weights is much smaller than each of them.
+
+    Args:
+      algorithm: one whose workers have a global model in common.
+      state: this worker's state, which is changed only before the first step.
+      params: the parameters that this worker's caller holds.
+      is_shared: whether these are the global model itself, so that they have to be equal too.
+    """
+
+    def start_from_first(own: tuple[State, Params]) -> tuple[State, Params]:
+        state, params = own
+        point = algorithm.gradient_at(state)
+        first_params = _broadcast_first(params)
+        before = algorithm.init(point)
+        after = algorithm.init(optax.tree.cast_like(first_params, point))
+        return _typed_like((jax.tree.map(_where_changed, state, before, after), first_params), own)
+
+    def unify(own: tuple[State, Params]) -> tuple[State, Params]:
+        state, params = own
+        arrays = jax.tree.leaves((algorithm.gradient_at(state), params if is_shared else ()))
+        is_equal = jnp.array([*map(jnp.array_equal, arrays, _broadcast_first(arrays))]).all()
+        return when(worker.sum((~is_equal).astype(jnp.int32)) > 0, start_from_first, own)
+
+    new_state, params = when(state.step == 0, unify, (state, params))
+    return new_state._replace(step=state.step), params
+
+
+def _broadcast_first(tree: PyTree) -> PyTree:
+    is_first = worker.index() == 0
+    return worker.sum(jax.tree.map(lambda x: jnp.where(is_first, x, jnp.zeros_like(x)), tree))
+
+
 def holds_params(algorithm: Algorithm, state: State) -> bool:
     """Whether `with_params` finds the parameters. A custom algorithm may compute them from its state."""
     leaves = jax.tree.leaves(state, _is_indirect)
@@ -160,7 +197,7 @@ def _moved(algorithm: Algorithm, state: State, params: Params) -> State:
     return jax.tree.map(moved, state, is_leaf=_is_indirect)
 
 
-def _typed_like(new: State, old: State) -> State:
+def _typed_like(new: PyTree, old: PyTree) -> PyTree:
     """Gives each array the type of the old one in a `shard_map`: varying over workers, or not."""
 
     def like(x: jax.Array, old: jax.Array) -> jax.Array:

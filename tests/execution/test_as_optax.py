@@ -1,5 +1,7 @@
 """A method inside an optax loop of one's own takes the steps that the trainer takes."""
 
+from functools import partial
+
 import cases
 import jax
 import jax.numpy as jnp
@@ -279,6 +281,46 @@ def test_a_shard_map_takes_a_stacked_state_and_one_that_it_has_just_made(x64, na
     expected = MAPS["vmap"](train)(start, GRADS)
     for state in None, stacked(optimizer.init)(start):
         np.testing.assert_allclose(stacked(train)(start, GRADS, state), expected)
+
+
+STARTS = np.random.default_rng(1).normal(size=(4, 5))
+
+
+def train_from(optimizer, initial, loaded, grads):
+    """The parameters and the readout after some steps; `loaded` replaces what `init` was given."""
+    params, state = scanned(optimizer, loaded, optimizer.init(initial), grads)
+    return params, optimizer.readout(state)
+
+
+WITH_GLOBAL_MODEL = {
+    "all_reduce": lambda: jd.all_reduce(SGD),
+    "ema of diloco": lambda: jd.averaged(CHANGED["diloco"](), decay=0.9),
+    **{name: CHANGED[name] for name in ("sharded server", "delayed", "zero", "whole leaves")},
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("name", cases.one_in(3, WITH_GLOBAL_MODEL))
+@pytest.mark.parametrize("mapped", [stacked, MAPS["vmap"]], ids=["shard_map", "vmap"])
+def test_workers_with_different_initial_weights_continue_from_the_first(x64, name, mapped):
+    train = mapped(partial(train_from, jd.as_optax(WITH_GLOBAL_MODEL[name]())))
+    first = STARTS[[0, 0, 0, 0]]
+    expected = train(first, first, GRADS)
+    np.testing.assert_allclose(train(STARTS, STARTS, GRADS), expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.medium
+def test_workers_of_one_model_that_load_different_weights_continue_from_the_first(x64):
+    train = MAPS["vmap"](partial(train_from, jd.as_optax(jd.all_reduce(optax.sgd(1.0)))))
+    expected = np.broadcast_to(STARTS[0] - GRADS.sum(1).mean(0), (2, 4, 5))
+    np.testing.assert_allclose(train(0 * STARTS, STARTS, GRADS), expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.medium
+def test_gossip_keeps_different_initial_weights(x64):
+    train = MAPS["vmap"](partial(train_from, jd.as_optax(jd.gossip(SGD, RING))))
+    _, readout = train(STARTS, STARTS, 0 * GRADS)
+    np.testing.assert_allclose(readout[0], STARTS.mean(0), rtol=0, atol=1e-12)
 
 
 @pytest.mark.medium
