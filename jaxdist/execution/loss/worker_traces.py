@@ -9,6 +9,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from jaxdist import keys
 from jaxdist.execution.checks.loss import LossTrace, check_loss
 from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
+from jaxdist.execution.loss.compared_examples import warn_of_compared_examples
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
 from jaxdist.execution.sharding.state_sharding import mesh_of_worker
@@ -85,7 +86,10 @@ def check(
     trace = loss_trace(spec, mesh, params, rows)
     updated = trace.result[1].get(UPDATED, {})
     if how.accumulate > 1:
-        warn_of_averaged_state(trace, *loss_arguments(params, microbatch_shapes(spec, rows)))
+        weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
+        warn_of_averaged_state(trace, weights, inputs)
+        holds_examples = batch_axes.examples(how.batch_axes, rows)
+        warn_of_compared_examples(trace, weights, holds_examples, parts=how.accumulate)
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
     is_changed = how.accumulate > 1 or how.compute_dtype is not None

@@ -1,0 +1,189 @@
+"""Finds a loss that compares the examples of its batch with each other, such as a contrastive one.
+
+The axis of the examples is followed through the jaxpr. A loss compares them if it reduces an array that has
+this axis twice, or accumulates along it. An operation that is not understood loses the axis, and so causes
+no warning.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.execution.checks.loss import LossTrace
+from jaxdist.execution.loss.model_calls import Weights
+from jaxdist.jaxprs import ClosedJaxpr
+from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.table import ELEMENTWISE, OF_ANY_DTYPE, name_of, scan_sizes
+from jaxdist.jaxprs.traversal import bodies, interpret
+from jaxdist.result_warnings import warn
+
+# The axes of an array that count examples, each with its number of rows for one example. That number is
+# above 1 if the axis was merged with another one, as for the tokens of all sequences.
+ExampleAxes = dict[int, int]
+
+# These functions of `jax.numpy` sum over pairs, but keep only the pair of each example with itself.
+_DIAGONALS = "diagonal", "trace"
+
+
+def warn_of_compared_examples(
+    trace: LossTrace, weights: Weights, holds_examples: Sequence[bool], *, parts: int
+) -> None:
+    """Warns of a loss that compares examples, because it sees only those of one microbatch.
+
+    Args:
+      trace: that of the loss for one microbatch.
+      weights: the shapes of the parameters.
+      holds_examples: for each leaf of the batch, whether its first axis counts examples.
+      parts: the number of microbatches.
+    """
+    given: list[ExampleAxes] = [{} for _ in trace.program.in_avals]
+    rows = 0
+    for place, is_split in enumerate(holds_examples, start=len(jax.tree.leaves(weights))):
+        if is_split:
+            given[place] = {0: 1}
+            rows = trace.program.in_avals[place].shape[0]
+    if rows < 2:  # An axis of length 1 cannot be followed through a reshape.
+        return
+
+    is_loss = [place == 0 for place in range(len(trace.program.out_avals))]
+    program, is_read = pruned(trace.program, is_loss)
+    if _compares_examples(program, [x for x, read in zip(given, is_read, strict=True) if read]):
+        warn(
+            f"{trace.name} compares the examples of its batch with each other, as a contrastive loss does, "
+            f"but with accumulate={parts} it sees only the {rows} of a microbatch instead of {parts * rows}; "
+            "write accumulate=1, and save memory with jax.checkpoint or an fsdp axis"
+        )
+
+
+def _compares_examples(program: ClosedJaxpr, given: Sequence[ExampleAxes]) -> bool:
+    comparisons: list[Any] = []
+
+    def follow(body: ClosedJaxpr, operands: Sequence[ExampleAxes]) -> list[ExampleAxes]:
+        return interpret(body, operands, apply, lambda *_: {})
+
+    def apply(equation: Any, operands: list[ExampleAxes]) -> list[ExampleAxes]:
+        if not any(operands) or equation.params.get("name") in _DIAGONALS:
+            return [{} for _ in equation.outvars]
+        inside = bodies(equation, operands)
+        if name_of(equation) == "scan":
+            fixed, carried = scan_sizes(equation.params)
+            slices = [_remove_axes(x, [0]) for x in operands[fixed + carried :]]
+            results = follow(inside[0][0], [*operands[: fixed + carried], *slices])
+            stacks = [{axis + 1: rows for axis, rows in x.items()} for x in results[carried:]]
+            return [*results[:carried], *stacks]
+        if inside:
+            return [follow(*body) for body in inside][-1]
+
+        if _is_comparison(equation, operands):
+            comparisons.append(equation)
+        return [_follow_axes(equation, operands, x.aval) for x in equation.outvars]
+
+    follow(program, given)
+    return bool(comparisons)
+
+
+def _is_comparison(equation: Any, operands: Sequence[ExampleAxes]) -> bool:
+    name = name_of(equation)
+    if name in ("cumsum", "cumlogsumexp"):  # A Cox loss adds up the risks of the later examples.
+        is_float = jnp.issubdtype(equation.outvars[0].aval.dtype, jnp.floating)
+        return is_float and operands[0].get(equation.params["axis"]) == 1
+    if name == "dot_general":
+        reduced, _ = equation.params["dimension_numbers"]
+    elif _is_reduction(equation):
+        reduced = [equation.params["axes"]]
+    else:
+        return False
+
+    for axes, reduced_axes in zip(operands, reduced, strict=False):
+        unmerged = {axis for axis, rows in axes.items() if rows == 1}
+        if len(unmerged) > 1 and unmerged.intersection(reduced_axes):
+            return True
+    return False
+
+
+def _is_reduction(equation: Any) -> bool:
+    return name_of(equation).startswith(("reduce_", "arg")) and "axes" in equation.params
+
+
+def _follow_axes(equation: Any, operands: Sequence[ExampleAxes], result: Any) -> ExampleAxes:
+    """The axes of the examples in a result of an equation that holds no jaxpr."""
+    name = name_of(equation)
+    options = equation.params
+    first = operands[0]
+    if _is_reduction(equation):
+        return _remove_axes(first, options["axes"])
+    match name:
+        case "squeeze":
+            return _remove_axes(first, options["dimensions"])
+        case "unstack":
+            return _remove_axes(first, [options["axis"]])
+        case "transpose":
+            return _select_axes(first, options["permutation"])
+        case "broadcast_in_dim":
+            return {options["broadcast_dimensions"][axis]: rows for axis, rows in first.items()}
+        case "reshape":
+            return _follow_reshape(first, equation.invars[0].aval.shape, result.shape)
+        case "dot_general":
+            return _follow_product(equation, *operands)
+        case "gather":
+            return _follow_gather(equation, *operands)
+
+    shape: Sequence[int] = getattr(result, "shape", ())
+    keeps_axes = name in ELEMENTWISE or name in OF_ANY_DTYPE
+    found: ExampleAxes = {}
+    for axes, operand in zip(operands, equation.invars, strict=True):
+        if not axes or operand.aval.ndim != len(shape):
+            continue
+        if keeps_axes:
+            found |= {axis: rows for axis, rows in axes.items() if shape[axis] > 1}
+        elif 0 in axes and operand.aval.shape[0] == shape[0]:  # as in convolutions and kernels
+            found[0] = axes[0]
+    return found
+
+
+def _select_axes(axes: ExampleAxes, order: Sequence[int], start: int = 0) -> ExampleAxes:
+    """The axes of a result that has these axes of an operand, from the position `start` on."""
+    return {place: axes[axis] for place, axis in enumerate(order, start) if axis in axes}
+
+
+def _remove_axes(axes: ExampleAxes, removed: Sequence[int]) -> ExampleAxes:
+    kept = [axis for axis in range(max(axes, default=0) + 1) if axis not in removed]
+    return _select_axes(axes, kept)
+
+
+def _follow_reshape(axes: ExampleAxes, old: Sequence[int], new: Sequence[int]) -> ExampleAxes:
+    found: ExampleAxes = {}
+    for axis, rows in axes.items():
+        examples = old[axis] // rows
+        for place, length in enumerate(new):
+            begins_alike = math.prod(new[:place]) == math.prod(old[:axis])
+            if begins_alike and examples > 1 and length % examples == 0:
+                found[place] = length // examples
+    return found
+
+
+def _follow_product(equation: Any, left: ExampleAxes, right: ExampleAxes) -> ExampleAxes:
+    """A `dot_general` has its batch axes first, and then the free axes of each operand."""
+    contracted, batched = equation.params["dimension_numbers"]
+    found: ExampleAxes = {}
+    start = len(batched[0])
+    for side, axes in enumerate((left, right)):
+        bound = {*contracted[side], *batched[side]}
+        free = [axis for axis in range(equation.invars[side].aval.ndim) if axis not in bound]
+        found |= _select_axes(axes, batched[side]) | _select_axes(axes, free, start)
+        start += len(free)
+    return found
+
+
+def _follow_gather(equation: Any, table: ExampleAxes, indices: ExampleAxes) -> ExampleAxes:
+    """A `gather` has the axes of its slices at `offset_dims`, and those of its indices elsewhere."""
+    numbers = equation.params["dimension_numbers"]
+    shape = equation.outvars[0].aval.shape
+    of_slices = _remove_axes(table, [*numbers.collapsed_slice_dims, *numbers.operand_batching_dims])
+    found = {numbers.offset_dims[axis]: rows for axis, rows in of_slices.items()}
+    others = [axis for axis in range(len(shape)) if axis not in numbers.offset_dims]
+    found |= {place: indices[axis] for axis, place in enumerate(others) if axis in indices}
+    return {axis: rows for axis, rows in found.items() if shape[axis] > 1}
