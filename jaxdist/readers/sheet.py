@@ -27,6 +27,7 @@ class Sheet(NamedTuple):
       left_out: what is not in the columns, and why.
       path: the real path of the file; empty for a table in memory.
       prefix: the folders at the start of `name` that only tell it from other files of the same name.
+      is_text: whether the file is a text, whose cells have no types.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Sheet(NamedTuple):
     left_out: Mapping[str, str] = MappingProxyType({})
     path: str = ""
     prefix: str = ""
+    is_text: bool = False
 
     @property
     def rows(self) -> int:

@@ -49,6 +49,7 @@ def read(
     is_test: bool = False,
     test_files: Collection[str] = (),
     optional: Collection[str] = (),
+    keep_empty_rows: bool = False,
 ) -> list[Sheet]:
     """Reads tables, each of which must have the `wanted` columns.
 
@@ -62,6 +63,7 @@ def read(
       is_test: whether to take the test split of a folder, and not the training split.
       test_files: the real paths of files that are not taken from a folder.
       optional: further columns to take from folders such as `year=2024` anywhere in the path of a file.
+      keep_empty_rows: whether a table in memory keeps its rows without any value, so that results line up.
 
     Returns:
       The table of each file. Strings are as they are written, and `type_inference` turns them into
@@ -85,7 +87,10 @@ def read(
             )
         else:
             sheets += [_read_object(source, wanted) for source in sources]
-    return [without_empty_rows(each) for each in _drop_empty_files(sheets)]
+    return [
+        each if keep_empty_rows and each.rows and not each.path else without_empty_rows(each)
+        for each in _drop_empty_files(sheets)
+    ]
 
 
 def resolve_paths(files: Any) -> set[str]:
@@ -315,7 +320,7 @@ def _file(
         return workbook.read(content, name, wanted, sheet=sheet)
     if content[:1000].lstrip().lower().startswith((b"<", b"{", b"[{")):
         raise Refused(f"{path} is a web page, XML or JSON; save the table as CSV or Parquet")
-    return delimited.read(content, name, wanted, encoding=encoding)
+    return delimited.read(content, name, wanted, encoding=encoding)._replace(is_text=True)
 
 
 def _unzipped(content: bytes, path: Path) -> bytes:

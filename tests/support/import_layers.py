@@ -39,7 +39,7 @@ PACKAGES: dict[str, str] = {
     "simulation": "errors readers keys arguments topology worker",
     "compress": "errors keys arguments worker",
     "mixing": "errors topology worker simulation compress",
-    "reduction": "errors keys arguments worker simulation compress",
+    "reduction": "errors jaxprs keys arguments worker simulation compress",
     "algorithms": "errors jaxprs keys arguments topology worker simulation compress mixing reduction",
     "features": "errors keys arguments adapter worker simulation reduction algorithms",
     "audit": "errors jaxprs text_tables",
@@ -57,11 +57,12 @@ PACKAGES: dict[str, str] = {
     "algorithms audit processes checkpoint execution",
     "plan": "errors jaxprs text_tables topology simulation compress algorithms audit",
     "tasks": "errors lazy_names arguments adapter data execution",
-    "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "
-    "dp_sgd jaxprs adapter reduction algorithms features "
-    "execution audit plan data tasks storage terminal lifecycle supervise processes checkpoint joint",
     "fields": "errors terminal text_tables arguments storage readers algorithms models data processes "
     "execution tasks",
+    "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "
+    "dp_sgd jaxprs adapter reduction algorithms features "
+    "execution audit plan data tasks storage terminal lifecycle supervise processes checkpoint joint "
+    "fields",
     "templates": "",
     "cli": "errors compat worker adapter topology execution testing audit plan models data tasks storage "
     "algorithms terminal lifecycle supervise processes joint run",

@@ -58,7 +58,7 @@ def _find_torchvision_rows(dataset: Any) -> np.ndarray | None:
     if samples and all(isinstance(x, tuple) and isinstance(x[0], str) for x in samples):
         return np.array([hash(os.path.abspath(sample[0])) for sample in samples])
 
-    images = getattr(dataset, "data", None)
+    images: Any = getattr(dataset, "data", None)
     if isinstance(images, np.ndarray | sys.modules["torch"].Tensor) and len(images) == len(dataset):
         return None if images.dtype == object else np.asarray(images)
     return None

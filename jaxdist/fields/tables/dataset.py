@@ -10,6 +10,7 @@ from jaxdist.errors import Refused
 from jaxdist.fields.tables import file_checks, fitting, held_out_checks, summary
 from jaxdist.fields.tables import label as labels
 from jaxdist.fields.tables.columns import Columns
+from jaxdist.fields.tables.identifiers import is_identifier
 from jaxdist.fields.tables.joined import (
     Joined,
     common_kinds,
@@ -19,9 +20,10 @@ from jaxdist.fields.tables.joined import (
     with_names_of_first,
 )
 from jaxdist.fields.tables.label import Label
+from jaxdist.fields.tables.label_values import LabelValue, find_label_values
 from jaxdist.fields.tables.workers import Shares, shares, strata_of, without_branches
 from jaxdist.readers import table_files as files
-from jaxdist.readers.cells import Kind, from_texts
+from jaxdist.readers.cells import Cells, Kind, from_texts
 from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.totals import without_totals
@@ -58,6 +60,7 @@ class Dataset(NamedTuple):
       sites: the names and the row counts of each process's workers.
       notes: what the user should know of the files.
       lines: how they were read, see `summary.lines`.
+      label_values: each class as the table writes it; see `find_label_values`.
     """
 
     columns: Columns
@@ -68,6 +71,7 @@ class Dataset(NamedTuple):
     sites: list[dict[str, Any]]
     notes: list[str]
     lines: list[str]
+    label_values: tuple[LabelValue, ...]
 
 
 def alone(name: str, value: Any) -> list[Any]:
@@ -151,6 +155,7 @@ def load(
         return _as_known(*known, sheets, joined, name, mine, sites)
     predicted = labels.label(name, common.units.get(name, ""), [site["label"] for site in sites])
     columns, notes = _fitted(sites, common, options)
+    notes += _note_identifiers(columns, inputs, options)
     if without := int(cells.missing().sum()):
         notes.append(f"rows without {name} are left out: {without:,}")
     targets = labels.targets(cells, predicted)
@@ -170,7 +175,26 @@ def load(
     of_columns = {column: [site["columns"][column] for site in sites] for column in inputs}
     lines = summary.lines(sheets, joined, predicted, targets, columns.described, of_columns)
     features = columns.encode(inputs)
-    return Dataset(columns, predicted, features, targets, mine, sites, notes, [*lines])
+    label_values = find_label_values(sheets, predicted, targets)
+    return Dataset(
+        columns, predicted, features, targets, mine, sites, notes, [*lines], label_values
+    )
+
+
+def _note_identifiers(columns: Columns, inputs: Mapping[str, Cells], options: Options) -> list[str]:
+    """A note of the inputs that look like identifiers, unless the user has declared them categories."""
+    declared = finder(options.categories)
+    names = [
+        feature.name
+        for feature in columns.described
+        if declared(feature.name) is None and is_identifier(feature.name, inputs[feature.name])
+    ]
+    if not names:
+        return []
+    return [
+        f"the inputs include what looks like an identifier, {list_names(names, 3)}, from which the model "
+        f"learns nothing about new rows; write drop={[*options.drop, *names]}"
+    ]
 
 
 def sheets_of(
@@ -231,7 +255,10 @@ def _as_known(
             f"{joined.place(int(unknown.argmax()))}: {name} is none of the classes of the trained model, "
             f"{', '.join(label.classes)}"
         )
-    return Dataset(columns, label, columns.of_sheets(sheets), targets, mine, sites, [], [])
+    label_values = find_label_values(sheets, label, targets)
+    return Dataset(
+        columns, label, columns.of_sheets(sheets), targets, mine, sites, [], [], label_values
+    )
 
 
 class _Common(NamedTuple):

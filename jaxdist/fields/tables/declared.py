@@ -64,6 +64,7 @@ def load(
         notes=notes,
         lines=[f"{len(files):,} rows", f"{name}: predicted, {_declared(target)}"]
         + [f"{x.name}: {_declared(x)}" for x in features.values()],
+        label_values=schemas.list_declared_values(schema, target),
     )
 
 

@@ -49,6 +49,10 @@ def predictions(
         model = jd.load_model("runs/table")
         jd.data.tables.predictions(model, "new_loans.xlsx")
 
+    The label is the name of the class, a string: "1" for 1, and "yes" for True. For labels that compare
+    equal to those of the training data, write `model.predict(rows)`, and `model.predict_proba(rows)` for the
+    probability of every class.
+
     With personal heads, each row is predicted by the head of the worker that it names, as in `jaxdist
     predict`. A row with an unknown category, an unusual value or no head has the entry `"problem"`, too.
 

@@ -9,6 +9,8 @@ import tomllib
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
+
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.columns import Feature
@@ -34,6 +36,22 @@ def features_of(schema: Any) -> list[Feature]:
             f"schema={schema!r:.80}: expected the label and further columns, such as {EXAMPLE}"
         )
     return sorted(_feature(str(name), x) for name, x in columns.items())
+
+
+def list_declared_values(schema: Any, feature: Feature) -> tuple[Any, ...]:
+    """The categories of a column, in their order, with the types that the schema gives them."""
+    if not feature.texts:
+        return ()
+    columns = _read(schema) if isinstance(schema, str | os.PathLike) else schema
+    declared = next(x for name, x in columns.items() if str(name) == feature.name)
+    values = declared["categories"] if isinstance(declared, Mapping) else declared
+    by_text = dict(zip(_categories(feature.name, values), values, strict=True))
+    return tuple(_as_json_value(by_text[text], text) for text in feature.texts)
+
+
+def _as_json_value(value: Any, text: str) -> Any:
+    value = value.item() if isinstance(value, np.generic) else value
+    return value if isinstance(value, bool | int | float) else text
 
 
 def _read(name: str | os.PathLike[str]) -> Any:

@@ -82,7 +82,8 @@ def table(
     `Task.metadata` has what a new row needs to become a prediction, so that after a run this is enough:
 
         model = jd.load_model("runs/table")
-        jd.data.tables.predictions(model, "new_loans.csv")
+        model.predict(frame)  # labels, as the training data have them
+        model.predict_proba(frame)  # a column for each of model.classes_
 
     Args:
       files: a path, also with `*`, a folder, a data frame of any library, a dict of columns, or a list of
@@ -118,7 +119,7 @@ def table(
         `jd.DPSGD` requires. It is a file of TOML or JSON, or a dict: `{"ill": ["no", "yes"], "age": {"min":
         0, "max": 100}}`. A range may be of dates, or have a `"unit"`. With `"missing": True`, next to a range
         or to `"categories"`, a further input marks missing values. No rows are held out, so without `test`
-        the only evaluation is `train`.
+        the only evaluation is `train`. The model predicts its labels as the schema writes them.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -280,6 +281,7 @@ def _task(
 
     test_examples = _test_examples(loaded, examples, first or 0)
     about = {"columns": loaded.columns.to_json(), "label": loaded.label.to_json(), "workers": names}
+    about["label_values"] = list(loaded.label_values)
     return Task(
         init=fitted.init,
         loss_fn=fitted.loss_fn,

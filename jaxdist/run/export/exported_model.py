@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Literal
 
 import jax
@@ -102,13 +103,73 @@ class Model:
 
     @under_any_mesh
     def predict(self, inputs: PyTree) -> PyTree:
-        """The model's output for inputs `[examples, ...]`, as `Task.predict`.
+        """The model's output for inputs `[examples, ...]`, as `Task.predict`; for a table, the labels.
+
+        A model of `jd.tasks.table` takes a data frame, rows as dicts, or files, and returns an array with
+        the label of each row, in the type of the training data. Only for an array of encoded inputs does it
+        return log-odds or logits.
 
         Raises:
-          Refused: the model has no program.
+          Refused: the model has no program, or the inputs are not shaped as it expects.
         """
-        # JAX may read the caller's arrays later, when the caller has written the next inputs into them.
-        return self._call([*self.data], jax.tree.map(aligned_arrays.constant, inputs))
+        if self._is_of_table:
+            if not isinstance(inputs, np.ndarray | jax.Array):
+                return self._estimator().predict_labels(self, inputs)
+            self._check_inputs(inputs)
+            self._estimator().warn_of_raw_values(inputs)
+
+        try:
+            # JAX may read the caller's arrays later, when the caller has written the next inputs into them.
+            return self._call([*self.data], jax.tree.map(aligned_arrays.constant, inputs))
+        except (TypeError, ValueError):
+            self._check_inputs(inputs)
+            raise
+
+    def predict_proba(self, rows: Any) -> np.ndarray:
+        """For a model of `jd.tasks.table`: probabilities `[rows, classes]`, in the order of `classes_`."""
+        return self._estimator().predict_probabilities(self, rows)
+
+    def score(self, rows: Any, labels: Any) -> float:
+        """For a model of `jd.tasks.table`: the accuracy on some rows, or R² if the label is a number."""
+        return self._estimator().compute_score(self, rows, labels)
+
+    @property
+    def classes_(self) -> np.ndarray:
+        """For a model of `jd.tasks.table`: its labels, sorted, in the type of the training data."""
+        try:
+            return self._estimator().list_classes(self)
+        except Refused as error:  # `hasattr` and a notebook's completion expect an AttributeError.
+            raise AttributeError(str(error)) from None
+
+    @property
+    def _is_of_table(self) -> bool:
+        columns = self.metadata.get("columns")
+        return isinstance(columns, dict) and "described" in columns and "label" in self.metadata
+
+    def _estimator(self) -> ModuleType:
+        if not self._is_of_table:
+            raise Refused(
+                "this model was not trained on jd.tasks.table, so it has no labels for rows; "
+                "model.predict(inputs) returns its outputs"
+            )
+        from jaxdist.fields.tables import estimator  # Other models need no reader of tables.
+
+        return estimator
+
+    def _check_inputs(self, inputs: PyTree) -> None:
+        """Rejects inputs that do not fit the program, for which JAX's own error would print all of it."""
+        expected = _describe_inputs(self._input_shapes)
+        if not _has_shapes(inputs, self._input_shapes):
+            fix = "; pass the data frame, with its column names" if self._is_of_table else ""
+            raise Refused(
+                f"predict was given {_describe_inputs(inputs):.200}: expected {expected:.200}{fix}"
+            ) from None
+
+    @cached_property
+    def _input_shapes(self) -> PyTree:
+        exported = self._exported()
+        (_, inputs), _ = jax.tree.unflatten(exported.in_tree, map(shape_of, exported.in_avals))
+        return inputs
 
     @cached_property
     def _call(self) -> Callable[..., PyTree]:
@@ -127,13 +188,43 @@ class Model:
     def bound_program(self) -> bytes:
         """The program with the parameters as constants, in the portable format of `jax.export`."""
         exported = self._exported()
-        (_, inputs), _ = jax.tree.unflatten(exported.in_tree, map(shape_of, exported.in_avals))
         data = jax.device_get([*self.data])
 
         def bound(inputs: PyTree) -> PyTree:
             return exported.call(data, inputs)
 
-        return portable(bound, inputs)
+        return portable(bound, self._input_shapes)
+
+
+def _has_shapes(inputs: PyTree, shapes: PyTree) -> bool:
+    """Whether inputs have the structure, the dtypes and the shapes of a program's arguments."""
+    if jax.tree.structure(inputs) != jax.tree.structure(shapes):
+        return False
+    for array, expected in zip(jax.tree.leaves(inputs), jax.tree.leaves(shapes), strict=True):
+        if not isinstance(array, np.ndarray | jax.Array) or array.ndim != expected.ndim:
+            return False
+        if jax.dtypes.canonicalize_dtype(array.dtype) != expected.dtype:
+            return False
+        sizes = zip(array.shape, expected.shape, strict=True)
+        if any(isinstance(wanted, int) and size != wanted for size, wanted in sizes):
+            return False
+    return True
+
+
+def _describe_inputs(inputs: PyTree) -> str:
+    """Shows each array by its dtype and shape.
+
+    >>> _describe_inputs({"image": np.zeros((2, 8), np.uint8), "name": "seven"})
+    '{image: uint8[2, 8], name: a str}'
+    """
+
+    def describe(leaf: Any) -> str:
+        if not isinstance(leaf, np.ndarray | jax.Array | jax.ShapeDtypeStruct):
+            return f"a {type(leaf).__name__}"
+        sizes = [str(size) if isinstance(size, int) else "any" for size in leaf.shape]
+        return f"{leaf.dtype}[{', '.join(sizes)}]"
+
+    return str(jax.tree.map(describe, inputs)).replace("'", "")
 
 
 def load_model(

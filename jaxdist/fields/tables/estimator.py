@@ -1,0 +1,123 @@
+"""Gives the model of a table the methods of a scikit-learn estimator; `jd.load_model` offers them."""
+
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdist.errors import Refused
+from jaxdist.fields.tables import predicting
+from jaxdist.fields.tables.columns import FARTHEST
+from jaxdist.fields.tables.label import Label, probabilities
+from jaxdist.fields.tables.label_values import has_integer_classes
+from jaxdist.fields.tables.predicting import Model
+from jaxdist.readers import table_files
+from jaxdist.result_warnings import warn
+
+
+def list_classes(model: Model) -> np.ndarray:
+    """The labels as the training data have them, sorted, as scikit-learn's `classes_`."""
+    values = _read_label_values(model)
+    return values[_sort_classes(values)]
+
+
+def predict_labels(model: Model, rows: Any) -> np.ndarray:
+    """The label of each row, or its number."""
+    label = Label.from_json(model.metadata["label"])
+    outputs = _compute_outputs(model, rows)
+    if not label.classes:
+        return outputs
+    return _read_label_values(model)[probabilities(outputs).argmax(-1)]
+
+
+def predict_probabilities(model: Model, rows: Any) -> np.ndarray:
+    """The probabilities `[rows, classes]`, in the order of `list_classes`."""
+    order = _sort_classes(_read_label_values(model))
+    return probabilities(_compute_outputs(model, rows))[:, order]
+
+
+def compute_score(model: Model, rows: Any, labels: Any) -> float:
+    """The accuracy of the predicted classes, or the R² of the predicted numbers."""
+    predicted = predict_labels(model, rows)
+    truth = np.asarray(labels)
+    if truth.shape != predicted.shape:
+        raise Refused(
+            f"the labels have shape {truth.shape}: expected {predicted.shape}, one for each row"
+        )
+    if not model.metadata["label"]["classes"]:
+        return float(1 - np.mean((predicted - truth) ** 2) / np.var(truth))
+
+    classes = list_classes(model).tolist()
+    if set(truth.tolist()).isdisjoint(classes):
+        raise Refused(
+            f"the labels, such as {truth.tolist()[0]!r}, are none of the model's classes, {classes[:8]}"
+        )
+    return float(np.mean(predicted == truth))
+
+
+def warn_of_raw_values(inputs: np.ndarray | jax.Array) -> None:
+    """Warns of an array that cannot be the result of the model's encoding, such as `frame.to_numpy()`."""
+    if isinstance(inputs, np.ndarray) and inputs.size and np.abs(inputs).max() > FARTHEST:
+        warn(
+            "predict takes an array for rows that are scaled and encoded already, and returns no labels for "
+            f"it, but this one holds {np.abs(inputs).max():g}; pass the data frame, with its column names"
+        )
+
+
+def _compute_outputs(model: Model, rows: Any) -> np.ndarray:
+    """The model's output for every row; one warning summarizes the rows with a problem."""
+    if isinstance(rows, np.ndarray | jax.Array):
+        raise Refused(
+            "the rows are an array, whose columns have no names: expected a data frame; write "
+            "pandas.DataFrame(rows, columns=[...])"
+        )
+    columns = predicting.columns_of(model, decimal=None, day_first=None)
+    names = [feature.name for feature in columns.described]
+
+    outputs = []
+    problems = []
+    for sheet in table_files.read(rows, names, keep_empty_rows=True):
+        missing_heads = predicting.missing_branches(model, sheet.name, sheet.columns)
+        if missing_heads:
+            warn(f"{missing_heads}; write jd.load_model(RUN, worker=...) for one head")
+        sheet_outputs, remarks = predicting.predicted(model, columns, sheet)
+        outputs += sheet_outputs
+        problems += [(sheet, row, remark) for row, remark in enumerate(remarks) if remark]
+
+    if problems:
+        sheet, row, remark = problems[0]
+        warn(
+            f"{len(problems):,} of {len(outputs):,} rows have a problem, such as {sheet.place(row)}: "
+            f"{remark}; jd.data.tables.predictions(model, rows) lists them all"
+        )
+    return np.array(outputs, np.float64)
+
+
+def _read_label_values(model: Model) -> np.ndarray:
+    """The label of each class, in the order of the model's outputs."""
+    label = Label.from_json(model.metadata["label"])
+    if not label.classes:
+        raise Refused(f"{label.name} is a number, which has no classes; write model.predict(rows)")
+    values = model.metadata.get("label_values") or _name_earlier_classes(label)
+    has_one_type = len({type(value) for value in values}) == 1
+    # Strings are objects, as in pandas and scikit-learn.
+    is_numeric = has_one_type and not isinstance(values[0], str)
+    return np.array(values, None if is_numeric else object)
+
+
+def _name_earlier_classes(label: Label) -> list[Any]:
+    """The labels of a model of jaxdist 0.4 or earlier, which stored only the names of the classes."""
+    if has_integer_classes(label):
+        return [int(name) for name in label.classes]
+    if label.classes == ("no", "yes"):
+        warn(
+            f"this model does not record how its table wrote {label.name}, for example as True and False, "
+            "because an earlier release has trained it; its labels are 'no' and 'yes'"
+        )
+    return list(label.classes)
+
+
+def _sort_classes(values: np.ndarray) -> list[int]:
+    """The order of scikit-learn, whose metrics take the second of two columns for the larger label."""
+    labels = values.tolist()
+    return sorted(range(len(labels)), key=lambda i: (isinstance(labels[i], str), labels[i]))

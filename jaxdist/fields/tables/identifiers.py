@@ -1,0 +1,39 @@
+"""Finds columns that seem to identify a row or a person, from which a model learns nothing that lasts."""
+
+import re
+
+import numpy as np
+
+from jaxdist.readers.cells import Cells
+from jaxdist.readers.type_inference import MANY
+
+# These words end names such as "PassengerId", "customer_no" and "RowNumber", and begin "id_client".
+LAST_WORDS = {"id", "uuid", "guid", "key", "no", "nr", "number"}
+WHOLE_NAMES = {"index", "idx", "row", "rowid", "userid", "customerid", "patientid", "mrn"}
+WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Za-z][a-z]*")
+# Fewer rows may well have a different year or age each.
+FEWEST_COUNTED_ROWS = 100
+
+
+def is_identifier(name: str, cells: Cells) -> bool:
+    """Whether a column has many integers or texts and the name of an identifier, or counts the rows.
+
+    >>> ages = Cells("number", np.arange(200.0) % 60)
+    >>> is_identifier("age", ages), is_identifier("PatientID", ages)
+    (False, True)
+    >>> is_identifier("Kunde", Cells("number", 1000 + np.arange(200.0)))
+    True
+    """
+    if cells.kind not in ("number", "text"):
+        return False
+    values = cells.values[~cells.missing()]
+    distinct = np.unique(values)
+    if len(distinct) <= MANY or (distinct != np.round(distinct)).any():
+        return False
+
+    words = [word.lower() for word in WORD.findall(name)]
+    if words and (words[-1] in LAST_WORDS or words[0] == "id" or "".join(words) in WHOLE_NAMES):
+        return True
+    is_dense = distinct[-1] - distinct[0] < 2 * len(values)
+    counts_rows = len(distinct) == len(values) >= FEWEST_COUNTED_ROWS
+    return cells.kind == "number" and counts_rows and bool(is_dense)

@@ -1,0 +1,149 @@
+"""The model of a table behaves as the estimators of scikit-learn do."""
+
+import dataclasses
+
+import numpy as np
+import optax
+import pandas as pd
+import pytest
+from sklearn import metrics
+
+import jaxdist as jd
+
+AGES = np.random.default_rng(0).normal(50, 10, 200).round(1)
+IS_ILL = AGES > 52
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+
+
+def make_frame(negative=0, positive=1):
+    return pd.DataFrame({"age": AGES, "ill": [positive if x else negative for x in IS_ILL]})
+
+
+def train(table, folder, **options):
+    task = jd.tasks.table(table, label="ill", **options)
+    algorithm = jd.all_reduce(optax.sgd(0.5))
+    experiment = jd.Experiment(algorithm=algorithm, task=task, steps=40, workers=1, writers=())
+    jd.train(experiment, folder, verbose=False)
+    return jd.load_model(folder)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return train(make_frame(), tmp_path_factory.mktemp("run"))
+
+
+def with_labels_of(model, table, **options):
+    """The model with the metadata of a task whose table writes the same classes in another way."""
+    return dataclasses.replace(
+        model, metadata=jd.tasks.table(table, label="ill", **options).metadata
+    )
+
+
+SPELLINGS = [(0, 1), (-1, 1), (False, True), ("0", "1"), ("N", "Y"), (" <=50K", " >50K")]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("labels", SPELLINGS, ids=str)
+@pytest.mark.parametrize("form", ["frame", "csv", "parquet"])
+def test_predicted_labels_equal_those_that_pandas_reads(model, tmp_path, labels, form):
+    table = frame = make_frame(*labels)
+    if form != "frame":
+        table = tmp_path / f"patients.{form}"
+        getattr(frame, f"to_{form}")(table, index=False)
+        frame = getattr(pd, f"read_{form}")(table)
+    model = with_labels_of(model, table)
+
+    predicted = model.predict(frame[["age"]])
+
+    assert type(predicted.tolist()[0]) is type(frame["ill"].tolist()[0])
+    assert model.classes_.tolist() == sorted(frame["ill"].unique().tolist())
+    assert model.score(frame, frame["ill"]) == metrics.accuracy_score(frame["ill"], predicted) > 0.9
+
+
+@pytest.mark.medium
+def test_probabilities_are_sorted_by_label_also_where_no_is_the_larger(model):
+    frame = make_frame("nein", "ja")
+    model = with_labels_of(model, frame)
+    logits = np.asarray(
+        model.predict(jd.data.tables.Columns.from_json(model.metadata["columns"]).features(frame))
+    )
+
+    probabilities = model.predict_proba(frame)
+
+    assert model.classes_.tolist() == ["ja", "nein"]
+    np.testing.assert_allclose(probabilities[:, 0], 1 / (1 + np.exp(-logits)), rtol=1e-5)
+    np.testing.assert_allclose(probabilities.sum(1), 1)
+    assert (model.classes_[probabilities.argmax(1)] == model.predict(frame)).all()
+
+
+@pytest.mark.medium
+def test_a_schema_gives_the_labels_as_it_writes_them(model):
+    schema = {"ill": [True, False], "age": {"min": 0, "max": 100}}
+    model = with_labels_of(model, make_frame(False, True), schema=schema)
+    assert model.predict({"age": [0.0, 100.0]}).tolist() == [False, True]
+    assert model.predict({"age": [0.0]}).dtype == bool
+
+
+@pytest.mark.medium
+def test_a_row_without_values_keeps_its_place_and_gets_a_warning(model):
+    with pytest.warns(jd.ResultWarning, match="1 of 3 rows .* row 2: age is missing"):
+        predicted = model.predict(pd.DataFrame({"age": [20, np.nan, 80]}))
+    assert predicted[[0, 2]].tolist() == [0, 1]
+
+
+@pytest.mark.medium
+def test_arrays_of_raw_values_are_not_taken_for_rows_in_silence(model):
+    with pytest.warns(jd.ResultWarning, match="pass the data frame"):
+        model.predict(AGES[:, None])
+    with pytest.raises(jd.Refused, match=r"float64\[200, 2\]: expected float32\[any, 1\]; pass"):
+        model.predict(make_frame().to_numpy())
+    with pytest.raises(jd.Refused, match="columns have no names"):
+        model.predict_proba(AGES[:, None])
+    with pytest.raises(jd.Refused, match="'1', are none of the model's classes|'0', are none"):
+        model.score(make_frame(), make_frame("0", "1")["ill"])
+
+
+@pytest.mark.medium
+def test_a_model_of_an_earlier_release_gives_integers_and_warns_of_yes_and_no(model):
+    def without_values(model):
+        metadata = {name: x for name, x in model.metadata.items() if name != "label_values"}
+        return dataclasses.replace(model, metadata=metadata)
+
+    assert without_values(model).predict({"age": [20, 80]}).tolist() == [0, 1]
+    with pytest.warns(jd.ResultWarning, match="its labels are 'no' and 'yes'"):
+        without_values(with_labels_of(model, make_frame(False, True))).predict({"age": [20]})
+
+
+@pytest.mark.medium
+def test_a_number_is_predicted_in_its_unit_and_has_no_probabilities(tmp_path):
+    frame = pd.DataFrame({"age": AGES, "ill": 3 * AGES + np.arange(200) % 7})
+    model = train(frame, tmp_path)
+    r2 = metrics.r2_score(frame["ill"], model.predict(frame))
+    assert model.score(frame, frame["ill"]) == pytest.approx(r2)
+    assert r2 > 0.95
+    assert not hasattr(model, "classes_")
+    with pytest.raises(jd.Refused, match="ill is a number"):
+        model.predict_proba(frame)
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("PassengerId", np.arange(200) * 7919),
+        ("patient_id", np.arange(200) // 4),
+        ("customer no", [f"C{i // 8}" for i in range(200)]),
+        ("Kunde", 1000 + np.arange(200)),
+    ],
+)
+def test_an_identifier_gets_a_warning_that_names_the_fix(name, values):
+    frame = make_frame().assign(**{name: values})
+    with pytest.warns(jd.ResultWarning, match=rf"an identifier.*drop=\['{name}'\]"):
+        jd.tasks.table(frame, label="ill")
+    jd.tasks.table(frame, label="ill", drop=[name])
+
+
+def test_measurements_and_declared_categories_are_no_identifiers():
+    frame = make_frame().assign(
+        paid=np.arange(200) * 7919, ward_id=np.arange(200) % 5, store_id=np.arange(200) // 9
+    )
+    jd.tasks.table(frame[:198], label="ill", categories=["store_id"], test=frame[198:])
