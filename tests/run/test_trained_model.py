@@ -79,3 +79,20 @@ def test_a_frozen_key_and_the_evaluation_mode_of_a_module_reach_its_export(tmp_p
         np.testing.assert_allclose(
             output, x @ jax.random.normal(jax.random.key(7), (4,)), atol=1e-5
         )
+
+
+def test_a_model_with_tuples_as_keys_loads_from_its_run_and_from_an_export(tmp_path):
+    start = {("block", (0, "kernel")): jnp.ones(2), ("head",): {"bias": jnp.ones(())}}
+    task = jd.tasks.Task(
+        init=lambda key: start,
+        loss_fn=lambda params, x, key: (optax.tree.sum(params), {}),
+        stream=jd.data.Stream(np.zeros(2, np.float32), [[0], [1]], batch_size=1, seed=0),
+    )
+    experiment = jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(0.25)), task=task, steps=2, workers=2, writers=()
+    )
+    outcome = jd.train(experiment, tmp_path / "run", verbose=False)
+    for name in "export", "model.safetensors":
+        assert not main(["export", str(tmp_path / "run"), "--to", str(tmp_path / name)])
+    for model in outcome.model, outcome.params, jd.load_model(tmp_path / "export").params:
+        jax.tree.map(lambda x, first: np.testing.assert_array_equal(x, first / 2), model, start)

@@ -315,7 +315,9 @@ def stored_model(
         )
         if worker is not None:
             data = _with_personal(root, about, data, worker, step=at)
-    method, metadata, names = about["method"], about["metadata"], about["parameters"]
+    method = about["method"]
+    metadata = about["metadata"]
+    names = [[*map(_restore_key, name)] for name in about["parameters"]]
     program = paths.read(program_in(source, PREDICT, about))
     whose = about.get("worker") if worker is None else worker
     model = Model(
@@ -394,6 +396,11 @@ def read_about(source: Path) -> dict[str, Any]:
     """Reads the `model.json` in a folder."""
     limits.check(limits.SMALL_FILE_BYTES, paths.size(source / ABOUT), source / ABOUT)
     return limits.parsed_json(paths.read(source / ABOUT), source / ABOUT)
+
+
+def _restore_key(key: Any) -> Any:
+    """A key of a dict as it was before JSON, which stores a tuple as a list."""
+    return tuple(map(_restore_key, key)) if isinstance(key, list) else key
 
 
 def program_in(source: Path, name: str, about: Mapping[str, Any]) -> Path:
