@@ -70,6 +70,7 @@ from .errors import Refused as Refused
 from .execution.execute import execute as execute
 from .execution.loss.mixed_precision import MixedPrecision as MixedPrecision
 from .execution.optax_loop import as_optax as as_optax
+from .execution.replay import Replay as Replay
 from .execution.resize import resize as resize
 from .execution.sharding.device_order import make_mesh as make_mesh
 from .execution.step import Execution as Execution
@@ -94,6 +95,7 @@ from .run.experiment import Experiment as Experiment
 from .run.export.exported_model import load_model as load_model
 from .run.joint.loop_site import Site as Site
 from .run.predict_scaling import predict_scaling as predict_scaling
+from .run.replay import replay as replay
 from .run.sweeps.script import sweep as sweep
 from .simulation import attacks as attacks
 from .simulation import clock as clock

@@ -19,7 +19,17 @@ class NothingIntact(Refused):
 
 
 class NotFinite(FloatingPointError):
-    """A value of a run is NaN or infinite; the message names the step, the worker and the leaf."""
+    """A value of a run is NaN or infinite; the message names the step, the worker and the leaf.
+
+    Attributes:
+      step: the number of the step, from 1, if one worker is to blame; else None.
+      worker: the index of that worker.
+    """
+
+    def __init__(self, message: str, *, step: int | None = None, worker: int | None = None) -> None:
+        super().__init__(message)
+        self.step = step
+        self.worker = worker
 
 
 class NoRoom(OSError):

@@ -187,10 +187,8 @@ def worker_step(
       The next state, this worker's outputs, and the algorithm's report.
     """
     algorithm, variant = spec.algorithm, {} if branch is None else {"branch": branch}
-    key = jax.random.fold_in(keys.key(spec.seed), state.step)
-    loss_key = jax.random.fold_in(key, worker.global_index())
-    weights, inputs = _loss_arguments(spec, state, batch)
-    inputs, bits = _with_keys_of_worker(spec, weights, inputs)
+    key = step_key(spec, state)
+    weights, inputs, loss_key, bits = prepare_loss(spec, state, batch, key)
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
     gradient = _gradient(spec, weights, inputs, loss_key, active)
     updated = legacy_keys.flipped(gradient.updated, bits)
@@ -214,6 +212,21 @@ def worker_step(
         values, report = {}, {**observed, **reduced.means, **report}
     outputs = StepOutputs(values, () if active is None else active, finite)
     return State(new.step, new.shared, worker.vary(new.local)), (worker.vary(outputs), report)
+
+
+def step_key(spec: StepSpec, state: State) -> jax.Array:
+    """The random key of the next step, which all workers share."""
+    return jax.random.fold_in(keys.key(spec.seed), state.step)
+
+
+def prepare_loss(
+    spec: StepSpec, state: State, batch: PyTree, key: jax.Array
+) -> tuple[Weights, Inputs, jax.Array, dict[int, jax.Array]]:
+    """The three arguments of this worker's loss for a `step_key`, and the result of `legacy_keys.masks`."""
+    loss_key = jax.random.fold_in(key, worker.global_index())
+    weights, inputs = _loss_arguments(spec, state, batch)
+    inputs, bits = _with_keys_of_worker(spec, weights, inputs)
+    return weights, inputs, loss_key, bits
 
 
 def _withheld(loss: jax.Array) -> jax.Array:

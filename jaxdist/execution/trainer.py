@@ -17,13 +17,14 @@ from jaxdist.algorithms.local_updates import privacy
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
 from jaxdist.deprecated import keep_arguments
-from jaxdist.execution import frozen, program
+from jaxdist.execution import debug_nans, frozen, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import same
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import Annotations, replicated_note
@@ -259,6 +260,27 @@ class Trainer:
         return self._run(steps, state, batches, leading=1)
 
     @under_any_mesh
+    def replay(self, state: State, batch: PyTree, *, worker: int = 0) -> Replay:
+        """Computes one worker's loss and gradient as the next step would, but eagerly, for debugging.
+
+        The loss is called with the parameters, the examples and the key that this worker gets in `step(state,
+        batch)`. They are arrays of numbers, which `print` and `breakpoint` can show.
+
+        Args:
+          state: the state before the step; not donated.
+          batch: as for `step`, with the rows of all workers.
+          worker: the index of the worker.
+
+        Returns:
+          The loss, the gradient and their arguments. If one of the two is not finite, `cause` names the array
+          or the line of code from which the NaN comes.
+        """
+        checks.check_state(state)
+        with silence_loss():
+            self.check(state, batch)
+        return Replayer(self.spec, self.mesh, state, self.put_batch(batch)).replay(worker)
+
+    @under_any_mesh
     def check(self, state: State, batch: PyTree, *, leading: int = 0) -> None:
         """Checks the batch and the loss from their shapes; compiles and runs nothing.
 
@@ -420,6 +442,8 @@ class Trainer:
             if on_devices is batch:
                 self._in_place[layout] = on_host
             batch = on_devices
+        if debug_nans.is_requested(state):
+            return self._run_with_nan_checks(state, batch, leading=leading)
         if on_host:
             state, metrics = call_from_host(compiled, state, batch)
         else:
@@ -432,6 +456,12 @@ class Trainer:
                 jax.block_until_ready(self._in_flight[STEPS_BETWEEN_WAITS - 1])
                 del self._in_flight[:STEPS_BETWEEN_WAITS]
         return state, metrics
+
+    def _run_with_nan_checks(
+        self, state: State, batch: PyTree, *, leading: int
+    ) -> tuple[State, Metrics]:
+        step = self.programs.sharing_step if frozen.is_in(state) else self.programs.step
+        return debug_nans.run_checked(self.spec, self.mesh, step, state, batch, leading=leading)
 
     def _is_newest(self, state: Any) -> bool:
         """Whether this is what the last step returned, and was not donated since."""

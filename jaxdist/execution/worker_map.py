@@ -10,7 +10,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
+from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
 from jaxdist import worker
@@ -115,10 +117,23 @@ def over_workers(
     )
 
     def call(*args: Any) -> Any:
+        if jax.config.values["jax_debug_nans"]:
+            _check_no_nan(args)
         with tracing_without_mesh():
             return mapped(jnp.arange(workers, dtype=jnp.int32), *args)
 
     return call
+
+
+def _check_no_nan(args: PyTree) -> None:
+    """Raises for a NaN in an array when JAX repeats a program eagerly, where `shard_map` would recurse."""
+    for leaf in jax.tree.leaves(args):
+        is_concrete = isinstance(leaf, jax.Array | np.ndarray) and not isinstance(leaf, Tracer)
+        if is_concrete and jnp.issubdtype(leaf.dtype, jnp.inexact) and jnp.isnan(leaf).any():
+            raise FloatingPointError(
+                f"invalid value (nan) in an array {leaf.dtype}{list(leaf.shape)} of the parameters, the "
+                "state or the batch"
+            )
 
 
 def _specs(axes: Any, name: str) -> Any:

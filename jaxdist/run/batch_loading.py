@@ -1,7 +1,8 @@
 """Loads the batches of a run: several steps at once, and only the rows of this process's workers."""
 
+import contextlib
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
@@ -10,6 +11,7 @@ import numpy as np
 
 from jaxdist import data
 from jaxdist.data import aligned_arrays
+from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
@@ -72,6 +74,18 @@ def resumed_batch(
     if extra and STREAM in extra and getattr(stream, "has_state", False):
         stream.set_state(extra[STREAM])
     return stream.batch(step, **local_only(stream, trainer))
+
+
+@contextlib.contextmanager
+def close_loaders(stream: Any) -> Iterator[None]:
+    """Ends the worker processes of a stream's DataLoaders after the block."""
+    if isinstance(stream, data.ProcessLocal):
+        stream = stream.stream
+    try:
+        yield
+    finally:
+        if isinstance(stream, SourceStream):
+            stream.close()
 
 
 def batches_of(stream: Any, steps: range, **only: Any) -> list[tuple[range, PyTree]]:

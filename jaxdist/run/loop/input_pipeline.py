@@ -13,7 +13,6 @@ from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from jaxdist import data
 from jaxdist.data import aligned_arrays
-from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading
@@ -98,7 +97,7 @@ def batches_of_run(
             run.loaded_overlap.add(parts)
 
     # The prefetcher stops first, because its next batch would start the processes again.
-    with _close_loaders(stream), contextlib.ExitStack() as opened:
+    with batch_loading.close_loaders(stream), contextlib.ExitStack() as opened:
 
         def batches_from(step: int) -> Iterator[tuple[range, Any]]:
             opened.close()
@@ -115,18 +114,6 @@ def batches_of_run(
             )
 
         yield batches_from
-
-
-@contextlib.contextmanager
-def _close_loaders(stream: Any) -> Iterator[None]:
-    """Ends the worker processes of a stream's DataLoaders after the block."""
-    if isinstance(stream, data.ProcessLocal):
-        stream = stream.stream
-    try:
-        yield
-    finally:
-        if isinstance(stream, SourceStream):
-            stream.close()
 
 
 def local_batches(

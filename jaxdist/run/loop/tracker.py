@@ -8,6 +8,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.arguments import log_nothing
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
+from jaxdist.errors import NotFinite
 from jaxdist.execution.private_gradient import NON_FINITE
 from jaxdist.features.partition import with_frozen
 from jaxdist.processes import coordinator, host_memory
@@ -22,6 +23,7 @@ from jaxdist.run.metrics import worker_metrics
 from jaxdist.run.metrics.recorder import Recorder, recording
 from jaxdist.run.metrics.schedules import at_steps
 from jaxdist.run.metrics.worker_metrics import Metrics
+from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.memory import is_large
 from jaxdist.run.writers import Run
@@ -176,7 +178,8 @@ class Tracker:
         """Syncs the metrics to disk, and then writes a checkpoint if the parameters are finite."""
         trainer, task = self.run.trainer, self.run.experiment.task
         finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
-        worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
+        with self._suggesting_replay():
+            worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
         self._recorder.sync()
         extra = {
             **self._recorder.sums().as_extra(),
@@ -220,7 +223,17 @@ class Tracker:
             run.experiment.schedules, range(first_step, last_step + 1), capacity=capacity
         )
         sent = run.bytes_sent(range(first_step - 1, last_step))
-        for step, metrics in worker_metrics.step_records(
-            calls, run.trainer, run.params, capacity=capacity, taken=self._reserved
-        ):
-            yield step, {**metrics, **rates[step]}, sent[step - first_step]
+        with self._suggesting_replay():
+            for step, metrics in worker_metrics.step_records(
+                calls, run.trainer, run.params, capacity=capacity, taken=self._reserved
+            ):
+                yield step, {**metrics, **rates[step]}, sent[step - first_step]
+
+    @contextlib.contextmanager
+    def _suggesting_replay(self) -> Iterator[None]:
+        """Adds the batch, and the call that finds the cause, to the error of a run that has diverged."""
+        try:
+            yield
+        except NotFinite as error:
+            error.args = (f"{error}{describe_replay(error, self.run.config, self.context.folder)}",)
+            raise

@@ -1,0 +1,243 @@
+"""Repeats the loss and the gradient of one worker eagerly, and finds where a NaN comes from."""
+
+import contextlib
+import io
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh
+
+from jaxdist import worker as workers
+from jaxdist.adapter.split_model import merge
+from jaxdist.algorithms.base import State
+from jaxdist.arguments import is_count
+from jaxdist.errors import Refused
+from jaxdist.execution import program, step
+from jaxdist.execution.loss import batch_axes
+from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.step import StepSpec
+from jaxdist.features import partition
+from jaxdist.jaxprs import non_finite
+from jaxdist.jaxprs.non_finite import Tracked
+from jaxdist.keys import is_key
+from jaxdist.result_warnings import ignore_warnings
+from jaxdist.type_aliases import Params, PyTree
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Replay:
+    """What one worker computed in one step; made by `jd.replay` and `Trainer.replay`.
+
+    Attributes:
+      step: the number of the step in the metrics, where the first step is 1.
+      worker: the index of the worker.
+      loss: its loss.
+      aux: the other results of the loss.
+      gradient: its gradient, before any averaging or clipping.
+      params: the model that the loss was given.
+      batch: the worker's examples.
+      key: its random key.
+      cause: where a NaN or an infinity in the loss or the gradient comes from; empty if both are finite.
+    """
+
+    step: int
+    worker: int
+    loss: jax.Array
+    aux: dict[str, Any]
+    gradient: Params
+    params: Params
+    batch: PyTree
+    key: jax.Array
+    cause: str
+
+    def __repr__(self) -> str:
+        if self.cause:
+            return f"step {self.step}, worker {self.worker}: {self.cause}"
+        leaves = jax.tree.leaves(self.gradient)
+        largest = max(float(np.abs(np.asarray(leaf)).max(initial=0)) for leaf in leaves)
+        return (
+            f"step {self.step}, worker {self.worker}: the loss is {float(self.loss):.4g}, and the gradient "
+            f"is finite, with entries up to {largest:.4g}"
+        )
+
+
+class Replayer:
+    """Replays the workers of one step, for `Trainer.replay`.
+
+    Args:
+      spec: the step.
+      mesh: the devices.
+      state: the state before the step.
+      batch: the batch of all workers, on the devices.
+    """
+
+    def __init__(self, spec: StepSpec, mesh: Mesh, state: State, batch: PyTree) -> None:
+        self._spec = spec
+        self._mesh = mesh
+        self._state = state
+        self._batch = batch
+        self._is_spread = bool(state_sharding.model_axes(mesh))
+        self._select = jax.jit(partial(_select_arguments, spec, mesh))
+        self._compute_gradient = jax.jit(partial(_compute_gradient, spec))
+
+    def replay(self, worker: int, *, calls_eagerly: bool = True) -> Replay:
+        """Computes the loss and the gradient of a worker, and the cause of a NaN in them."""
+        check_worker(worker, self._spec.workers)
+        with without_nan_checks():
+            weights, inputs, key = self._load_arguments(worker)
+            with jax.set_mesh(self._mesh) if self._is_spread else contextlib.nullcontext():
+                if calls_eagerly:
+                    _call_eagerly(self._spec, weights, inputs, key)
+                with silence_loss(), ignore_warnings():
+                    (loss, aux), gradient = self._compute_gradient(weights, inputs, key)
+                cause = ""
+                if not _is_finite((loss, gradient)):
+                    cause = _find_cause(self._spec, weights, inputs, key)
+
+        model = inputs.layout.join(*weights, inputs.mutable) if inputs.layout else weights.trained
+        return Replay(
+            step=int(self._state.step) + 1,
+            worker=worker,
+            loss=loss,
+            aux={name: value for name, value in aux.items() if name != UPDATED},
+            gradient=gradient,
+            params=merge(model),
+            batch=inputs.batch,
+            key=key,
+            cause=cause,
+        )
+
+    def _load_arguments(self, worker: int) -> tuple[Weights, Inputs, jax.Array]:
+        with silence_loss():
+            trained, inputs, key = self._select(self._state, self._batch, worker)
+        arguments = (Weights(trained, partition.frozen_entries(self._state)), inputs, key)
+        return arguments if self._is_spread else jax.tree.map(_move_to_default_device, arguments)
+
+
+def check_worker(worker: Any, count: int) -> None:
+    """Rejects a worker that a replay cannot reach."""
+    if jax.process_count() > 1:
+        raise Refused(
+            f"a replay needs one process, and this is one of {jax.process_count()}; call it in a single "
+            "process, which can read the checkpoints of any number"
+        )
+    if not (worker == 0 or is_count(worker)) or worker >= count:
+        raise Refused(f"worker={worker!r}: expected a number from 0 to {count - 1}")
+
+
+@contextlib.contextmanager
+def without_nan_checks() -> Iterator[None]:
+    """Turns off JAX's own checks, which cannot look into a step, and which blame values that are masked."""
+    with jax.debug_nans(False), jax.debug_infs(False), jax.transfer_guard("allow"):
+        yield
+
+
+@contextlib.contextmanager
+def silence_loss() -> Iterator[None]:
+    """Skips `print` and `breakpoint` in a block that traces the loss, where they would show no numbers."""
+    breakpoint_hook = sys.breakpointhook
+    sys.breakpointhook = lambda *arguments, **keywords: None
+    try:
+        with contextlib.redirect_stdout(io.StringIO()):
+            yield
+            jax.effects_barrier()
+    finally:
+        sys.breakpointhook = breakpoint_hook
+
+
+def _select_arguments(
+    spec: StepSpec, mesh: Mesh, state: State, batch: PyTree, worker: jax.Array
+) -> tuple[Params, Inputs, jax.Array]:
+    """The trained weights, the inputs and the key that the step gives to the loss of a worker."""
+
+    def make_arguments(state: State, batch: PyTree) -> Any:
+        weights, inputs, key, _ = step.prepare_loss(spec, state, batch, step.step_key(spec, state))
+        return workers.vary((weights.trained, inputs, key))
+
+    over_workers = program.mapping(spec, mesh)(make_arguments, (program.STATE_AXES, 0), 0)
+    return jax.tree.map(lambda x: x[worker], over_workers(state, batch))
+
+
+def _move_to_default_device(array: jax.Array) -> jax.Array:
+    """Copies an array without committing it to a device, so that it combines with any other."""
+    if is_key(array):
+        data = _move_to_default_device(jax.random.key_data(array))
+        return jax.random.wrap_key_data(data, impl=jax.random.key_impl(array))
+    return jnp.asarray(np.asarray(array))
+
+
+def _compute_gradient(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+    return spec.loss.unmapped_gradient(weights, inputs, key)
+
+
+def _is_finite(tree: PyTree) -> bool:
+    return all(non_finite.find_non_finite(leaf) is None for leaf in jax.tree.leaves(tree))
+
+
+def _call_eagerly(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array) -> None:
+    """Calls the user's loss with arrays of numbers, once for each microbatch."""
+    microbatches = spec.execution.accumulate
+    leaves, structure = jax.tree.flatten(inputs.batch)
+    holds_examples = batch_axes.examples(spec.execution.batch_axes, inputs.batch)
+
+    for number in range(microbatches):
+        microbatch = [
+            jnp.split(leaf, microbatches)[number] if is_split and microbatches > 1 else leaf
+            for leaf, is_split in zip(leaves, holds_examples, strict=True)
+        ]
+        microbatch_inputs = inputs._replace(batch=structure.unflatten(microbatch))
+        microbatch_key = key if microbatches == 1 else jax.random.fold_in(key, number)
+        with jax.disable_jit():
+            spec.traced(*spec.loss.cast(weights, microbatch_inputs), microbatch_key)
+
+
+def _find_cause(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array) -> str:
+    """Computes the gradient operation by operation, and says where its first NaN or infinity comes from."""
+    # Without jit, every operation knows its line of code, and scans are unrolled.
+    trace = jax.make_jaxpr(partial(_compute_gradient, spec), return_shape=True)
+    with silence_loss(), ignore_warnings(), jax.disable_jit():
+        jaxpr, shapes = trace(weights, inputs, key)
+
+    arguments = [
+        *_track_leaves(weights.trained, "an earlier update has diverged: the parameter "),
+        *_track_leaves(weights.frozen, "the frozen array "),
+        *_track_leaves(inputs.batch, "the worker's batch"),
+        *_track_leaves(inputs.mutable, "the mutable array "),
+        *map(Tracked, jax.tree.leaves((inputs.step, key))),
+    ]
+    results = non_finite.run_tracked(jaxpr, arguments)
+    (loss, _), gradient = jax.tree.structure(shapes).unflatten(results)
+    return _describe_cause(loss, gradient)
+
+
+def _track_leaves(tree: PyTree, name: str) -> list[Tracked]:
+    return [
+        non_finite.track_argument(leaf, f"{name}{jax.tree_util.keystr(path)}".rstrip())
+        for path, leaf in jax.tree.leaves_with_path(tree)
+    ]
+
+
+def _describe_cause(loss: Tracked, gradient: PyTree) -> str:
+    if loss.origin:
+        return f"the loss is {float(loss.array)}, because {loss.origin}"
+    for path, leaf in jax.tree.leaves_with_path(gradient, is_leaf=_is_tracked):
+        if leaf.origin:
+            return (
+                f"the loss is finite, but gradient{jax.tree_util.keystr(path)} is not, because in the "
+                f"derivative {leaf.origin}"
+            )
+    return (
+        "the compiled loss or gradient is not finite, but both are when they are computed operation by "
+        "operation, so a value is close to an overflow or a division by zero"
+    )
+
+
+def _is_tracked(leaf: Any) -> bool:
+    return isinstance(leaf, Tracked)
