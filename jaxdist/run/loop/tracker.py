@@ -21,7 +21,12 @@ from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.metrics import worker_metrics
 from jaxdist.run.metrics.recorder import Recorder, recording
-from jaxdist.run.metrics.schedules import at_steps
+from jaxdist.run.metrics.schedules import (
+    at_paused_steps,
+    at_steps,
+    describe_paused_rate,
+    is_paused_by_spikes,
+)
 from jaxdist.run.metrics.worker_metrics import Metrics
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
@@ -91,6 +96,8 @@ class Tracker:
         self._finite_check = worker_metrics.finite_check(run.trainer)
         evaluations = (f"{name}/" for name in run.experiment.task.evaluations)
         self._reserved = {*worker_metrics.RESERVED_NAMES, *run.experiment.schedules, *evaluations}
+        self._is_rate_paused = is_paused_by_spikes(run.experiment.schedules, run.state)
+        self._has_warned_of_rate = False
         self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
         # Evaluation results and hook metrics, by step, held until the training metrics of that step are
         # reported.
@@ -180,6 +187,7 @@ class Tracker:
         finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
         with self._suggesting_replay():
             worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
+        self._warn_of_paused_rate(state)
         self._recorder.sync()
         extra = {
             **self._recorder.sums().as_extra(),
@@ -214,19 +222,31 @@ class Tracker:
             )
         return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned)
 
+    def _warn_of_paused_rate(self, state: State) -> None:
+        message = describe_paused_rate(self.run.experiment.schedules, state)
+        if message and not self._has_warned_of_rate:
+            self._has_warned_of_rate = True
+            warn_in_first_process(message)
+
     def _records(self, calls: Mapping[int, Metrics], last_step: int) -> Iterator[StepRecord]:
         """Fetches the metrics of some calls, and adds the values of the schedules and the bytes sent."""
         if not calls:
             return
         run, first_step, capacity = self.run, min(calls), self.run.cadence.report_every
-        rates = at_steps(
-            run.experiment.schedules, range(first_step, last_step + 1), capacity=capacity
-        )
+        schedules = run.experiment.schedules
+        rates = at_steps(schedules, range(first_step, last_step + 1), capacity=capacity)
+        skipped = 0
         sent = run.bytes_sent(range(first_step - 1, last_step))
         with self._suggesting_replay():
             for step, metrics in worker_metrics.step_records(
                 calls, run.trainer, run.params, capacity=capacity, taken=self._reserved
             ):
+                skipped_before = skipped
+                skipped = round(metrics.get("skipped_steps", 0)) if self._is_rate_paused else 0
+                if skipped != skipped_before:
+                    later_steps = range(step, last_step + 1)
+                    paused = at_paused_steps(schedules, later_steps, skipped, capacity=capacity)
+                    rates = {later: rates[later] | paused[later] for later in later_steps}
                 yield step, {**metrics, **rates[step]}, sent[step - first_step]
 
     @contextlib.contextmanager

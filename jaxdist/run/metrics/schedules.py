@@ -1,13 +1,17 @@
 """Evaluates optax schedules, such as the learning rate, at the steps of a run, to record them."""
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
+from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState
 from jaxdist.errors import Refused
-from jaxdist.type_aliases import Schedule
+from jaxdist.execution.gradient_report import RATE
+from jaxdist.type_aliases import PyTree, Schedule
 
 
 def check_schedules(schedules: object) -> None:
@@ -44,6 +48,42 @@ def _check_number(name: str, schedule: Schedule) -> None:
     jax.eval_shape(value, jax.ShapeDtypeStruct((), jnp.int32))
 
 
+def is_paused_by_spikes(schedules: Mapping[str, Schedule], state: PyTree) -> bool:
+    """Whether the recorded learning rate lags behind the steps by the metric `skipped_steps`.
+
+    That metric adds up all `jd.skip_spikes` of a state, so there must be only one, around a schedule.
+    """
+    guards = _find_states(state, SkipSpikesState)
+    return RATE in schedules and len(guards) == 1 and _has_schedule(guards[0])
+
+
+def describe_paused_rate(schedules: Mapping[str, Schedule], state: PyTree) -> str:
+    """A warning if skipped steps have paused a schedule, but not its records; otherwise empty."""
+    if RATE not in schedules:
+        return ""
+    guards = _find_states(state, optax.ApplyIfFiniteState)
+    counts = [x.total_notfinite for x in guards if _has_schedule(x)]
+    if not is_paused_by_spikes(schedules, state):
+        counts += [x.skipped for x in _find_states(state, SkipSpikesState) if _has_schedule(x)]
+    skipped = max((int(jnp.max(count)) for count in jax.tree.leaves(counts)), default=0)
+    if not skipped:
+        return ""
+    return (
+        f"the optimizer has skipped {skipped:,} steps, in which its schedule paused, so the recorded {RATE} "
+        "is ahead of the applied one; to record that, leave it out of schedules=, and write for example "
+        "optax.inject_hyperparams(optax.adam)(schedule)"
+    )
+
+
+def _has_schedule(state: PyTree) -> bool:
+    kinds = optax.ScaleByScheduleState | optax.InjectStatefulHyperparamsState
+    return bool(_find_states(state, kinds))
+
+
+def _find_states(state: PyTree, kind: Any) -> list[Any]:
+    return [x for x in jax.tree.leaves(state, lambda x: isinstance(x, kind)) if isinstance(x, kind)]
+
+
 def at_steps(
     schedules: Mapping[str, Schedule], steps: Sequence[int], *, capacity: int
 ) -> dict[int, dict[str, float]]:
@@ -75,3 +115,12 @@ def _values(schedule: Schedule, counts: jax.Array) -> jax.Array:
     return jnp.broadcast_to(
         jax.vmap(lambda count: jnp.asarray(schedule(count)))(counts), counts.shape
     )
+
+
+def at_paused_steps(
+    schedules: Mapping[str, Schedule], steps: Sequence[int], skipped: int, *, capacity: int
+) -> dict[int, dict[str, float]]:
+    """Like `at_steps`, for only the learning rate, whose schedule has paused for `skipped` steps."""
+    applied_steps = [step - skipped for step in steps]
+    values = at_steps({RATE: schedules[RATE]}, applied_steps, capacity=capacity)
+    return dict(zip(steps, values.values(), strict=True))

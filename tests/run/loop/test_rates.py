@@ -65,6 +65,56 @@ def test_a_schedule_that_is_given_by_name_is_in_every_record(tmp_path, made, sta
     assert not any("mfu" in line for line in runs.lines(tmp_path / "run"))
 
 
+def train_with_a_bad_step(folder, optimizer, bad_gradient, schedules=None):
+    """Ten steps along a gradient of 1, of which the sixth is bad. The metric `x` is the model."""
+
+    def loss(x, batch, key, step):
+        gradient = jnp.where(step == 5, bad_gradient, 1.0)
+        return gradient * (x - jax.lax.stop_gradient(x)), {"x": x}
+
+    if schedules is None:
+        schedules = {"learning_rate": SCHEDULE, "count": lambda count: count}
+    stream = jd.data.Stream(np.zeros(2, np.float32), [[0], [1]], batch_size=1, seed=0)
+    experiment = jd.Experiment(
+        algorithm=jd.all_reduce(optimizer),
+        task=jd.tasks.Task(init=lambda key: jnp.zeros(()), loss_fn=loss, stream=stream),
+        steps=10,
+        workers=2,
+        writers=(),
+        report_every=4,
+        schedules=schedules,
+    )
+    jd.train(experiment, folder, verbose=False)
+
+
+def assert_rates_were_applied(folder):
+    applied = -np.diff([line["x"] for line in runs.lines(folder)])
+    assert applied[5] == 0
+    np.testing.assert_allclose(np.delete(rates(folder)[:-1], 5), np.delete(applied, 5), rtol=1e-5)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_inside", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_the_recorded_rate_is_the_applied_one_after_a_spike(
+    tmp_path, standard_promotion, is_inside
+):
+    guarded = partial(jd.skip_spikes, window=4)
+    outside = optax.chain(guarded(optax.identity()), optax.sgd(SCHEDULE))
+    train_with_a_bad_step(tmp_path, guarded(optax.sgd(SCHEDULE)) if is_inside else outside, 100.0)
+    assert_rates_were_applied(tmp_path)
+    assert [line["count"] for line in runs.lines(tmp_path)] == [*range(10)]
+
+
+@pytest.mark.slow
+def test_a_rate_that_a_nan_has_paused_gets_a_warning_whose_fix_works(tmp_path, standard_promotion):
+    optimizer = optax.apply_if_finite(optax.sgd(SCHEDULE), 3)
+    with pytest.warns(jd.ResultWarning, match="skipped 1 steps.*inject_hyperparams"):
+        train_with_a_bad_step(tmp_path / "named", optimizer, np.nan)
+    optimizer = optax.apply_if_finite(optax.inject_hyperparams(optax.sgd)(SCHEDULE), 3)
+    train_with_a_bad_step(tmp_path / "injected", optimizer, np.nan, schedules={})
+    assert_rates_were_applied(tmp_path / "injected")
+
+
 def test_compiling_is_in_no_rate(made):
     now = iter([100.0, 102.0, 104.0])
     meter = throughput.meter(examples=16, clock=lambda: next(now))
