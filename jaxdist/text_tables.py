@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from rich.console import Console
 from rich.table import Table
 
+from jaxdist.notebooks import Preformatted
+
 
 def aligned(rows: Sequence[Sequence[str]], *, numbers: Sequence[int] = ()) -> str:
     """Formats rows as a table; the first row is the header.
@@ -28,5 +30,9 @@ def aligned(rows: Sequence[Sequence[str]], *, numbers: Sequence[int] = ()) -> st
     file = io.StringIO()
     # rich would cut lines at the width of the terminal.
     width = 4 + sum(2 + max(len(row[i]) for row in rows) for i in range(len(rows[0])))
-    Console(file=file, width=width, markup=False, highlight=False, emoji=False).print(table)
-    return "\n".join(line.rstrip() for line in file.getvalue().splitlines())
+    # In a notebook, rich would display the table and write nothing to the file.
+    console = Console(
+        file=file, width=width, markup=False, highlight=False, emoji=False, force_jupyter=False
+    )
+    console.print(table)
+    return Preformatted("\n".join(line.rstrip() for line in file.getvalue().splitlines()))

@@ -13,7 +13,7 @@ from typing import Any
 import jax
 from jax.experimental import multihost_utils
 
-from jaxdist import terminal
+from jaxdist import notebooks, terminal
 from jaxdist.lifecycle import protocol, stop_requests
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import Log
@@ -47,7 +47,8 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
 
     The signals are Ctrl-C, SIGTERM, SIGHUP, and those by which schedulers warn of a time limit.
     `lifecycle/stop_requests.py` decides which count as a second request. Outside the main thread Python
-    cannot handle signals, so there they keep their usual effect.
+    cannot handle signals, so there they keep their usual effect. In a notebook a second interrupt raises
+    KeyboardInterrupt instead, because the kernel holds all of the user's variables.
 
     Yields:
       `stop()` returns whether to stop now. With several processes the signal is forwarded to JAX as SIGTERM,
@@ -95,7 +96,16 @@ def _signal_thread(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[in
     sender.setblocking(False)
     came: list[int] = []
     caught = _caught()
-    before = {number: signal.signal(number, lambda n, frame: came.append(n)) for number in caught}
+    # With several processes, the others would wait forever for one that has left the run.
+    raising = [signal.SIGINT] if notebooks.is_in_notebook() and not tell_jax else []
+    is_request = stop_requests.requests()
+
+    def handle(number: int, frame: Any) -> None:
+        came.append(number)
+        if number in raising and is_request(number) and came.count(number) > 1:
+            raise KeyboardInterrupt
+
+    before = {number: signal.signal(number, handle) for number in caught}
     _replaced.update(before)
     woken = signal.set_wakeup_fd(sender.fileno())
 
@@ -104,6 +114,8 @@ def _signal_thread(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[in
         while data := receiver.recv(16):
             for number in filter(before.__contains__, data):
                 if not asks(number):
+                    continue
+                if stopping and number in raising:
                     continue
                 if stopping:
                     libc.signal(number, None)  # the default action, which ends the process

@@ -31,6 +31,7 @@ PLAIN_BASES = {"NamedTuple", "Protocol", "Enum", "IntEnum", "StrEnum"}
 ASKED_FOR = {"server": "BaseHTTPRequestHandler", "config_module": "SourceLoader"}
 ASKED_FOR |= {"host_copies": "ArrayHandler", "optax_loop": "GradientTransformationExtraArgs"}
 ASKED_FOR |= {"result_warnings": "str"}  # A message that is a warning passes through any `Log`.
+ASKED_FOR |= {"notebooks": "str", "figures": "Figure"}  # IPython finds their methods for display.
 
 
 def used_names(tree: ast.AST) -> Iterator[tuple[int, str]]:

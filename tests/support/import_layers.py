@@ -27,7 +27,8 @@ PACKAGES: dict[str, str] = {
     "compat": "",
     "any_mesh": "",
     "arguments": "errors",
-    "text_tables": "",
+    "notebooks": "",
+    "text_tables": "notebooks",
     "lazy_names": "",
     "keys": "errors arguments",
     "jaxprs": "compat keys",
@@ -48,7 +49,7 @@ PACKAGES: dict[str, str] = {
     "dp_sgd": "errors storage data",
     "lifecycle": "errors compat terminal storage",
     "supervise": "errors terminal storage lifecycle",
-    "processes": "errors compat keys lazy_names terminal lifecycle",
+    "processes": "errors compat keys lazy_names notebooks terminal lifecycle",
     "checkpoint": "errors compat keys any_mesh arguments storage lifecycle processes",
     "joint": "errors arguments compress topology algorithms storage processes checkpoint",
     "execution": "errors compat any_mesh keys adapter arguments topology worker simulation reduction "
@@ -60,7 +61,7 @@ PACKAGES: dict[str, str] = {
     "fields": "errors terminal text_tables arguments storage readers algorithms models data processes "
     "execution tasks",
     "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "
-    "dp_sgd jaxprs adapter reduction algorithms features "
+    "notebooks dp_sgd jaxprs adapter reduction algorithms features "
     "execution audit plan data tasks storage terminal lifecycle supervise processes checkpoint joint "
     "fields",
     "templates": "",

@@ -1,4 +1,4 @@
-"""Shows progress on stderr: a line at each evaluation and every ten seconds, and a bar on a terminal."""
+"""Shows progress: a line at each evaluation and every ten seconds, and a bar on a terminal or in a cell."""
 
 import contextlib
 import sys
@@ -10,9 +10,11 @@ from rich.console import Console
 from rich.filesize import decimal
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from jaxdist import terminal
+from jaxdist import notebooks, terminal
+from jaxdist.arguments import log_nothing
 from jaxdist.lifecycle.rates import Rates
 from jaxdist.run.writers.base import Run
+from jaxdist.run.writers.notebook_bar import NotebookBar
 from jaxdist.storage.metric_records import DISTANCE, as_text, is_evaluated, metric_names
 from jaxdist.type_aliases import Log, MetricsRecord
 
@@ -22,7 +24,11 @@ LINE_SECONDS = 9.5  # maximum time between two lines, unless a step takes longer
 
 @contextlib.contextmanager
 def shown(run: Run) -> Iterator["ProgressLines"]:
-    """Shows progress on stderr: as lines, and on a terminal with a bar below them."""
+    """Shows progress as lines on stderr, on a terminal with a bar below them; in a notebook only a bar."""
+    if notebooks.is_in_notebook():
+        with contextlib.closing(NotebookBar(run)) as output:
+            yield ProgressLines(run, log=log_nothing, update_bar=output.update)
+        return
     if not sys.stderr.isatty():
         yield ProgressLines(run)
         return
@@ -54,7 +60,7 @@ class ProgressLines:
       run: the run to show.
       log: called with each line.
       clock: `clock()` returns seconds.
-      update_bar: called with `completed` or `description`. None means there is no bar.
+      update_bar: called with `completed` and `rate`, or with `description`. None means there is no bar.
 
     Example:
       >>> run, clock = Run("runs/a", begin=0, steps=30), iter(range(0, 99, 4)).__next__
@@ -88,7 +94,7 @@ class ProgressLines:
     def reach(self, step: int) -> None:
         """Notes that a step has been dispatched."""
         if self._update_bar:
-            self._update_bar(completed=step)
+            self._update_bar(completed=step, rate=self._per_second)
         instant = self._clock()
         before, self._reached = self._reached, instant
         if self._rates is None:
