@@ -96,6 +96,9 @@ from .run.export.exported_model import load_model as load_model
 from .run.joint.loop_site import Site as Site
 from .run.predict_scaling import predict_scaling as predict_scaling
 from .run.replay import replay as replay
+from .run.reports.frames import load_history as load_history
+from .run.reports.frames import load_results as load_results
+from .run.sweeps.compare import compare as compare
 from .run.sweeps.script import sweep as sweep
 from .simulation import attacks as attacks
 from .simulation import clock as clock

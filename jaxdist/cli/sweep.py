@@ -37,7 +37,8 @@ def run(
 
     Args:
       config: a config file, such as one created by jaxdist new
-      values: an option of the config and its values, for example learning_rate=0.05,0.1
+      values: an option of the config and its values, for example learning_rate=0.05,0.1, or
+        optimizer.momentum=0,0.9 for a nested one
       seeds: the number of seeds for each combination of values; 0 trains once, with the config's seed
       halving: use successive halving: train all settings for a few steps, the better half for twice as many,
         and so on until the last step

@@ -11,7 +11,7 @@ import runs
 import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
 from jaxdist.execution.sent_bytes import count_in_hlo
-from jaxdist.run.reports import comparison, figures, network_time
+from jaxdist.run.reports import comparison, network_time, request
 from jaxdist.run.reports.seeds import Group
 from jaxdist.simulation.network import PRESETS
 
@@ -87,9 +87,11 @@ def test_bytes_that_cannot_be_known_enter_no_comparison(tmp_path):
     head, _, mine = comparison.table(compared).splitlines()
     assert "bytes per worker" in head
     assert mine.split()[-2] == "-"
-    groups = [Group(name, (run,)) for name, run in compared.items()]
-    assert figures.overview(groups)[1] == {"step": "steps"}
-    assert figures.overview(groups[:1])[1]["bytes_sent"] == "bytes sent per worker"
+    record = {"config": "", "keywords": {}}
+    groups = [Group(name, (x._replace(record=record),), (name,)) for name, x in compared.items()]
+    for shown, costs in ((groups, ["steps"]), (groups[:1], ["steps", "bytes"])):
+        _, overview = request.make_designs(request.Request(), shown)
+        assert [axis.name for axis in overview.x_axes] == costs
 
 
 def test_a_trainer_tells_the_bytes_of_the_trained_parameters_that_it_has_sent():

@@ -16,6 +16,7 @@ PURPOSES = {
     "tensorboard": "Logging to TensorBoard.",
     "wandb": "Logging to Weights & Biases.",
     "mlflow": "Logging to MLflow.",
+    "pandas": "Results as data frames (`jd.load_history`, `jd.load_results` and the table of `jd.compare`).",
     "pretrained": "Loading and saving pretrained models and their tokenizers.",
     "privacy": "Differential privacy for each record, with `jd.DPSGD`.",
     "prepare": "Preparing most TensorFlow Datasets. Reading a prepared data set does not need it.",

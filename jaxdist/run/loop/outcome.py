@@ -5,7 +5,7 @@ import math
 from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 
@@ -30,6 +30,9 @@ from jaxdist.run.state import saved_state
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.terminal import printable
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
 
 PLOT = "run.png"  # in the run's folder
 
@@ -80,22 +83,35 @@ class Outcome(NamedTuple):
         """The trained parameters in nested dicts, as from `jd.load_model`; for an NNX module, `model`."""
         return self._loaded(self.module.model if self.module and self.module.is_module else None)
 
-    def _loaded(self, like: Any) -> Any:
+    @property
+    def history(self) -> "DataFrame":
+        """A pandas frame with the metrics of each step up to `step`; see `jd.load_history`."""
+        from jaxdist.run.reports import frames
+
+        history = frames.load_history(self._check_folder("history"))
+        return history.loc[history["step"] <= self.step]
+
+    def _check_folder(self, wanted: str) -> Path:
+        """Returns the folder, unless another run has replaced this one there."""
         if self.folder is None:
-            raise Refused("the run has no folder from which its parameters could be read")
+            raise Refused(f"the run has no folder from which its {wanted} could be read")
         own_manifest = self.module and self.module.manifest
         if own_manifest and _read_manifest(self.folder, self.step) not in (b"", own_manifest):
             raise Refused(
-                f"the run of this outcome was overwritten in {self.folder}: read its model before that, or "
-                "call jd.train without a folder, which keeps every run"
+                f"the run of this outcome was overwritten in {self.folder}: read its {wanted} before that, "
+                "or call jd.train without a folder, which keeps every run"
             )
+        return self.folder
+
+    def _loaded(self, like: Any) -> Any:
+        folder = self._check_folder("model")
         if not self.finished:
             warn(
                 f"the run in {self.folder} was stopped after step {self.step}: its parameters are not those "
                 f"of its end; resume it by jd.train(experiment, {str(self.folder)!r})",
                 stacklevel=3,
             )
-        return load_model(self.folder, step=self.step, like=like).params
+        return load_model(folder, step=self.step, like=like).params
 
     def _repr_png_(self) -> bytes | None:
         """The plot that notebooks show. They show the text if it is None."""

@@ -35,6 +35,16 @@ def final_values(run: Run) -> dict[str, float]:
     return {key: math.nan if key == "loss" or "/" in key else x for key, x in last.items()}
 
 
+def list_evaluated(lasts: Sequence[Mapping[str, float]]) -> list[str]:
+    """The metrics of the evaluations, each followed by that of the worst worker if it is recorded.
+
+    >>> list_evaluated([{"loss": 2.0, "test/worst_auc": 0.4, "test/auc": 0.5, "test/f1": 0.5}])
+    ['test/auc', 'test/worst_auc', 'test/f1']
+    """
+    names = [name for metric in metric_names(lasts) for name in (metric, worst_of(metric))]
+    return [name for name in names if any(name in last for last in lasts)]
+
+
 def deviation(values: Sequence[float]) -> float:
     """The standard deviation of a sample; 0 if its values differ only by the rounding of float32.
 

@@ -1,6 +1,8 @@
-"""Draws the mean and the standard deviation over the seeds of each setting, as a figure for a paper."""
+"""Draws the plots of a layout as a figure for a paper: means over seeds, with their standard deviation."""
 
 import io
+import itertools
+import math
 import re
 import textwrap
 from collections.abc import Mapping, Sequence
@@ -10,25 +12,25 @@ import matplotlib
 import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from matplotlib.ticker import EngFormatter, MaxNLocator
+from matplotlib.ticker import (
+    EngFormatter,
+    LogLocator,
+    MaxNLocator,
+    NullFormatter,
+    StrMethodFormatter,
+)
 
-from jaxdist.run.reports.comparison import final_values
+from jaxdist.run.reports.axis_settings import NO_LIMITS, Limits
+from jaxdist.run.reports.figure_layout import Layout, Line, Plot, XAxis
 from jaxdist.run.reports.plots import literal
-from jaxdist.run.reports.ranking import runs_of
-from jaxdist.run.reports.seeds import Curve, Group, curve
-from jaxdist.run.reports.short_names import Names, short_names
-from jaxdist.storage.metric_records import DISTANCE, metric_names
+from jaxdist.run.reports.short_names import Names
+from jaxdist.storage.metric_records import DISTANCE, SENT
 from jaxdist.terminal import printable
 
-MOST = 6  # The most metrics in an overview.
 COLUMN_INCHES, PAGE_INCHES = 3.25, 6.75  # The widths in a two-column paper.
 LOG_RATIO = 10  # Costs that differ by more than this factor get a logarithmic axis.
-AXES = {
-    "step": "steps",
-    "bytes_sent": "bytes sent per worker",
-    "seconds": "wall seconds",
-    "simulated_seconds": "simulated seconds",
-}
+MOST_TICKS = 7  # An option with more values has ordinary ticks, and not one at each value.
+LETTERS_PER_INCH = 15
 # The palette of Okabe and Ito, which color-blind readers can tell apart, with gray in place of yellow, which
 # is faint on white.
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000", "#888888")
@@ -54,62 +56,100 @@ STYLE: Any = {
 METADATA: Mapping[str, Any] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
 
 
-def overview(groups: Sequence[Group]) -> tuple[list[str], dict[str, str]]:
-    """Selects the default plots: the loss and the first metrics, against all shared axes but wall time."""
-    lasts = [final_values(run) for run in runs_of(groups)]
-    known = [cost for cost in AXES if cost != "seconds" and all(cost in last for last in lasts)]
-    return ["loss", *metric_names(lasts)[:MOST]], {cost: AXES[cost] for cost in known}
+class PaperFigure(Figure):
+    """A figure that keeps its style when the user saves it, and that notebooks show without pyplot."""
+
+    def savefig(self, *arguments: Any, **options: Any) -> None:
+        """Saves the figure with fonts that publishers accept."""
+        with matplotlib.rc_context(STYLE):
+            super().savefig(*arguments, **options)
+
+    def _repr_png_(self) -> tuple[bytes, dict[str, int]]:
+        return encode(self, "png"), {"width": round(150 * self.get_figwidth())}
 
 
-def draw(
-    groups: Sequence[Group],
-    metrics: Sequence[str],
-    costs: Mapping[str, str],
-    *,
-    kind: str = "png",
-    names: Names | None = None,
-    width_inches: float | None = None,
-) -> bytes:
-    """A figure with a row for each metric and a column for each cost, and the legend below.
-
-    Args:
-      groups: the result of `seeds.grouped`.
-      metrics: the fields of the metrics records to plot.
-      costs: the label of each horizontal axis, by its field.
-      kind: a format of matplotlib.
-      names: a name for each group. None takes their `short_names`.
-      width_inches: the width of the figure. None means a column's width for one cost, and otherwise the
-        page's width.
-    """
-    names = names or short_names(groups)
-    width = width_inches or (COLUMN_INCHES if len(costs) == 1 else PAGE_INCHES)
-    height = len(metrics) * min(max(0.68 * width / len(costs), 1.5), 3.0)
-    styles = _styles(names)
-    with matplotlib.rc_context(STYLE):
-        figure = Figure(figsize=(width, height), layout="constrained", dpi=300)
-        grid = figure.subplots(len(metrics), len(costs), squeeze=False, sharex="col", sharey="row")
-        curves = [
-            [(made, style) for i, style in styles.items() if (made := curve(groups[i], metric))]
-            for metric in metrics
-        ]
-        for row, metric, lines in zip(grid, metrics, curves, strict=True):
-            for axes, cost in zip(row, costs, strict=True):
-                _draw_lines(axes, lines, cost)
-            row[0].set_ylabel(_wrapped(re.sub("[/_]", " ", metric), 28))
-            values = np.concatenate([[], *(made.mean for made, _ in lines)])
-            is_loss = metric in ("loss", DISTANCE) and len(values)
-            if is_loss and 0 < 10 * values.min() < values.max():
-                row[0].set(yscale="log", ylim=(values.min() / 1.5, values.max() * 1.5))
-        for axes, (cost, label) in zip(grid[-1], costs.items(), strict=True):
-            _scale(axes, cost, [made for lines in curves for made, _ in lines])
-            axes.set_xlabel(_wrapped(label, 40))
-        figure.set_figheight(height + _legend(figure, names, styles))
-        file = io.BytesIO()
-        figure.savefig(file, format=kind, dpi=300, metadata=METADATA.get(kind))
+def encode(figure: Figure, kind: str) -> bytes:
+    """The contents of a figure's file, in a format of matplotlib."""
+    file = io.BytesIO()
+    figure.savefig(file, format=kind, dpi=300, metadata=METADATA.get(kind))
     return file.getvalue()
 
 
-def _styles(names: Names) -> dict[int, dict[str, Any]]:
+def draw(layout: Layout) -> PaperFigure:
+    """Draws the plots of a layout, and the legend below. Plots of one metric or cost share their axis."""
+    design = layout.design
+    columns = len(layout.rows[0])
+    width = design.width_inches or (COLUMN_INCHES if columns == 1 else PAGE_INCHES)
+    row_height = min(max(0.68 * width / columns, 1.5), 3.0)
+    letters = int(LETTERS_PER_INCH * (width - 0.5) / columns)
+    styles = _styles(layout.legend, has_lines=not layout.categories)
+    with matplotlib.rc_context(STYLE):
+        size = (width, len(layout.rows) * row_height)
+        figure = PaperFigure(figsize=size, layout="constrained", dpi=300)
+        y_letters = min(int(LETTERS_PER_INCH * (row_height - 0.3)), 28)
+        drawn = _add_axes(figure, layout, x_letters=letters, y_letters=y_letters)
+        for axes, plot in drawn:
+            _draw_lines(axes, plot, styles, is_categorical=bool(layout.categories))
+        for metric in design.metrics:
+            _scale_y([pair for pair in drawn if pair[1].metric == metric], layout)
+        for x_axis in design.x_axes:
+            _scale_x([pair for pair in drawn if pair[1].x_axis == x_axis], layout, letters)
+
+        height = size[1] + _measure_extra_texts([axes for axes, _ in drawn], layout) / figure.dpi
+        if len(styles) > 1 or not design.options:
+            height += _legend(figure, layout, styles)
+        figure.set_figheight(height)
+    return figure
+
+
+def _measure_extra_texts(all_axes: Sequence[Any], layout: Layout) -> float:
+    """The pixels that titles and the names of categories would take from the height of the plots."""
+    heights: dict[tuple[int, str], float] = {}
+    for axes in all_axes:
+        row = axes.get_subplotspec().rowspan.start
+        texts = [("above", axes.title)] if axes.get_title() else []
+        if layout.categories:
+            texts += [("below", label) for label in axes.get_xticklabels()]
+        for side, text in texts:
+            heights[row, side] = max(heights.get((row, side), 0), text.get_window_extent().height)
+    return sum(heights.values())
+
+
+def _add_axes(
+    figure: Figure, layout: Layout, *, x_letters: int, y_letters: int
+) -> list[tuple[Any, Plot]]:
+    """Adds axes for each plot. Labels are left out where the neighbor to the left or below has the same."""
+    grid = figure.add_gridspec(len(layout.rows), len(layout.rows[0]))
+    first_of_metric: dict[str, Any] = {}
+    first_of_x_axis: dict[XAxis, Any] = {}
+    drawn = []
+    for row, plots in enumerate(layout.rows):
+        below = layout.rows[row + 1] if row + 1 < len(layout.rows) else []
+        for column, plot in enumerate(plots):
+            axes = figure.add_subplot(
+                grid[row, column],
+                sharex=first_of_x_axis.get(plot.x_axis),
+                sharey=first_of_metric.get(plot.metric),
+            )
+            first_of_x_axis.setdefault(plot.x_axis, axes)
+            first_of_metric.setdefault(plot.metric, axes)
+            drawn.append((axes, plot))
+
+            if plot.title:
+                title = "\n".join(_wrapped(line, x_letters) for line in plot.title)
+                axes.set_title(title, fontsize=STYLE["font.size"])
+            if column == 0:
+                axes.set_ylabel(_wrapped(layout.design.spell_out(plot.metric), y_letters))
+            else:
+                axes.tick_params(which="both", labelleft=False)
+            if column < len(below) and below[column].x_axis == plot.x_axis:
+                axes.tick_params(which="both", labelbottom=False)
+            else:
+                axes.set_xlabel(_wrapped(plot.x_axis.label, min(x_letters, 40)))
+    return drawn
+
+
+def _styles(names: Names, *, has_lines: bool) -> dict[int, dict[str, Any]]:
     """Assigns a line style to each group by the order of the names, so styles do not depend on results.
 
     If two options vary, one sets the color and the other the dashes. Markers are for printing in gray.
@@ -125,7 +165,7 @@ def _styles(names: Names) -> dict[int, dict[str, Any]]:
         [*dict.fromkeys(row[part] for row in rows)] for part in (slice(1), slice(1, None))
     )
     rests.sort(key=lambda rest: [*map(natural, rest)])
-    is_grid = len({*rows}) == len(rows) and len(rests) <= len(DASHES)
+    is_grid = len({*rows}) == len(rows) and len(rests) <= len(DASHES) and has_lines
     styles = {}
     for place, (i, row) in enumerate(zip(order, rows, strict=True)):
         color, dash = (firsts.index(row[:1]), rests.index(row[1:])) if is_grid else (place, 0)
@@ -137,40 +177,189 @@ def _styles(names: Names) -> dict[int, dict[str, Any]]:
     return styles
 
 
-def _draw_lines(axes: Any, lines: Sequence[tuple[Curve, Mapping[str, Any]]], cost: str) -> None:
-    for place, (made, style) in enumerate(lines):
-        if (x := made.costs.get(cost)) is None:
-            continue
-        # The markers of overlapping lines alternate.
-        every = -(-len(x) // 4)
-        axes.plot(
-            x, made.mean, markevery=(place * max(every // len(lines), 1) % every, every), **style
+def _draw_lines(
+    axes: Any, plot: Plot, styles: Mapping[int, Mapping[str, Any]], *, is_categorical: bool
+) -> None:
+    order = list(styles)
+    lines = sorted(plot.lines, key=lambda line: order.index(line.entry))
+    for place, line in enumerate(lines):
+        style = styles[line.entry]
+        if is_categorical:
+            # Nothing lies between two categories, so their points are side by side and not connected.
+            shift = 0.6 * ((order.index(line.entry) + 0.5) / len(order) - 0.5)
+            _draw_points(axes, line._replace(x=line.x + shift), {**style, "linestyle": "none"})
+        elif plot.x_axis.is_option:
+            _draw_points(axes, line, style)
+        else:
+            _draw_curve(axes, line, style, place=place, count=len(lines))
+    axes.grid(alpha=0.3, linewidth=0.5, axis="y" if is_categorical else "both")
+
+
+def _draw_points(axes: Any, line: Line, style: Mapping[str, Any]) -> None:
+    axes.plot(line.x, line.mean, **style)
+    is_drawn = np.isfinite(line.mean)
+    mean = line.mean[is_drawn]
+    spread = line.deviation[is_drawn]
+    if spread.any():
+        axes.vlines(
+            line.x[is_drawn], mean - spread, mean + spread, color=style["color"], linewidth=0.8
         )
-        low, high = made.mean - made.deviation, made.mean + made.deviation
-        if len(x) == 1:
-            axes.vlines(x, low, high, color=style["color"])
-        elif made.deviation.any():
-            axes.fill_between(x, low, high, color=style["color"], alpha=0.15, linewidth=0)
-    axes.grid(alpha=0.3, linewidth=0.5)
 
 
-def _scale(axes: Any, cost: str, curves: Sequence[Curve]) -> None:
-    """Sets the scale and the ticks of a horizontal axis."""
-    ends = [made.costs[cost][-1] for made in curves if cost in made.costs]
-    if cost != "step" and 0 < LOG_RATIO * min(ends, default=0) < max(ends, default=0):
-        axes.set_xscale("log")
+def _draw_curve(axes: Any, line: Line, style: Mapping[str, Any], *, place: int, count: int) -> None:
+    # The markers of overlapping lines alternate.
+    every = math.ceil(len(line.x) / 4)
+    first_marker = place * max(every // count, 1) % every
+    axes.plot(line.x, line.mean, markevery=(first_marker, every), **style)
+
+    low = line.mean - line.deviation
+    high = line.mean + line.deviation
+    if len(line.x) == 1:
+        axes.vlines(line.x, low, high, color=style["color"])
+    elif line.deviation.any():
+        axes.fill_between(line.x, low, high, color=style["color"], alpha=0.15, linewidth=0)
+
+
+def _scale_y(drawn: Sequence[tuple[Any, Plot]], layout: Layout) -> None:
+    """Sets the scale and the limits of the vertical axis that the plots of a metric share."""
+    axes, first = drawn[0]
+    settings = layout.design.y_settings
+    values = np.concatenate([[], *(line.mean for _, plot in drawn for line in plot.lines)])
+    values = values[np.isfinite(values)]
+    scale = settings.get_scale(first.metric)
+    is_loss = first.metric in ("loss", DISTANCE) and len(values) > 0
+    if not scale and is_loss and 0 < LOG_RATIO * values.min() < values.max():
+        scale = "log"
+
+    if scale == "log":
+        # The limits follow the means, because a band may reach below zero.
+        positive = values[values > 0]
+        if len(positive):
+            ratio = positive.max() / positive.min()
+            margin = max(np.clip(ratio**0.2, 1.02, 1.5), ratio**0.05)
+            axes.set_ylim(positive.min() / margin, positive.max() * margin)
+        else:
+            axes.set_ylim(0.1, 1)
+    if scale:
+        axes.set_yscale(scale)
+    _set_limits(axes.set_ylim, axes.get_ylim(), settings.get_limits(first.metric))
+    if scale == "log":
+        _mark_few_decades(axes.yaxis, axes.get_ylim())
+
+
+def _scale_x(drawn: Sequence[tuple[Any, Plot]], layout: Layout, letters: int) -> None:
+    """Sets the scale, the ticks and the limits of the horizontal axis that some plots share."""
+    axes, first = drawn[0]
+    settings = layout.design.x_settings
+    lines = [line for _, plot in drawn for line in plot.lines]
+    scale = settings.get_scale(first.x_axis.name)
+    limits = settings.get_limits(first.x_axis.name)
+    if layout.categories:
+        _mark_categories([axes for axes, _ in drawn], layout.categories, letters)
+    elif first.x_axis.is_option:
+        _mark_values(axes, sorted({float(x) for line in lines for x in line.x}), scale, limits)
     else:
+        _mark_costs(axes, first.x_axis.key, [line.x[-1] for line in lines], scale, limits)
+
+
+def _mark_few_decades(axis: Any, limits: tuple[float, float]) -> None:
+    """Gives a short logarithmic axis a few plain numbers, where matplotlib writes overlapping powers."""
+    axis.set_minor_formatter(NullFormatter())
+    decades = math.log10(limits[1] / limits[0])
+    if decades >= 2.5:
+        return
+    if decades < 0.7:
+        axis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
+    else:
+        axis.set_major_locator(LogLocator(subs=(1, 2, 5) if decades < 1.3 else (1, 3)))
+    axis.set_major_formatter(StrMethodFormatter("{x:g}"))
+
+
+def _set_limits(set_limits: Any, automatic: tuple[float, float], limits: Limits) -> None:
+    if limits == NO_LIMITS:
+        return
+    low, high = limits
+    # One limit beyond all data would otherwise reverse the axis.
+    if low is not None and high is None and low >= automatic[1]:
+        high = low + (abs(low) or 1)
+    if high is not None and low is None and high <= automatic[0]:
+        low = high - (abs(high) / 2 or 1)
+    set_limits(low, high)
+
+
+def _mark_categories(all_axes: Sequence[Any], categories: Sequence[str], letters: int) -> None:
+    neighbors = [len(a) + len(b) for a, b in itertools.pairwise(["", *categories, ""])]
+    is_crowded = max(neighbors) / 2 + 1 > letters / len(categories)
+    slant = {"rotation": 35, "ha": "right", "rotation_mode": "anchor"} if is_crowded else {}
+    for axes in all_axes:
+        axes.set_xticks(range(len(categories)), [_wrapped(x, 24) for x in categories], **slant)
+        axes.set_xlim(-0.5, len(categories) - 0.5)
+
+
+def _mark_values(axes: Any, values: Sequence[float], scale: str, limits: Limits) -> None:
+    """Puts a tick at each value of an option, if they are few and far enough apart."""
+    scale = scale or ("log" if _is_geometric(values) else "linear")
+    axes.set_xscale(scale)
+    transform = axes.xaxis.get_transform()
+    first, last = transform.transform(np.array([values[0], values[-1]]))
+    if last > first:  # The axis also covers values whose runs have all diverged.
+        margin = 0.05 * (last - first)
+        axes.set_xlim(*transform.inverted().transform(np.array([first - margin, last + margin])))
+    _set_limits(axes.set_xlim, axes.get_xlim(), limits)
+
+    low, high = axes.get_xlim()
+    visible = [value for value in values if low <= value <= high]
+    span = np.ptp(transform.transform(np.array([low, high])))
+    gaps = np.diff(transform.transform(np.array(visible)))
+    if 0 < len(visible) <= MOST_TICKS and gaps.min(initial=span) >= span / (MOST_TICKS + 2):
+        axes.set_xticks(visible, [f"{value:g}" for value in visible])
+        axes.set_xticks([], minor=True)
+    elif scale == "log":
+        _mark_few_decades(axes.xaxis, (low, high))
+
+
+def _is_geometric(values: Sequence[float]) -> bool:
+    """Whether a logarithmic axis spaces some ascending values more evenly than a linear one.
+
+    >>> _is_geometric([0.01, 0.03, 0.1]), _is_geometric([1, 2, 3, 4]), _is_geometric([0, 1, 10, 100])
+    (True, False, False)
+    """
+    if len(values) < 3 or values[0] <= 0:
+        return False
+    gaps = np.diff(values)
+    log_gaps = np.diff(np.log(values))
+    return bool(log_gaps.min() / log_gaps.max() > gaps.min() / gaps.max())
+
+
+def _mark_costs(axes: Any, cost: str, ends: Sequence[float], scale: str, limits: Limits) -> None:
+    largest = max(ends, default=0)
+    if (
+        scale == "log" and largest <= 0
+    ):  # Matplotlib would warn of what the comparison notes itself.
+        axes.set_xlim(1, 10)
+    if not scale and cost != "step" and 0 < LOG_RATIO * min(ends, default=0) < largest:
+        scale = "log"
+    if scale in ("", "linear"):
         axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10], integer=cost == "step"))
-    if cost == "bytes_sent":
+    else:
+        axes.set_xscale(scale)
+    _set_limits(axes.set_xlim, axes.get_xlim(), limits)
+
+    if scale == "log":
+        _mark_few_decades(axes.xaxis, axes.get_xlim())
+    if cost == SENT:
         axes.xaxis.set_major_formatter(EngFormatter("B"))
-    elif cost == "step" and max(ends, default=0) >= 10_000:
+    elif cost == "step" and largest >= 10_000:
         axes.xaxis.set_major_formatter(EngFormatter(sep=""))
 
 
-def _legend(figure: Figure, names: Names, styles: Mapping[int, Mapping[str, Any]]) -> float:
+def _legend(figure: Figure, layout: Layout, styles: Mapping[int, Mapping[str, Any]]) -> float:
     """Puts the legend below the axes, in as many columns as fit; returns its height in inches."""
-    letters, texts = int(15 * figure.get_figwidth()) - 8, names.texts
-    handles = [Line2D([], [], **style) for style in styles.values()]
+    names = layout.legend
+    texts = names.texts
+    letters = int(LETTERS_PER_INCH * figure.get_figwidth()) - 8
+    no_line = {"linestyle": "none"} if layout.categories else {}
+    handles = [Line2D([], [], **{**style, **no_line}) for style in styles.values()]
     labels = [_wrapped(texts[i], letters) for i in styles]
     columns = min(len(labels), 6)
     while True:

@@ -4,6 +4,7 @@ import base64
 import hashlib
 import html
 import json
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,12 +16,16 @@ import numpy as np
 from jaxdist.lifecycle.goodput import TRAINING, duration, label
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves
-from jaxdist.run.reports.comparison import Run, direction
+from jaxdist.run.reports.comparison import Run, direction, final_values, list_evaluated
 from jaxdist.run.reports.plots import label_of
-from jaxdist.run.reports.seeds import Curve, Group, curve, grouped, labels
-from jaxdist.storage.metric_records import DISTANCE, metric_names
+from jaxdist.run.reports.run_options import DIGESTS
+from jaxdist.run.reports.seeds import Curve, Group, curve, grouped, list_shared_options
+from jaxdist.run.reports.short_names import Names, short_names
+from jaxdist.storage.metric_records import DISTANCE, MEASURED
 
 OF_WORKERS = (DISTANCE, "mean_staleness")  # curves that show how far workers are apart
+# The fields that a report has added to the records, as shares of a cost.
+SHARES = tuple(field for field, _, _ in ranking.COSTS if field.endswith("_percent"))
 COSTS = {
     "step": "steps",
     "bytes_sent": "bytes sent by a worker",
@@ -135,9 +140,8 @@ def page(
         of its address every few seconds, and reloads if that has changed. It is empty for a file.
       quality: see `quality_section.section`.
     """
-    lines = [line for group in groups for run in group.runs for line in run.lines]
-    of_workers = [name for name in OF_WORKERS if any(name in line for line in lines)]
-    metrics = ["loss", *metric_names(lines), *of_workers]
+    metrics = _list_metrics(groups)
+    names = short_names(groups)
     curves = [
         {i: made for i, group in enumerate(groups) if (made := curve(group, metric))}
         for metric in metrics
@@ -146,7 +150,7 @@ def page(
     costs = {cost: word for cost, word in costs.items() if cost in known}
     numbers = [{i: _numbers(line) for i, line in made.items()} for made in curves]
     figures = [
-        _figure(groups, metric, made, cost, word, number=number)
+        _figure(groups, names, metric, made, cost, word, number=number)
         for number, (metric, made) in enumerate(zip(metrics, curves, strict=True))
         for cost, word in costs.items()
     ]
@@ -168,8 +172,19 @@ def page(
     )
 
 
+def _list_metrics(groups: Sequence[Group]) -> list[str]:
+    """Every recorded field that is not a cost: the loss and the evaluations first, and timings last."""
+    lasts = [final_values(run) for run in ranking.runs_of(groups)]
+    recorded = dict.fromkeys(name for last in lasts for name in last)
+    names = ["loss", *list_evaluated(lasts), *(name for name in OF_WORKERS if name in recorded)]
+    left_out = {*names, *COSTS, "network_seconds", *SHARES}
+    others = [name for name in recorded if name not in left_out]
+    return [*names, *sorted(others, key=lambda name: name in MEASURED)]
+
+
 def _figure(
     groups: Sequence[Group],
+    names: Names,
     metric: str,
     curves: Mapping[int, Curve],
     cost: str,
@@ -178,7 +193,7 @@ def _figure(
     number: int,
 ) -> str:
     """Draws a metric against a cost as an HTML figure, from curves keyed by the number of their group."""
-    texts = labels([group.name for group in groups])
+    texts = names.texts
     lines = [
         svg_curves.Line(i, groups[i].name, texts[i], made.costs[cost], made.mean, made.deviation)
         for i, made in curves.items()
@@ -187,14 +202,26 @@ def _figure(
     picture = svg_curves.draw(
         lines,
         title=f"{metric} against {word}",
-        xlabel=word,
         log_y=metric in ("loss", DISTANCE) and _is_wide(lines),
     )
     end = "" if metric == "loss" else direction(metric, ranking.runs_of(groups))
+    legend = "" if svg_curves.has_room_for_names(lines) else _legend(lines, names.title)
     return (
         f'<figure data-metric="{number}" data-cost="{cost}">'
-        f"<figcaption>{html.escape(label_of(metric.replace('_', ' '), end))}</figcaption>{picture}</figure>"
+        f"<figcaption>{html.escape(label_of(metric.replace('_', ' '), end))}</figcaption>{picture}"
+        f'<div class="cost">{html.escape(word)}</div>{legend}</figure>'
     )
+
+
+def _legend(lines: Sequence[svg_curves.Line], title: str) -> str:
+    """The names of lines as HTML, which the browser wraps however long they are."""
+    entries = [f"<li>{html.escape(title)}:</li>"] if title else []
+    for line in lines:
+        classes = svg_curves.name_classes(line.number)
+        entries.append(
+            f'<li class="{classes}" data-run="{line.number}"><i></i>{html.escape(line.label)}</li>'
+        )
+    return f'<ul class="legend">{"".join(entries)}</ul>'
 
 
 def embedded(value: Any) -> str:
@@ -225,16 +252,25 @@ def _options(words: Mapping[str, str]) -> str:
 
 
 def _checkbox(number: int, group: Group) -> str:
-    color = f"c{number % svg_curves.COLORS}"
+    color = svg_curves.name_classes(number)
     return (
         f'<label class="{color}"><input type="checkbox" checked value="{number}">'
         f"<i></i>{html.escape(group.name)}</label>"
     )
 
 
+def _breakable(name: str) -> str:
+    """Escapes a name, and lets the browser break it between options, so that a table stays narrow.
+
+    >>> _breakable("rate=0.1,period=4"), _breakable("test/accuracy")
+    ('rate=0.1,<wbr>period=4', 'test/<wbr>accuracy')
+    """
+    return re.sub(r"(?<=\w)[,/]", r"\g<0><wbr>", html.escape(name))
+
+
 def _table(groups: Sequence[Group], table: ranking.Table) -> str:
     heads = "".join(
-        f'<th><button type="button">{html.escape(head)}</button></th>' for head in table.heads
+        f'<th><button type="button">{_breakable(head)}</button></th>' for head in table.heads
     )
     rows = []
     for i, cells in table.rows:
@@ -242,22 +278,26 @@ def _table(groups: Sequence[Group], table: ranking.Table) -> str:
             f'<td data-mean="{ranking.mean(values)}">{html.escape(ranking.cell(values, form))}</td>'
             for values, form in zip(cells, table.forms, strict=True)
         )
-        rows.append(f'<tr data-run="{i}"><th>{html.escape(groups[i].name)}</th>{numbers}</tr>')
+        rows.append(f'<tr data-run="{i}"><th>{_breakable(groups[i].name)}</th>{numbers}</tr>')
     return f"<thead><tr><th>run</th>{heads}</tr></thead><tbody>{''.join(rows)}</tbody>"
 
 
 def _settings(groups: Sequence[Group]) -> str:
     """The config of each group, and the options in which the groups differ."""
     records = [group.runs[0].record for group in groups]
-    values = [{"config": Path(r["config"]).stem, **r["keywords"]} for r in records]
-    names = dict.fromkeys(name for keywords in values for name in keywords if name != "seed")
-    texts = {name: [_text(keywords.get(name)) for keywords in values] for name in names}
+    values = []
+    for record, options in zip(records, list_shared_options(groups), strict=True):
+        # The digests of a script's data and model are no options, but may be all that tells runs apart.
+        digests = {name: record["keywords"].get(name) for name in DIGESTS if not record["config"]}
+        values.append({"config": Path(record["config"]).stem, **digests, **options})
+    names = dict.fromkeys(name for options in values for name in options)
+    texts = {name: [_text(options.get(name)) for options in values] for name in names}
     shown = {name: column for name, column in texts.items() if len({*column}) > 1}
     heads = "".join(f"<th>{html.escape(name)}</th>" for name in ["run", *shown])
     rows = []
     for i, group in enumerate(groups):
         cells = "".join(f"<td>{html.escape(column[i])}</td>" for column in shown.values())
-        rows.append(f'<tr data-run="{i}"><th>{html.escape(group.name)}</th>{cells}</tr>')
+        rows.append(f'<tr data-run="{i}"><th>{_breakable(group.name)}</th>{cells}</tr>')
     return f"<thead><tr>{heads}</tr></thead><tbody>{''.join(rows)}</tbody>"
 
 
@@ -283,7 +323,7 @@ def _time_section(groups: Sequence[Group]) -> str:
         whole = sum(spent.values())
         cells = [duration(whole), *(f"{100 * spent[name] / whole:.1f} %" for name in names)]
         texts = "".join(f"<td>{text}</td>" for text in cells)
-        rows.append(f'<tr data-run="{i}"><th>{html.escape(groups[i].name)}</th>{texts}</tr>')
+        rows.append(f'<tr data-run="{i}"><th>{_breakable(groups[i].name)}</th>{texts}</tr>')
     table = f"<thead><tr>{heads}</tr></thead><tbody>{''.join(rows)}</tbody>"
     note = (
         "Wall seconds count from compiling to the last step. The process time also has the start-up, the "

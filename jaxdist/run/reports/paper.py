@@ -1,27 +1,25 @@
-"""Makes figures and tables for a paper, of chosen metrics against chosen costs."""
+"""Makes figures and tables for a paper, of chosen metrics against chosen costs or an option."""
 
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.run.record.run_folder import DIVERGED
-from jaxdist.run.reports import figures, latex_table, ranking
-from jaxdist.run.reports.comparison import final_values
-from jaxdist.run.reports.network_time import Link
-from jaxdist.run.reports.seeds import Group, curve
-from jaxdist.run.reports.short_names import Names
-from jaxdist.storage.metric_records import ALWAYS, SENT, Target, metric_names
+from jaxdist.run.reports import figure_layout, latex_table, ranking
+from jaxdist.run.reports.figure_layout import Design, Plot
+from jaxdist.run.reports.seeds import Group, curve, list_shared_options
+from jaxdist.run.reports.short_names import Names, short_names
+from jaxdist.storage.metric_records import Target
 
-FIGURES, TABLES = (".pdf", ".svg", ".png"), (".tex", ".csv", ".md")
-# The values of --against, and their fields.
-COSTS = {
-    "steps": "step",
-    "bytes": SENT,
-    "seconds": "seconds",
-    "simulated": "simulated_seconds",
-    "network": "network_seconds",
-}
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+FIGURES = (".pdf", ".svg", ".png")
+TABLES = (".tex", ".csv", ".md")
 
 
 class Paper(NamedTuple):
@@ -29,109 +27,143 @@ class Paper(NamedTuple):
 
     Attributes:
       groups: the result of `seeds.grouped`.
-      names: a name for each group.
-      metrics: the fields of the metrics records to show.
-      costs: the label of each cost, by its field.
+      design: the metrics, the axes and the panels.
       goal: the result of `ranking.target`.
-      width_inches: the width of a figure; see `figures.draw` for None.
     """
 
     groups: Sequence[Group]
-    names: Names
-    metrics: Sequence[str]
-    costs: Mapping[str, str]
+    design: Design
     goal: Target | None = None
-    width_inches: float | None = None
+
+    @property
+    def names(self) -> Names:
+        """A name for each group."""
+        return short_names(self.groups, self.design.renames)
+
+    @property
+    def costs(self) -> list[str]:
+        """The fields of the costs in the table."""
+        return [axis.key for axis in self.design.x_axes if not axis.is_option] or ["step"]
 
     @property
     def table(self) -> ranking.Table:
         """The last values of the metrics, and the costs, best setting first."""
-        return ranking.ranked(self.groups, self.goal, metrics=self.metrics, costs=self.costs)
+        metrics = self.design.metrics
+        table = ranking.ranked(self.groups, self.goal, metrics=metrics, costs=self.costs)
+        renames = {}
+        for metric in self.design.renames.keys() & {*metrics}:
+            renames[metric] = self.design.renames[metric]
+            renames[f"last {metric}"] = f"last {renames[metric]}"
+        return table._replace(
+            heads=[renames.get(head, head) for head in table.heads],
+            ends={renames.get(head, head): end for head, end in table.ends.items()},
+        )
 
 
-def check_request(files: Sequence[Path], width_inches: float | None) -> None:
-    """Rejects unknown file suffixes and implausible figure widths."""
-    for file in files:
-        if file.suffix.lower() not in (*FIGURES, *TABLES):
-            raise Refused(
-                f"--to {file}: expected a figure ({', '.join(FIGURES)}) or a table ({', '.join(TABLES)}); "
-                "write --to figure.pdf"
-            )
-    if width_inches is not None and not 1.5 <= width_inches <= 20:
-        raise Refused(f"--width {width_inches:g}: expected 1.5 to 20 inches; write --width 5.5")
+def check_suffix(file: Path) -> None:
+    """Rejects a file that is neither a figure nor a table."""
+    if file.suffix.lower() not in (*FIGURES, *TABLES):
+        raise Refused(
+            f"--to {file}: expected a figure ({', '.join(FIGURES)}) or a table ({', '.join(TABLES)}); "
+            "write --to figure.pdf"
+        )
 
 
-def read_costs(against: Sequence[str], link: Link | None) -> dict[str, str]:
-    """Reads `--against`: the label of each cost, by its field.
+def draw(paper: Paper) -> "Figure":
+    """The figure."""
+    from jaxdist.run.reports import figures  # imports matplotlib
 
-    >>> read_costs(["steps,bytes"], None)
-    {'step': 'steps', 'bytes_sent': 'bytes sent per worker'}
-    """
-    labels, costs = {**figures.AXES, "network_seconds": str(link)}, {}
-    for word in (word.strip() for text in against for word in text.split(",")):
-        if word not in COSTS:
-            raise Refused(
-                f"--against {word}: expected some of {', '.join(COSTS)}; write --against steps,bytes"
-            )
-        if word == "network" and not link:
-            raise Refused("--against network needs a network: write --network ethernet_1g")
-        costs[COSTS[word]] = labels[COSTS[word]]
-    return costs
-
-
-def read_metrics(given: Sequence[str], groups: Sequence[Group], goal: Target | None) -> list[str]:
-    """Parses `--metric`, which defaults to the target's metric, or else to the first metric.
-
-    Raises:
-      Refused: a given metric is in none of the runs.
-    """
-    lasts = [final_values(run) for run in ranking.runs_of(groups)]
-    usual = [*metric_names(lasts), "loss"]
-    fields = (name for last in lasts for name in last if name not in (*ALWAYS, *COSTS.values()))
-    known = dict.fromkeys([*usual, *fields])
-    names = [name for text in given for name in ([text] if text in known else text.split(","))]
-    for name in names:
-        if name not in known:
-            raise Refused(f"--metric {name}: no run has it; write one of {', '.join(known)}")
-    return [*dict.fromkeys(names)] or [goal.metric if goal else usual[0]]
-
-
-def check_costs(costs: Mapping[str, str], groups: Sequence[Group]) -> None:
-    """Rejects a cost that no run has recorded."""
-    fields = {name for run in ranking.runs_of(groups) for name in final_values(run)}
-    for word, cost in COSTS.items():
-        if cost in costs and cost not in fields:
-            known = ", ".join(word for word, cost in COSTS.items() if cost in fields)
-            raise Refused(f"--against {word}: no run has {costs[cost]}; write one of {known}")
+    return figures.draw(figure_layout.arrange(paper.groups, paper.design))
 
 
 def content(paper: Paper, suffix: str) -> bytes:
     """The figure or the table for a file with this suffix."""
-    suffix, texts = suffix.lower(), paper.names.texts
+    suffix = suffix.lower()
     if suffix == ".tex":
         text = latex_table.as_latex(paper.table, paper.names)
-    elif suffix in TABLES:
-        text = (ranking.as_csv if suffix == ".csv" else ranking.as_markdown)(paper.table, texts)
+    elif suffix == ".csv":
+        text = ranking.as_csv(paper.table, paper.names.texts)
+    elif suffix == ".md":
+        text = ranking.as_markdown(paper.table, paper.names.texts)
     else:
-        shown = paper.groups, paper.metrics, paper.costs
-        return figures.draw(
-            *shown, kind=suffix[1:], names=paper.names, width_inches=paper.width_inches
-        )
+        from jaxdist.run.reports import figures
+
+        return figures.encode(draw(paper), suffix[1:])
     return text.encode("utf-8", "replace")
 
 
 def caveats(paper: Paper) -> Iterator[str]:
     """Notes on where a figure differs from what its reader would expect."""
+    design = paper.design
     if "seconds" in paper.costs:
         yield "wall seconds include compiling, and a sweep's other runs unless it was trained --one-by-one"
-    for group, name in zip(paper.groups, paper.names.texts, strict=True):
-        ends = {run.lines[-1]["step"] for run in group.runs}
-        if diverged := sum(DIVERGED in run.record for run in group.runs):
-            yield f"{name}: {diverged} of {len(group.runs)} runs have diverged, and its curve ends before"
-        elif len(ends) > 1:
-            yield f"{name}: its runs end at steps {min(ends)} to {max(ends)}, and its curve with the first"
-        for metric in paper.metrics:
-            made = curve(group, metric)
-            missing = [x for cost, x in paper.costs.items() if not made or cost not in made.costs]
-            if missing:
-                yield f"{name} has no curve of {metric} against {', '.join(missing)}"
+    is_against_option = design.x_axes[0].is_option
+    rows = zip(paper.groups, paper.names.texts, list_shared_options(paper.groups), strict=True)
+    for group, name, options in rows:
+        missing = [option for option in design.options if option not in options]
+        if missing:
+            yield f"{name} has no option {missing[0]}, and is left out of the figure"
+        elif is_against_option:
+            yield from _describe_missing_points(group, name, design)
+        else:
+            yield from _describe_short_curves(group, name, design)
+
+    ends = {
+        run.lines[-1]["step"] for run in ranking.runs_of(paper.groups) if DIVERGED not in run.record
+    }
+    if is_against_option and len(ends) > 1:
+        yield f"the runs end at steps {min(ends)} to {max(ends)}, and each point shows the last values"
+
+
+def _describe_missing_points(group: Group, name: str, design: Design) -> Iterator[str]:
+    diverged = sum(DIVERGED in run.record for run in group.runs)
+    if diverged:
+        yield f"{name}: {diverged} of {len(group.runs)} runs have diverged, and its point is left out"
+        return
+    for metric in design.metrics:
+        if not all(map(math.isfinite, figure_layout.list_last_values(group, metric))):
+            yield f"{name} has no point of {metric}"
+
+
+def _describe_short_curves(group: Group, name: str, design: Design) -> Iterator[str]:
+    ends = {run.lines[-1]["step"] for run in group.runs}
+    diverged = sum(DIVERGED in run.record for run in group.runs)
+    if diverged:
+        yield f"{name}: {diverged} of {len(group.runs)} runs have diverged, and its curve ends before"
+    elif len(ends) > 1:
+        yield f"{name}: its runs end at steps {min(ends)} to {max(ends)}, and its curve with the first"
+    for metric in design.metrics:
+        averaged = curve(group, metric)
+        missing = [x.label for x in design.x_axes if not averaged or x.key not in averaged.costs]
+        if missing:
+            yield f"{name} has no curve of {metric} against {', '.join(missing)}"
+
+
+def describe_hidden_points(paper: Paper) -> list[str]:
+    """Notes on the points that the chosen scales cannot show, and on plots that the limits leave empty."""
+    if not paper.design.has_axis_settings:
+        return []
+    layout = figure_layout.arrange(paper.groups, paper.design)
+    notes = [note for plot in layout.plots for note in _describe_hidden_points(plot, layout.design)]
+    return [*dict.fromkeys(notes)]
+
+
+def _describe_hidden_points(plot: Plot, design: Design) -> Iterator[str]:
+    x = np.concatenate([[], *(line.x for line in plot.lines)])
+    y = np.concatenate([[], *(line.mean for line in plot.lines)])
+    is_drawn = np.isfinite(y)
+    is_visible = is_drawn
+    for name, values, settings in (
+        (plot.x_axis.name, x, design.x_settings),
+        (plot.metric, y, design.y_settings),
+    ):
+        if settings.get_scale(name) == "log" and (values[is_drawn] <= 0).any():
+            yield f"a logarithmic axis cannot show the points at which {name} is 0 or less"
+        low, high = settings.get_limits(name)
+        if low is not None:
+            is_visible = is_visible & (values >= low)
+        if high is not None:
+            is_visible = is_visible & (values <= high)
+    if is_drawn.any() and not is_visible.any():
+        panel = f" ({', '.join(plot.title)})" if plot.title else ""
+        yield f"no point of {plot.metric} against {plot.x_axis.name}{panel} is within the limits"

@@ -10,7 +10,14 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.lifecycle.goodput import TRAINING
-from jaxdist.run.reports.comparison import Run, deviation, direction, final_values, spread
+from jaxdist.run.reports.comparison import (
+    Run,
+    deviation,
+    direction,
+    final_values,
+    list_evaluated,
+    spread,
+)
 from jaxdist.run.reports.seeds import Group
 from jaxdist.storage.metric_records import Target, as_text, metric_names, read_target
 from jaxdist.terminal import printable
@@ -32,6 +39,10 @@ COSTS: tuple[tuple[str, str, Form], ...] = (
     ("latency_percent", "latency %", "{:.0f}".format),
     ("bandwidth_percent", "bandwidth %", "{:.0f}".format),
 )
+COUNTS = (
+    "runs",
+    "reached by",
+)  # The columns with one number for a group, and not one for each seed.
 
 
 class Table(NamedTuple):
@@ -56,11 +67,9 @@ def target(text: str, groups: Sequence[Group]) -> Target:
     Raises:
       Refused: the text has another form, no run has the metric, or no run gives its direction.
     """
-    names = [
-        "loss",
-        *metric_names(line for run in runs_of(groups) for line in run.lines),
-    ]
-    goal = read_target("--target", text, example=names[-1])
+    lasts = [final_values(run) for run in runs_of(groups)]
+    names = ["loss", *list_evaluated(lasts)]
+    goal = read_target("--target", text, example=["loss", *metric_names(lasts)][-1])
     if goal.metric not in names:
         raise Refused(f"--target {text}: no run has {goal.metric}; write one of {', '.join(names)}")
     if not (end := direction(goal.metric, runs_of(groups))):
@@ -95,7 +104,7 @@ def ranked(
       costs: the fields of the costs to show; empty means all.
     """
     lasts = [[final_values(run) for run in group.runs] for group in groups]
-    metrics = metrics or [*metric_names(last for values in lasts for last in values), "loss"]
+    metrics = metrics or [*list_evaluated([last for values in lasts for last in values]), "loss"]
     shown = [cost for cost in COSTS if not costs or cost[0] in costs]
     counts: dict[str, list[list[float]]] = {"runs": [[len(values)] for values in lasts]}
     if goal:

@@ -10,10 +10,13 @@ import numpy as np
 
 from jaxdist.run.reports.code_versions import list_adjusted_options, same_code, same_numbers
 from jaxdist.run.reports.comparison import Run
+from jaxdist.run.reports.run_options import Options, find_varying, list_options, parse_folder_name
 
 POINTS = 150  # the most points of a curve
 COSTS = ("step", "bytes_sent", "seconds", "simulated_seconds", "network_seconds")
 SEED = re.compile(r"(^|[,/])seed=[^,/]*")
+SETTING = "setting"  # The field of a record with the mark of `sweeps/checked_seeds.py`.
+ALL_SEEDS = "all seeds"
 
 
 class Group(NamedTuple):
@@ -22,10 +25,12 @@ class Group(NamedTuple):
     Attributes:
       name: the name of the folders, without what all groups share.
       runs: one for each seed.
+      folders: the path of each run.
     """
 
     name: str
     runs: tuple[Run, ...]
+    folders: tuple[str, ...] = ()
 
 
 class Curve(NamedTuple):
@@ -55,18 +60,64 @@ def grouped(runs: Mapping[str, Run]) -> list[Group]:
       >>> [(group.name, len(group.runs)) for group in groups]
       [('rate=1', 2)]
     """
-    names = _short_names(list(runs))
-    members: list[dict[str, Run]] = []
-    for path, run in runs.items():
-        fits = (x for x in members if all(_other_seed(run.record, y.record) for y in x.values()))
-        if (alike := next(fits, None)) is None:
-            members.append(alike := {})
-        alike[names[path]] = run
-    return [Group(_common_name([*alike]), tuple(alike.values())) for alike in members]
+    names = shorten_paths(list(runs))
+    swept = {path: _find_swept_values(path, run) for path, run in runs.items()}
+
+    def are_seeds(a: str, b: str) -> bool:
+        shared = swept[a].keys() & swept[b].keys()
+        has_same_values = all(swept[a][name] == swept[b][name] for name in shared)
+        return has_same_values and _other_seed(runs[a].record, runs[b].record)
+
+    members: list[list[str]] = []
+    for path in runs:
+        for paths in members:
+            if all(are_seeds(path, other) for other in paths):
+                paths.append(path)
+                break
+        else:
+            members.append([path])
+
+    groups = []
+    for paths in members:
+        name = _common_name([names[path] for path in paths])
+        groups.append(Group(name, tuple(runs[path] for path in paths), tuple(paths)))
+    return groups
+
+
+def list_shared_options(groups: Sequence[Group]) -> list[Options]:
+    """For each group, the options that have the same value in all its runs, without the seed."""
+    records = {
+        path: run.record
+        for group in groups
+        for path, run in zip(group.folders, group.runs, strict=True)
+    }
+    options = list_options(records)
+    shared = []
+    for group in groups:
+        of_runs = [options[path] for path in group.folders]
+        left_out = {"seed", *find_varying(of_runs)}
+        shared.append({name: x for name, x in of_runs[0].items() if name not in left_out})
+    return shared
+
+
+def _find_swept_values(path: str, run: Run) -> dict[str, str]:
+    """The values of a script's sweep. Only the folder's name tells two lambdas or optimizers apart."""
+    if run.record.get("config"):
+        return {}
+    return {
+        name: text
+        for name, text in parse_folder_name(path).items()
+        if name != "seed" and name.partition(".")[0] in run.record["keywords"]
+    }
 
 
 def _other_seed(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
     """Whether two records differ in their seed, and in nothing else."""
+    if a["keywords"].get("seed") == b["keywords"].get("seed"):
+        return False
+    if SETTING in a and a[SETTING] == b.get(SETTING):
+        return same_code({**a, "config": ""}, {**b, "config": ""})
+
     first, second = a["keywords"], b["keywords"]
     # A config may have gained options for a new algorithm. For `jd.train`, `data` is a hash of the first
     # batch.
@@ -74,15 +125,14 @@ def _other_seed(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
     names -= {"seed"} if a.get("config") else {"seed", "data"}
     names -= list_adjusted_options(a) | list_adjusted_options(b)
     return (
-        first.get("seed") != second.get("seed")
-        and all(first.get(name) == second.get(name) for name in names)
+        all(first.get(name) == second.get(name) for name in names)
         and a.get("init_from") == b.get("init_from")
         and same_code(a, b)
         and same_numbers(a, b)
     )
 
 
-def _short_names(paths: Sequence[str]) -> dict[str, str]:
+def shorten_paths(paths: Sequence[str]) -> dict[str, str]:
     """Strips the folders that all paths share, and the user's folders above a run or a sweep."""
     parts = [path.rstrip("/").split("/") for path in paths]
     shared = _shared([folders[:-1] for folders in parts])
@@ -95,21 +145,6 @@ def _short_names(paths: Sequence[str]) -> dict[str, str]:
         return "/".join(names)
 
     return dict(zip(paths, map(short, paths, below), strict=True))
-
-
-def labels(names: Sequence[str]) -> list[str]:
-    """Strips the options and values that all names begin or end with.
-
-    >>> labels(["rate=0.1,workers=8", "rate=0.2,workers=8"]), labels(["rate=0.1"])
-    (['0.1', '0.2'], ['rate=0.1'])
-    """
-    if len(names) < 2:
-        return list(names)
-    ends = [re.split("(?=,)", name)[::-1] for name in names]
-    shared = _shared([parts[:-1] for parts in ends])
-    starts = [re.split("(?<=[=,/])", "".join(parts[shared:][::-1])) for parts in ends]
-    shared = _shared([parts[:-1] for parts in starts])
-    return ["".join(parts[shared:]) for parts in starts]
 
 
 def _shared(sequences: Sequence[Sequence[str]]) -> int:
@@ -126,8 +161,16 @@ def _common_name(names: Sequence[str]) -> str:
     """
     if len(names) == 1:
         return names[0]
-    plain = dict.fromkeys(SEED.sub("", name).strip(",/") for name in names)
-    return ", ".join(plain) or "all seeds"
+    return ", ".join(dict.fromkeys(map(remove_seed, names)))
+
+
+def remove_seed(name: str) -> str:
+    """The name of a run's setting.
+
+    >>> remove_seed("rate=0.1,seed=2"), remove_seed("seed=2")
+    ('rate=0.1', 'all seeds')
+    """
+    return SEED.sub("", name).strip(",/") or ALL_SEEDS
 
 
 def curve(group: Group, metric: str) -> Curve | None:

@@ -1,4 +1,4 @@
-"""Draws lines with bands as SVG, each with its name at its end.
+"""Draws lines with bands as SVG, with their names at their ends if all of them fit.
 
 The script of page.html shows the values under the pointer from attributes that matplotlib does not write.
 """
@@ -12,10 +12,12 @@ from typing import NamedTuple
 import numpy as np
 from matplotlib.ticker import MaxNLocator
 
-WIDTH, HEIGHT = 400, 260
-LEFT, RIGHT, TOP, BOTTOM = 46, 278, 10, 222  # the edges of the plot; names are to the right
+WIDTH, HEIGHT = 400, 244
+TOP, BOTTOM = 10, 222  # the edges of the plot
+LETTER = 7  # The pixels of an ordinary character, in a wide font.
+NAMES_WIDTH = 16 * LETTER  # The most pixels of a name next to its line.
+MARGIN = 20  # The pixels to the right of a plot, for half of the last tick's text.
 GAP = 13  # The pixels between two names.
-LETTERS = 16  # The most characters of a name next to its line.
 COLORS = 8  # The colors of the style sheet. Further lines are dashed.
 
 
@@ -46,18 +48,18 @@ class Axis(NamedTuple):
     ticks: list[tuple[float, str]]
 
 
-def draw(lines: Sequence[Line], *, title: str, xlabel: str, log_y: bool) -> str:
+def draw(lines: Sequence[Line], *, title: str, log_y: bool) -> str:
     """Draws lines as an SVG element. Its colors and fonts are in page.html.
 
     The x-axis is logarithmic if the ends of the lines differ by more than a factor of ten. Points with zero
-    cost are then left out.
+    cost are then left out. Lines have no names unless `has_room_for_names`.
 
     Args:
       lines: may be empty.
       title: the text for screen readers.
-      xlabel: below the axis.
       log_y: whether the y-axis is logarithmic.
     """
+    has_names = has_room_for_names(lines)
     ends = [line.x[-1] for line in lines if line.x[-1] > 0]
     log_x = bool(ends) and max(ends) > 10 * min(ends)
     if log_x:
@@ -66,19 +68,42 @@ def draw(lines: Sequence[Line], *, title: str, xlabel: str, log_y: bool) -> str:
             for line in lines
             if (kept := line.x > 0).any()
         ]
-    parts = [
-        f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{html.escape(title)}">',
-        f'<text class="label" x="{(LEFT + RIGHT) / 2}" y="{HEIGHT - 4}">{html.escape(xlabel)}</text>',
-    ]
+    parts = [f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{html.escape(title)}">']
     if lines:
         xs = np.concatenate([line.x for line in lines])
         ys = np.concatenate([line.y for line in lines])
         edges = [ys, *(line.y + sign * line.deviation for line in lines for sign in (-1, 1))]
         heights = ys if log_y else np.concatenate(edges)
-        x_axis = axis(xs if log_x else np.append(xs, 0), LEFT, RIGHT, log=log_x)
         y_axis = axis(heights, BOTTOM, TOP, log=log_y)
-        parts += [*_grid(x_axis, y_axis), *_drawn(lines, x_axis, y_axis)]
+        left = 6 + max([5 * LETTER, *(measure_text(text) for _, text in y_axis.ticks)])
+        right = WIDTH - MARGIN
+        if has_names:
+            right = min(right, WIDTH - 10 - max(measure_text(line.label) for line in lines))
+        x_axis = axis(xs if log_x else np.append(xs, 0), left, right, log=log_x)
+        parts += _grid(x_axis, y_axis, left, right)
+        parts += _drawn(lines, x_axis, y_axis, right if has_names else None)
     return "".join([*parts, '<circle class="mark" r="4" visibility="hidden"/></svg>'])
+
+
+def has_room_for_names(lines: Sequence[Line]) -> bool:
+    """Whether the whole name of every line fits next to it. Otherwise the page adds a legend."""
+    is_short = all(measure_text(line.label) <= NAMES_WIDTH for line in lines)
+    return is_short and len(lines) <= (BOTTOM - TOP) // GAP
+
+
+def measure_text(text: str) -> int:
+    """An upper bound on the pixels that a text takes, since the reader's font is unknown.
+
+    >>> measure_text("ring"), measure_text("WWWW")
+    (28, 48)
+    """
+    wide = sum(x.isupper() or x in "mw%@#&+=<>^~" or not x.isascii() for x in text)
+    return LETTER * len(text) + 5 * wide
+
+
+def name_classes(number: int) -> str:
+    """The classes of the style sheet that give a group its color and its dashes."""
+    return f"c{number % COLORS}{' dashed' if number // COLORS % 2 else ''}"
 
 
 def axis(values: np.ndarray, start: float, end: float, *, log: bool) -> Axis:
@@ -136,26 +161,25 @@ def short(value: float) -> str:
     return f"{value:.4g}"
 
 
-def _grid(x_axis: Axis, y_axis: Axis) -> list[str]:
+def _grid(x_axis: Axis, y_axis: Axis, left: int, right: int) -> list[str]:
     parts = []
     for y, text in y_axis.ticks:
-        parts.append(f'<path class="grid" d="M{LEFT} {y:.1f}H{RIGHT}"/>')
-        parts.append(f'<text class="y" x="{LEFT - 5}" y="{y + 4:.1f}">{text}</text>')
+        parts.append(f'<path class="grid" d="M{left} {y:.1f}H{right}"/>')
+        parts.append(f'<text class="y" x="{left - 5}" y="{y + 4:.1f}">{text}</text>')
     for x, text in x_axis.ticks:
         parts.append(f'<path class="grid" d="M{x:.1f} {BOTTOM}v4"/>')
         parts.append(f'<text class="x" x="{x:.1f}" y="{BOTTOM + 17}">{text}</text>')
     return parts
 
 
-def _drawn(lines: Sequence[Line], x_axis: Axis, y_axis: Axis) -> list[str]:
+def _drawn(lines: Sequence[Line], x_axis: Axis, y_axis: Axis, right: int | None) -> list[str]:
+    """Draws the lines, and their names beyond the edge `right` unless that is None."""
     last = [float(y_axis.pixel(line.y[-1:])[0]) for line in lines]
-    most = int((BOTTOM - TOP) // GAP)  # the names of further lines have no room
-    places = spread_apart(last[:most], TOP, BOTTOM)
+    places = spread_apart(last, TOP, BOTTOM)
     parts = []
     for i, line in enumerate(lines):
         x, y = x_axis.pixel(line.x), y_axis.pixel(line.y)
-        dashed = " dashed" if line.number // COLORS % 2 else ""
-        color = f"color c{line.number % COLORS}{dashed}"
+        color = f"color {name_classes(line.number)}"
         parts.append(
             f'<g class="{color}" data-run="{line.number}"><title>{html.escape(line.name)}</title>'
         )
@@ -166,10 +190,10 @@ def _drawn(lines: Sequence[Line], x_axis: Axis, y_axis: Axis) -> list[str]:
             parts.append(f'<polygon points="{around}"/>')
         parts.append(f'<polyline points="{_points(x, y)}"/>')
         parts.append(f'<circle cx="{x[-1]:.1f}" cy="{y[-1]:.1f}" r="2.5"/>')
-        if i < len(places):
+        if right is not None:
             parts.append(
-                f'<path class="leader" d="M{x[-1]:.1f} {y[-1]:.1f}H{RIGHT}L{RIGHT + 8} {places[i]:.1f}"/>'
-                f'<text x="{RIGHT + 10}" y="{places[i] + 4:.1f}">{html.escape(shortened(line.label))}</text>'
+                f'<path class="leader" d="M{x[-1]:.1f} {y[-1]:.1f}H{right}L{right + 8} {places[i]:.1f}"/>'
+                f'<text x="{right + 10}" y="{places[i] + 4:.1f}">{html.escape(line.label)}</text>'
             )
         parts.append("</g>")
     return parts
@@ -196,15 +220,3 @@ def spread_apart(
         moved[i] = max(low, min(moved[i], limit))
         limit = moved[i] - gap
     return moved
-
-
-def shortened(name: str) -> str:
-    """Shortens a name to at most `LETTERS` characters by removing its middle.
-
-    >>> shortened("digits_gossip"), shortened("digits_streaming_diloco")
-    ('digits_gossip', 'digits_…_diloco')
-    """
-    if len(name) <= LETTERS:
-        return name
-    half = (LETTERS - 1) // 2
-    return f"{name[:half]}…{name[-half:]}"

@@ -3,12 +3,11 @@
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from jaxdist.run.record.run_folder import UNUSED_STEPS, read_record
-from jaxdist.run.reports import code_versions
+from jaxdist.run.reports import code_versions, seeds
 from jaxdist.run.reports.comparison import Run, best_of, direction, final_values, spread
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps.sweep import Member
@@ -34,37 +33,35 @@ def table(
       until: see `table_of`.
       more: see `table_of`.
     """
-    groups: dict[str, list[Run]] = {}
-    records: dict[str, dict[str, Any]] = {}
-    settings: dict[str, str] = {}
-    for run in runs:
+    members = {str(folder / run.name): run for run in runs}
+    stored: dict[str, Run] = {}
+    for path, run in members.items():
         lines = read_sample(folder / run.name, target=until)
         if lines:
-            records[run.name] = read_record(folder / run.name)
-            record = records[run.name]
-            # Seeds that were trained by different code are not averaged.
-            rows = (
-                name
-                for name, row in groups.items()
-                if settings[name] == run.group and _alike(row[0].record, record)
-            )
-            name = next(rows, run.name if run.group in groups else run.group)
-            settings[name] = run.group
-            groups.setdefault(name, []).append(Run(lines, record))
+            stored[path] = Run(lines, read_record(folder / run.name))
+
+    # Further columns describe the settings of halving, to which each value of `--set seed=` is a setting.
+    batches: dict[str, dict[str, Run]] = {}
+    for path, run in stored.items():
+        batches.setdefault(members[path].group if more else "", {})[path] = run
+
+    groups: dict[str, Sequence[Run]] = {}
+    settings: dict[str, str] = {}
+    for batch in batches.values():
+        for group in seeds.grouped(batch):
+            first = members[group.folders[0]]
+            name = seeds.remove_seed(first.group) if len(group.runs) > 1 else first.group
+            if name in groups:  # Seeds that were trained by different code are not averaged.
+                name = first.name
+            groups[name] = group.runs
+            settings[name] = first.group
+
+    records = {members[path].name: run.record for path, run in stored.items()}
     more = {head: {name: texts[settings[name]] for name in groups} for head, texts in more.items()}
     unused = {name: row[0].record.get(UNUSED_STEPS, 0) for name, row in groups.items()}
     if any(unused.values()):
         more["unused steps"] = {name: str(count) for name, count in unused.items()}
     return "\n".join([table_of(groups, until=until, more=more), *code_versions.notes(records)])
-
-
-def _alike(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
-    """Whether two seeds of a setting have the same code. With equal versions the sweep has checked that."""
-    versions = [code_versions.fingerprint_of(record).get("versions") for record in (a, b)]
-    is_compared = versions[0] == versions[1]
-    return code_versions.same_code({**a, "config": ""}, {**b, "config": ""}) and (
-        is_compared or code_versions.same_numbers(a, b)
-    )
 
 
 def table_of(

@@ -3,9 +3,9 @@
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from jaxdist import data_versions, result_warnings, terminal
+from jaxdist import data_versions, notebooks, result_warnings, terminal
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
@@ -14,21 +14,24 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.record.as_json import as_json
-from jaxdist.run.record.run_folder import read_record
-from jaxdist.run.reports.comparison import Run
-from jaxdist.run.reports.sample import read_sample
+from jaxdist.run.reports import frames, paper
 from jaxdist.run.sweeps import results_table
 from jaxdist.run.sweeps import sweep as of_configs
+from jaxdist.run.sweeps.compare import compare
 from jaxdist.run.sweeps.existing_runs import check_folders
+from jaxdist.run.sweeps.nested_values import nest_values
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
 
 NOTHING: Mapping[str, Sequence[Any]] = {}
 
 
 class Sweep(NamedTuple):
-    """The result of a sweep. `print` shows a table; a notebook shows the metrics of all runs.
+    """The result of a sweep. `print` shows a table; a notebook shows it with a plot of the metrics.
 
     Attributes:
       folder: has a folder for each run.
@@ -45,14 +48,36 @@ class Sweep(NamedTuple):
     def __str__(self) -> str:
         return self.table
 
-    def _repr_png_(self) -> bytes | None:
-        """The plot that notebooks show."""
-        from jaxdist.run.reports import figures, seeds  # imports matplotlib
+    @property
+    def results(self) -> "DataFrame":
+        """A pandas frame with a row for each run: its options, its seed and its last metrics."""
+        return frames.load_results(self)
 
-        folders = {name: self.folder / name for name in self.runs}
-        runs = {name: Run(read_sample(at), read_record(at)) for name, at in folders.items()}
-        groups = seeds.grouped({name: run for name, run in runs.items() if run.lines})
-        return figures.draw(groups, *figures.overview(groups)) if groups else None
+    @property
+    def history(self) -> "DataFrame":
+        """A pandas frame with a row for each step of each run; see `jd.load_history`."""
+        return frames.load_history(self)
+
+    @property
+    def summary(self) -> "DataFrame":
+        """A pandas frame with the mean and the deviation over the seeds of each setting, best first."""
+        return compare(self, verbose=False).table
+
+    def _repr_png_(self) -> bytes | None:
+        """The plot of all metrics; None if no run has recorded any."""
+        overview = self._design_overview()
+        return overview and paper.content(overview, ".png")
+
+    def _ipython_display_(self) -> None:
+        overview = self._design_overview()
+        figures = [paper.draw(overview)] if overview else []
+        notebooks.display(notebooks.Preformatted(self.table), *figures)
+
+    def _design_overview(self) -> paper.Paper | None:
+        try:
+            return compare(self, verbose=False).overview
+        except Refused:
+            return None
 
 
 @under_any_mesh
@@ -79,7 +104,9 @@ def sweep(
       experiment: `experiment(**keywords)` -> an Experiment.
       workdir: the folder of all runs, created if missing.
       values: the values of each keyword: `{"learning_rate": [0.05, 0.1]}`. The folder of a run is named after
-        its values; a lambda or an optax optimizer is represented by a digest of its code and numbers.
+        its values; a lambda or an optax optimizer is represented by a digest of its code and numbers. A name
+        such as `"optimizer.momentum"` sets a field of the keyword's default, which is a dataclass, a
+        NamedTuple or a dict.
       seeds: the number of seeds for each combination, passed as `seed=0`, `seed=1` and so on. With 0, the
         default seed is used.
       one_by_one: whether to train one run after another, which needs the memory of a single run.
@@ -87,6 +114,10 @@ def sweep(
       log: called with each message for the user. By default they are printed.
       verbose: False shows neither messages nor progress. A `jd.ResultWarning` is shown in any case.
       resume: `"overwrite"` trains the runs again whose experiment has changed, and keeps the others.
+
+    Returns:
+      A `Sweep`, which prints as a table. With the extra `pandas`, its `results` are a frame with a row for
+      each run, `summary` has one for each setting, and `history` one for each step. `jd.compare` plots it.
 
     Raises:
       Refused: nothing varies, a value is given twice, `experiment` returns something else, or it computes
@@ -122,15 +153,15 @@ def sweep(
         finished = of_configs.train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
     if not finished:
         log("stopped before all runs have ended: the same call continues the sweep")
-    return Sweep(
-        folder, tuple(run.name for run in runs), finished, results_table.table(runs, folder)
-    )
+    table = notebooks.Preformatted(results_table.table(runs, folder))
+    return Sweep(folder, tuple(run.name for run in runs), finished, table)
 
 
 def _config(
     experiment: Callable[..., Experiment], keywords: Mapping[str, Any], data_version: int | None
 ) -> Config:
     """Builds the experiment with these options, which become part of its record."""
+    keywords = nest_values(experiment, keywords)
     warnings: list[str] = []
     with (
         result_warnings.report_to(warnings.append),

@@ -20,6 +20,9 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.entry.train import train
+from jaxdist.run.reports.run_options import SEED, is_option_name
+from jaxdist.run.reports.seeds import remove_seed
+from jaxdist.run.sweeps.checked_seeds import mark_seeds
 from jaxdist.run.sweeps.existing_runs import check_folders
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
@@ -28,8 +31,6 @@ from jaxdist.run.sweeps.train_together import train_together
 from jaxdist.storage import file_lock, manifest, paths
 from jaxdist.storage.metric_records import Target
 from jaxdist.type_aliases import Log, SweepResume
-
-SEED = "seed"
 
 
 class Member(NamedTuple):
@@ -67,7 +68,7 @@ def members(values: Sequence[str], seeds: int) -> list[Member]:
         name, _, listed = text.partition("=")
         name = name.strip().replace("-", "_")
         given = [value.strip() for value in listed.split(",")]
-        if not name.isidentifier() or not all(given) or len({*given}) < len(given):
+        if not is_option_name(name) or not all(given) or len({*given}) < len(given):
             raise Refused(
                 f"--set {text}: expected an option of the config and different values for it; write --set "
                 "learning_rate=0.05,0.1"
@@ -108,8 +109,13 @@ def combinations(
 
 
 def _option(name: str, value: Any) -> tuple[str, ...]:
-    """The command-line words of an option. A boolean flag has no value."""
-    switch = {"true": (f"--{name}",), "false": (f"--no-{name}",)}
+    """The command-line words of an option. A boolean flag has no value.
+
+    >>> _option("optimizer.nesterov", False)
+    ('--optimizer.no-nesterov',)
+    """
+    owner, dot, field = name.rpartition(".")
+    switch = {"true": (f"--{name}",), "false": (f"--{owner}{dot}no-{field}",)}
     return switch.get(str(value).lower(), (f"--{name}", str(value)))
 
 
@@ -186,6 +192,18 @@ def train_all(
     log: Log,
 ) -> bool:
     """Trains the runs of some configs, whose folders `check_folders` has accepted; see `run_all`."""
+    finished = _train_incomplete(configs, folder, runs, one_by_one=one_by_one, log=log)
+    settings: dict[str, list[Path]] = {}
+    for run in runs:
+        settings.setdefault(remove_seed(run.group), []).append(folder / run.name)
+    for folders in settings.values():
+        mark_seeds(folders)
+    return finished
+
+
+def _train_incomplete(
+    configs: Sequence[Config], folder: Path, runs: Sequence[Member], *, one_by_one: bool, log: Log
+) -> bool:
     complete = _complete(configs, [folder / run.name for run in runs], log)
     # Complete runs would be compiled again, only to find that nothing is left to do.
     configs = [config for config, done in zip(configs, complete, strict=True) if not done]

@@ -6,13 +6,16 @@ import hashlib
 import itertools
 import json
 import math
+import os
 import re
+import shutil
+import subprocess
 from html.parser import HTMLParser
 
 import numpy as np
 import pytest
 import runs
-from recorded_runs import run, save
+from support.recorded_runs import run, save
 
 from jaxdist.cli import main
 from jaxdist.errors import Refused
@@ -179,7 +182,7 @@ def test_staleness_and_what_simulated_workers_wait_for_are_shown(tmp_path):
         line |= {"waiting_seconds": 0.5, "exchange_seconds": 1.0}
     write({"a": made._replace(lines=sampled(made.lines))}, tmp_path)
     assert "mean staleness</figcaption>" in (tmp_path / "report.html").read_text("utf-8")
-    assert embedded(tmp_path)["metrics"][-1]["0"]["mean"][-1] == 3.0
+    assert embedded(tmp_path)["metrics"][2]["0"]["mean"][-1] == 3.0
     (row,) = rows(tmp_path)
     assert (row["of it waiting %"], row["exchange %"]) == ("25", "50")
 
@@ -284,3 +287,74 @@ def test_a_config_is_trained_once_and_compared(tmp_path, capsys):
     assert "fresh run" not in capsys.readouterr().out
     assert runs.lines(tmp_path / "runs" / "small") == before
     assert [row["run"] for row in rows(tmp_path)] == ["small"]
+
+
+def test_every_metric_has_a_plot_and_the_worst_worker_a_column(tmp_path):
+    made = run()
+    made.lines[-1].update({"test/worst_accuracy": 0.25, "gradient_norm": 2.0, "aux.balance": 1.0})
+    write({"a": made}, tmp_path)
+    text = (tmp_path / "report.html").read_text("utf-8")
+    assert [*dict.fromkeys(re.findall("<figcaption>(.*?)<", text))] == [
+        "loss",
+        "test/accuracy (higher is better)",
+        "test/worst accuracy (higher is better)",
+        "gradient norm",
+        "aux.balance",
+    ]
+    assert '<td data-mean="0.25">' in text
+    assert rows(tmp_path)[0]["test/worst_accuracy"] == "0.25"
+    write({"a": made}, tmp_path, target="test/worst_accuracy=0.2")
+    assert rows(tmp_path)[0]["steps to 0.2"] == "40"
+
+
+NAMES_OF_LINES = {
+    "short": ["ring", "torus"],
+    "long": ["ring", "one_peer_exponential_with_a_very_long_name"],
+    "wide": ["ring", "W" * 9],
+    "many": [f"n{number}" for number in range(20)],
+}
+
+
+@pytest.mark.parametrize("names", NAMES_OF_LINES.values(), ids=NAMES_OF_LINES)
+def test_every_line_has_its_whole_name_in_every_plot(tmp_path, names):
+    write({name: run(number) for number, name in enumerate(names)}, tmp_path)
+    figures = re.findall("<figure.*?</figure>", (tmp_path / "report.html").read_text("utf-8"))
+    for figure in figures:
+        assert {*re.findall(r">([^<>]+)</(?:text|li)>", figure)} >= {*names}
+
+
+MEASURE = """<script>
+const cut = [];
+for (const figure of document.querySelectorAll("figure")) {
+  const outer = figure.getBoundingClientRect();
+  for (const label of figure.querySelectorAll("text, li, figcaption")) {
+    const box = label.getBoundingClientRect();
+    if (box.left < outer.left - 1 || box.right > outer.right + 1) cut.push(label.textContent);
+  }
+}
+for (const part of document.querySelectorAll("html, fieldset, figure")) {
+  if (part.scrollWidth > part.clientWidth + 1) cut.push(part.tagName);
+}
+document.title = "cut: " + JSON.stringify(cut);
+</script>"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
+def test_a_browser_cuts_no_label(tmp_path):
+    pages = []
+    for names in NAMES_OF_LINES.values():
+        made = {name: run(-1.234e-5 * (1 + number / 99)) for number, name in enumerate(names)}
+        pages.append(page.texts(made)["report.html"])
+    # Without its scripts, the page shows the plots against all costs.
+    bodies = [re.sub(r"(?s)<script.*</script>|<meta http-equiv.*?>", "", text) for text in pages]
+    file = tmp_path / "report.html"
+    file.write_text("".join(bodies).replace("<form hidden>", "<form>") + MEASURE, "utf-8")
+    flags = "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking"
+    flags += " --disable-component-update --disable-sync --window-size=1280,900 --dump-dom"
+    command = ["chromium", *flags.split(), f"--user-data-dir={tmp_path / 'profile'}"]
+    if os.geteuid() == 0:
+        command.append("--no-sandbox")
+    done = subprocess.run([*command, file.as_uri()], capture_output=True, text=True, check=True)
+    assert re.findall("<title>(cut: .*?)</title>", done.stdout) == ["cut: []"]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import runs
 from matplotlib.figure import Figure
-from recorded_runs import run, save
+from support.recorded_runs import run, save
 
 import jaxdist
 from jaxdist.cli import main

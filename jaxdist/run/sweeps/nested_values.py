@@ -1,0 +1,74 @@
+"""Turns values such as `{"optimizer.momentum": 0.9}` into the arguments of an experiment's function."""
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from jaxdist.errors import Refused
+
+
+def nest_values(function: Callable[..., Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    """Puts each value whose name has a dot into a copy of the parameter's default.
+
+    Raises:
+      Refused: the function has no such parameter with a default, or the default has no such field.
+
+    Example:
+      >>> def experiment(*, steps=10, sgd={"rate": 0.1, "momentum": 0.0}): ...
+      >>> nest_values(experiment, {"steps": 20, "sgd.momentum": 0.9})
+      {'steps': 20, 'sgd': {'rate': 0.1, 'momentum': 0.9}}
+    """
+    arguments = {name: value for name, value in values.items() if "." not in name}
+    if len(arguments) == len(values):
+        return arguments
+
+    parameters = inspect.signature(function).parameters
+    takes_any = any(x.kind is x.VAR_KEYWORD for x in parameters.values())
+    defaults = {name: x.default for name, x in parameters.items() if x.default is not x.empty}
+    for name, value in values.items():
+        root, *fields = name.split(".")
+        if not fields:
+            continue
+        if root in arguments or root in defaults:
+            owner = arguments.get(root, defaults.get(root))
+            arguments[root] = _replace_field(owner, fields, value, name)
+        elif takes_any and root not in parameters:
+            arguments[name] = value
+        else:
+            raise Refused(
+                f"values has {name!r}, and the experiment has no parameter {root} with a default: "
+                f"write def experiment(*, {root}=...) with a dataclass, a NamedTuple or a dict"
+            )
+    return arguments
+
+
+def _replace_field(owner: Any, fields: Sequence[str], value: Any, name: str) -> Any:
+    if not fields:
+        return value
+    field, *rest = fields
+    contents = _read_fields(owner)
+    if field not in contents:
+        fix = f"write one of {', '.join(map(str, contents))}"
+        if not contents:
+            fix = "expected a dataclass, a NamedTuple or a dict"
+        raise Refused(
+            f"values has {name!r}, and {type(owner).__name__} has no field {field}: {fix}"
+        )
+
+    change = {field: _replace_field(contents[field], rest, value, name)}
+    if isinstance(owner, Mapping):
+        return {**owner, **change}
+    if hasattr(owner, "_replace"):
+        return owner._replace(**change)
+    return dataclasses.replace(owner, **change)
+
+
+def _read_fields(owner: Any) -> Mapping[str, Any]:
+    if isinstance(owner, Mapping):
+        return owner
+    if isinstance(owner, type):
+        return {}
+    if dataclasses.is_dataclass(owner):
+        return {x.name: getattr(owner, x.name) for x in dataclasses.fields(owner) if x.init}
+    return {name: getattr(owner, name) for name in getattr(owner, "_fields", ())}
