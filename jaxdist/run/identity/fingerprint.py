@@ -284,7 +284,9 @@ def _trace_with_stand_in(
     with ignore_warnings():  # The run's own trainer issues them.
         warnings.filterwarnings("default", compat.WARNING)  # these are emitted only once
         made = program.build(spec, mesh)
-        state = program.abstract_state(spec, mesh, checked.params, ())
+        # This drops the shardings, whose explicit axes the mesh here does not have.
+        params = worker_traces.without_axes(checked.params, 0)
+        state = program.abstract_state(spec, mesh, params, ())
         step = made.step.trace(state, worker_traces.without_axes(checked.batch, 0))
         if only_step:
             return step.jaxpr, {}
@@ -294,7 +296,6 @@ def _trace_with_stand_in(
             leaves = jax.tree.leaves(made.start((), params))
             return [x for x in leaves if compares_keys or not (is_key(x) or x.dtype == np.uint32)]
 
-        params = worker_traces.without_axes(checked.params, 0)
         # Only process 0 makes a fingerprint, so it can compute only on a device of its own.
         own_mesh = state_sharding.default_mesh(spec.workers, jax.local_devices()[:1])
         init = partial(program.build(spec, own_mesh).start, ())
