@@ -131,7 +131,7 @@ def _follow_axes(equation: Any, operands: Sequence[ExampleAxes], result: Any) ->
         case "gather":
             return _follow_gather(equation, *operands)
 
-    shape: Sequence[int] = getattr(result, "shape", ())
+    shape = list(getattr(result, "shape", ()))
     keeps_axes = name in ELEMENTWISE or name in OF_ANY_DTYPE
     found: ExampleAxes = {}
     for axes, operand in zip(operands, equation.invars, strict=True):
