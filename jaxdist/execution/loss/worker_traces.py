@@ -8,6 +8,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import keys
 from jaxdist.execution.checks.loss import LossTrace, check_loss
+from jaxdist.execution.checks.rounded_decay import warn_of_rounded_decay
 from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
 from jaxdist.execution.loss.compared_examples import warn_of_compared_examples
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
@@ -85,6 +86,8 @@ def check(
         raise
     trace = loss_trace(spec, mesh, params, rows)
     updated = trace.result[1].get(UPDATED, {})
+    if how.compute_dtype is not None:
+        warn_of_rounded_decay(trace, loss_arguments(params, rows)[1].layout)
     if how.accumulate > 1:
         weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
         warn_of_averaged_state(trace, weights, inputs)

@@ -1,0 +1,59 @@
+"""Detects running statistics whose decay has become 1 in half precision, as in Haiku's BatchNorm."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.core import Tracer
+
+from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.split_model import Layout
+from jaxdist.execution.checks.loss import LossTrace
+from jaxdist.execution.loss.model_calls import UPDATED
+from jaxdist.jaxprs import Literal
+from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.traversal import bodies, interpret
+from jaxdist.result_warnings import warn
+
+# What is known of a value: it is the constant 1, or it is computed from 1 - 1 in half precision.
+_OTHER, _ONE, _SPOILED = range(3)
+
+
+def warn_of_rounded_decay(trace: LossTrace, layout: Layout | None) -> None:
+    """Warns of a mutable array whose update uses `1 - decay`, where that is exactly 0 in half precision."""
+    if layout is None or UPDATED not in trace.result[1]:
+        return
+    given = [_OTHER] * len(trace.program.in_avals)
+    results = interpret(trace.program, given, _classify_results, _classify_constant)
+    updates = jax.tree.structure(trace.result).unflatten(results)[1][UPDATED]
+    paths = [text_of(layout.entries[i].path) for i, kind in updates.items() if kind == _SPOILED]
+    if paths:
+        warn(
+            f"the update of {paths[0]!r} uses a decay that is rounded to 1 in the half precision of "
+            "compute_dtype, so these statistics never move or become NaN; give the layer float32 inputs, "
+            "as in hk.BatchNorm(...)(x.astype(jnp.float32), is_training)"
+        )
+
+
+def _classify_constant(value: Any, aval: Any) -> int:
+    is_number = aval.shape == () and jnp.issubdtype(aval.dtype, jnp.number)
+    is_known = is_number and not isinstance(value, Tracer)
+    return _ONE if is_known and np.asarray(value).astype(aval.dtype) == 1 else _OTHER
+
+
+def _classify_results(equation: Any, operands: list[int]) -> list[int]:
+    inside = bodies(equation, operands)
+    if inside:
+        ends = [interpret(*body, _classify_results, _classify_constant) for body in inside]
+        return [*map(max, zip(*ends, strict=True))] if name_of(equation) == "cond" else ends[-1]
+    if _SPOILED in operands:
+        return [_SPOILED] * len(equation.outvars)
+
+    name = name_of(equation)
+    if name == "sub" and operands == [_ONE, _ONE]:
+        is_half = equation.outvars[0].aval.dtype in (jnp.bfloat16, jnp.float16)
+        return [_SPOILED if is_half else _OTHER]
+    if name == "convert_element_type" and isinstance(equation.invars[0], Literal):
+        return [_classify_constant(equation.invars[0].val, equation.outvars[0].aval)]
+    return [_OTHER] * len(equation.outvars)
