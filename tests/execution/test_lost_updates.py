@@ -62,6 +62,11 @@ LOST = {
     ),
     "'target/bias', which is trained": (Net, copy_to_target, {}),
     "'target/bias', which is frozen": (Net, copy_to_target, {"frozen": "target"}),
+    "'target/bias', which is in an NNX module": (
+        Net,
+        lambda net: {"target": net.online},
+        {"mutable": "target"},
+    ),
     "returns a value for 'state/mean'": (
         lambda: {"state": {"mean": ONES}},
         lambda m: {"state": {"mean": 2 * ONES}},
@@ -95,6 +100,22 @@ def test_an_update_that_is_not_applied_exactly_is_named(message):
     make, change, options = LOST[message]
     with pytest.warns(UserWarning, match=message):
         check(make(), change, **options)
+
+
+def test_a_module_that_is_updated_in_place_may_also_report_its_state():
+    class Counter(Net):
+        def __init__(self):
+            super().__init__()
+            self.count = nnx.Variable(jnp.zeros(()))
+
+    def update(net):
+        copy_to_target(net)
+        net.count[...] += 1
+        return {"count": 2 * net.count[...]}
+
+    check(Counter(), update, mutable=["target", "count"])
+    with pytest.warns(jd.ResultWarning, match="'count', which is in an NNX module"):
+        check(Counter(), lambda net: {"count": net.count[...] + 1}, mutable="count")
 
 
 def test_state_that_begins_as_the_warning_advises_keeps_its_fractions():

@@ -13,7 +13,7 @@ from jaxdist.adapter.leaves import is_instance, is_module, leaves_of, name_of, t
 from jaxdist.adapter.linen_collections import STATISTICS, WEIGHTS
 from jaxdist.adapter.split_model import Layout
 from jaxdist.adapter.structure import Flat, Role, flatten
-from jaxdist.execution.loss.state_updates import by_path
+from jaxdist.execution.loss.state_updates import by_path, is_update
 from jaxdist.patches import spy_on
 from jaxdist.result_warnings import warn
 
@@ -34,6 +34,7 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
         returned = by_path(aux) if isinstance(aux, Mapping) else {}
         messages = [
             *_of_arrays(flat, written, collections, returned),
+            *_of_returned_module_state(flat, model, layout, aux),
             *_of_attributes(before, attributes_of(model)),
         ]
         if messages:
@@ -116,6 +117,35 @@ def _of_arrays(
             kind = f"a {type(leaf.box).__name__} and not an nnx.Param"
         if kind:
             yield f"{path!r} is trained, although it is {kind}; {fix}, and if it is constant, frozen={path!r}"
+
+
+def _of_returned_module_state(
+    before: Flat, model: Any, layout: Layout | None, aux: Any
+) -> Iterator[str]:
+    """Finds the mutable arrays of NNX modules that the loss leaves unchanged, and returns as metrics."""
+    if layout is None or not isinstance(aux, Mapping):
+        return
+    metrics = by_path({name: x for name, x in aux.items() if not is_update(layout, name, x)})
+    candidates = []
+    for entry, leaf in zip(before.entries, before.leaves, strict=True):
+        if entry.module is None or entry.role != Role.MUTABLE or entry.is_optional:
+            continue
+        path = text_of(entry.path)
+        new = metrics.get(path, leaf.value)
+        if new is leaf.value or getattr(new, "shape", None) != leaf.value.shape:
+            continue
+        # A scalar is usually a metric, unless the user has asked for its updates.
+        if leaf.value.shape or any(f"{path}/".startswith(f"{name}/") for name in layout.named):
+            candidates.append(leaf)
+
+    after = {leaf.path: leaf.value for leaf in flatten(model).leaves} if candidates else {}
+    for leaf in candidates:
+        if after.get(leaf.path) is leaf.value:
+            yield (
+                f"the loss returns a value for {text_of(leaf.path)!r}, which is in an NNX module and so "
+                f"becomes a metric, {UNSEEN}; update the module in place, as in "
+                "nnx.update(model.target, nnx.state(source)) or model.count[...] = value"
+            )
 
 
 def attributes_of(model: Any) -> dict[str, Any]:
