@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import jax.numpy as jnp
+
 from jaxdist.adapter import selectors
 from jaxdist.adapter.leaves import name_of, text_of
 from jaxdist.adapter.selectors import Selector
@@ -95,12 +97,25 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
             roles[i] = Role.PERSONAL
     if not {*roles} & {Role.TRAINED, Role.PERSONAL}:
         names = sorted({text_of(entry.path[:1]) for entry in flat.entries})
-        raise Refused(f"nothing is left to train: all of {names} are mutable or frozen")
+        problem = f"nothing is left to train: all of {names} are mutable or frozen"
+        raise Refused(problem + _suggest_param(flat, named | frozen))
     optional = {i for i, x in enumerate(flat.entries) if x.is_optional} - named
     optional = (optional | named if untrained.after_update else optional) - frozen
     return tuple(
         x._replace(role=roles[i], is_optional=i in optional) for i, x in enumerate(flat.entries)
     )
+
+
+def _suggest_param(flat: Flat, selected: set[int]) -> str:
+    """Names an array of an NNX module that is untrained only because it is no `Param`; empty if none is."""
+    for i, entry in enumerate(flat.entries):
+        is_float = jnp.issubdtype(getattr(flat.leaves[i].value, "dtype", float), jnp.floating)
+        if entry.module is not None and i not in selected and is_float:
+            return (
+                f"; in an NNX module only an nnx.Param is trained, so to train {text_of(entry.path)!r}, "
+                "create it as nnx.Param(value)"
+            )
+    return ""
 
 
 def _frozen_by(selector: Selector, flat: Flat) -> set[int]:

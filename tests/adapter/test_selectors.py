@@ -236,3 +236,16 @@ def test_a_selector_that_another_cancels_is_named():
         having("frozen", Net(), frozen=nnx.Not(nnx.LoRAParam), mutable="out")
     with pytest.warns(UserWarning, match="no array gets the label 'muon'.* before 'adam'"):
         jd.select(TREE, adam=..., muon="**/w")
+
+
+def test_a_module_without_params_is_told_which_array_to_make_one():
+    class Plain(nnx.Module):
+        def __init__(self):
+            self.count = jnp.int32(0)
+            self.mask = jnp.ones(2)
+            self.scale = nnx.Variable(jnp.ones(2))
+
+    with pytest.raises(jd.Refused, match=r"to train 'scale', create it as nnx.Param\(value\)"):
+        split(Plain(), checked((), "mask", average=False))
+    with pytest.raises(jd.Refused, match="are mutable or frozen$"):
+        split(Plain(), checked("scale", "mask", average=False))
