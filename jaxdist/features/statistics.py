@@ -152,7 +152,9 @@ def _averaged(state: State) -> State:
     def of(part: Any) -> Any:
         if not part.lags:
             return part
-        averages = lags.averages(named_floats(layout, part.mutable), part.lags)
+        # An array that was once infinite, such as a running minimum, has no EMA, and is read as it is.
+        finite_lags = jax.tree.map(lambda lag: jnp.where(jnp.isfinite(lag), lag, 0), part.lags)
+        averages = lags.averages(named_floats(layout, part.mutable), finite_lags)
         floats = {i: averages[name] for i, name in float_names(layout, part.mutable).items()}
         return part._replace(
             mutable=layout.mutable.of(layout.mutable.arrays(part.mutable) | floats)

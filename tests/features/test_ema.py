@@ -109,3 +109,18 @@ def test_an_ema_passes_the_conformance_checks():
 def test_errors_name_the_ema(algorithm, decay):
     with pytest.raises(jd.Refused, match="the EMA .* write jd"):
         jd.averaged(algorithm, decay=decay)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("average", [False, True])
+def test_state_that_begins_infinite_is_read_without_an_ema(average):
+    def loss(model, x, key):
+        return model["w"] * x, {"high": jnp.maximum(model["high"], x)}
+
+    algorithm = jd.averaged(jd.all_reduce(SGD), decay=0.5)
+    trainer = jd.execute(algorithm, loss, workers=2, mutable="high", average_mutable=average)
+    state = trainer.init({"w": jnp.zeros(()), "high": jnp.array([-jnp.inf, 0.0, jnp.inf])})
+    for _ in range(2):
+        state, _ = trainer.step(state, jnp.full(2, 4.0))
+    np.testing.assert_array_equal(trainer.readout(state)["high"], [4.0, 3.0, np.inf])
+    np.testing.assert_array_equal(trainer.evaluated_at(state)["high"][1], [4.0, 3.0, np.inf])
