@@ -11,10 +11,12 @@ import optax
 from jaxdist import reduction, worker
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, MeanReadout, OuterStep, State
-from jaxdist.arguments import is_part
+from jaxdist.algorithms.optax_tools.accumulation import accumulates_gradients
+from jaxdist.arguments import check_count, is_part
 from jaxdist.errors import Refused
 from jaxdist.features import lags
 from jaxdist.features.wrapping import wrapped, wrapper
+from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
 from jaxdist.worker.precision import widened
 
@@ -48,7 +50,7 @@ class WithAverages(NamedTuple):
 
 
 @wrapper()
-def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
+def averaged(algorithm: Algorithm, *, decay: float, decay_steps: int | None = None) -> Algorithm:
     """EMA: evaluates and deploys the exponential moving average of an algorithm's readouts r_t.
 
         a_t = decay a_(t-1) + (1 - decay) r_t,   a_0 = r_0
@@ -59,21 +61,24 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
     averaged with the same decay, so that they fit the weights. The model of each worker is averaged too: with
     one copy, it is a_t plus the worker's distance from r_t.
 
-    The initial parameters keep the weight decay^t: train for several times 1 / (1 - decay) steps.
+    The initial parameters keep the weight decay^t: train for several times 1 / (1 - decay) steps. A mutable
+    number that was once infinite, such as a running minimum, is read as it is.
 
     The sites of `jd.Joint` all have the same EMA, also after one has missed rounds. With `jd.local_sgd` they
     exchange it, which doubles their messages.
 
     Args:
       algorithm: any algorithm.
-      decay: at least 0 and below 1, for example 0.999. It applies in every step, so with
-        `optax.MultiSteps(optimizer, k)` write `decay ** (1 / k)`.
+      decay: at least 0 and below 1, for example 0.999.
+      decay_steps: the number of steps over which `decay` applies once; each of them uses
+        `decay ** (1 / decay_steps)`. With `optax.MultiSteps(optimizer, k)`, write k for one decay an update.
+        None means 1, and warns of such an optimizer.
 
     Returns:
       An `Algorithm`. Both its shared state and the state of each worker are an `Averaged`.
 
     Raises:
-      Refused: `decay` is out of range.
+      Refused: `decay` or `decay_steps` is out of range.
 
     Communication:
       The same as the algorithm's.
@@ -91,6 +96,8 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
       Exponential Moving Average of Weights in Deep Learning, TMLR 2024. arXiv:2411.18704
     """
     _check(algorithm, decay)
+    if decay_steps is not None:
+        decay = decay ** (1 / check_count("decay_steps", decay_steps))
     point_of = algorithm.evaluated_at or algorithm.gradient_at
     term_of = algorithm.readout.term if isinstance(algorithm.readout, MeanReadout) else None
 
@@ -99,6 +106,8 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
 
     def init(params: Params) -> State:
         state = algorithm.init(params)
+        if decay_steps is None and decay > 0:
+            _warn_of_accumulation(algorithm, params)
         if sends_nothing(algorithm.readout, state):
             return _wrap(state, widened(algorithm.readout(state)), None)
         return _wrap(state, None, *worker.vary((widened(point_of(state)), gap_of(state))))
@@ -267,6 +276,15 @@ def _check(algorithm: Any, decay: Any) -> None:
         raise Refused(f"the EMA was given {algorithm!r}: expected an algorithm; write {example}")
     if not is_part(decay):
         raise Refused(f"decay={decay!r}: the EMA needs a number from 0 up to 1; write {example}")
+
+
+def _warn_of_accumulation(algorithm: Algorithm, params: Params) -> None:
+    if algorithm.inner is not None and accumulates_gradients(algorithm.inner, params):
+        warn(
+            "the EMA decays in every step, but optax.MultiSteps or apply_every updates the model only in "
+            "every k-th, so it averages over k times fewer updates; write jd.averaged(..., decay_steps=k) "
+            "for one decay an update, or decay_steps=1 if decay is meant for each step"
+        )
 
 
 def _unwrap(state: State) -> State:

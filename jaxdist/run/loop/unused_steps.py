@@ -4,9 +4,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import optax
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.optax_tools.accumulation import pending_counts
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record.run_folder import UNUSED_STEPS, WARNINGS, Record
@@ -63,13 +63,7 @@ def describe_stale_evaluations(experiment: Experiment) -> str:
 
 def describe_pending_gradients(state: State) -> str:
     """A warning if a final state has gradients that optax has not applied yet; otherwise empty."""
-    accumulators = optax.MultiStepsState | optax.ApplyEvery
-    pending = 0
-    for node in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, accumulators)):
-        if isinstance(node, optax.MultiStepsState):
-            pending = max(pending, int(jnp.max(node.mini_step)))
-        elif isinstance(node, optax.ApplyEvery):
-            pending = max(pending, int(jnp.max(node.count)))
+    pending = max((int(jnp.max(count)) for count in pending_counts(state)), default=0)
     if not pending:
         return ""
     return (

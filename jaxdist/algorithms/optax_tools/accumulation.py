@@ -1,0 +1,56 @@
+"""Tells whether an optax optimizer accumulates the gradients of several steps before it applies them."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.core import eval_context
+
+from jaxdist.algorithms.optax_tools import extra_arguments
+from jaxdist.errors import Refused
+from jaxdist.jaxprs import jaxpr_as_fun
+from jaxdist.jaxprs.editing import pruned
+from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker.shapes import cached_eval_shape
+
+
+def pending_counts(state: PyTree) -> list[Any]:
+    """How many gradients each `optax.MultiSteps` and `optax.apply_every` in a state has not applied yet."""
+    accumulators = optax.MultiStepsState | optax.ApplyEvery
+    nodes = jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, accumulators))
+    return [
+        x.mini_step if isinstance(x, optax.MultiStepsState) else x.count
+        for x in nodes
+        if isinstance(x, accumulators)
+    ]
+
+
+def accumulates_gradients(optimizer: optax.GradientTransformation, params: Params) -> bool:
+    """Whether the first gradient is still pending after the first step. Only the counts are computed.
+
+    >>> [accumulates_gradients(optax.apply_every(k), jnp.zeros(3)) for k in (1, 4)]
+    [False, True]
+    """
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
+    if not pending_counts(cached_eval_shape(optimizer.init, shapes)):
+        return False
+
+    def count_after_step(params: Params) -> list[jax.Array]:
+        value = jnp.zeros(())
+        objective = jax.tree_util.Partial(lambda value, params: value, value)
+        _, state = extra_arguments.update(
+            optimizer, params, optimizer.init(params), params, value=value, objective=objective
+        )
+        return pending_counts(state)
+
+    # Trace without the worker axis, because JAX caches parts of the jaxpr and reuses them in later traces.
+    with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
+        try:
+            program, is_read = pruned(jax.make_jaxpr(count_after_step)(shapes))
+        except (TypeError, Refused):
+            return True  # The optimizer needs more arguments, so its interval stays unknown.
+        if any(is_read) or program.effects:  # A guard decides by the gradient.
+            return True
+        with eval_context():
+            return any(map(bool, jaxpr_as_fun(program)()))
