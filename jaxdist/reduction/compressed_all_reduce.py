@@ -24,6 +24,7 @@ from jaxdist.compress.base import (
     warn_unless_sharded,
 )
 from jaxdist.reduction.base import mean, mean_bytes, wide_shape
+from jaxdist.reduction.summable import warn_unless_summable
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets, layout
@@ -103,6 +104,7 @@ def second_residual(tree: PyTree, compressor: Compressor) -> PyTree:
 
 def _summed(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
     payloads = encode_leaves(compressor, key, tree)
+    warn_unless_summable(compressor, tree)
     leaves, structure = jax.tree.flatten(payloads)
     values = [x for x in leaves if _floating(x)]
     if compressor.sum_dtype is not None:
