@@ -1,4 +1,4 @@
-"""Finds out how model state depends on the examples, for gradient accumulation and for skipped steps.
+"""Finds out how model state depends on the examples, for gradient accumulation, skipped steps and sites.
 
 Every microbatch starts from the same state, and the mean of their updates is the next state. That suits means
 over the examples, such as batch statistics.
@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import keys
@@ -44,16 +45,30 @@ def _of_updates(
     return jax.tree.structure(trace.result).unflatten(results)[1].get(UPDATED, {})
 
 
+def _mark_finite_tests(equation: Any, operands: Sequence[Dependence]) -> Dependence:
+    is_test = name_of(equation) == "is_finite"
+    return Dependence.MEAN if is_test else max(operands, default=Dependence.NONE)
+
+
 def loss_scales(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> set[int]:
     """The arrays that see of the examples only whether something is finite, as a dynamic loss scale does."""
-
-    def rule(equation: Any, operands: Sequence[Dependence]) -> Dependence:
-        is_test = name_of(equation) == "is_finite"
-        return Dependence.MEAN if is_test else max(operands, default=Dependence.NONE)
-
     traced = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(weights, inputs, keys.key(0))
-    updates = _of_updates(LossTrace("", *traced, []), weights, inputs, Dependence.OTHER, rule)
+    trace = LossTrace("", *traced, [])
+    updates = _of_updates(trace, weights, inputs, Dependence.OTHER, _mark_finite_tests)
     return {i for i, x in updates.items() if x == Dependence.MEAN}
+
+
+def find_counts(trace: LossTrace, weights: Weights, inputs: Inputs) -> list[int]:
+    """The mutable integers and booleans that depend on the examples, other than keys and loss scales."""
+    updates = _of_updates(trace, weights, inputs, Dependence.OTHER, _mark_finite_tests)
+    shapes = trace.result[1].get(UPDATED, {})
+    return [
+        i
+        for i, dependence in updates.items()
+        if dependence == Dependence.OTHER
+        and not jnp.issubdtype(shapes[i].dtype, jnp.inexact)
+        and not keys.may_be_raw_key(shapes[i])
+    ]
 
 
 def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -> None:

@@ -15,6 +15,7 @@ from jaxdist.joint.settings import RUN_FILES, Joint
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.joint import input_encoding, joint_record, site_rules
+from jaxdist.run.joint.local_counts import warn_of_local_counts
 from jaxdist.run.joint.shared_evaluation import SharedEvaluation, pooled_names
 from jaxdist.run.joint.site_exchange import SiteExchange, site_lock
 from jaxdist.run.loop.hooks import HookResult, StopRequested
@@ -110,6 +111,7 @@ class SiteHook:
             )
         for warning in checks.warnings_of(joint, run.experiment.algorithm):
             warn_in_first_process(warning)
+        warn_of_local_counts(run)
         self._evaluation = SharedEvaluation(run, joint, context)
         self._exchange = SiteExchange(
             joint,
