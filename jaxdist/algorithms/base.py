@@ -150,6 +150,7 @@ class Features(NamedTuple):
       rebuild: `rebuild(change)` -> the same wrappers around `change(algorithm)` of the algorithm inside them.
         None means it is not the result of a built-in wrapper.
       readout_period: the readout takes in the workers' progress only after multiples of this many steps.
+      waits_for_server: whether workers wait for an outer step of `jd.asynchronous_local`.
     """
 
     is_robust: bool = False
@@ -158,6 +159,7 @@ class Features(NamedTuple):
     not_joint: str = ""
     rebuild: Callable[..., Any] | None = None
     readout_period: int = 1
+    waits_for_server: bool = False
 
 
 REPLACED = (

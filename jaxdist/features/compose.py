@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.adapter.roles import Untrained
@@ -22,7 +23,7 @@ from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.local_updates.federated import FederatedShared
 from jaxdist.errors import Refused
-from jaxdist.features import partition, personal, sparsity, statistics
+from jaxdist.features import partition, personal, skips, sparsity, statistics
 from jaxdist.features.faulty import among_present, unless_absent
 from jaxdist.features.partitioned_algorithm import with_untrained
 from jaxdist.features.timed import timed
@@ -131,6 +132,13 @@ def with_statistics(
     of_all: Collection[int] = (),
 ) -> State:
     """Stores the mutable arrays that the loss has updated in `new`, the state one step after `old`."""
+    have_waited = skips.have_all_waited(algorithm, old, new) if updated else None
+    if have_waited is not None and active is not None:
+        active &= ~have_waited
+        updated = {
+            i: x if i in of_all else jnp.where(active, x, jnp.zeros_like(x))
+            for i, x in updated.items()
+        }
     made = statistics.with_updated(new, updated, algorithm.features, active=active, of_all=of_all)
     if algorithm.alive is None or not updated:
         return made

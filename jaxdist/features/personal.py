@@ -267,6 +267,7 @@ def _update(
         client = unless_skipped(skips.has_skipped(algorithm, before, new), client, old)
     if algorithm.active is not None:
         client = optax.tree.where(algorithm.active(before), client, old)
+    client = unless_skipped(skips.have_all_waited(algorithm, before, new), client, old)
     if kept is not None and decay is not None:
         points = _evaluated(algorithm, old), _evaluated(algorithm, client)
         values = lags.advanced(_lags_at(algorithm, kept, state.step), *points, decay)

@@ -123,7 +123,7 @@ ROWS = {
     "resize": "resize",
     "joint not_joint": "joint",
     "algorithm inner others loss_fn task workers seed steps execution execute as_optax rebuild": "",
-    "readout_period": "",
+    "readout_period waits_for_server": "",
     "reproducible overlap bucket_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
     "peak_flops callbacks": "",

@@ -16,6 +16,7 @@ from jaxdist.algorithms.asynchronous.server_updates import Events, Progress, Set
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
     Algorithm,
+    Features,
     Resize,
     State,
     apply,
@@ -253,6 +254,7 @@ def _algorithm(
         ),
         rooms=(AsynchronousShared, AsynchronousLocal),
         inner=inner,
+        features=Features(waits_for_server=settings.wait),
     )
 
 
