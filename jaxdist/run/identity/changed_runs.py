@@ -184,6 +184,11 @@ def compare_with_record(
             "only a sample of these large training data is compared with those of the finished run; if you "
             f"have edited single examples, {suggest_fixes(config, folder)}"
         )
+    elif new.get("all_evaluation_data") == SAMPLED_ONLY and is_finished():
+        differences.caveat = (
+            "only a sample of these large evaluation data is compared with those of the finished run; if you "
+            f"have edited single examples, {suggest_fixes(config, folder)}"
+        )
     if any(x.field == "privacy.ledger" and x.old is None for x in changes) and is_finished():
         differences.caveat = (
             "this run has ended without that ledger, which does not count its epsilon"

@@ -341,6 +341,16 @@ def test_one_edited_example_of_a_large_array_is_noticed_or_else_a_warning_says_s
         jd.train(with_stream(edited, batch_size=4, seed=0), "larger", verbose=False)
 
 
+def test_a_finished_run_says_that_large_evaluation_data_are_only_sampled(monkeypatch):
+    monkeypatch.setattr(digests, "WHOLE_BYTES", X.nbytes)
+    monkeypatch.setattr(digests, "WHOLE_EXAMPLES_BYTES", X.nbytes)
+    large = jd.tasks.evaluation.mean(lambda w, x: {"output": x[:, 0]}, np.concatenate([X, X]))
+    experiment = make_experiment(task=make_task()._replace(evaluations={"large": large}))
+    jd.train(experiment, "run", verbose=False)
+    with pytest.warns(jd.ResultWarning, match="only a sample of these large evaluation data"):
+        jd.train(experiment, "run", verbose=False)
+
+
 def test_more_epochs_under_a_schedule_name_the_schedule_and_the_way_out():
     assert train("--decay") == 0
     with pytest.warns(jd.ResultWarning, match="schedule .* jumps here.* --resume overwrite"):
