@@ -165,6 +165,11 @@ def check_learning_rate(
     raise Refused(f"{given}: expected {expected}; write {example}")
 
 
+def is_train_state(value: Any) -> bool:
+    """Whether a value is a `TrainState` of Flax, which bundles parameters with their optimizer."""
+    return any(cls.__name__ == "TrainState" for cls in type(value).__mro__) and hasattr(value, "tx")
+
+
 def check_function(name: str, function: Any, *takes: str, of: str = "") -> None:
     """Rejects a value that cannot be called with these positional arguments.
 

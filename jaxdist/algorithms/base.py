@@ -466,6 +466,11 @@ def check_optimizer(name: str, optimizer: Any) -> None:
     is_optimizer = callable(getattr(optimizer, "init", None)) and callable(
         getattr(optimizer, "update", None)
     )
+    if not is_optimizer and hasattr(optimizer, "tx"):  # Flax's TrainState and nnx.Optimizer
+        raise Refused(
+            f"{name} is a {type(optimizer).__name__}, which holds the state of one device: expected an optax "
+            "optimizer; pass its attribute tx"
+        )
     if isinstance(optimizer, Algorithm) or not is_optimizer:
         raise Refused(
             f"{name}={optimizer!r} is not an optax.GradientTransformation; write for example optax.sgd(0.1)"

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from jaxdist.data.adapters.grain import from_grain as from_grain
     from jaxdist.data.adapters.iterable import from_iterable as from_iterable
     from jaxdist.data.adapters.torch import from_torch as from_torch
+    from jaxdist.data.batches import shard_batch as shard_batch
     from jaxdist.data.checks import check_batch as check_batch
     from jaxdist.data.full_batch import FullBatch as FullBatch
     from jaxdist.data.prefetching import prefetch as prefetch

@@ -16,6 +16,7 @@ from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
+from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import debug_nans, frozen, program
 from jaxdist.execution.checks import arguments as checks
@@ -233,8 +234,9 @@ class Trainer:
 
         Args:
           state: the current state; its arrays are donated and cannot be used afterwards.
-          batch: leaves `[workers, ...]`, on the host or on devices. With several processes, those on the host
-            may have the rows of `local_workers` only.
+          batch: leaves `[workers, ...]`, on the host or on devices; `jd.data.shard_batch` makes them from a
+            global batch. They may be tensors of PyTorch, and a single number is given to every worker. With
+            several processes, leaves on the host may have the rows of `local_workers` only.
 
         Returns:
           The next state, and metrics. `metrics["loss"]`, shape (), and the entries of the loss's aux are
@@ -291,6 +293,7 @@ class Trainer:
           batch: as for `step`, or its shapes.
           leading: 1 for a batch of `steps`, else 0.
         """
+        batch = _as_arrays(batch, leading)
         self._check_once(signature_of(batch, leading), state, batch, leading=leading)
 
     def _check_once(self, signature: Any, state: State, batch: PyTree, *, leading: int) -> None:
@@ -342,6 +345,7 @@ class Trainer:
           batch: the same examples for all workers, without a worker axis.
         """
         check_function("metric", metric, "params", "batch")
+        batch = convert_tensors(batch)
         for path, x in jax.tree_util.tree_leaves_with_path(batch):
             if not np.isscalar(x) or isinstance(x, str):
                 checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
@@ -371,6 +375,7 @@ class Trainer:
           (`jd.targets`).
         """
         state = self.abstract_state(params)
+        batch = _as_arrays(batch, 0)
         self._check_batch(batch, leading=0)
         self._check_loss(state, batch, leading=0)
         rows = jax.eval_shape(lambda tree: tree, batch)
@@ -400,6 +405,7 @@ class Trainer:
 
         On a single device `step` compiles once for such batches and once for those of NumPy arrays.
         """
+        batch = _as_arrays(batch, leading)
         return self._put_once(signature_of(batch, leading), batch, leading=leading)
 
     def _put_once(self, signature: Any, batch: PyTree, *, leading: int) -> PyTree:
@@ -434,12 +440,14 @@ class Trainer:
             state = checks.without_derivative(state)
         layout = layout_of(batch, leading)
         if (on_host := self._in_place.get(layout)) is None:
+            original_batch = batch
+            batch = _as_arrays(batch, leading)
             signature = signature_of(batch, leading)
             self._check_once(signature, state, batch, leading=leading)
             arrays = all(isinstance(x, np.ndarray) for x in jax.tree.leaves(batch))
             on_host = arrays and self.mesh.size == 1
             on_devices = batch if on_host else self._put_once(signature, batch, leading=leading)
-            if on_devices is batch:
+            if on_devices is original_batch:
                 self._in_place[layout] = on_host
             batch = on_devices
         if debug_nans.is_requested(state):
@@ -514,6 +522,11 @@ class Trainer:
         rows = worker_traces.without_axes(batch, leading + 1)
         taken, is_private = self._reported(state), bool(privacy.bounds(state.shared, state.local))
         worker_traces.check(self.spec, self.mesh, params, rows, taken=taken, is_private=is_private)
+
+
+def _as_arrays(batch: PyTree, leading: int) -> PyTree:
+    """Converts tensors and Python numbers; a batch that has none is returned itself."""
+    return repeat_scalars(convert_tensors(batch), leading_axes=leading + 1)
 
 
 def _of_one_worker(signature: Any) -> Any:

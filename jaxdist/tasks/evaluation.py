@@ -10,6 +10,7 @@ import numpy as np
 
 from jaxdist.arguments import is_count
 from jaxdist.data.adapters import evaluation_loader
+from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.tasks import binary_metrics, evaluation_labels, pooling
 from jaxdist.tasks.base import Direction, Evaluation, Pooling
@@ -347,6 +348,7 @@ def batched(
                 f"batch_size={batch_size!r} of an evaluation, whose loader forms the batches: leave it out"
             )
         return evaluation_loader.make_batches(examples)
+    examples = convert_tensors(examples)
     shapes = {
         jax.tree_util.keystr(path) or "the array": np.shape(x)
         for path, x in jax.tree_util.tree_leaves_with_path(examples)

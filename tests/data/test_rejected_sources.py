@@ -132,7 +132,7 @@ BAD = [
         lambda: [s.batch(t) for s in [batches(TWO, TWO.astype(int))] for t in range(2)],
         "of step 1 is .*int64",
     ),
-    (lambda: batches([1.0, 2.0]).batch(0), "batch\\['x'\\]\\[0\\] of step 0 is 1.0, a float"),
+    (lambda: batches(1.0).batch(0), "batch\\['x'\\] of step 0 is 1.0, a float"),
     (lambda: batches("text").batch(0), "is 'text', a str: expected numeric arrays"),
     (lambda: batches(np.array(["a"] * 8)).batch(0), "a ndarray: expected numeric arrays"),
     (

@@ -104,7 +104,7 @@ def test_an_invalid_loss_is_rejected_before_compiling(loss, message):
     ("batch", "message"),
     [
         (TARGETS[:7], r"batch has shape \(7, 3\).*with 8 workers"),
-        ({"a": TARGETS, "b": np.zeros(())}, r"batch\['b'\] has shape \(\)"),
+        ({"b": np.zeros(())}, r"batch\['b'\] has shape \(\)"),
         ({}, "holds no arrays"),
     ],
 )

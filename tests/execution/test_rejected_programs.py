@@ -220,7 +220,7 @@ def test_the_warning_of_other_shapes_names_the_callers_line():
 def test_the_shape_that_a_message_asks_for_keeps_images_whole():
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W)
     state, pictures = trainer.init(jnp.zeros(())), np.ones((32, 28, 28, 1), np.float32)
-    with pytest.raises(jd.Refused, match=r"to \(4, -1, 28, 28, 1\)$"):
+    with pytest.raises(jd.Refused, match=r"to \(4, -1, 28, 28, 1\), as jd.data.shard_batch"):
         trainer.step(state, pictures)
     state, _ = trainer.step(state, pictures.reshape(4, -1, 28, 28, 1))
     with pytest.raises(jd.Refused, match=r"np\.stack\(\[x\] \* 4, 0\)$"):

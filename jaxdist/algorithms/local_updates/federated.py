@@ -57,6 +57,7 @@ from jaxdist.algorithms.optax_tools.skipped_steps import (
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import averaged, by_field
 from jaxdist.arguments import check_period, check_seed
+from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.errors import Refused
 from jaxdist.reduction import robust
 from jaxdist.simulation import faults, waiting
@@ -113,6 +114,7 @@ def federated(
     seed: int = 0,
     clip: float | None = None,
     reducer: reduction.Robust | None = None,
+    compressor: None = None,
 ) -> Algorithm:
     """Federated learning (FedAvg, FedOpt): clients start each round from z, which moves by their mean delta.
 
@@ -166,6 +168,9 @@ def federated(
       clip: each client's model delta, all leaves together, is scaled to at most this L2 norm; one that is not
         finite counts as zero. Sites (`jd.Joint`) also scale the messages that they read.
       reducer: an aggregator from `jd.robust` in place of the mean, without `client_weights` and SCAFFOLD.
+      compressor: not supported. FedAvg with compressed model deltas is
+        `jd.diloco(inner, optax.sgd(1.0), period=local_steps, compressor=...)`, which keeps the moments of
+        `inner` between rounds.
 
     Returns:
       An `Algorithm`. Shared state: `FederatedShared`. State of each worker: `FederatedLocal`.
@@ -205,6 +210,7 @@ def federated(
       arXiv:1910.06378
     """
     check_optimizer("inner", inner)
+    _refuse_compressor(local_steps, compressor=compressor, outer=outer, reducer=reducer)
     if outer is not None:
         check_optimizer("outer", outer)
     local_steps = check_period("local_steps", local_steps)
@@ -220,6 +226,19 @@ def federated(
     server = optax.sgd(1.0) if outer is None else outer
     check_private(inner, server, known, correction)
     return _federated(inner, server, local_steps, known, correction, schedule)
+
+
+def _refuse_compressor(local_steps: int, **arguments: object) -> None:
+    """Rejects a compressor in any place where a user may have put it."""
+    for name, value in arguments.items():
+        is_compressor = isinstance(value, Compressor | Feedback | PowerSGD)
+        if is_compressor or (name == "compressor" and value is not None):
+            option = "reducer" if isinstance(value, PowerSGD) else "compressor"
+            raise Refused(
+                f"jd.federated sends whole model deltas, and cannot use {name}={value!r}; for FedAvg with "
+                f"compression write jd.diloco(inner, optax.sgd(1.0), period={local_steps}, {option}=...), "
+                "in which all clients take part with equal weights, and keep the moments of inner"
+            )
 
 
 def _federated(

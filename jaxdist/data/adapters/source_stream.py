@@ -5,10 +5,10 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.arguments import is_count
+from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 
@@ -251,13 +251,10 @@ def sources(given: Any, workers: int | None, *, name: str) -> tuple[list[Any], i
 def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:
     """Converts the leaves of a batch, for example tensors of PyTorch and TensorFlow, to NumPy arrays.
 
-    PyTorch cannot convert bfloat16 to NumPy. Such a tensor is converted to float32, which is exact, and then
-    to JAX's bfloat16.
-
     Raises:
       Refused: the batch is empty, or a leaf is not a numeric array.
     """
-    batch = _with_dicts(batch)
+    batch = convert_tensors(batch)
     if not jax.tree.leaves(batch):
         raise Refused(
             f"{name}: the batch of step {step} is {batch!r}: expected a pytree of arrays; where a filter "
@@ -265,7 +262,7 @@ def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:
         )
 
     def array(path: Any, leaf: Any) -> np.ndarray:
-        made = _numpy(leaf)
+        made = np.asarray(leaf) if isinstance(leaf, np.ndarray | np.generic | jax.Array) else None
         if made is None or made.dtype.kind not in "biufcV":
             raise Refused(
                 f"{name}: batch{jax.tree_util.keystr(path)} of step {step} is {_short(leaf)}, a "
@@ -283,23 +280,6 @@ def _differ_only_in_length(first: Any, second: Any) -> bool:
         return False
     (first_shape, first_dtype), (second_shape, second_dtype) = first, second
     return first_shape[0] == second_shape[0] and first_dtype == second_dtype
-
-
-def _with_dicts(batch: Any) -> PyTree:
-    """Converts the mappings that are no pytrees, such as the `BatchEncoding` of transformers, to dicts."""
-    return jax.tree.map(lambda x: _with_dicts(dict(x)) if isinstance(x, Mapping) else x, batch)
-
-
-def _numpy(leaf: Any) -> np.ndarray | None:
-    """Converts a leaf to an array; None if it is not one."""
-    if isinstance(leaf, np.ndarray | np.generic | jax.Array):
-        return np.asarray(leaf)
-    if not hasattr(leaf, "numpy"):
-        return None
-    held = leaf.detach().cpu() if hasattr(leaf, "detach") else leaf
-    if str(getattr(held, "dtype", "")) == "torch.bfloat16":
-        return np.asarray(held.float().numpy()).astype(jnp.bfloat16)
-    return np.asarray(held.numpy())
 
 
 def _read_only(array: np.ndarray) -> np.ndarray:

@@ -12,6 +12,7 @@ from jaxdist import keys
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import SplitModel, split
 from jaxdist.algorithms.base import Algorithm, State, check_real
+from jaxdist.arguments import is_train_state
 from jaxdist.errors import Refused
 from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params, PyTree
@@ -50,6 +51,11 @@ def check_algorithm(algorithm: Any) -> None:
                 'write Algorithm(name="my_method", init=...), all fields by name'
             )
         return
+    if is_train_state(algorithm):
+        raise Refused(
+            "jd.execute was given a TrainState; write jd.execute(jd.all_reduce(train_state.tx), loss_fn, "
+            "workers=...), and then trainer.init(train_state.params)"
+        )
     if hasattr(algorithm, "init") and hasattr(algorithm, "update"):
         raise Refused(
             "jd.execute was given an optax rule, which does not say how workers agree; "
@@ -84,6 +90,13 @@ def as_params(params: Params, untrained: Untrained = NOTHING) -> Params:
         raise Refused(
             "got a trainer's state instead of parameters: expected the arrays of one model; write "
             "trainer.readout(state)"
+        )
+    if is_train_state(params) and not (untrained.mutable or untrained.frozen):
+        raise Refused(
+            "got a TrainState instead of parameters: a trainer keeps the step and the optimizer's state "
+            "itself; pass train_state.params, and give the optimizer to the algorithm, as in "
+            "jd.all_reduce(train_state.tx). With batch statistics pass {'params': train_state.params, "
+            "'batch_stats': train_state.batch_stats}, and write mutable='batch_stats'"
         )
 
     def of(path: Any, x: Any) -> jax.Array:
@@ -178,8 +191,9 @@ def check_batch(batch: PyTree, *, workers: int, leading: int, held: Collection[i
         shape = np.shape(x)
         if len(shape) <= leading or shape[leading] not in counts or len(seen) > 1:
             each = (*shape[:leading], workers, -1, *shape[leading + 1 :])
+            helper = "" if leading else f", as jd.data.shard_batch(batch, {workers}) does"
             fix = (
-                f"reshape the examples, a multiple of {workers}, to {each}"
+                f"reshape the examples, a multiple of {workers}, to {each}{helper}"
                 if len(shape) > leading
                 else f"give each worker its own: np.stack([x] * {workers}, {leading})"
             )
@@ -204,5 +218,5 @@ def check_numbers(name: str, x: Any) -> None:
     if isinstance(x, bool | int | float | complex | str):
         what, fix = f"the {kind} {x!r}", "np.asarray(rows), because JAX treats a list as a pytree"
     else:
-        what, fix = f"a {kind}", ".numpy()" if hasattr(x, "numpy") else "np.asarray(...)"
+        what, fix = f"a {kind}", "np.asarray(...)"
     raise Refused(f"{name} is {what}: expected an array of NumPy or JAX; write {fix}")

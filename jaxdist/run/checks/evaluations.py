@@ -7,6 +7,7 @@ import jax
 import numpy as np
 
 from jaxdist.arguments import check_function, check_period
+from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import check_numbers
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
@@ -192,7 +193,7 @@ def _first(name: str, evaluation: Evaluation) -> PyTree:
     for batch in batches:
         if close := getattr(batches, "close", None):
             close()  # releases open files of a generator now
-        return batch
+        return convert_tensors(batch)
     raise Refused(
         f"the evaluation {name!r} has no batches: expected one or more; write batches=lambda: [examples]"
     )

@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from jaxdist.data import Stream
+from jaxdist.data.batches import convert_tensors
 from jaxdist.run.checks import evaluation_data
 from jaxdist.run.checks.evaluation_data import Arrays
 from jaxdist.run.checks.task import Checked
@@ -98,7 +99,9 @@ class LoadedOverlap:
         hashes: list[int] = []
         for batch in evaluation.batches():
             if is_first_pass and len(hashes) < overlap.COMPARED_ROWS:
-                hashes += self._hash_examples(evaluation_data.split_batch(evaluation, batch))
+                hashes += self._hash_examples(
+                    evaluation_data.split_batch(evaluation, convert_tensors(batch))
+                )
             yield batch
 
         if is_first_pass:

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 
 from jaxdist.arguments import is_count
+from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.tasks.base import Evaluation
@@ -16,6 +17,7 @@ from jaxdist.type_aliases import PyTree
 
 def in_microbatches(evaluation: Evaluation, trainer: Trainer) -> Evaluation:
     """The evaluation with the batches that a run measures; see `Evaluation.training_batch_size`."""
+    evaluation = evaluation._replace(batches=partial(_read_arrays, evaluation.batches))
     if (examples := evaluation.training_batch_size) is None:
         return evaluation
     if not is_count(examples):
@@ -26,6 +28,10 @@ def in_microbatches(evaluation: Evaluation, trainer: Trainer) -> Evaluation:
     size = -(-int(examples) // trainer.spec.execution.accumulate)
     batches = partial(_regrouped, evaluation.batches, size, axis=int(evaluation.per_worker))
     return evaluation._replace(batches=batches)
+
+
+def _read_arrays(batches: Callable[[], Iterable[PyTree]]) -> Iterator[PyTree]:
+    yield from map(convert_tensors, batches())
 
 
 def _regrouped(

@@ -1,0 +1,126 @@
+"""Turns the batches of other libraries into arrays, and splits a global batch among the workers."""
+
+import numbers
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdist.arguments import check_count
+from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
+
+ARRAYS = (np.ndarray, jax.Array, jax.ShapeDtypeStruct)
+
+
+def shard_batch(batch: PyTree, workers: int) -> PyTree:
+    """Splits a global batch among the workers: leaves `[examples, ...]` become `[workers, examples, ...]`.
+
+    Worker i gets the i-th of equal slices. Tensors of PyTorch and TensorFlow, and lists of numbers, become
+    NumPy arrays. A single number is given to every worker.
+
+    Args:
+      batch: any pytree, such as what a data loader yields.
+      workers: the number of workers.
+
+    Raises:
+      Refused: the leaves differ in their number of examples, or the workers cannot share them evenly.
+
+    Example:
+      >>> batch = shard_batch({"x": np.zeros((8, 3)), "label": [0, 1, 2, 3, 4, 5, 6, 7], "scale": 0.5}, 2)
+      >>> batch["x"].shape, batch["label"].tolist(), batch["scale"].tolist()
+      ((2, 4, 3), [[0, 1, 2, 3], [4, 5, 6, 7]], [0.5, 0.5])
+    """
+    workers = check_count("workers", workers)
+    batch = convert_tensors(batch)
+    examples = _count_examples(batch)
+    if examples % workers or not examples:
+        raise Refused(
+            f"the batch has {examples} examples, which {workers} workers cannot share evenly; choose a "
+            f"batch size that is a multiple of {workers}, and drop a short last batch (drop_last=True)"
+        )
+
+    def shard(leaf: Any) -> Any:
+        if _is_scalar(leaf):
+            return _repeat(leaf, (workers,))
+        return leaf.reshape(workers, examples // workers, *leaf.shape[1:])
+
+    return jax.tree.map(shard, batch)
+
+
+def convert_tensors(batch: PyTree) -> PyTree:
+    """Converts tensors and lists of numbers to NumPy arrays, and mappings that are no pytrees to dicts.
+
+    Any other leaf stays as it is, for the checks that follow.
+    """
+    if all(isinstance(leaf, ARRAYS) for leaf in jax.tree.leaves(batch)):
+        return batch
+    return jax.tree.map(_convert_leaf, batch, is_leaf=_is_list_of_numbers)
+
+
+def repeat_scalars(batch: PyTree, *, leading_axes: int) -> PyTree:
+    """Gives each single number in a batch the leading axes of its arrays, those of steps and workers."""
+    leaves = jax.tree.leaves(batch)
+    shapes = [leaf.shape for leaf in leaves if isinstance(leaf, ARRAYS) and leaf.shape]
+    if len(shapes) in (0, len(leaves)):
+        return batch
+    shape = shapes[0][:leading_axes]
+    return jax.tree.map(lambda leaf: _repeat(leaf, shape) if _is_scalar(leaf) else leaf, batch)
+
+
+def _convert_leaf(leaf: Any) -> Any:
+    if isinstance(leaf, Mapping):  # For example, the BatchEncoding of transformers.
+        return convert_tensors(dict(leaf))
+    if _is_list_of_numbers(leaf):
+        try:
+            return np.array(leaf)
+        except ValueError:
+            raise Refused(
+                f"a batch holds lists of different lengths, {leaf!r:.60}: expected an array; pad them"
+            ) from None
+    if isinstance(leaf, ARRAYS) or not hasattr(leaf, "numpy"):
+        return leaf
+
+    tensor = leaf.detach().cpu() if hasattr(leaf, "detach") else leaf
+    # PyTorch cannot convert bfloat16 to NumPy. The way through float32 is exact.
+    if str(getattr(tensor, "dtype", "")) == "torch.bfloat16":
+        return np.asarray(tensor.float().numpy()).astype(jnp.bfloat16)
+    return np.asarray(tensor.numpy())
+
+
+def _count_examples(batch: PyTree) -> int:
+    counts = {}
+    for path, leaf in jax.tree.leaves_with_path(batch):
+        name = f"batch{jax.tree_util.keystr(path)}"
+        if not (_is_scalar(leaf) or isinstance(leaf, ARRAYS)):
+            raise Refused(
+                f"{name} is a {type(leaf).__name__}: expected an array, a tensor or numbers; leave it out of "
+                "the batch, or encode it"
+            )
+        if not _is_scalar(leaf):
+            counts[name] = leaf.shape[0]
+    if len(set(counts.values())) != 1:
+        raise Refused(
+            f"the arrays of the batch have the lengths {counts}: expected one number of examples; add an "
+            "array that all workers share afterwards, as np.stack([array] * workers)"
+        )
+    return next(iter(counts.values()))
+
+
+def _is_list_of_numbers(value: Any) -> bool:
+    if not isinstance(value, list) or not value:
+        return False
+    return all(isinstance(x, numbers.Number | np.bool_) or _is_list_of_numbers(x) for x in value)
+
+
+def _is_scalar(leaf: Any) -> bool:
+    is_array = isinstance(leaf, np.ndarray | jax.Array)
+    return isinstance(leaf, numbers.Number | np.bool_) or (is_array and not leaf.shape)
+
+
+def _repeat(scalar: Any, shape: tuple[int, ...]) -> Any:
+    if isinstance(scalar, jax.Array):
+        return jnp.broadcast_to(scalar, shape)
+    return np.full(shape, scalar)
