@@ -63,6 +63,7 @@ def notes(records: Mapping[str, Record]) -> list[str]:
     firsts: dict[str, str] = {}
     lines: dict[str, str] = {}
     warned: dict[str, list[str]] = {}
+    first_messages: dict[str, str] = {}
     for name, record in records.items():
         first = firsts.setdefault(record.get("config", ""), name)
         for change in provenance.edits(records[first], record):
@@ -75,6 +76,8 @@ def notes(records: Mapping[str, Record]) -> list[str]:
             if not any(message.startswith(line) for message in messages):
                 messages.append(line)
         for message in messages:
-            warned.setdefault(message, []).append(name)
+            # The advice in a warning may name the run's folder. That of the first run stands for all.
+            general = message.replace(f"/{name.rpartition('/')[2]} ", "/ ")
+            warned.setdefault(first_messages.setdefault(general, message), []).append(name)
     warnings = [f"warning: in {name_runs(names)}, {message}" for message, names in warned.items()]
     return [*lines.values(), *warnings]

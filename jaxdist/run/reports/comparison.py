@@ -146,7 +146,8 @@ def direction(metric: str, runs: Iterable[Run]) -> str:
     """Whether higher or lower values of a metric are better; empty if unknown, or if the runs disagree."""
     if metric == "loss":
         return "lower"
-    ends = {better_of(run.record, metric) for run in runs if metric in final_values(run)}
+    having = (run for run in runs if any(metric in line for line in reversed(run.lines)))
+    ends = {better_of(run.record, metric) for run in having}
     return ends.pop() if len(ends) == 1 else ""
 
 

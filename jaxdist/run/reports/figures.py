@@ -316,6 +316,9 @@ def _mark_values(axes: Any, values: Sequence[float], scale: str, limits: Limits)
         axes.set_xticks([], minor=True)
     elif scale == "log":
         _mark_few_decades(axes.xaxis, (low, high))
+    elif scale == "linear":
+        is_integer = all(value.is_integer() for value in values)
+        axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10], integer=is_integer))
 
 
 def _is_geometric(values: Sequence[float]) -> bool:

@@ -39,17 +39,6 @@ def load_history(*runs: Any) -> "DataFrame":
 
     Raises:
       Refused: pandas is not installed, or a folder holds no run.
-
-    Example:
-      >>> import tempfile, jaxdist as jd, optax
-      >>> experiment = jd.Experiment(
-      ...     algorithm=jd.all_reduce(optax.sgd(0.1)), task=jd.tasks.digits(4), steps=2, workers=4
-      ... )
-      >>> with tempfile.TemporaryDirectory() as folder:
-      ...     outcome = jd.train(experiment, folder, verbose=False)
-      ...     history = jd.load_history(folder)
-      >>> history[["algorithm", "seed", "step"]].values.tolist()
-      [['all_reduce', 0, 1], ['all_reduce', 0, 2]]
     """
     return make_history(_read_runs(runs))
 

@@ -36,6 +36,9 @@ def as_keywords(message: str) -> str:
             value = match[2]
         elif name in ("xlim", "ylim") and re.fullmatch(f"{NUMBER},{NUMBER}", match[2]):
             value = f"({match[2].replace(',', ', ')})"
+        elif name == "name" and "=" in match[2]:
+            old, _, new = match[2].partition("=")
+            value = repr({old: new})
         is_followed = message.startswith(" --", match.end())
         return f"{name}={value}{',' if is_followed else ''}"
 

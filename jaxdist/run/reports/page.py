@@ -141,7 +141,7 @@ def page(
       quality: see `quality_section.section`.
     """
     metrics = _list_metrics(groups)
-    names = short_names(groups)
+    names = short_names(groups) if groups else Names("", [])  # A served page may have no runs yet.
     curves = [
         {i: made for i, group in enumerate(groups) if (made := curve(group, metric))}
         for metric in metrics
@@ -255,7 +255,7 @@ def _checkbox(number: int, group: Group) -> str:
     color = svg_curves.name_classes(number)
     return (
         f'<label class="{color}"><input type="checkbox" checked value="{number}">'
-        f"<i></i>{html.escape(group.name)}</label>"
+        f"<i></i>{_breakable(group.name)}</label>"
     )
 
 

@@ -42,6 +42,13 @@ def test_a_metric_against_an_option_has_a_line_for_each_other_value(sweep):
         np.testing.assert_allclose(ends.T, [means - 0.01, means + 0.01])
 
 
+def test_many_integers_have_a_few_integer_ticks(tmp_path):
+    for period in range(1, 21):
+        save(tmp_path / f"period={period}", run(period=period))
+    (axes,) = jd.compare(tmp_path, against="period").figure.axes
+    assert axes.get_xticks().tolist() == [0, 5, 10, 15, 20, 25]
+
+
 def test_values_that_are_not_numbers_are_not_connected(sweep):
     figure = jd.compare(sweep, against="topology", name={"ring": "Ring"}).figure
     (axes,) = figure.axes
@@ -177,7 +184,7 @@ def test_no_text_is_cut_or_overlaps_its_neighbor(sweep, options):
         assert not any(a.overlaps(b) for a, b in itertools.combinations(boxes, 2))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_command_draws_the_same_figure(sweep, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     words = "--against sgd.rate --panels topology --xscale linear --xlim 0, --ylim -0.1,1"

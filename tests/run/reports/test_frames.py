@@ -210,6 +210,7 @@ def test_the_figures_can_be_changed_and_saved_for_a_publisher(sweep, tmp_path):
         ({"metric": "accuracy"}, "metric='accuracy': no run has it"),
         ({"against": "network"}, "write network='ethernet_1g'"),
         ({"ylim": (1, 0.5)}, r"^ylim=\(1, 0.5\): .* write ylim=\(0.9, 1\)"),
+        ({"name": {"mine": "Ours"}}, "write name={'0.2': 'Ours'}"),
         ({"width": 85}, "write width=5.5"),
         ({"width": "wide"}, "write width=5.5"),
         ({"target": 0.9}, 'write target="test/accuracy=0.95"'),

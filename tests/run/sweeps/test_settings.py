@@ -43,7 +43,7 @@ def experiment(*, optimizer: Optimizer = Optimizer(), seed: int = 0) -> jd.Exper
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("caller", ["command", "python"])
+@pytest.mark.parametrize("caller", ["command", pytest.param("python", marks=pytest.mark.slow)])
 def test_a_sweep_sets_nested_options(caller, tmp_path):
     config = tmp_path / "nested.py"
     config.write_text(NESTED)
