@@ -26,6 +26,7 @@ HEADINGS = {
         "docs/language_models": "",
         "docs/text_data": "",
         "docs/configs_and_sweeps": "",
+        "docs/comparing": "Comparing runs",
         "docs/tasks": "",
         "docs/combining": "",
     },

@@ -15,6 +15,7 @@ from docstrings import bullets, markdown, prose, summary, table
 
 import jaxdist as jd
 from jaxdist.run.loop.outcome import Outcome
+from jaxdist.run.reports.compared_runs import Comparison
 
 # These lead the index and their page.
 FIRST = ("train", "Experiment", "execute", "Trainer", "State", "load_model", "Joint", "Site")
@@ -227,6 +228,7 @@ def _signature(path: str, node: signatures.Definition, owner: Any) -> str:
 def _class_links() -> dict[type, str]:
     """The link to each public class, from a page in docs/reference/api."""
     links: dict[type, str] = {Outcome: "[`Outcome`](../../evaluation.md#the-result-of-a-run)"}
+    links[Comparison] = "[`Comparison`](../../comparing.md#the-comparison-and-its-report)"
     for path, module in public_modules("jd", jd):
         for name, value in members(module).items():
             if inspect.isclass(value):
