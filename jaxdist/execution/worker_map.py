@@ -18,6 +18,7 @@ from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import tracing_without_mesh
+from jaxdist.errors import NotFinite
 from jaxdist.execution.rewrites import xla_rewrites
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import scope
@@ -130,7 +131,7 @@ def _check_no_nan(args: PyTree) -> None:
     for leaf in jax.tree.leaves(args):
         is_concrete = isinstance(leaf, jax.Array | np.ndarray) and not isinstance(leaf, Tracer)
         if is_concrete and jnp.issubdtype(leaf.dtype, jnp.inexact) and jnp.isnan(leaf).any():
-            raise FloatingPointError(
+            raise NotFinite(
                 f"invalid value (nan) in an array {leaf.dtype}{list(leaf.shape)} of the parameters, the "
                 "state or the batch"
             )

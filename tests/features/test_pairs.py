@@ -153,7 +153,9 @@ def test_every_feature_has_a_row_and_an_invariant():
 def test_a_feature_is_left_out_only_where_the_algorithm_has_no_argument_for_it():
     arguments = {"robust": "reducer", "compressor": "compressor"}
     for family, left_out in feature_pairs.NOT_OFFERED.items():
-        offered = inspect.signature(getattr(jd, family)).parameters
+        parameters = inspect.signature(getattr(jd, family)).parameters
+        # An argument of the type None exists only to name the algorithm that takes it.
+        offered = {name for name, x in parameters.items() if x.annotation is not None}
         assert left_out == {name for name, x in arguments.items() if x not in offered}, family
 
 

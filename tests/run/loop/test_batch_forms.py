@@ -85,20 +85,10 @@ def test_a_batch_may_hold_keys(tmp_path):
     assert loss_after(run_of(WithKeys(), lambda batch: batch["x"]), tmp_path) > 0
 
 
-class Tensor:
-    """What a batch of another library looks like."""
-
-    shape = (W, 8, 3)
-    dtype = "torch.float32"
-
-    def numpy(self):
-        return np.zeros(self.shape, np.float32)
-
-
 NO_ARRAYS = {
     "text": (np.full((W, 8), "a"), "has type <U1: expected numbers"),
-    "tensor": (Tensor(), r"is a Tensor: .* write \.numpy\(\)"),
-    "list": ([[1.0, 2.0]] * W, r"is the float 1\.0: .* write np\.asarray\(rows\)"),
+    "object": (object(), r"is a object: .* write np\.asarray\("),
+    "number": (1.0, r"is the float 1\.0: .* write np\.asarray\(rows\)"),
 }
 
 
@@ -126,7 +116,7 @@ def test_an_evaluation_takes_and_rejects_the_same_forms(tmp_path):
     assert "test/sum" in evaluated({"x": X, "key": random.key(0), "no": None}, tmp_path / "a").last
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), lambda p, b, k: (0.0, {}), workers=W)
     state = trainer.init(jnp.zeros(3))
-    for name in ("text", "tensor"):
+    for name in ("text", "object"):
         leaf, message = NO_ARRAYS[name]
         with pytest.raises(jd.Refused, match=message):
             evaluated({"x": leaf}, tmp_path / "b")
