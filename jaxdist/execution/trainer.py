@@ -18,7 +18,7 @@ from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.deprecated import keep_arguments
-from jaxdist.execution import debug_nans, frozen, program
+from jaxdist.execution import debug_nans, frozen, interrupts, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.gradient import Loss
@@ -233,7 +233,8 @@ class Trainer:
         """One step of all workers.
 
         Args:
-          state: the current state; its arrays are donated and cannot be used afterwards.
+          state: the current state; its arrays are donated and cannot be used afterwards. So a Ctrl-C during
+            the step is raised only after it has returned, and your loop keeps a valid state.
           batch: leaves `[workers, ...]`, on the host or on devices; `jd.data.shard_batch` makes them from a
             global batch. They may be tensors of PyTorch, and a single number is given to every worker. With
             several processes, leaves on the host may have the rows of `local_workers` only.
@@ -244,7 +245,8 @@ class Trainer:
           `metrics="workers"`, `metrics["workers"]` holds the values of each worker instead of the means.
         """
         step = self.programs.sharing_step if frozen.is_in(state) else self.programs.step
-        return self._run(step, state, batch, leading=0)
+        with interrupts.DelayedInterrupt(state):
+            return self._run(step, state, batch, leading=0)
 
     @under_any_mesh
     def steps(self, state: State, batches: PyTree) -> tuple[State, Metrics]:
@@ -259,7 +261,8 @@ class Trainer:
           step. Until then each device holds loss and aux of all k steps: keep aux or k small.
         """
         steps = self.programs.sharing_steps if frozen.is_in(state) else self.programs.steps
-        return self._run(steps, state, batches, leading=1)
+        with interrupts.DelayedInterrupt(state):
+            return self._run(steps, state, batches, leading=1)
 
     @under_any_mesh
     def replay(self, state: State, batch: PyTree, *, worker: int = 0) -> Replay:

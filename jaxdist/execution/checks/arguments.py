@@ -145,7 +145,8 @@ def check_state(state: Any) -> None:
         raise Refused(
             "the arrays of this state are deleted, because trainer.step donates its state; continue with the "
             "returned state, state, metrics = trainer.step(state, batch), or copy the state before the step "
-            "with jax.tree.map(jnp.copy, state)"
+            "with jax.tree.map(jnp.copy, state). If an error or an interrupt has ended a function with the "
+            "loop, its newest state is lost; keep it in a variable outside that function"
         )
 
 
@@ -216,7 +217,7 @@ def check_numbers(name: str, x: Any) -> None:
         return
     kind = type(x).__name__
     if isinstance(x, bool | int | float | complex | str):
-        what, fix = f"the {kind} {x!r}", "np.asarray(rows), because JAX treats a list as a pytree"
+        what, fix = f"the {kind} {x!r}", "np.asarray(rows)"
     else:
         what, fix = f"a {kind}", "np.asarray(...)"
     raise Refused(f"{name} is {what}: expected an array of NumPy or JAX; write {fix}")
