@@ -81,7 +81,7 @@ SEPARATE = {
     "recurrent": recurrent,
     "pairs of features": lambda w, batch: batch["x"][..., None] * (batch["x"] @ w)[:, :, None],
     "diagonal": lambda w, batch: jnp.diag(embed_images(w, batch) @ batch["x"][:, 0].T),
-    "trace": lambda w, batch: jnp.trace(embed_images(w, batch) @ batch["x"][:, 0].T),
+    "trace": lambda w, batch: jnp.trace(embed_images(w, batch) @ batch["x"][:, 0].T) / N,
 }
 
 

@@ -39,12 +39,7 @@ def warn_of_compared_examples(
       holds_examples: for each leaf of the batch, whether its first axis counts examples.
       parts: the number of microbatches.
     """
-    given: list[ExampleAxes] = [{} for _ in trace.program.in_avals]
-    rows = 0
-    for place, is_split in enumerate(holds_examples, start=len(jax.tree.leaves(weights))):
-        if is_split:
-            given[place] = {0: 1}
-            rows = trace.program.in_avals[place].shape[0]
+    given, rows = mark_examples(trace, weights, holds_examples)
     if rows < 2:  # An axis of length 1 cannot be followed through a reshape.
         return
 
@@ -56,6 +51,19 @@ def warn_of_compared_examples(
             f"but with accumulate={parts} it sees only the {rows} of a microbatch instead of {parts * rows}; "
             "write accumulate=1, and save memory with jax.checkpoint or an fsdp axis"
         )
+
+
+def mark_examples(
+    trace: LossTrace, weights: Weights, holds_examples: Sequence[bool]
+) -> tuple[list[ExampleAxes], int]:
+    """The axes of the examples in each argument of a traced loss, and the number of examples."""
+    axes: list[ExampleAxes] = [{} for _ in trace.program.in_avals]
+    rows = 0
+    for place, is_split in enumerate(holds_examples, start=len(jax.tree.leaves(weights))):
+        if is_split:
+            axes[place] = {0: 1}
+            rows = trace.program.in_avals[place].shape[0]
+    return axes, rows
 
 
 def _compares_examples(program: ClosedJaxpr, given: Sequence[ExampleAxes]) -> bool:
@@ -79,7 +87,7 @@ def _compares_examples(program: ClosedJaxpr, given: Sequence[ExampleAxes]) -> bo
 
         if _is_comparison(equation, operands):
             comparisons.append(equation)
-        return [_follow_axes(equation, operands, x.aval) for x in equation.outvars]
+        return [follow_axes(equation, operands, x.aval) for x in equation.outvars]
 
     follow(program, given)
     return bool(comparisons)
@@ -108,7 +116,7 @@ def _is_reduction(equation: Any) -> bool:
     return name_of(equation).startswith(("reduce_", "arg")) and "axes" in equation.params
 
 
-def _follow_axes(equation: Any, operands: Sequence[ExampleAxes], result: Any) -> ExampleAxes:
+def follow_axes(equation: Any, operands: Sequence[ExampleAxes], result: Any) -> ExampleAxes:
     """The axes of the examples in a result of an equation that holds no jaxpr."""
     name = name_of(equation)
     options = equation.params

@@ -96,6 +96,18 @@ def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -
             stacklevel=2,
         )
 
+    variances = [
+        repr(text_of(layout.entries[i].path))
+        for i, dependence in updates.items()
+        if dependence == Dependence.MEAN and "var" in str(layout.entries[i].path[-1]).lower()
+    ]
+    has_one_example = all(x.shape[:1] == (1,) for x in jax.tree.leaves(inputs.batch) if x.shape)
+    if variances and has_one_example:
+        warn(
+            f"with accumulate, each microbatch has a single example, from which batch normalization "
+            f"estimates {variances[0]}; write a smaller accumulate, or use a layer or group norm"
+        )
+
 
 def _of_primitive(name: str, operands: Sequence[Dependence]) -> Dependence:
     if name in SUMS:

@@ -13,6 +13,7 @@ from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
 from jaxdist.execution.loss.compared_examples import warn_of_compared_examples
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
+from jaxdist.execution.loss.summed_examples import warn_of_summed_examples
 from jaxdist.execution.sharding.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec, microbatch_shapes
 from jaxdist.jaxprs import ClosedJaxpr
@@ -93,6 +94,7 @@ def check(
         warn_of_averaged_state(trace, weights, inputs)
         holds_examples = batch_axes.examples(how.batch_axes, rows)
         warn_of_compared_examples(trace, weights, holds_examples, parts=how.accumulate)
+        warn_of_summed_examples(trace, weights, holds_examples, parts=how.accumulate)
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
     is_changed = how.accumulate > 1 or how.compute_dtype is not None
