@@ -124,3 +124,21 @@ def test_state_that_begins_infinite_is_read_without_an_ema(average):
         state, _ = trainer.step(state, jnp.full(2, 4.0))
     np.testing.assert_array_equal(trainer.readout(state)["high"], [4.0, 3.0, np.inf])
     np.testing.assert_array_equal(trainer.evaluated_at(state)["high"][1], [4.0, 3.0, np.inf])
+
+
+@pytest.mark.medium
+@pytest.mark.filterwarnings("error::jaxdist.ResultWarning")
+def test_a_run_warns_if_its_ema_cannot_leave_the_initial_weights(tmp_path):
+    def train(decay):
+        task = jd.tasks.Task(
+            init=lambda key: np.ones((), np.float32),
+            loss_fn=lambda weight, batch, key: ((weight * batch).mean(), {}),
+            stream=jd.data.from_iterable([np.ones(1, np.float32)] * 4, workers=1),
+        )
+        algorithm = jd.averaged(jd.all_reduce(optax.sgd(0.1)), decay=decay)
+        experiment = jd.Experiment(algorithm=algorithm, task=task, steps=4, workers=1, writers=())
+        jd.train(experiment, tmp_path, verbose=False)
+
+    with pytest.raises(jd.ResultWarning, match=r"still 66% .* 50 steps, or write decay=0.286505$"):
+        train(0.9)
+    train(0.286505)

@@ -1,5 +1,6 @@
 """Tells the user what a run is about to do, and warns of settings that waste work or precision."""
 
+import math
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
@@ -21,6 +22,8 @@ from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
 from jaxdist.run.state import memory
+
+LARGEST_INITIAL_SHARE = 0.1  # of the initial weights in the EMA at the end of a run
 
 
 def log_start(
@@ -63,11 +66,25 @@ def _list_warnings(run: PreparedRun) -> Iterator[str]:
         if run.config.stop is not None:
             yield describe_stale_evaluations(run.experiment)
         yield unsaved_evaluations(run.experiment)
+    yield _describe_slow_average(run)
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
         yield (
             "the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
             "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
         )
+
+
+def _describe_slow_average(run: PreparedRun) -> str:
+    """A warning if the initial weights are still a large part of an EMA when the run ends."""
+    decay = run.experiment.algorithm.features.decay
+    steps = run.experiment.steps
+    if decay is None or decay**steps <= LARGEST_INITIAL_SHARE:
+        return ""
+    return (
+        f"after {steps:,} steps, the initial weights are still {decay**steps:.0%} of the EMA with "
+        f"decay={decay:g}, which is evaluated and saved; train for {round(5 / (1 - decay)):,} steps, "
+        f"or write decay={math.exp(-5 / steps):.6g}"
+    )
 
 
 def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
