@@ -28,10 +28,19 @@ def hash_rows(arrays: Sequence[np.ndarray], rows: np.ndarray) -> list[int]:
     chunk_rows = 1 + CHUNK_BYTES // row_bytes
     for start in range(0, len(rows), chunk_rows):
         chunk = rows[start : start + chunk_rows]
-        parts = [np.ascontiguousarray(array[chunk]).reshape(len(chunk), -1) for array in arrays]
+        parts = [_to_common_dtype(array[chunk]).reshape(len(chunk), -1) for array in arrays]
         joined = np.concatenate([part.view(np.uint8) for part in parts], axis=1)
         hashes += [hash(row.tobytes()) for row in joined]
     return hashes
+
+
+def _to_common_dtype(array: np.ndarray) -> np.ndarray:
+    """Equal numbers get equal bytes, although one loader may give 64 bits and another 32."""
+    if array.dtype.kind == "f":
+        with np.errstate(over="ignore"):
+            return np.ascontiguousarray(array, np.float32)
+    is_wide_integer = array.dtype.kind in "iu" and array.itemsize > 1
+    return np.ascontiguousarray(array, np.int64 if is_wide_integer else None)
 
 
 def drop_repeated_rows(hashes: Sequence[int]) -> list[int]:

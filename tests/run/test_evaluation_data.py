@@ -138,7 +138,9 @@ def train_on_loader(folder, training_rows, test_rows, *, steps_per_call=1):
         return [{"x": batch} for batch in rows.reshape(-1, 20, *rows.shape[1:])]
 
     def read_test_batches():
-        return ({"x": batch} for batch in np.split(test_rows, 2))
+        # Neither another precision nor further small arrays hide a copy.
+        batches = np.split(test_rows.astype(np.float64), 2)
+        return ({"x": batch, "index": np.arange(len(batch))} for batch in batches)
 
     evaluation = jd.tasks.evaluation.mean(lambda _, x: {"x": x["x"][:, 0]}, read_test_batches)
     task = jd.tasks.Task(
@@ -169,9 +171,9 @@ def test_examples_that_any_two_loaders_share_get_one_warning(tmp_path, steps_per
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("values", [3, 200, 10**6])
+@pytest.mark.parametrize("values", [2, 14, 10**6])
 def test_examples_of_loaders_that_are_equal_by_chance_get_no_warning(tmp_path, values):
-    rows = np.random.default_rng(0).integers(values, size=(200, 1)).astype(np.float32)
+    rows = np.random.default_rng(0).integers(values, size=(200, 2)).astype(np.float32)
     train_on_loader(tmp_path, rows[:160], rows[160:])
 
 

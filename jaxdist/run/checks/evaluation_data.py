@@ -79,9 +79,14 @@ def needs_comparison(task: Task, name: str) -> bool:
     return is_held_out and not checks_itself
 
 
-def list_compared_keys(training: Arrays) -> list[str]:
-    """The names of the arrays that make two examples equal."""
-    return [key for key in training if not WEIGHT.search(key)]
+def select_inputs(examples: Arrays) -> list[np.ndarray]:
+    """The arrays that make two examples equal: those with the most values, such as an image.
+
+    Labels, indices and names of the arrays may differ between a training and a test set.
+    """
+    arrays = [array for name, array in examples.items() if not WEIGHT.search(name)]
+    most_values = max((array[:1].size for array in arrays), default=0)
+    return [array for array in arrays if array[:1].size == most_values]
 
 
 def name_arrays(tree: PyTree) -> Arrays:
@@ -181,18 +186,20 @@ def _compare_with_training(name: str, examples: Arrays, rows: np.ndarray, stream
     if not isinstance(stream, Stream):
         return False
     training = name_arrays(stream.examples)
-    keys = list_compared_keys(training)
-    if not keys or any(key not in examples for key in keys):
+    training_inputs = select_inputs(training)
+    test_inputs = select_inputs(examples)
+    if not training_inputs or len(training_inputs) != len(test_inputs):
         return False
-    if all(examples[key].__array_interface__ == training[key].__array_interface__ for key in keys):
+    pairs = zip(training_inputs, test_inputs, strict=True)
+    if all(a.__array_interface__ == b.__array_interface__ for a, b in pairs):
         return False  # Whoever passes the very same arrays to both has made no split.
 
-    is_trained = np.zeros(len(training[keys[0]]), bool)
+    is_trained = np.zeros(len(training_inputs[0]), bool)
     for shard in stream.shards[:COMPARED_SHARDS]:
         is_trained[shard] = True
     return overlap.warn_of_equal_rows(
-        overlap.hash_rows([training[key] for key in keys], np.flatnonzero(is_trained)),
-        overlap.hash_rows([examples[key] for key in keys], rows),
+        overlap.hash_rows(training_inputs, np.flatnonzero(is_trained)),
+        overlap.hash_rows(test_inputs, rows),
         name=f"the evaluation {name!r}",
     )
 

@@ -38,11 +38,10 @@ class LoadedOverlap:
     def __init__(self, experiment: Experiment, checked: Checked, reported: Collection[str]) -> None:
         task = experiment.task
         self._evaluations = task.evaluations
-        self._keys = evaluation_data.list_compared_keys(evaluation_data.name_arrays(checked.loaded))
         self._watched: set[str] = set()
         # The streams of jaxdist's own tasks compare their files when they find them.
         has_own_check = type(task.stream).__module__.startswith("jaxdist.fields")
-        if self._keys and experiment.privacy is None and not has_own_check:
+        if experiment.privacy is None and not has_own_check:
             self._watched = _list_uncompared(task, checked) - set(reported)
 
         self._is_collecting = bool(self._watched)
@@ -117,9 +116,9 @@ class LoadedOverlap:
             self._test_hashes[name] = []
 
     def _hash_examples(self, examples: Arrays) -> list[int]:
-        if any(key not in examples for key in self._keys):
+        columns = [*map(_thin_out, evaluation_data.select_inputs(examples))]
+        if not columns:
             return []
-        columns = [_thin_out(examples[key]) for key in self._keys]
         return overlap.hash_rows(columns, evaluation_data.find_counted_rows(examples))
 
 
