@@ -250,10 +250,13 @@ def no_column(file: str, wanted: Collection[str], names: Sequence[str]) -> str:
     """The message that names a missing column, and lists those that the file has."""
     known = {same_name(name): name for name in titles(names)}
     missing = next((name for name in wanted if same_name(name) not in known), "")
-    near = difflib.get_close_matches(same_name(missing), known, n=1)
+    unclaimed = known.keys() - {same_name(name) for name in wanted}
+    near = difflib.get_close_matches(same_name(missing), sorted(unclaimed), n=1)
     shown = ", ".join(x[:60] + "..." * (len(x) > 60) for x in [*known.values()][:20]) or "none"
     more = f" and {len(known) - 20} more" if len(known) > 20 else ""
     cure = "; if these are not names, write a line with the names of all columns above them"
     if near:
         cure = f"; write {known[near[0]]!r}"
+    elif len(unclaimed) < len(known):
+        cure = ""  # Some of the names are right, so this is the header.
     return f"{file} has no column {missing!r}: it has {shown}{more}{cure}"

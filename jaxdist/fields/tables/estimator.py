@@ -1,5 +1,6 @@
 """Gives the model of a table the methods of a scikit-learn estimator; `jd.load_model` offers them."""
 
+import sys
 from typing import Any
 
 import jax
@@ -21,6 +22,24 @@ def list_classes(model: Model) -> np.ndarray:
     return values[_sort_classes(values)]
 
 
+def list_features(model: Model) -> np.ndarray:
+    """The names of the columns that a model reads, as scikit-learn's `feature_names_in_`."""
+    return np.array([column["name"] for column in model.metadata["columns"]["described"]], object)
+
+
+def make_tags(model: Model) -> Any:
+    """The tags by which scikit-learn, which alone asks for them, tells a classifier from a regressor."""
+    utils = sys.modules["sklearn.utils"]
+    is_classifier = bool(model.metadata["label"]["classes"])
+    return utils.Tags(
+        estimator_type="classifier" if is_classifier else "regressor",
+        target_tags=utils.TargetTags(required=True),
+        classifier_tags=utils.ClassifierTags() if is_classifier else None,
+        regressor_tags=None if is_classifier else utils.RegressorTags(),
+        input_tags=utils.InputTags(allow_nan=True, string=True, categorical=True),
+    )
+
+
 def predict_labels(model: Model, rows: Any) -> np.ndarray:
     """The label of each row, or its number."""
     label = Label.from_json(model.metadata["label"])
@@ -36,7 +55,7 @@ def predict_probabilities(model: Model, rows: Any) -> np.ndarray:
     return probabilities(_compute_outputs(model, rows))[:, order]
 
 
-def compute_score(model: Model, rows: Any, labels: Any) -> float:
+def compute_score(model: Model, rows: Any, labels: Any, weights: Any) -> float:
     """The accuracy of the predicted classes, or the R² of the predicted numbers."""
     predicted = predict_labels(model, rows)
     truth = np.asarray(labels)
@@ -45,14 +64,16 @@ def compute_score(model: Model, rows: Any, labels: Any) -> float:
             f"the labels have shape {truth.shape}: expected {predicted.shape}, one for each row"
         )
     if not model.metadata["label"]["classes"]:
-        return float(1 - np.mean((predicted - truth) ** 2) / np.var(truth))
+        squared_error = np.average((predicted - truth) ** 2, weights=weights)
+        variance = np.average((truth - np.average(truth, weights=weights)) ** 2, weights=weights)
+        return float(1 - squared_error / variance)
 
     classes = list_classes(model).tolist()
     if set(truth.tolist()).isdisjoint(classes):
         raise Refused(
             f"the labels, such as {truth.tolist()[0]!r}, are none of the model's classes, {classes[:8]}"
         )
-    return float(np.mean(predicted == truth))
+    return float(np.average(predicted == truth, weights=weights))
 
 
 def warn_of_raw_values(inputs: np.ndarray | jax.Array) -> None:
@@ -66,11 +87,13 @@ def warn_of_raw_values(inputs: np.ndarray | jax.Array) -> None:
 
 def _compute_outputs(model: Model, rows: Any) -> np.ndarray:
     """The model's output for every row; one warning summarizes the rows with a problem."""
-    if isinstance(rows, np.ndarray | jax.Array):
+    if _lacks_names(rows):
         raise Refused(
-            "the rows are an array, whose columns have no names: expected a data frame; write "
-            "pandas.DataFrame(rows, columns=[...])"
+            "the rows are an array or lists, whose columns have no names: expected a data frame; write "
+            "pandas.DataFrame(rows, columns=model.feature_names_in_), if they are in that order"
         )
+    if getattr(rows, "ndim", None) == 1 and hasattr(rows, "to_dict"):  # One row of a pandas frame.
+        rows = rows.to_dict()
     columns = predicting.columns_of(model, decimal=None, day_first=None)
     names = [feature.name for feature in columns.described]
 
@@ -91,6 +114,12 @@ def _compute_outputs(model: Model, rows: Any) -> np.ndarray:
             f"{remark}; jd.data.tables.predictions(model, rows) lists them all"
         )
     return np.array(outputs, np.float64)
+
+
+def _lacks_names(rows: Any) -> bool:
+    if isinstance(rows, list | tuple) and rows:
+        return isinstance(rows[0], list | tuple | np.ndarray | int | float)
+    return isinstance(rows, np.ndarray | jax.Array)
 
 
 def _read_label_values(model: Model) -> np.ndarray:

@@ -10,15 +10,16 @@ A run writes at each start into model/ of its folder:
 `jaxdist export RUN --to FOLDER` writes the parameters themselves, see `model_folder`.
 """
 
+import contextlib
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
 from functools import cache, cached_property
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -129,17 +130,43 @@ class Model:
         """For a model of `jd.tasks.table`: probabilities `[rows, classes]`, in the order of `classes_`."""
         return self._estimator().predict_probabilities(self, rows)
 
-    def score(self, rows: Any, labels: Any) -> float:
+    def score(self, rows: Any, labels: Any, sample_weight: Any = None) -> float:
         """For a model of `jd.tasks.table`: the accuracy on some rows, or R² if the label is a number."""
-        return self._estimator().compute_score(self, rows, labels)
+        return self._estimator().compute_score(self, rows, labels, sample_weight)
 
     @property
     def classes_(self) -> np.ndarray:
         """For a model of `jd.tasks.table`: its labels, sorted, in the type of the training data."""
-        try:
+        with _as_missing_attribute():
             return self._estimator().list_classes(self)
-        except Refused as error:  # `hasattr` and a notebook's completion expect an AttributeError.
-            raise AttributeError(str(error)) from None
+
+    @property
+    def feature_names_in_(self) -> np.ndarray:
+        """For a model of `jd.tasks.table`: the names of the columns that it reads."""
+        with _as_missing_attribute():
+            return self._estimator().list_features(self)
+
+    @property
+    def n_features_in_(self) -> int:
+        """For a model of `jd.tasks.table`: the number of the columns that it reads."""
+        return len(self.feature_names_in_)
+
+    def fit(self, *arguments: Any, **keywords: Any) -> NoReturn:
+        """Raises `Refused`. It exists because the tools of scikit-learn know an estimator by this method."""
+        raise Refused(
+            "a loaded model cannot be fitted again; train with jd.train, and for a tool of scikit-learn that "
+            "calls fit, write sklearn.frozen.FrozenEstimator(model)"
+        )
+
+    def __sklearn_is_fitted__(self) -> bool:
+        return True
+
+    def __sklearn_tags__(self) -> Any:
+        return self._estimator().make_tags(self)
+
+    def __getstate__(self) -> dict[str, Any]:
+        # joblib copies a model into its processes, and cannot copy the compiled program.
+        return {field.name: getattr(self, field.name) for field in fields(self)}
 
     @property
     def _is_of_table(self) -> bool:
@@ -194,6 +221,15 @@ class Model:
             return exported.call(data, inputs)
 
         return portable(bound, self._input_shapes)
+
+
+@contextlib.contextmanager
+def _as_missing_attribute() -> Iterator[None]:
+    """`hasattr` and a notebook's completion expect an AttributeError of a property."""
+    try:
+        yield
+    except Refused as error:
+        raise AttributeError(str(error)) from None
 
 
 def _has_shapes(inputs: PyTree, shapes: PyTree) -> bool:

@@ -1,12 +1,13 @@
 """The model of a table behaves as the estimators of scikit-learn do."""
 
+import copy
 import dataclasses
 
 import numpy as np
 import optax
 import pandas as pd
 import pytest
-from sklearn import metrics
+from sklearn import inspection, metrics
 
 import jaxdist as jd
 
@@ -74,6 +75,35 @@ def test_probabilities_are_sorted_by_label_also_where_no_is_the_larger(model):
     np.testing.assert_allclose(probabilities[:, 0], 1 / (1 + np.exp(-logits)), rtol=1e-5)
     np.testing.assert_allclose(probabilities.sum(1), 1)
     assert (model.classes_[probabilities.argmax(1)] == model.predict(frame)).all()
+
+
+@pytest.mark.medium
+def test_the_tools_of_scikit_learn_take_the_model(model):
+    frame = make_frame()
+    rows = frame[list(model.feature_names_in_)]
+    auc = metrics.get_scorer("roc_auc")(model, rows, frame["ill"])
+    assert auc == metrics.roc_auc_score(frame["ill"], AGES)
+
+    importance = inspection.permutation_importance(
+        model, rows, frame["ill"], n_repeats=1, random_state=0
+    )
+    assert importance.importances_mean[0] > 0.3
+    is_right = model.predict(rows) == frame["ill"]
+    assert model.score(rows, frame["ill"], sample_weight=is_right) == 1
+    assert "_call" not in vars(copy.copy(model))
+
+
+@pytest.mark.medium
+def test_one_row_of_a_frame_is_predicted_and_lists_get_the_line_to_write(model):
+    assert model.predict(pd.DataFrame({"age": [20.0, 80.0]}).iloc[1]).tolist() == [1]
+    with pytest.raises(jd.Refused, match=r"columns=model\.feature_names_in_"):
+        model.predict([[20.0]])
+
+
+def test_a_missing_column_is_not_mistaken_for_another_input():
+    features = [jd.data.tables.Feature(f"{part} width", "number") for part in ("petal", "sepal")]
+    with pytest.raises(jd.Refused, match=r"no column 'petal width': it has sepal width$"):
+        jd.data.tables.Columns(tuple(features)).features({"sepal width": [1.0]})
 
 
 @pytest.mark.medium
