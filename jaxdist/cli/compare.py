@@ -33,6 +33,7 @@ def run(
     ylim: Annotated[Several, arg(metavar="[METRIC=]LOW,HIGH")] = (),
     xscale: Annotated[Several, arg(metavar="[AXIS=]SCALE")] = (),
     yscale: Annotated[Several, arg(metavar="[METRIC=]SCALE")] = (),
+    math: bool = False,
 ) -> None:
     """Compare runs in a table, a plot and an HTML page.
 
@@ -58,6 +59,7 @@ def run(
       ylim: the limits of the y axes, or of one metric, for example 0.9,1 or loss=,2
       xscale: the scale of the x axes, or of one of them: linear, log or symlog (default: by the data)
       yscale: the scale of the y axes, or of one metric, for example loss=log (default: by the data)
+      math: show $...$ in a --name as a formula, in figures and in LaTeX tables
     """
     from jaxdist.run.reports.compared_runs import write_files
     from jaxdist.run.reports.request import Request, check_request
@@ -78,6 +80,7 @@ def run(
         ylim=ylim,
         xscale=xscale,
         yscale=yscale,
+        math=math,
     )
     check_request(request)
     folders = compare.find_folders(runs, workdir or Path())

@@ -5,6 +5,7 @@ import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from jaxdist import data_versions, limits, result_warnings
@@ -39,6 +40,7 @@ class Config(NamedTuple):
       stop: the stopping criterion as the user wrote it. A sweep may add another one to `experiment.stop`.
       data_version: the version with which its data were read; see `jaxdist/data_versions.py`.
       warnings: the result warnings that were issued while the experiment was made.
+      defaults: the other parameters of a `jd.sweep`'s function, as JSON. They only label the run.
     """
 
     experiment: Experiment
@@ -51,6 +53,7 @@ class Config(NamedTuple):
     stop: Any = None
     data_version: int = data_versions.NEWEST
     warnings: tuple[str, ...] = ()
+    defaults: Mapping[str, Any] = MappingProxyType({})
 
 
 def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
@@ -68,6 +71,7 @@ def record_fields(config: Config) -> dict[str, Any]:
         "source": config.source,
         "modules": config.modules,
         "data_version": config.data_version,
+        **({run_folder.DEFAULTS: dict(config.defaults)} if config.defaults else {}),
     }
 
 

@@ -28,6 +28,7 @@ from jaxdist.run.metrics.schedules import (
     is_paused_by_spikes,
 )
 from jaxdist.run.metrics.worker_metrics import Metrics
+from jaxdist.run.record.run_folder import IS_LAST
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.memory import is_large
@@ -192,6 +193,7 @@ class Tracker:
         extra = {
             **self._recorder.sums().as_extra(),
             saved_state.EVALUATION: self._newest.get(step, {}),
+            IS_LAST: self._is_over,
         }
         for hook in self._hooks:
             extra |= hook.checkpoint_extra(step)

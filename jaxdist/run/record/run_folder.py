@@ -50,6 +50,9 @@ from jaxdist.worker.shapes import size_bytes
 RECORD = "experiment.json"
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
+CHECKPOINTS = "checkpoints"
+DEFAULTS = "defaults"  # The parameters of a `jd.sweep`'s function that were not swept.
+IS_LAST = "is_last"  # In the `extra` of a checkpoint: whether the run has ended with it.
 DIVERGED = "diverged"  # The field of a record that holds the error of a diverged run.
 FINGERPRINT = "fingerprint"  # The field that describes what the run computes.
 CHANGES = "changes"  # The field that lists the steps at which the computation changed.

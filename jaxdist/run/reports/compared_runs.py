@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from jaxdist import notebooks
+from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.reports import (
     code_versions,
     comparison,
@@ -79,6 +80,7 @@ class Comparison:
     def notes(self) -> list[str]:
         """What a reader must know: differences in code, warnings of runs, and what a figure leaves out."""
         notes = code_versions.notes({path: run.record for path, run in self.runs.items()})
+        notes += _describe_unfinished(self.runs)
         if self.request.is_chosen:
             notes += paper.caveats(self.chosen)
         notes += paper.describe_hidden_points(self.chosen)
@@ -117,6 +119,20 @@ class Comparison:
         metrics = chosen.design.metrics if self.request.metric else ()
         costs = chosen.costs if self.request.against else ()
         return ranking.ranked(chosen.groups, chosen.goal, metrics=metrics, costs=costs)
+
+
+def _describe_unfinished(runs: Mapping[str, Run]) -> list[str]:
+    paths_and_steps = [
+        f"{path} (at step {run.lines[-1]['step']:,})"
+        for path, run in runs.items()
+        if run.is_finished is False and DIVERGED not in run.record
+    ]
+    if not paths_and_steps:
+        return []
+    return [
+        f"not finished, but counted in the means with the newest values: "
+        f"{code_versions.name_runs(paths_and_steps)}"
+    ]
 
 
 def compare_runs(runs: Mapping[str, Run], request: Request) -> Comparison:

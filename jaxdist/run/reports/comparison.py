@@ -20,11 +20,13 @@ class Run(NamedTuple):
       lines: its metrics records in order; all of them, or a `sample.Sample`.
       record: the result of `run_folder.read_record`, which has the direction of each metric.
       time: how the time of the run divides into training, restarts and so on; None if unknown.
+      is_finished: whether it has reached its last step or its stopping criterion; None if unknown.
     """
 
     lines: Sequence[Mapping[str, Any]]
     record: Mapping[str, Any]
     time: Goodput | None = None
+    is_finished: bool | None = None
 
 
 def final_values(run: Run) -> dict[str, float]:

@@ -52,6 +52,7 @@ class Design(NamedTuple):
       x_settings: limits and scales, by `XAxis.name`.
       y_settings: limits and scales, by metric.
       width_inches: None means a column's width for one plot in a row, and otherwise the page's width.
+      has_math: whether `$...$` in a label is a formula.
     """
 
     metrics: Sequence[str]
@@ -61,6 +62,7 @@ class Design(NamedTuple):
     x_settings: AxisSettings = AxisSettings("x")
     y_settings: AxisSettings = AxisSettings("y")
     width_inches: float | None = None
+    has_math: bool = False
 
     @property
     def options(self) -> list[str]:

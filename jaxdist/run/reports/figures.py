@@ -23,7 +23,7 @@ from matplotlib.ticker import (
 from jaxdist.run.reports.axis_settings import NO_LIMITS, Limits
 from jaxdist.run.reports.figure_layout import Layout, Line, Plot, XAxis
 from jaxdist.run.reports.plots import literal
-from jaxdist.run.reports.short_names import Names
+from jaxdist.run.reports.short_names import FORMULA, Names
 from jaxdist.storage.metric_records import DISTANCE, SENT
 from jaxdist.terminal import printable
 
@@ -136,16 +136,16 @@ def _add_axes(
             drawn.append((axes, plot))
 
             if plot.title:
-                title = "\n".join(_wrapped(line, x_letters) for line in plot.title)
+                title = "\n".join(_wrapped(line, x_letters, layout) for line in plot.title)
                 axes.set_title(title, fontsize=STYLE["font.size"])
             if column == 0:
-                axes.set_ylabel(_wrapped(layout.design.spell_out(plot.metric), y_letters))
+                axes.set_ylabel(_wrapped(layout.design.spell_out(plot.metric), y_letters, layout))
             else:
                 axes.tick_params(which="both", labelleft=False)
             if column < len(below) and below[column].x_axis == plot.x_axis:
                 axes.tick_params(which="both", labelbottom=False)
             else:
-                axes.set_xlabel(_wrapped(plot.x_axis.label, min(x_letters, 40)))
+                axes.set_xlabel(_wrapped(plot.x_axis.label, min(x_letters, 40), layout))
     return drawn
 
 
@@ -255,7 +255,7 @@ def _scale_x(drawn: Sequence[tuple[Any, Plot]], layout: Layout, letters: int) ->
     scale = settings.get_scale(first.x_axis.name)
     limits = settings.get_limits(first.x_axis.name)
     if layout.categories:
-        _mark_categories([axes for axes, _ in drawn], layout.categories, letters)
+        _mark_categories([axes for axes, _ in drawn], layout, letters)
     elif first.x_axis.is_option:
         _mark_values(axes, sorted({float(x) for line in lines for x in line.x}), scale, limits)
     else:
@@ -287,19 +287,26 @@ def _set_limits(set_limits: Any, automatic: tuple[float, float], limits: Limits)
     set_limits(low, high)
 
 
-def _mark_categories(all_axes: Sequence[Any], categories: Sequence[str], letters: int) -> None:
+def _mark_categories(all_axes: Sequence[Any], layout: Layout, letters: int) -> None:
+    categories = layout.categories
+    labels = [_wrapped(category, 24, layout) for category in categories]
     neighbors = [len(a) + len(b) for a, b in itertools.pairwise(["", *categories, ""])]
     is_crowded = max(neighbors) / 2 + 1 > letters / len(categories)
     slant = {"rotation": 35, "ha": "right", "rotation_mode": "anchor"} if is_crowded else {}
     for axes in all_axes:
-        axes.set_xticks(range(len(categories)), [_wrapped(x, 24) for x in categories], **slant)
+        axes.set_xticks(range(len(categories)), labels, **slant)
         axes.set_xlim(-0.5, len(categories) - 0.5)
 
 
 def _mark_values(axes: Any, values: Sequence[float], scale: str, limits: Limits) -> None:
     """Puts a tick at each value of an option, if they are few and far enough apart."""
-    scale = scale or ("log" if _is_geometric(values) else "linear")
-    axes.set_xscale(scale)
+    scale = scale or _choose_scale(values)
+    if scale == "symlog":
+        # Zero lies about one decade before the smallest other value.
+        smallest = min((abs(value) for value in values if value), default=1.0)
+        axes.set_xscale(scale, linthresh=smallest)
+    else:
+        axes.set_xscale(scale)
     transform = axes.xaxis.get_transform()
     first, last = transform.transform(np.array([values[0], values[-1]]))
     if last > first:  # The axis also covers values whose runs have all diverged.
@@ -319,6 +326,19 @@ def _mark_values(axes: Any, values: Sequence[float], scale: str, limits: Limits)
     elif scale == "linear":
         is_integer = all(value.is_integer() for value in values)
         axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10], integer=is_integer))
+
+
+def _choose_scale(values: Sequence[float]) -> str:
+    """The scale on which some ascending values are far enough apart.
+
+    >>> _choose_scale([0.01, 0.1, 1]), _choose_scale([0, 1e-4, 0.1]), _choose_scale([0, 0.5, 0.9])
+    ('log', 'symlog', 'linear')
+    """
+    if _is_geometric(values):
+        return "log"
+    crowds_zero = len(values) > 2 and values[0] == 0 and LOG_RATIO * values[1] <= values[-1]
+    is_even = len(values) > 2 and np.allclose(np.diff(values), values[1])
+    return "symlog" if crowds_zero and not is_even else "linear"
 
 
 def _is_geometric(values: Sequence[float]) -> bool:
@@ -363,13 +383,13 @@ def _legend(figure: Figure, layout: Layout, styles: Mapping[int, Mapping[str, An
     letters = int(LETTERS_PER_INCH * figure.get_figwidth()) - 8
     no_line = {"linestyle": "none"} if layout.categories else {}
     handles = [Line2D([], [], **{**style, **no_line}) for style in styles.values()]
-    labels = [_wrapped(texts[i], letters) for i in styles]
+    labels = [_wrapped(texts[i], letters, layout) for i in styles]
     columns = min(len(labels), 6)
     while True:
         legend = figure.legend(
             handles,
             labels,
-            title=_wrapped(names.title, letters),
+            title=_wrapped(names.title, letters, layout),
             loc="outside lower center",
             # No more columns than these rows need.
             ncols=-(-len(labels) // -(-len(labels) // columns)),
@@ -386,6 +406,8 @@ def _legend(figure: Figure, layout: Layout, styles: Mapping[int, Mapping[str, An
         columns -= 1
 
 
-def _wrapped(text: str, letters: int) -> str:
+def _wrapped(text: str, letters: int, layout: Layout) -> str:
+    if layout.design.has_math and FORMULA.search(text):
+        return printable(text)  # A line break would cut the formula.
     lines = textwrap.wrap(printable(text), letters)
     return "\n".join(map(literal, lines))

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 # These columns mean the same in every frame, so an option of such a name becomes `option.NAME`.
-RESERVED = ("run", "runs", "seeds", "folder", DIVERGED, SENT, *ALWAYS)
+RESERVED = ("run", "runs", "seeds", "folder", "finished", DIVERGED, SENT, *ALWAYS)
 BLOCK_RECORDS = 50_000  # As dicts, records take ten times the memory that they take in a frame.
 
 
@@ -50,9 +50,9 @@ def load_results(*runs: Any) -> "DataFrame":
       *runs: folders or URLs of runs and sweeps, results of `jd.train` and `jd.sweep`, or lists of these.
 
     Returns:
-      A row for each run, with the columns of `jd.load_history`, and with `diverged` and `folder`. Each metric
-      has its newest value, and `step` is the last recorded step. The loss and the evaluations of a diverged
-      run are NaN.
+      A row for each run, with the columns of `jd.load_history`, and with `diverged`, `finished` and `folder`.
+      Each metric has its newest value, and `step` is the last recorded step. The loss and the evaluations of
+      a diverged run are NaN.
 
     Raises:
       Refused: pandas is not installed, or a folder holds no run.
@@ -94,6 +94,7 @@ def make_results(runs: Mapping[str, Run]) -> "DataFrame":
     """The frame of `load_results`."""
     metrics = _import_pandas().DataFrame([final_values(run) for run in runs.values()])
     metrics[DIVERGED] = [DIVERGED in run.record for run in runs.values()]
+    metrics["finished"] = [run.is_finished for run in runs.values()]
     metrics["folder"] = list(runs)
     return _join(_label_runs(runs), metrics)
 
@@ -113,6 +114,9 @@ def make_summary(
     options = list_shared_options(groups)
     labels = _label([names[i] for i in order], [options[i] for i in order])
     labels["seeds"] = [_list_seeds(groups[i]) for i in order]
+    labels["finished"] = [
+        all(run.is_finished is not False for run in groups[i].runs) for i in order
+    ]
 
     fields = {head: field for field, head, _ in ranking.COSTS}
     columns: dict[str, list[Any]] = {}

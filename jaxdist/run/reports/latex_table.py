@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from jaxdist.run.reports.comparison import best_of, deviation
 from jaxdist.run.reports.ranking import Form, Table, mean
-from jaxdist.run.reports.short_names import Names
+from jaxdist.run.reports.short_names import FORMULA, Names
 from jaxdist.terminal import printable
 
 ARROWS = {"higher": r" $\uparrow$", "lower": r" $\downarrow$", "": ""}
@@ -23,26 +23,34 @@ SIGNS = {sign: f"\\{sign}" for sign in "&%$#_{}"} | {
 }
 
 
-def as_latex(table: Table, names: Names) -> str:
+def as_latex(table: Table, names: Names, *, has_math: bool = False) -> str:
     """A `tabular` for `\\input`.
 
     Args:
       table: the result of `ranking.ranked`.
       names: a name for each group.
+      has_math: whether `$...$` in a name or a header is a formula.
     """
+
+    def format_label(text: str, *, is_head: bool = False) -> str:
+        parts = FORMULA.split(text) if has_math else [text]
+        for place in range(0, len(parts), 2):  # The formulas are between these.
+            parts[place] = escaped(re.sub("[/_]", " ", parts[place]) if is_head else parts[place])
+        return "".join(parts)
+
     texts, ends = names.texts, [table.ends.get(head, "") for head in table.heads]
     best = [
         best_of({texts[i]: mean(cells[column]) for i, cells in table.rows}, end)
         for column, end in enumerate(ends)
     ]
     heads = [
-        escaped(re.sub("[/_]", " ", head)) + ARROWS[end]
+        format_label(head, is_head=True) + ARROWS[end]
         for head, end in zip(table.heads, ends, strict=True)
     ]
-    rows = [[escaped(names.title or "run"), *heads]]
+    rows = [[format_label(names.title or "run"), *heads]]
     for i, cells in table.rows:
         bold = [texts[i] in winners for winners in best]
-        rows.append([escaped(texts[i]), *map(_cell, cells, table.forms, bold)])
+        rows.append([format_label(texts[i]), *map(_cell, cells, table.forms, bold)])
     head, *body = [f"{' & '.join(row)} \\\\" for row in rows]
     lines = [
         r"% Mean and standard deviation over the seeds. Needs \usepackage{booktabs}.",

@@ -80,7 +80,7 @@ def content(paper: Paper, suffix: str) -> bytes:
     """The figure or the table for a file with this suffix."""
     suffix = suffix.lower()
     if suffix == ".tex":
-        text = latex_table.as_latex(paper.table, paper.names)
+        text = latex_table.as_latex(paper.table, paper.names, has_math=paper.design.has_math)
     elif suffix == ".csv":
         text = ranking.as_csv(paper.table, paper.names.texts)
     elif suffix == ".md":

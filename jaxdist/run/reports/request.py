@@ -46,6 +46,7 @@ class Request(NamedTuple):
     ylim: Sequence[str] = ()
     xscale: Sequence[str] = ()
     yscale: Sequence[str] = ()
+    math: bool = False
 
     @property
     def link(self) -> Link | None:
@@ -90,6 +91,20 @@ def check_request(request: Request) -> None:
         raise Refused(f"--width {request.width:g}: expected 1.5 to 20 inches; write --width 5.5")
     axis_settings.read_settings("x", request.xlim, request.xscale)
     axis_settings.read_settings("y", request.ylim, request.yscale)
+    if request.math:
+        _check_formulas(request.name)
+
+
+def _check_formulas(renames: Sequence[str]) -> None:
+    from matplotlib.mathtext import MathTextParser
+
+    for rename in renames:
+        try:
+            MathTextParser("path").parse(rename.partition("=")[2])
+        except ValueError:
+            raise Refused(
+                f"Matplotlib cannot read the formula in the name {rename}; use the commands of its mathtext"
+            ) from None
 
 
 def make_designs(request: Request, groups: Sequence[Group]) -> tuple[Design, Design]:
@@ -118,6 +133,7 @@ def make_designs(request: Request, groups: Sequence[Group]) -> tuple[Design, Des
         x_settings=axis_settings.read_settings("x", request.xlim, request.xscale),
         y_settings=axis_settings.read_settings("y", request.ylim, request.yscale),
         width_inches=request.width,
+        has_math=request.math,
     )
     overview = chosen._replace(metrics=metrics or usual_metrics, x_axes=x_axes or usual_axes)
     shown_metrics = [*dict.fromkeys([*overview.metrics, *chosen.metrics])]

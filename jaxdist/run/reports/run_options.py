@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jaxdist.run.record.run_folder import FIELDS, Record
+from jaxdist.run.record.run_folder import DEFAULTS, FIELDS, Record
 
 SEED = "seed"
 NEXT_OPTION = re.compile(r",(?=[\w.]+=)")
@@ -100,6 +100,8 @@ def _read_options(path: str, record: Record) -> Options:
     options = _flatten(keywords)
     for name, text in named.items():
         options.setdefault(name, _parse_number(text))
+    for name, value in record.get(DEFAULTS, {}).items():
+        options.setdefault(name, value)
 
     fields = record.get(FIELDS)
     seed_of_experiment = fields.get(SEED) if isinstance(fields, Mapping) else None

@@ -7,13 +7,20 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import goodput
-from jaxdist.run.record.run_folder import RECORD, read_record
+from jaxdist.run.record.run_folder import (
+    CHECKPOINTS,
+    DIVERGED,
+    IS_LAST,
+    RECORD,
+    Record,
+    read_record,
+)
 from jaxdist.run.reports import network_time
 from jaxdist.run.reports.comparison import Run
 from jaxdist.run.reports.network_time import Link
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.reports.tail_metrics import distinct
-from jaxdist.storage import paths
+from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import METRICS, Target
 from jaxdist.type_aliases import Log
 
@@ -85,7 +92,8 @@ def read_runs(
         timer = network_time.timer(link) if link else None
         lines = read_sample(folder, target=target, add_fields=timer, log=log)
         if lines:
-            runs[str(folder)] = Run(lines, record, goodput.read_goodput(folder))
+            is_finished = _is_finished(folder, record, lines[-1]["step"])
+            runs[str(folder)] = Run(lines, record, goodput.read_goodput(folder), is_finished)
         elif folder in named:
             raise Refused(f"{folder} has no metrics yet; run jaxdist train first")
         else:
@@ -93,3 +101,18 @@ def read_runs(
     if not runs:
         raise Refused("none of the runs has metrics yet; run jaxdist train first")
     return runs
+
+
+def _is_finished(folder: Path, record: Record, last_step: int) -> bool | None:
+    """None for a run of an earlier release that may have been ended by its stopping criterion."""
+    steps = record.get("steps", record["keywords"].get("steps"))
+    if DIVERGED in record:
+        return False
+    if not isinstance(steps, int):
+        return None
+    if last_step >= steps:
+        return True
+    checkpoint = folder / CHECKPOINTS / str(last_step)
+    if not paths.exists(checkpoint):
+        return False
+    return manifest.read_extra(checkpoint).get(IS_LAST)

@@ -10,6 +10,7 @@ from jaxdist.run.reports.run_options import NEXT_OPTION, split_option
 from jaxdist.run.reports.seeds import Group
 
 NO_RENAMES: Mapping[str, str] = {}
+FORMULA = re.compile(r"(\$[^$]+\$)")  # With `--math`, such a part of a name is not escaped.
 
 
 class Names(NamedTuple):

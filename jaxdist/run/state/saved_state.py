@@ -15,11 +15,13 @@ from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext
+from jaxdist.run.record.run_folder import CHECKPOINTS as CHECKPOINTS
 from jaxdist.storage import paths
 from jaxdist.type_aliases import PyTree
 
 # Subfolders of the run folder.
-CHECKPOINTS, FROZEN, MODEL = "checkpoints", "frozen", "model"
+FROZEN = "frozen"
+MODEL = "model"
 # Keys of a checkpoint's `extra`: its metrics, and the name and the direction of `Keep.best`.
 EVALUATION, BEST = "evaluation", "best"
 # The same for what the sites of `jd.Joint` have decided: the best step, and the length of the training that

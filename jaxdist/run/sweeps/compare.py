@@ -39,6 +39,7 @@ def compare(
     xscale: str | Mapping[str, str] | None = None,
     yscale: str | Mapping[str, str] | None = None,
     name: Mapping[Any, str] | None = None,
+    math: bool = False,
     width: float | None = None,
     to: FilePath | Sequence[FilePath] = (),
     output: FilePath | None = None,
@@ -68,6 +69,7 @@ def compare(
       xscale: `"linear"`, `"log"` or `"symlog"`; or a dict of them by axis. By default the data decide.
       yscale: the same for the y axes; a dict has them by metric.
       name: the labels of values, options, folders, metrics and axes: `{"gossip": "Ours"}`.
+      math: whether `$...$` in such a label is a formula, in figures and in LaTeX tables.
       width: the width of a figure in inches. The default is 3.25 for one plot in a row, and otherwise 6.75.
       to: files for the figure (.pdf, .svg, .png) or the table (.tex, .csv, .md).
       output: a file for the plot of all metrics.
@@ -120,6 +122,7 @@ def compare(
         ylim=_list_settings(ylim, _format_limits),
         xscale=_list_settings(xscale, str),
         yscale=_list_settings(yscale, str),
+        math=_check_type("math", math, bool, "True"),
     )
     folder = None if workdir is None else _make_local_path("workdir", workdir)
 

@@ -2,10 +2,12 @@
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from jaxdist.errors import Refused
+
+MOST_FIELDS = 100  # A larger dict holds data, such as a vocabulary, and not options.
 
 
 def nest_values(function: Callable[..., Any], values: Mapping[str, Any]) -> dict[str, Any]:
@@ -41,6 +43,31 @@ def nest_values(function: Callable[..., Any], values: Mapping[str, Any]) -> dict
                 f"write def experiment(*, {root}=...) with a dataclass, a NamedTuple or a dict"
             )
     return arguments
+
+
+def list_defaults(function: Callable[..., Any], *, without: Collection[str]) -> dict[str, Any]:
+    """The defaults that a table can show: numbers, texts and None, also as fields of a dataclass or a dict.
+
+    >>> def experiment(*, rate=0.1, sgd={"momentum": 0.9}, data=[1, 2], seed=0): ...
+    >>> list_defaults(experiment, without=["rate"])
+    {'sgd.momentum': 0.9, 'seed': 0}
+    """
+    try:
+        parameters = inspect.signature(function).parameters
+    except (TypeError, ValueError):
+        return {}
+    defaults = {name: x.default for name, x in parameters.items() if name not in without}
+    return _flatten_plain_values(defaults, "")
+
+
+def _flatten_plain_values(values: Mapping[str, Any], prefix: str) -> dict[str, Any]:
+    plain = {}
+    for name, value in values.items():
+        if isinstance(value, bool | int | float | str | None):
+            plain[f"{prefix}{name}"] = value
+        elif len(_read_fields(value)) <= MOST_FIELDS:
+            plain |= _flatten_plain_values(_read_fields(value), f"{prefix}{name}.")
+    return plain
 
 
 def _replace_field(owner: Any, fields: Sequence[str], value: Any, name: str) -> Any:

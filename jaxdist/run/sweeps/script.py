@@ -19,7 +19,7 @@ from jaxdist.run.sweeps import results_table
 from jaxdist.run.sweeps import sweep as of_configs
 from jaxdist.run.sweeps.compare import compare
 from jaxdist.run.sweeps.existing_runs import check_folders
-from jaxdist.run.sweeps.nested_values import nest_values
+from jaxdist.run.sweeps.nested_values import list_defaults, nest_values
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
@@ -178,4 +178,5 @@ def _config(
         keywords={**config.keywords, **as_json(dict(keywords))},
         warnings=tuple(warnings),
         data_version=version,
+        defaults=as_json(list_defaults(experiment, without=keywords)),
     )

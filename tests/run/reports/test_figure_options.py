@@ -231,3 +231,24 @@ def test_a_mistake_gives_one_line_and_writes_nothing(
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
     assert not [*tmp_path.iterdir()]
+
+
+def test_zero_and_a_tiny_value_of_an_option_are_apart(tmp_path):
+    for decay in (0, 1e-4, 0.1):
+        save(tmp_path / f"decay={decay}", run(decay=decay))
+    for scale in (None, "symlog"):
+        (axes,) = jd.compare(tmp_path, against="decay", xscale=scale).figure.axes
+        assert list_texts(axes.get_xticklabels()) == ["0", "0.0001", "0.1"]
+        zero, tiny, large = axes.xaxis.get_transform().transform([0, 1e-4, 0.1])
+        assert tiny - zero > 0.2 * (large - zero)
+
+
+def test_a_name_is_a_formula_only_on_request(sweep, tmp_path):
+    options = {"against": "sgd.rate", "name": {"sgd.rate": r"$\eta_0$ in %"}}
+    assert jd.compare(sweep, **options).figure.axes[0].get_xlabel() == r"\$\eta_0\$ in %"
+
+    comparison = jd.compare(sweep, **options, math=True, to=tmp_path / "table.tex")
+    assert comparison.figure.axes[0].get_xlabel() == r"$\eta_0$ in %"
+    assert r"$\eta_0$ in \%" in (tmp_path / "table.tex").read_text()
+    with pytest.raises(jd.Refused, match="cannot read the formula"):
+        jd.compare(sweep, name={"ring": r"$\nosuch$"}, math=True)

@@ -5,10 +5,13 @@ import dataclasses
 import itertools
 import math
 import runpy
+import signal
 import subprocess
 import sys
 import tarfile
 
+import numpy as np
+import optax
 import pytest
 import runs
 from matplotlib.figure import Figure
@@ -32,6 +35,34 @@ def sweep(tmp_path, monkeypatch):
         stored = run(rate, seed=seed, model=MODEL)
         save(tmp_path / "sweep" / f"rate={rate},seed={seed}", stored)
     return tmp_path / "sweep"
+
+
+@pytest.mark.medium
+@pytest.mark.usefixtures("standard_promotion")
+def test_frames_tell_a_stopped_run_from_one_that_ended_early_and_have_defaults(tmp_path):
+    def experiment(*, rate=0.1, decay=0.0, stop=None, callbacks=()):
+        task = jd.tasks.Task(
+            init=lambda key: np.ones((), np.float32),
+            loss_fn=lambda weight, batch, key: ((weight * batch).mean() + decay * weight**2, {}),
+            stream=jd.data.from_iterable([np.ones(1, np.float32)] * 4, workers=1),
+        )
+        algorithm = jd.all_reduce(optax.sgd(rate))
+        options = {"evaluate_every": 2, "stop": stop, "callbacks": callbacks, "writers": ()}
+        return jd.Experiment(algorithm=algorithm, task=task, steps=4, workers=1, **options)
+
+    interrupt = jd.Callback(lambda model, step: signal.raise_signal(signal.SIGINT), every=2)
+    jd.train(experiment(callbacks=[interrupt]), tmp_path / "stopped", verbose=False)
+    jd.train(
+        experiment(stop=lambda history, better: bool(history)), tmp_path / "early", verbose=False
+    )
+    comparison = jd.compare(tmp_path / "stopped", tmp_path / "early", verbose=False)
+    assert comparison.results[["step", "finished"]].values.tolist() == [[2, False], [2, True]]
+    assert comparison.table["finished"].sum() == 1
+    (note,) = (note for note in comparison.notes if note.startswith("not finished"))
+    assert note.endswith("stopped (at step 2)")
+
+    sweep = jd.sweep(experiment, tmp_path / "sweep", values={"rate": [0.1, 0.2]}, verbose=False)
+    assert sweep.results[["decay", "finished"]].values.tolist() == [[0.0, True]] * 2
 
 
 def test_a_history_has_every_step_with_the_options_and_the_seed(sweep, monkeypatch):
