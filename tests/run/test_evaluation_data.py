@@ -180,14 +180,15 @@ def test_examples_of_loaders_that_are_equal_by_chance_get_no_warning(tmp_path, v
 @pytest.mark.interop
 @pytest.mark.medium
 @pytest.mark.parametrize("attribute", ["samples", "data"])
-def test_two_views_of_the_same_images_get_a_warning_whatever_their_transforms(attribute):
+def test_two_views_of_the_same_images_get_a_warning_whatever_their_transforms(attribute, tmp_path):
     data = pytest.importorskip("torch.utils.data")
+    (tmp_path / "0.jpg").touch()
     stored = {
-        "samples": [(f"photos/{number}.jpg", 0) for number in range(40)],
+        "samples": [(f"{tmp_path}/{number}.jpg", 0) for number in range(40)],
         "data": np.arange(160).reshape(40, 2, 2),
     }
 
-    class VisionDataset:
+    class Photos:
         def __init__(self, brightness):
             self.brightness = brightness
             setattr(self, attribute, stored[attribute])
@@ -200,8 +201,8 @@ def test_two_views_of_the_same_images_get_a_warning_whatever_their_transforms(at
 
     def start(test_indices):
         experiment = make_experiment(make_examples())
-        training = data.DataLoader(data.Subset(VisionDataset(1), range(30)), 4)
-        test = data.DataLoader(data.Subset(VisionDataset(2), test_indices), 5)
+        training = data.DataLoader(data.Subset(Photos(1), range(30)), 4)
+        test = data.DataLoader(data.Subset(Photos(2), test_indices), 5)
         task = experiment.task._replace(
             stream=jd.data.from_torch(training, workers=2),
             evaluations={"test": jd.tasks.evaluation.accuracy(lambda _, batch: batch["x"], test)},

@@ -1,8 +1,9 @@
 """Finds the examples that PyTorch DataLoaders share, without loading any."""
 
+import contextlib
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from functools import partial
 from typing import Any
 
@@ -44,24 +45,35 @@ def find_stored_examples(loader: Any) -> tuple[list[np.ndarray], np.ndarray] | N
         return None
     if type(dataset) is sys.modules["torch.utils.data"].TensorDataset:
         return arrays(list(dataset.tensors), step=0, name="a TensorDataset"), indices
-    rows = _find_torchvision_rows(dataset)
+    rows = _find_rows(dataset)
     return None if rows is None else ([rows], indices)
 
 
-def _find_torchvision_rows(dataset: Any) -> np.ndarray | None:
-    """Hashes of the paths of a data set like ImageFolder, or the images of one like MNIST."""
-    if not any(cls.__name__ == "VisionDataset" for cls in type(dataset).__mro__):
+def _find_rows(dataset: Any) -> np.ndarray | None:
+    """The largest array with a row for each example among a data set's attributes, or hashes of its paths."""
+    if not isinstance(dataset, Sized) or not len(dataset):
         return None
-    samples = getattr(dataset, "samples", None)
-    if not isinstance(samples, list) or len(samples) != len(dataset):
-        samples = []
-    if samples and all(isinstance(x, tuple) and isinstance(x[0], str) for x in samples):
-        return np.array([hash(os.path.abspath(sample[0])) for sample in samples])
+    array_types = (np.ndarray, sys.modules["torch"].Tensor)
+    candidates = []
+    for value in getattr(dataset, "__dict__", {}).values():
+        if isinstance(value, array_types) and value.ndim > 1 and len(value) == len(dataset):
+            # A tensor may be sparse or on a GPU.
+            with contextlib.suppress(TypeError, RuntimeError):
+                candidates.append(value if isinstance(value, np.ndarray) else value.numpy())
+        elif isinstance(value, list) and len(value) == len(dataset) and _is_file(value[0]):
+            return np.array([hash(os.path.abspath(_select_path(sample))) for sample in value])
+    numeric = [array for array in candidates if array.dtype.kind in "biuf"]
+    return max(numeric, key=np.size, default=None)
 
-    images: Any = getattr(dataset, "data", None)
-    if isinstance(images, np.ndarray | sys.modules["torch"].Tensor) and len(images) == len(dataset):
-        return None if images.dtype == object else np.asarray(images)
-    return None
+
+def _select_path(sample: Any) -> Any:
+    """An ImageFolder has pairs of a path and a class."""
+    return sample[0] if isinstance(sample, tuple) and sample else sample
+
+
+def _is_file(sample: Any) -> bool:
+    path = _select_path(sample)
+    return isinstance(path, str | os.PathLike) and os.path.isfile(path)
 
 
 def _resolve_subsets(loader: Any) -> tuple[Any, np.ndarray]:
