@@ -35,9 +35,20 @@ MEANS = {
     "of sums": lambda errors, mask: errors.sum(1).mean(),
     "by the length": lambda errors, mask: errors.sum() * (1 / len(errors)),
     "divided first": lambda errors, mask: (errors / errors.size).sum(),
-    "masked": lambda errors, mask: (errors.sum(1) * mask).sum() / jnp.maximum(mask.sum(), 1),
-    "normalized weights": lambda errors, mask: (errors.sum(1) * (mask / mask.sum())).sum(),
+    "weighted": lambda errors, mask: (errors.sum(1) * mask).mean(),
+    "of norms": lambda errors, mask: jnp.sqrt(errors.sum(1)).mean(),
+    "normalized": lambda errors, mask: (errors / jnp.sqrt(errors.var(0, keepdims=True) + 1)).mean(),
 }
+NONLINEAR = {
+    "divides by a sum": lambda errors, mask: errors.sum() / jnp.maximum(mask.sum(), 1) + 1,
+    "takes the sqrt": lambda errors, mask: jnp.sqrt(errors.mean()),
+}
+
+
+@pytest.mark.parametrize(("message", "reduce_errors"), NONLINEAR.items(), ids=NONLINEAR)
+def test_a_masked_mean_and_a_root_mean_square_get_a_warning(message, reduce_errors):
+    with pytest.warns(jd.ResultWarning, match=f"{message}.*mask_weights"):
+        check(reduce_errors)
 
 
 @pytest.mark.parametrize("reduce_errors", SUMS.values(), ids=SUMS)

@@ -20,6 +20,8 @@ from jaxdist.result_warnings import warn
 
 # These operations keep a sum a sum.
 LINEAR = ("add", "sub", "neg", "convert_element_type", "reshape", "squeeze", "reduce_sum")
+# The mean of these functions of a mean is not that function of the whole mean.
+NONLINEAR = ("sqrt", "rsqrt", "log", "log1p", "exp", "pow", "integer_pow", "square")
 
 
 class Value(NamedTuple):
@@ -29,11 +31,15 @@ class Value(NamedTuple):
       axes: those that count examples.
       is_sum: whether it adds up examples, and has not been divided by their number.
       is_divided: whether its examples have been divided by their number, so that their sum is a mean.
+      is_total: whether it is a sum or a mean over the examples.
+      nonlinearity: says how it depends on such a total other than linearly; empty if it does not.
     """
 
     axes: ExampleAxes
     is_sum: bool = False
     is_divided: bool = False
+    is_total: bool = False
+    nonlinearity: str = ""
 
 
 def warn_of_summed_examples(
@@ -59,6 +65,12 @@ def warn_of_summed_examples(
             f"{trace.name} returns a sum over its examples in {', '.join(sums[:5])}, but accumulate={parts} "
             f"takes the mean of the microbatches, which is {parts} times smaller; return a mean instead"
         )
+    if loss.nonlinearity:
+        warn(
+            f"{trace.name} {loss.nonlinearity}, but accumulate={parts} does that for each microbatch, which "
+            "changes the loss and its gradient; return a plain mean, with weights from jd.data.mask_weights "
+            "in place of a mask or of class weights, or write accumulate=1"
+        )
     with_rows = [name for name, value in named.items() if value.axes]
     if with_rows:
         warn(
@@ -73,14 +85,32 @@ def _follow(program: Any, arguments: Sequence[Value], rows: int) -> list[Value]:
         name = name_of(equation)
         if name in CALLS:
             return _follow(*bodies(equation, operands)[0], rows)
-        if bodies(equation, operands) or not any(x.axes or x.is_sum for x in operands):
+        if bodies(equation, operands) or not any(
+            x.axes or x.is_total or x.nonlinearity for x in operands
+        ):
             return [Value({}) for _ in equation.outvars]
-        return [_follow_equation(equation, operands, x.aval, rows) for x in equation.outvars]
+        results = [_follow_sums(equation, operands, x.aval, rows) for x in equation.outvars]
+        return [_follow_totals(equation, operands, result) for result in results]
 
     return interpret(program, arguments, apply, lambda *_: Value({}))
 
 
-def _follow_equation(equation: Any, operands: Sequence[Value], result: Any, rows: int) -> Value:
+def _follow_totals(equation: Any, operands: Sequence[Value], result: Value) -> Value:
+    """Adds to a result whether it is a total of the examples, or a nonlinear function of one."""
+    if result.axes:  # Statistics that go back into the examples are those of a normalization.
+        return result
+    name = name_of(equation)
+    is_total = any(operand.is_total for operand in operands)
+    nonlinearity = next((x.nonlinearity for x in operands if x.nonlinearity), "")
+    if name == "div" and operands[1].is_total:
+        nonlinearity = "divides by a sum over its examples, such as that of a mask"
+    elif name in NONLINEAR and is_total:
+        nonlinearity = nonlinearity or f"takes the {name} of a mean or a sum over its examples"
+    is_total = is_total or (name == "reduce_sum" and bool(operands[0].axes))
+    return result._replace(is_total=is_total, nonlinearity=nonlinearity)
+
+
+def _follow_sums(equation: Any, operands: Sequence[Value], result: Any, rows: int) -> Value:
     name = name_of(equation)
     operand_axes = [operand.axes for operand in operands]
     axes = follow_axes(equation, operand_axes, result) if any(operand_axes) else {}
