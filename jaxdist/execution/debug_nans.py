@@ -84,12 +84,10 @@ def _explain(spec: StepSpec, mesh: Mesh, state: State, batch: PyTree, invalid: s
         return NotFinite(f"step {number}: {invalid} is not finite")
 
     replayer = replay.Replayer(spec, mesh, state, batch)
-    for worker in range(spec.workers):
-        replayed = replayer.replay(worker, calls_eagerly=False)
-        if replayed.cause:
-            return NotFinite(
-                f"step {number}: worker {worker}: {replayed.cause}", step=number, worker=worker
-            )
+    worker = replayer.find_diverged_worker()
+    if worker is not None:
+        cause = replayer.replay(worker, calls_eagerly=False).cause
+        return NotFinite(f"step {number}: worker {worker}: {cause}", step=number, worker=worker)
     return NotFinite(
         f"step {number}: {invalid} is not finite, although the loss and the gradient of every worker are, "
         "so it comes from the optimizer, the algorithm or another result of the loss"

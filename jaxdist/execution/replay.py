@@ -3,7 +3,7 @@
 import contextlib
 import io
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -11,8 +11,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 from jax.sharding import Mesh
 
+from jaxdist import patches
 from jaxdist import worker as workers
 from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
@@ -87,19 +89,26 @@ class Replayer:
         self._select = jax.jit(partial(_select_arguments, spec, mesh))
         self._compute_gradient = jax.jit(partial(_compute_gradient, spec))
 
+    def find_diverged_worker(self) -> int | None:
+        """The first worker whose loss or gradient is not finite; None if there is none."""
+        for worker in range(self._spec.workers):
+            check_worker(worker, self._spec.workers)
+            with without_nan_checks(), self._on_devices_of_worker(worker) as arguments:
+                (loss, _), gradient = self._compute_silently(*arguments)
+                if not _is_finite((loss, gradient)):
+                    return worker
+        return None
+
     def replay(self, worker: int, *, calls_eagerly: bool = True) -> Replay:
         """Computes the loss and the gradient of a worker, and the cause of a NaN in them."""
         check_worker(worker, self._spec.workers)
-        with without_nan_checks():
-            weights, inputs, key = self._load_arguments(worker)
-            with jax.set_mesh(self._mesh) if self._is_spread else contextlib.nullcontext():
-                if calls_eagerly:
-                    _call_eagerly(self._spec, weights, inputs, key)
-                with silence_loss(), ignore_warnings():
-                    (loss, aux), gradient = self._compute_gradient(weights, inputs, key)
-                cause = ""
-                if not _is_finite((loss, gradient)):
-                    cause = _find_cause(self._spec, weights, inputs, key)
+        with without_nan_checks(), self._on_devices_of_worker(worker) as (weights, inputs, key):
+            if calls_eagerly:
+                _call_eagerly(self._spec, weights, inputs, key)
+            (loss, aux), gradient = self._compute_silently(weights, inputs, key)
+            cause = ""
+            if not _is_finite((loss, gradient)):
+                cause = _find_cause(self._spec, weights, inputs, key)
 
         model = inputs.layout.join(*weights, inputs.mutable) if inputs.layout else weights.trained
         return Replay(
@@ -114,11 +123,21 @@ class Replayer:
             cause=cause,
         )
 
-    def _load_arguments(self, worker: int) -> tuple[Weights, Inputs, jax.Array]:
+    def _compute_silently(self, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+        with silence_loss(), ignore_warnings():
+            return self._compute_gradient(weights, inputs, key)
+
+    @contextlib.contextmanager
+    def _on_devices_of_worker(self, worker: int) -> Iterator[tuple[Weights, Inputs, jax.Array]]:
+        """Yields the arguments of a worker's loss: on one device, or in the mesh if it has several."""
         with silence_loss():
             trained, inputs, key = self._select(self._state, self._batch, worker)
         arguments = (Weights(trained, partition.frozen_entries(self._state)), inputs, key)
-        return arguments if self._is_spread else jax.tree.map(_move_to_default_device, arguments)
+        if self._is_spread:
+            with jax.set_mesh(self._mesh):
+                yield arguments
+        else:
+            yield jax.tree.map(_move_to_default_device, arguments)
 
 
 def check_worker(worker: Any, count: int) -> None:
@@ -145,11 +164,26 @@ def silence_loss() -> Iterator[None]:
     breakpoint_hook = sys.breakpointhook
     sys.breakpointhook = lambda *arguments, **keywords: None
     try:
-        with contextlib.redirect_stdout(io.StringIO()):
+        with (
+            contextlib.redirect_stdout(io.StringIO()),
+            patches.replaced(Tracer, "__format__", _ignore_format),
+        ):
             yield
             jax.effects_barrier()
+    except (jax.errors.ConcretizationTypeError, jax.errors.TracerArrayConversionError) as error:
+        error.add_note(
+            "A replay also traces the loss, for its gradient and for the earlier steps. print(x), "
+            "print(f'{x:.2f}') and breakpoint() are skipped there. Put code that needs a number, such as "
+            "float(x) or an if, under `if not isinstance(x, jax.core.Tracer):`."
+        )
+        raise
     finally:
         sys.breakpointhook = breakpoint_hook
+
+
+def _ignore_format(original: Callable[..., str]) -> Callable[..., str]:
+    """A traced array rejects a format such as `.2f`, which a print that is being skipped may have."""
+    return lambda tracer, specification: original(tracer, "")
 
 
 def _select_arguments(

@@ -265,7 +265,7 @@ class Trainer:
             return self._run(steps, state, batches, leading=1)
 
     @under_any_mesh
-    def replay(self, state: State, batch: PyTree, *, worker: int = 0) -> Replay:
+    def replay(self, state: State, batch: PyTree, *, worker: int | None = None) -> Replay:
         """Computes one worker's loss and gradient as the next step would, but eagerly, for debugging.
 
         The loss is called with the parameters, the examples and the key that this worker gets in `step(state,
@@ -274,7 +274,7 @@ class Trainer:
         Args:
           state: the state before the step; not donated.
           batch: as for `step`, with the rows of all workers.
-          worker: the index of the worker.
+          worker: the index of the worker. None means the first one with a NaN or an infinity, or else 0.
 
         Returns:
           The loss, the gradient and their arguments. If one of the two is not finite, `cause` names the array
@@ -283,7 +283,10 @@ class Trainer:
         checks.check_state(state)
         with silence_loss():
             self.check(state, batch)
-        return Replayer(self.spec, self.mesh, state, self.put_batch(batch)).replay(worker)
+        replayer = Replayer(self.spec, self.mesh, state, self.put_batch(batch))
+        if worker is None:
+            worker = replayer.find_diverged_worker() or 0
+        return replayer.replay(worker)
 
     @under_any_mesh
     def check(self, state: State, batch: PyTree, *, leading: int = 0) -> None:

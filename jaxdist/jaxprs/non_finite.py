@@ -91,6 +91,8 @@ def _find_origin(equation: Any, operands: Sequence[Tracked], result: Any) -> str
 
     shown = [_describe_operand(operand.array, np.shape(result), index) for operand in operands[:4]]
     origin = f"{name_of(equation)}({', '.join(shown)}) gives {_format_value(result, index)}"
+    if result.dtype == np.float16 and np.isinf(np.asarray(result)[index]):
+        origin += " in float16, which ends at 65504,"
     origin += _describe_source(equation)
     return f"{suspects[0].origin}; then {origin}" if suspects else origin
 
@@ -99,8 +101,9 @@ def _describe_operand(array: Any, result_shape: tuple[int, ...], index: tuple[in
     """The value from which an element of the result is computed, or else the range of all values."""
     if not jnp.issubdtype(_find_dtype(array), jnp.number):
         return "..."
-    if np.shape(array) == result_shape:
-        return _format_value(array, index)
+    sizes = zip(np.shape(array), result_shape, strict=False)
+    if np.ndim(array) == len(result_shape) and all(size in (1, full) for size, full in sizes):
+        return _format_value(np.broadcast_to(np.asarray(array), result_shape), index)
     if np.size(array) == 1:
         return _format_value(np.ravel(np.asarray(array)), (0,))
     return f"values up to {float(np.abs(np.asarray(array)).max(initial=0)):.4g}"

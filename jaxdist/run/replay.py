@@ -3,7 +3,7 @@
 import dataclasses
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.execution.replay import Replay, check_worker, silence_loss, without_nan_checks
 from jaxdist.execution.trainer import Trainer
+from jaxdist.result_warnings import warn
 from jaxdist.run import batch_loading
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trainer_of
@@ -95,6 +96,12 @@ def replay(
         state = _train_until(step - 1, root, experiment, trainer, log)
         replayed = trainer.replay(state, stream.batch(step - 1), worker=worker)
     log(repr(replayed))
+    divergence = DIVERGENCE.match(record.get(run_folder.DIVERGED, ""))
+    if divergence and divergence[0] == f"step {step}: worker {worker}" and not replayed.cause:
+        warn(
+            "the run has diverged at this step, and the replay has not: either the experiment differs from "
+            "the run's, or the optimizer's update has overflowed"
+        )
     return replayed
 
 
@@ -106,8 +113,27 @@ def describe_replay(error: NotFinite, config: config_file.Config, folder: Path) 
     batch = f"; the worker's examples are row {error.worker} of stream.batch({error.step - 1})"
     if experiment.joint is not None:
         return batch
-    arguments = repr(str(folder)) if config.path else f"{str(folder)!r}, experiment=experiment"
+    arguments = repr(str(folder))
+    if not config.path:
+        arguments += f", experiment={_spell_experiment(folder, config.keywords)}"
     return f"{batch}; to find the cause, call jaxdist.replay({arguments}) in Python"
+
+
+def _spell_experiment(folder: Path, keywords: Mapping[str, Any]) -> str:
+    """How a user writes the experiment of a run. `jd.sweep` names a folder after the arguments of its call.
+
+    >>> _spell_experiment(Path("runs/rate=3.0,seed=1"), {"rate": 3.0, "seed": 1})
+    'experiment(rate=3.0, seed=1)'
+    """
+    names = dict.fromkeys(re.findall(r"(?:^|,)(\w+)[\w.]*=", folder.name))
+    if not names or not names.keys() <= keywords.keys():
+        return "experiment"
+    plain_types = bool | int | float | str | None
+    arguments = [
+        f"{name}={keywords[name]!r}" if isinstance(keywords[name], plain_types) else f"{name}=..."
+        for name in names
+    ]
+    return f"experiment({', '.join(arguments)})"
 
 
 def _choose_step_and_worker(
@@ -126,15 +152,19 @@ def _choose_step_and_worker(
 def _read_experiment(
     folder: Path, record: dict[str, Any], experiment: Any, config: str | None, log: Log
 ) -> Experiment:
+    spelling = _spell_experiment(folder, record["keywords"])
     if experiment is None:
         if not (record["config"] or config):
             raise Refused(
                 f"{folder} was written by jd.train, and does not hold the code of its experiment; write "
-                f"jd.replay({str(folder)!r}, experiment=experiment)"
+                f"jd.replay({str(folder)!r}, experiment={spelling})"
             )
         return _read_config(folder, record, config, log)
     if not isinstance(experiment, Experiment):
-        raise Refused(f"experiment is a {type(experiment).__name__}: expected a jd.Experiment")
+        raise Refused(
+            f"experiment is a {type(experiment).__name__}: expected the jd.Experiment of this run; write "
+            f"experiment={spelling}"
+        )
 
     task = experiment.task
     if config_file.read_data_version(folder) == data_versions.FIRST and task.for_stored_run:

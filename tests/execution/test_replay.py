@@ -57,14 +57,14 @@ def test_print_and_breakpoint_see_numbers_and_no_tracers(capsys, monkeypatch):
     monkeypatch.setattr(sys, "breakpointhook", stops.append)
 
     def loss_fn(weight, batch, key):
-        print(batch)
+        print(batch, f"{batch[0]:.1f}")
         breakpoint(batch)
         return log_loss(weight, batch, key)
 
     trainer, state = start(loss_fn)
     trainer.replay(state, ROWS, worker=1)
 
-    assert capsys.readouterr().out == "[3. 4.]\n"
+    assert capsys.readouterr().out == "[3. 4.] 3.0\n"
     assert [batch.tolist() for batch in stops] == [[3, 4]]
 
 
@@ -156,6 +156,15 @@ def test_a_module_with_dropout_statistics_and_frozen_layers_is_replayed(fsdp):
 
     assert isinstance(replayed.params, nnx.Sequential)
     np.testing.assert_allclose(replayed.loss, metrics["workers"]["loss"][1], 1e-5)
+
+
+def test_a_replay_finds_the_diverged_worker_and_explains_a_conversion_to_float():
+    trainer, state = start(log_loss)
+    assert trainer.replay(state, np.float32([[1, 2], [3, np.nan]])).worker == 1
+
+    trainer, state = start(lambda weight, batch, key: (weight * float(batch[0]), {}))
+    with pytest.raises(TypeError, match="A replay also traces the loss"):
+        trainer.replay(state, ROWS)
 
 
 def test_a_worker_that_does_not_exist_is_rejected():

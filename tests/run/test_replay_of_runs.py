@@ -83,3 +83,18 @@ def test_a_print_that_is_added_to_a_config_shows_only_the_failed_step(config, tm
 
     sound = jd.replay(tmp_path / "run", step=3, worker=0, log=lambda message: None)
     np.testing.assert_allclose(sound.gradient, 1 / weight_after(2), 1e-6)
+
+
+@pytest.mark.medium
+def test_a_sweep_names_the_arguments_and_a_replay_of_another_experiment_warns(config, tmp_path):
+    experiment = runpy.run_path(str(config))["experiment"]
+    messages = []
+    jd.sweep(experiment, tmp_path / "sweep", values={"save_every": [100]}, log=messages.append)
+    assert any("experiment=experiment(save_every=100))" in message for message in messages)
+
+    folder = tmp_path / "sweep" / "save_every=100"
+    with pytest.raises(jd.Refused, match=r"write experiment=experiment\(save_every=100\)"):
+        jd.replay(folder, experiment=experiment)
+    config.write_text(CONFIG.replace("-5", "5"))
+    with pytest.warns(jd.ResultWarning, match="the run has diverged .* the replay has not"):
+        jd.replay(folder, experiment=runpy.run_path(str(config))["experiment"]())
