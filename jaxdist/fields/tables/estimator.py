@@ -78,10 +78,12 @@ def compute_score(model: Model, rows: Any, labels: Any, weights: Any) -> float:
 
 def warn_of_raw_values(inputs: np.ndarray | jax.Array) -> None:
     """Warns of an array that cannot be the result of the model's encoding, such as `frame.to_numpy()`."""
-    if isinstance(inputs, np.ndarray) and inputs.size and np.abs(inputs).max() > FARTHEST:
+    if not isinstance(inputs, np.ndarray) or not inputs.size:
+        return
+    if inputs.dtype != np.float32 or np.abs(inputs).max() > FARTHEST:
         warn(
-            "predict takes an array for rows that are scaled and encoded already, and returns no labels for "
-            f"it, but this one holds {np.abs(inputs).max():g}; pass the data frame, with its column names"
+            "predict takes an array for rows that are scaled and encoded already, but this one seems to hold "
+            "raw values, for which its result is wrong; pass the data frame, with its column names"
         )
 
 

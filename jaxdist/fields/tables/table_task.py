@@ -135,6 +135,7 @@ def table(
       >>> task.stream.workers, task.metadata["workers"]
       (2, ['north', 'south'])
     """
+    label = str(label)  # The columns of a data frame may have numbers as names.
     sites = check_count("sites", sites)
     _check_workers(by, workers, heads=personal and not files_of_process and sites == 1)
     if sites > 1 and (

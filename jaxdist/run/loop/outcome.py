@@ -74,7 +74,8 @@ class Outcome(NamedTuple):
     def model(self) -> Any:
         """The trained model, of the type that `Task.init` returns; read from the run's folder in any process.
 
-        Warns if the run was stopped before its end.
+        For an object with `predict`, write `jd.load_model(outcome.folder)`. Warns if the run was stopped
+        before its end.
         """
         return self._loaded(self.module and self.module.model)
 

@@ -123,8 +123,9 @@ def test_a_row_without_values_keeps_its_place_and_gets_a_warning(model):
 
 @pytest.mark.medium
 def test_arrays_of_raw_values_are_not_taken_for_rows_in_silence(model):
-    with pytest.warns(jd.ResultWarning, match="pass the data frame"):
-        model.predict(AGES[:, None])
+    for raw_values in (np.float32(AGES), AGES / 100):
+        with pytest.warns(jd.ResultWarning, match="pass the data frame"):
+            model.predict(raw_values[:, None])
     with pytest.raises(jd.Refused, match=r"float64\[200, 2\]: expected float32\[any, 1\]; pass"):
         model.predict(make_frame().to_numpy())
     with pytest.raises(jd.Refused, match="columns have no names"):
