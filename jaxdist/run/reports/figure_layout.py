@@ -90,6 +90,7 @@ class Line(NamedTuple):
     x: np.ndarray
     mean: np.ndarray
     deviation: np.ndarray
+    has_diverged: bool = False
 
 
 class Plot(NamedTuple):
@@ -248,9 +249,9 @@ def _list_curves(settings: Sequence[_Setting], metric: str, cost: str) -> list[L
     for setting in settings:
         averaged = curve(setting.group, metric)
         if averaged and cost in averaged.costs:
-            lines.append(
-                Line(setting.entry, averaged.costs[cost], averaged.mean, averaged.deviation)
-            )
+            has_diverged = any(DIVERGED in run.record for run in setting.group.runs)
+            x = averaged.costs[cost]
+            lines.append(Line(setting.entry, x, averaged.mean, averaged.deviation, has_diverged))
     return lines
 
 

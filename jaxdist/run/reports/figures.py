@@ -224,8 +224,13 @@ def _scale_y(drawn: Sequence[tuple[Any, Plot]], layout: Layout) -> None:
     """Sets the scale and the limits of the vertical axis that the plots of a metric share."""
     axes, first = drawn[0]
     settings = layout.design.y_settings
-    values = np.concatenate([[], *(line.mean for _, plot in drawn for line in plot.lines)])
-    values = values[np.isfinite(values)]
+    lines = [line for _, plot in drawn for line in plot.lines]
+    values = _list_finite_values(lines)
+    sound_values = _list_finite_values([line for line in lines if not line.has_diverged])
+    # A curve that explodes would flatten the others, so it may leave the plot.
+    is_exploding = len(sound_values) > 0 and values.max() > LOG_RATIO * abs(sound_values).max()
+    if is_exploding:
+        values = sound_values
     scale = settings.get_scale(first.metric)
     is_loss = first.metric in ("loss", DISTANCE) and len(values) > 0
     if not scale and is_loss and 0 < LOG_RATIO * values.min() < values.max():
@@ -240,11 +245,19 @@ def _scale_y(drawn: Sequence[tuple[Any, Plot]], layout: Layout) -> None:
             axes.set_ylim(positive.min() / margin, positive.max() * margin)
         else:
             axes.set_ylim(0.1, 1)
+    elif is_exploding:
+        margin = 0.1 * (np.ptp(values) or 1)
+        axes.set_ylim(values.min() - margin, values.max() + margin)
     if scale:
         axes.set_yscale(scale)
     _set_limits(axes.set_ylim, axes.get_ylim(), settings.get_limits(first.metric))
     if scale == "log":
         _mark_few_decades(axes.yaxis, axes.get_ylim())
+
+
+def _list_finite_values(lines: Sequence[Line]) -> np.ndarray:
+    values = np.concatenate([[], *(line.mean for line in lines)])
+    return values[np.isfinite(values)]
 
 
 def _scale_x(drawn: Sequence[tuple[Any, Plot]], layout: Layout, letters: int) -> None:

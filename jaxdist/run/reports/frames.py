@@ -146,7 +146,11 @@ def _label(names: Sequence[str], options: Sequence[Options]) -> "DataFrame":
     keys = sorted(dict.fromkeys(itertools.chain(*options)), key=lambda key: key == SEED)
     columns: dict[str, Sequence[Any]] = {"run": names}
     for key in keys:
-        columns[_add_prefix("option", key, RESERVED)] = [of_run.get(key) for of_run in options]
+        values = [of_run.get(key) for of_run in options]
+        if key != SEED and any(value is not None for value in values):
+            # pandas would take None for a missing value, and leave its runs out of every group.
+            values = ["None" if x.get(key, "") is None else x.get(key) for x in options]
+        columns[_add_prefix("option", key, RESERVED)] = values
     return _import_pandas().DataFrame(columns)
 
 

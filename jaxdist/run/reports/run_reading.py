@@ -60,13 +60,20 @@ def _has_metrics(folder: Path) -> bool:
 
 
 def expand_folders(folders: Iterable[Path]) -> list[Path]:
-    """Replaces the folder of a sweep by those of its runs. A run is listed once."""
+    """Replaces a folder of runs, or of runs and sweeps, by those of all its runs. A run is listed once."""
     expanded = []
     for folder in folders:
-        children = [] if paths.exists(folder / RECORD) else sorted(paths.children(folder))
-        runs = [child for child in children if paths.exists(child / RECORD)]
-        expanded += runs or [folder]
+        expanded += _find_runs(folder, depth=2) or [folder]
     return distinct(expanded)
+
+
+def _find_runs(folder: Path, *, depth: int) -> list[Path]:
+    if paths.exists(folder / RECORD):
+        return [folder]
+    if not depth:
+        return []
+    children = sorted(paths.children(folder))
+    return [run for child in children for run in _find_runs(child, depth=depth - 1)]
 
 
 def read_runs(

@@ -252,3 +252,15 @@ def test_a_name_is_a_formula_only_on_request(sweep, tmp_path):
     assert r"$\eta_0$ in \%" in (tmp_path / "table.tex").read_text()
     with pytest.raises(jd.Refused, match="cannot read the formula"):
         jd.compare(sweep, name={"ring": r"$\nosuch$"}, math=True)
+
+
+def test_a_curve_that_explodes_does_not_set_the_limits(tmp_path):
+    save(tmp_path / "rate=0.1", run(0.1))
+    diverged = run(0.2, steps=12)
+    diverged.record["diverged"] = "step 13"
+    for line in diverged.lines:
+        line["loss"] = 10.0 ** line["step"]
+    save(tmp_path / "rate=0.2", diverged)
+    for scale in (None, "linear"):
+        (axes,) = jd.compare(tmp_path, metric="loss", yscale=scale).figure.axes
+        assert 1 < axes.get_ylim()[1] < 2

@@ -65,6 +65,15 @@ def test_frames_tell_a_stopped_run_from_one_that_ended_early_and_have_defaults(t
     assert sweep.results[["decay", "finished"]].values.tolist() == [[0.0, True]] * 2
 
 
+def test_a_folder_of_runs_and_sweeps_gives_all_and_none_is_a_group(sweep):
+    save(sweep.parent / "clipped", run(clip=0.5))
+    save(sweep.parent / "baseline", run(clip=None))
+    (sweep.parent / "notes.txt").touch()
+    results = jd.load_results(sweep.parent)
+    assert len(results) == 8
+    assert results.groupby("clip").size().to_dict() == {0.5: 1, "None": 1}
+
+
 def test_a_history_has_every_step_with_the_options_and_the_seed(sweep, monkeypatch):
     monkeypatch.setattr(sample, "MOST", 8)
     monkeypatch.setattr(frames, "BLOCK_RECORDS", 7)
