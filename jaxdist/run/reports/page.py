@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist.lifecycle.goodput import TRAINING, duration, label
+from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves
 from jaxdist.run.reports.comparison import Run, direction, final_values, list_evaluated
@@ -195,7 +196,15 @@ def _figure(
     """Draws a metric against a cost as an HTML figure, from curves keyed by the number of their group."""
     texts = names.texts
     lines = [
-        svg_curves.Line(i, groups[i].name, texts[i], made.costs[cost], made.mean, made.deviation)
+        svg_curves.Line(
+            i,
+            groups[i].name,
+            texts[i],
+            made.costs[cost],
+            made.mean,
+            made.deviation,
+            has_diverged=any(DIVERGED in run.record for run in groups[i].runs),
+        )
         for i, made in curves.items()
         if cost in made.costs
     ]

@@ -19,6 +19,7 @@ NAMES_WIDTH = 16 * LETTER  # The most pixels of a name next to its line.
 MARGIN = 20  # The pixels to the right of a plot, for half of the last tick's text.
 GAP = 13  # The pixels between two names.
 COLORS = 8  # The colors of the style sheet. Further lines are dashed.
+EXPLOSION_RATIO = 10  # A diverged line that exceeds all others by this factor leaves the plot.
 
 
 class Line(NamedTuple):
@@ -31,6 +32,7 @@ class Line(NamedTuple):
       x: the cost at each point.
       y: the metric at each point.
       deviation: half of the height of the band at each point.
+      has_diverged: whether a run of the group has diverged.
     """
 
     number: int
@@ -39,6 +41,7 @@ class Line(NamedTuple):
     x: np.ndarray
     y: np.ndarray
     deviation: np.ndarray
+    has_diverged: bool = False
 
 
 class Axis(NamedTuple):
@@ -71,8 +74,9 @@ def draw(lines: Sequence[Line], *, title: str, log_y: bool) -> str:
     parts = [f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{html.escape(title)}">']
     if lines:
         xs = np.concatenate([line.x for line in lines])
-        ys = np.concatenate([line.y for line in lines])
-        edges = [ys, *(line.y + sign * line.deviation for line in lines for sign in (-1, 1))]
+        fitted = _drop_exploding(lines)
+        ys = np.concatenate([line.y for line in fitted])
+        edges = [ys, *(line.y + sign * line.deviation for line in fitted for sign in (-1, 1))]
         heights = ys if log_y else np.concatenate(edges)
         y_axis = axis(heights, BOTTOM, TOP, log=log_y)
         left = 6 + max([5 * LETTER, *(measure_text(text) for _, text in y_axis.ticks)])
@@ -83,6 +87,14 @@ def draw(lines: Sequence[Line], *, title: str, log_y: bool) -> str:
         parts += _grid(x_axis, y_axis, left, right)
         parts += _drawn(lines, x_axis, y_axis, right if has_names else None)
     return "".join([*parts, '<circle class="mark" r="4" visibility="hidden"/></svg>'])
+
+
+def _drop_exploding(lines: Sequence[Line]) -> Sequence[Line]:
+    """The lines that the y-axis covers. One that explodes would flatten the others."""
+    peaks = [abs(line.y).max() for line in lines if not line.has_diverged]
+    if not peaks:
+        return lines
+    return [line for line in lines if abs(line.y).max() <= EXPLOSION_RATIO * max(peaks)]
 
 
 def has_room_for_names(lines: Sequence[Line]) -> bool:

@@ -358,3 +358,16 @@ def test_a_browser_cuts_no_label(tmp_path):
         command.append("--no-sandbox")
     done = subprocess.run([*command, file.as_uri()], capture_output=True, text=True, check=True)
     assert re.findall("<title>(cut: .*?)</title>", done.stdout) == ["cut: []"]
+
+
+def test_a_curve_that_explodes_does_not_flatten_the_others():
+    def list_loss_ticks(compared):
+        loss_plot = page.texts(compared)["report.html"].split("</svg>")[0]
+        return re.findall(r'<text class="y"[^>]*>([^<]*)', loss_plot)
+
+    diverged = run(0.2, steps=12)
+    diverged.record["diverged"] = "step 13"
+    for line in diverged.lines:
+        line["loss"] = 10.0 ** line["step"]
+    assert list_loss_ticks({"a": run(), "b": diverged}) == ["0.03", "0.1", "0.3", "1"]
+    assert list_loss_ticks({"b": diverged})[-1] == "100G"
