@@ -225,6 +225,16 @@ def _scale_y(drawn: Sequence[tuple[Any, Plot]], layout: Layout) -> None:
     axes, first = drawn[0]
     settings = layout.design.y_settings
     lines = [line for _, plot in drawn for line in plot.lines]
+    x_settings = layout.design.x_settings
+    visible_lines = [
+        _crop_line(line, x_settings.get_limits(plot.x_axis.name))
+        for _, plot in drawn
+        for line in plot.lines
+    ]
+    is_cropped = 0 < len(_list_finite_values(visible_lines)) < len(_list_finite_values(lines))
+    if is_cropped:
+        lines = visible_lines
+
     values = _list_finite_values(lines)
     sound_values = _list_finite_values([line for line in lines if not line.has_diverged])
     # A curve that explodes would flatten the others, so it may leave the plot.
@@ -248,11 +258,36 @@ def _scale_y(drawn: Sequence[tuple[Any, Plot]], layout: Layout) -> None:
     elif is_exploding:
         margin = 0.1 * (np.ptp(values) or 1)
         axes.set_ylim(values.min() - margin, values.max() + margin)
+    elif is_cropped:
+        axes.set_ylim(_enclose_bands(lines))
     if scale:
         axes.set_yscale(scale)
     _set_limits(axes.set_ylim, axes.get_ylim(), settings.get_limits(first.metric))
     if scale == "log":
         _mark_few_decades(axes.yaxis, axes.get_ylim())
+
+
+def _crop_line(line: Line, limits: Limits) -> Line:
+    """The points between two limits of x, and the ends of the segments that cross a limit."""
+    low = -math.inf if limits[0] is None else limits[0]
+    high = math.inf if limits[1] is None else limits[1]
+    is_kept = (low <= line.x) & (line.x <= high)
+    is_segment_visible = (low < line.x[1:]) & (line.x[:-1] < high)
+    is_kept[1:] |= is_segment_visible
+    is_kept[:-1] |= is_segment_visible
+    return line._replace(
+        x=line.x[is_kept], mean=line.mean[is_kept], deviation=line.deviation[is_kept]
+    )
+
+
+def _enclose_bands(lines: Sequence[Line]) -> tuple[float, float]:
+    """Limits of y that show some lines with their standard deviations."""
+    edges = np.concatenate(
+        [line.mean + sign * line.deviation for line in lines for sign in (-1, 1)]
+    )
+    heights = np.append(_list_finite_values(lines), edges[np.isfinite(edges)])
+    margin = 0.05 * (np.ptp(heights) or 1)
+    return heights.min() - margin, heights.max() + margin
 
 
 def _list_finite_values(lines: Sequence[Line]) -> np.ndarray:

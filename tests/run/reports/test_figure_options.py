@@ -264,3 +264,12 @@ def test_a_curve_that_explodes_does_not_set_the_limits(tmp_path):
     for scale in (None, "linear"):
         (axes,) = jd.compare(tmp_path, metric="loss", yscale=scale).figure.axes
         assert 1 < axes.get_ylim()[1] < 2
+
+
+@pytest.mark.parametrize("scale", [None, "log"])
+def test_the_y_axis_fits_what_lies_within_the_limits_of_x(tmp_path, scale):
+    save(tmp_path / "run", run())
+    (axes,) = jd.compare(tmp_path, metric="loss", xlim=(20, None), yscale=scale).figure.axes
+    low, high = axes.get_ylim()
+    assert 0.02 < low < 1 / 40
+    assert 1 / 20 < high < 0.06
