@@ -39,10 +39,27 @@ PLOT = "run.png"  # in the run's folder
 
 @dataclass(frozen=True)
 class Shapes:
-    """A split model with the shapes of its arrays, and the manifest of the checkpoint that has its values."""
+    """A split model with the shapes of its arrays, and what identifies the run that has its values."""
 
     model: Any = field(repr=False, compare=False)
     manifest: bytes = field(default=b"", repr=False, compare=False)
+    first_metrics: str = field(default="", repr=False, compare=False)
+
+    def check_not_overwritten(self, folder: Path, step: int, wanted: str) -> None:
+        """Rejects a folder in which another run has replaced the one that has saved this step."""
+        stored_manifest = _read_manifest(folder, step)
+        if stored_manifest:
+            own = self.manifest
+            stored = stored_manifest
+        else:
+            # A resumed run removes old checkpoints too, but keeps its metrics.
+            own = self.first_metrics
+            stored = _read_first_metrics(folder)
+        if own and stored and own != stored:
+            raise Refused(
+                f"the run of this outcome was overwritten in {folder}: read its {wanted} before that, "
+                "or call jd.train without a folder, which keeps every run"
+            )
 
     @property
     def is_module(self) -> bool:
@@ -96,12 +113,8 @@ class Outcome(NamedTuple):
         """Returns the folder, unless another run has replaced this one there."""
         if self.folder is None:
             raise Refused(f"the run has no folder from which its {wanted} could be read")
-        own_manifest = self.module and self.module.manifest
-        if own_manifest and _read_manifest(self.folder, self.step) not in (b"", own_manifest):
-            raise Refused(
-                f"the run of this outcome was overwritten in {self.folder}: read its {wanted} before that, "
-                "or call jd.train without a folder, which keeps every run"
-            )
+        if self.module:
+            self.module.check_not_overwritten(self.folder, self.step, wanted)
         return self.folder
 
     def _loaded(self, like: Any) -> Any:
@@ -182,6 +195,7 @@ def finish_run(
     module = Shapes(
         jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)),
         _read_manifest(folder, step),
+        _read_first_metrics(folder),
     )
     return Outcome(step, finished, last, folder, module)
 
@@ -210,6 +224,12 @@ def _read_manifest(folder: Path, step: int) -> bytes:
         return paths.read(folder / saved_state.CHECKPOINTS / str(step) / manifest.MANIFEST)
     except FileNotFoundError:
         return b""
+
+
+def _read_first_metrics(folder: Path) -> str:
+    """The loss and the time of the first step, which tell runs apart; empty if there is none."""
+    record = next(iter(stream_metrics(folder)), None)
+    return f"{record.get('loss')} {record.get('seconds')}" if record else ""
 
 
 def _warn_of_steps_without_effect(run: PreparedRun, state: Any, step: int) -> None:

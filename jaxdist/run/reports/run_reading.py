@@ -1,7 +1,7 @@
 """Finds the folders of the runs that a user has named, and reads them for a report."""
 
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,14 @@ def list_paths(sources: Iterable[Any]) -> list[Path]:
     """Converts paths, URLs, results of `jd.train` and `jd.sweep`, and lists of these to paths."""
     found = []
     for source in sources:
-        if hasattr(source, "fs"):  # A path in object storage.
+        if isinstance(source, Mapping) and not all(map(paths.exists, list_paths(source))):
+            raise Refused(
+                "the runs are a dict, whose keys are no folders: pass a list of runs, and label them "
+                'with jd.compare(..., name={"FOLDER": "LABEL"})'
+            )
+        if hasattr(source, "columns"):
+            found += _list_folders_of_frame(source)
+        elif hasattr(source, "fs"):  # A path in object storage.
             found.append(source)
         elif isinstance(source, str | os.PathLike):
             found.append(paths.folder(os.fspath(source)))
@@ -44,9 +51,19 @@ def list_paths(sources: Iterable[Any]) -> list[Path]:
     return found
 
 
+def _list_folders_of_frame(frame: Any) -> list[Path]:
+    if "folder" not in frame.columns:
+        raise Refused(
+            "the data frame has no column folder: expected rows of sweep.results or of jd.load_results"
+        )
+    return list_paths(frame["folder"])
+
+
 def _list_folders_of_result(result: Any) -> list[Path]:
     if not hasattr(result, "runs"):
-        return [result.folder]
+        if getattr(result, "module", None):
+            result.module.check_not_overwritten(result.folder, result.step, "metrics")
+        return list_paths([result.folder])
     # The folder of a sweep may also hold runs of other calls, and a stopped sweep has not begun all runs.
     folders = [result.folder / name for name in result.runs]
     begun = [folder for folder in folders if _has_metrics(folder)]

@@ -196,3 +196,20 @@ def test_a_warning_that_is_an_error_comes_before_the_removal():
             resume="overwrite",
         )
     assert read_files(RUN) == before
+
+
+def test_an_earlier_outcome_does_not_return_the_metrics_of_a_new_run_of_another_length():
+    earlier = jd.train(make_experiment(steps=8), RUN)
+    later = jd.train(make_other(), RUN, resume="overwrite")
+    with pytest.raises(jd.Refused, match="this outcome was overwritten"):
+        _ = earlier.history
+    with pytest.raises(jd.Refused, match="this outcome was overwritten"):
+        jd.compare(earlier, later)
+
+
+def test_an_outcome_keeps_its_history_when_a_resumed_run_removes_its_checkpoint():
+    keep = jd.checkpoint.Keep(newest=1)
+    earlier = jd.train(make_experiment(steps=4, keep=keep), RUN)
+    jd.train(make_experiment(steps=8, keep=keep), RUN)
+    assert not (RUN / "checkpoints" / "4").exists()
+    assert earlier.history["step"].tolist() == [1, 2, 3, 4]

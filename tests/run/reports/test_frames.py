@@ -280,3 +280,16 @@ def test_an_interrupted_config_gives_no_comparison(sweep, tmp_path, monkeypatch)
 def test_a_config_is_trained_before_it_is_compared(sweep, tmp_path):
     comparison = jd.compare([sweep, runs.small(tmp_path)], verbose=False)
     assert comparison.results["folder"].tolist()[-1] == "runs/small"
+
+
+def test_rows_of_results_name_their_runs(sweep):
+    results = jd.load_results(sweep)
+    assert jd.compare(results.query("rate > 0.1")).results["rate"].tolist() == [0.2] * 3
+    assert len(jd.compare(results.iloc[0]).results) == 1
+    with pytest.raises(jd.Refused, match="has no column folder"):
+        jd.compare(jd.compare(sweep).table)
+
+
+def test_a_dict_of_labels_is_rejected_with_the_way_to_label_runs(sweep):
+    with pytest.raises(jd.Refused, match="the runs are a dict.*name="):
+        jd.compare({"Ours": sweep})
