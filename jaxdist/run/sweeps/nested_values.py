@@ -46,7 +46,7 @@ def nest_values(function: Callable[..., Any], values: Mapping[str, Any]) -> dict
 
 
 def list_defaults(function: Callable[..., Any], *, without: Collection[str]) -> dict[str, Any]:
-    """The defaults that a table can show: numbers, texts and None, also as fields of a dataclass or a dict.
+    """The defaults that a table can show: plain values and tuples of them, also in a dataclass or a dict.
 
     >>> def experiment(*, rate=0.1, sgd={"momentum": 0.9}, data=[1, 2], seed=0): ...
     >>> list_defaults(experiment, without=["rate"])
@@ -63,11 +63,17 @@ def list_defaults(function: Callable[..., Any], *, without: Collection[str]) -> 
 def _flatten_plain_values(values: Mapping[str, Any], prefix: str) -> dict[str, Any]:
     plain = {}
     for name, value in values.items():
-        if isinstance(value, bool | int | float | str | None):
+        if _is_plain(value):
             plain[f"{prefix}{name}"] = value
         elif len(_read_fields(value)) <= MOST_FIELDS:
             plain |= _flatten_plain_values(_read_fields(value), f"{prefix}{name}.")
     return plain
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) is tuple:
+        return len(value) <= MOST_FIELDS and all(map(_is_plain, value))
+    return isinstance(value, bool | int | float | str | None)
 
 
 def _replace_field(owner: Any, fields: Sequence[str], value: Any, name: str) -> Any:
