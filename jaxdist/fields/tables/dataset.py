@@ -156,6 +156,7 @@ def load(
     predicted = labels.label(name, common.units.get(name, ""), [site["label"] for site in sites])
     columns, notes = _fitted(sites, common, options)
     notes += _note_identifiers(columns, inputs, options)
+    notes += _note_numeric_categories(source, columns, options)
     if without := int(cells.missing().sum()):
         notes.append(f"rows without {name} are left out: {without:,}")
     targets = labels.targets(cells, predicted)
@@ -194,6 +195,25 @@ def _note_identifiers(columns: Columns, inputs: Mapping[str, Cells], options: Op
     return [
         f"the inputs include what looks like an identifier, {list_names(names, 3)}, from which the model "
         f"learns nothing about new rows; write drop={[*options.drop, *names]}"
+    ]
+
+
+def _note_numeric_categories(source: Any, columns: Columns, options: Options) -> list[str]:
+    """A note of the inputs that are read as numbers, although pandas has them as unordered categories."""
+    frames = source if isinstance(source, list | tuple) else [source]
+    categorical = {
+        str(name)
+        for frame in frames
+        if hasattr(frame, "select_dtypes")
+        for name, dtype in frame.select_dtypes("category").dtypes.items()
+        if not dtype.ordered and len(dtype.categories) > 2
+    }
+    names = [x.name for x in columns.described if x.kind == "number" and x.name in categorical]
+    if not names:
+        return []
+    return [
+        f"the data frame has categories in {list_names(names, 3)}, which are read as numbers; write "
+        f"categories={[*options.categories, *names]} to give each category its own input"
     ]
 
 

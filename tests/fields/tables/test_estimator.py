@@ -178,3 +178,12 @@ def test_measurements_and_declared_categories_are_no_identifiers():
         paid=np.arange(200) * 7919, ward_id=np.arange(200) % 5, store_id=np.arange(200) // 9
     )
     jd.tasks.table(frame[:198], label="ill", categories=["store_id"], test=frame[198:])
+
+
+def test_categories_of_pandas_that_are_read_as_numbers_get_a_warning():
+    frame = pd.DataFrame({"store": np.arange(60) % 3, "y": np.arange(60) % 2})
+    jd.tasks.table(frame, label="y")
+    frame = frame.astype("category")
+    with pytest.warns(jd.ResultWarning, match=r"write categories=\['store'\]"):
+        jd.tasks.table(frame, label="y")
+    assert jd.tasks.table(frame, label="y", categories=["store"]).example.shape[-1] == 3
