@@ -213,3 +213,64 @@ def test_two_views_of_the_same_images_get_a_warning_whatever_their_transforms(at
     start(range(30, 40))
     with pytest.warns(jd.ResultWarning, match="at least 10 examples of the evaluation"):
         start(range(20, 40))
+
+
+def start_on_datasets(training_set, test_set):
+    data = pytest.importorskip("torch.utils.data")
+    experiment = make_experiment(make_examples())
+    test = data.DataLoader(test_set, 5)
+    task = experiment.task._replace(
+        stream=jd.data.from_torch(data.DataLoader(training_set, 4), workers=2),
+        evaluations={"test": jd.tasks.evaluation.accuracy(lambda _, batch: batch["x"], test)},
+    )
+    checked = check_start(task, trainer_of(experiment), seed=0)
+    check_evaluation_data(task, checked, is_private=False)
+
+
+@pytest.mark.interop
+@pytest.mark.medium
+def test_a_transform_of_a_hugging_face_data_set_does_not_hide_an_overlap():
+    datasets = pytest.importorskip("datasets")
+    rows = [
+        {"x": [i, 0.5], "image": {"bytes": b"a", "path": None}, "label": i % 2} for i in range(40)
+    ]
+    table = datasets.Dataset.from_list(rows).shuffle(seed=0)
+
+    def select(indices, brightness):
+        return table.select(indices).with_transform(
+            lambda batch: {"x": brightness * np.float32(batch["x"]), "label": batch["label"]}
+        )
+
+    training_set = select(range(30), 2)
+    start_on_datasets(training_set, select(range(30, 40), 1))
+    with pytest.warns(jd.ResultWarning, match="at least 10 examples of the evaluation"):
+        start_on_datasets(training_set, select(range(20, 40), 1))
+    assert training_set[0]["x"][1] == 1
+
+
+@pytest.mark.interop
+@pytest.mark.medium
+def test_file_names_in_a_data_frame_are_compared_with_their_folder(tmp_path):
+    pandas = pytest.importorskip("pandas")
+
+    class Photos:
+        def __init__(self, folder, numbers):
+            self.folder = tmp_path / folder
+            self.frame = pandas.DataFrame(
+                {"label": 0, "file": [f"{n}.jpg" for n in numbers]}, numbers
+            )
+            self.folder.mkdir(exist_ok=True)
+            for name in self.frame["file"]:
+                (self.folder / name).touch()
+
+        def __len__(self):
+            return len(self.frame)
+
+        def __getitem__(self, index):
+            return {"x": np.float32([index, len(self)]), "label": np.int32(index % 2)}
+
+    training_set = Photos("train", range(30))
+    start_on_datasets(training_set, Photos("train", range(30, 40)))
+    start_on_datasets(training_set, Photos("test", range(20)))
+    with pytest.warns(jd.ResultWarning, match="at least 10 examples of the evaluation"):
+        start_on_datasets(training_set, Photos("train", range(20, 40)))

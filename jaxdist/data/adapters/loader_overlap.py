@@ -3,12 +3,14 @@
 import contextlib
 import os
 import sys
-from collections.abc import Sequence, Sized
+from collections.abc import Collection, Sequence, Sized
 from functools import partial
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
 
+from jaxdist.data.adapters.arrow_rows import hash_stored_rows, is_arrow_dataset
 from jaxdist.data.adapters.loader_processes import is_data_loader
 from jaxdist.data.adapters.source_stream import arrays
 
@@ -33,10 +35,21 @@ def count_shared_examples(training_loaders: Sequence[Any], test_loader: Any) -> 
     return int(is_trained.sum())
 
 
-def find_stored_examples(loader: Any) -> tuple[list[np.ndarray], np.ndarray] | None:
+def has_arrow_transform(loader: Any) -> bool:
+    """Whether a loader reads a Hugging Face data set through `with_transform` or `set_transform`."""
+    if not is_data_loader(loader):
+        return False
+    dataset, _ = _resolve_subsets(loader)
+    return is_arrow_dataset(dataset) and dataset.format["type"] == "custom"
+
+
+def find_stored_examples(
+    loader: Any, *, reads_arrow: bool
+) -> tuple[list[np.ndarray], np.ndarray] | None:
     """Arrays with a row for each example of a loader's data set, and the rows that the loader draws.
 
     They tell examples apart before any random augmentation. The result is None if the data set has none.
+    With `reads_arrow`, a Hugging Face data set gives hashes of its rows.
     """
     if not is_data_loader(loader):
         return None
@@ -45,6 +58,9 @@ def find_stored_examples(loader: Any) -> tuple[list[np.ndarray], np.ndarray] | N
         return None
     if type(dataset) is sys.modules["torch.utils.data"].TensorDataset:
         return arrays(list(dataset.tensors), step=0, name="a TensorDataset"), indices
+    if reads_arrow and is_arrow_dataset(dataset):
+        hashes = hash_stored_rows(dataset, indices)
+        return [hashes], np.arange(len(hashes))
     rows = _find_rows(dataset)
     return None if rows is None else ([rows], indices)
 
@@ -53,15 +69,21 @@ def _find_rows(dataset: Any) -> np.ndarray | None:
     """The largest array with a row for each example among a data set's attributes, or hashes of its paths."""
     if not isinstance(dataset, Sized) or not len(dataset):
         return None
+    attributes = [*getattr(dataset, "__dict__", {}).values()]
+    folders = {os.path.abspath(x) for x in attributes if _is_path(x) and os.path.isdir(x)}
+    for column in _list_columns(attributes, len(dataset)):
+        folder = _find_folder(_select_path(column[0]), folders)
+        if folder is not None:
+            files = (os.path.join(folder, str(_select_path(sample))) for sample in column)
+            return np.array([hash(os.path.abspath(file)) for file in files])
+
     array_types = (np.ndarray, sys.modules["torch"].Tensor)
     candidates = []
-    for value in getattr(dataset, "__dict__", {}).values():
+    for value in attributes:
         if isinstance(value, array_types) and value.ndim > 1 and len(value) == len(dataset):
             # A tensor may be sparse or on a GPU.
             with contextlib.suppress(TypeError, RuntimeError):
                 candidates.append(value if isinstance(value, np.ndarray) else value.numpy())
-        elif isinstance(value, list) and len(value) == len(dataset) and _is_file(value[0]):
-            return np.array([hash(os.path.abspath(_select_path(sample))) for sample in value])
     numeric = [array for array in candidates if array.dtype.kind in "biuf"]
     return max(numeric, key=np.size, default=None)
 
@@ -71,9 +93,32 @@ def _select_path(sample: Any) -> Any:
     return sample[0] if isinstance(sample, tuple) and sample else sample
 
 
-def _is_file(sample: Any) -> bool:
-    path = _select_path(sample)
-    return isinstance(path, str | os.PathLike) and os.path.isfile(path)
+def _list_columns(attributes: Sequence[Any], length: int) -> list[Any]:
+    """The lists, vectors and columns of data frames that have an entry for each example."""
+    pandas = sys.modules.get("pandas")
+    columns = []
+    for value in attributes:
+        if isinstance(value, list) or (isinstance(value, np.ndarray) and value.ndim == 1):
+            columns.append(value)
+        elif pandas and isinstance(value, pandas.DataFrame | pandas.Series):
+            columns += [column.array for _, column in pandas.DataFrame(value).items()]
+        elif pandas and isinstance(value, pandas.api.extensions.ExtensionArray):
+            columns.append(value)
+    return [column for column in columns if len(column) == length]
+
+
+def _find_folder(name: Any, folders: Collection[str]) -> str | None:
+    """The folder to which the name of a file is relative; None if there is none, or several."""
+    if not _is_path(name):
+        return None
+    if os.path.isfile(name):
+        return os.curdir
+    matches = [folder for folder in folders if os.path.isfile(os.path.join(folder, name))]
+    return matches[0] if len(matches) == 1 else None
+
+
+def _is_path(value: object) -> bool:
+    return isinstance(value, str | PurePath)
 
 
 def _resolve_subsets(loader: Any) -> tuple[Any, np.ndarray]:

@@ -220,10 +220,13 @@ def _compare_loaders(name: str, evaluation: Evaluation, stream: object) -> bool:
 
 def _compare_stored_examples(name: str, training_loaders: Sequence[Any], test_loader: Any) -> bool:
     """Compares loaders whose data sets show their examples without loading them."""
-    test = loader_overlap.find_stored_examples(test_loader)
+    # Reading a table takes seconds, and without a transform the loaded batches show an overlap anyway.
+    reads_arrow = any(map(loader_overlap.has_arrow_transform, [*training_loaders, test_loader]))
+    find_examples = partial(loader_overlap.find_stored_examples, reads_arrow=reads_arrow)
+    test = find_examples(test_loader)
     if test is None:
         return False
-    training = filter(None, map(loader_overlap.find_stored_examples, training_loaders))
+    training = filter(None, map(find_examples, training_loaders))
     training_hashes = [row for stored in training for row in overlap.hash_rows(*stored)]
     test_hashes = overlap.hash_rows(*test)
     return overlap.warn_of_equal_rows(training_hashes, test_hashes, name=f"the evaluation {name!r}")
