@@ -69,8 +69,8 @@ class LinkedSite(Site):
                 return len(updates) * (files + 1) + 1, len(updates) * (size + HEAD_BYTES)
             case requests.FetchSlices(number, _, version, wanted):
                 reads = len({*wanted} - self.slices(number, version).keys())
-            case requests.ReadBack():
-                reads = parts
+            case requests.ReadBack():  # The store tells the hashes of the files.
+                return parts * files + 1, HEAD_BYTES
             case requests.Read(site=site):
                 return 1, bool(self.Read(*request)) * (
                     RECORD_BYTES * rules.sites if site is None else HEAD_BYTES

@@ -1,6 +1,7 @@
 """Writes and reads the arrays of a message, several files at a time; each process handles only its share."""
 
 import functools
+import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ from jaxdist.joint.host_arrays import HostArray, HostArrays
 from jaxdist.joint.pieces import Box, Leaf, Piece
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.processes import host_memory
-from jaxdist.storage import transfers
+from jaxdist.storage import paths, transfers
 
 ZSTD = "zstd"
 
@@ -77,13 +78,22 @@ def _holders(leaf: Leaf, sharding: jax.sharding.Sharding) -> tuple[tuple[int, ..
 
 def write(
     shared: Shared, shares: Mapping[str, Share], *, codec: str, heartbeat: Callable[[], None]
-) -> None:
-    """Writes the files of this process; `shares` are given by the prefixes of their names."""
+) -> dict[str, str]:
+    """Writes the files of this process; `shares` are given by the prefixes of their names.
+
+    Returns:
+      In object storage, the MD5 hash of each file, by its name.
+    """
+    hashes: dict[str, str] = {}
     packer = _codec(codec)
 
     def put(place: tuple[str, File]) -> None:
         data = b"".join(part.tobytes() for part in shares[place[0]].files.pop(place[1]))
-        shared.write(_name(*place), packer.compress(data, asbytes=True) if packer else data)
+        stored = shared.write(
+            _name(*place), packer.compress(data, asbytes=True) if packer else data
+        )
+        if paths.is_remote(shared.root):
+            hashes[_name(*place)] = hashlib.md5(stored, usedforsecurity=False).hexdigest()
         heartbeat()
 
     size_bytes = sum(
@@ -92,6 +102,7 @@ def write(
     transfers.each(put, [(prefix, file) for prefix, x in shares.items() for file in x.files])
     if size_bytes > SMALL_BYTES:
         host_memory.release()
+    return hashes
 
 
 def read(

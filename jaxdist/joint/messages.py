@@ -68,7 +68,7 @@ def write(
     *,
     assert_lock_held: Callable[[], None] = lambda: None,
     heartbeat: Callable[[], None] = lambda: None,
-) -> None:
+) -> dict[str, str]:
     """Writes a message or a snapshot. This is safe in a thread, because it starts no XLA program.
 
     Args:
@@ -79,6 +79,9 @@ def write(
       assert_lock_held: raises an error if the shared folder has been removed or replaced.
       heartbeat: called whenever any process makes progress.
 
+    Returns:
+      The hashes for `is_confirmed`.
+
     Raises:
       NoRoom: a file was not written; in all processes.
     """
@@ -86,6 +89,7 @@ def write(
     is_remote, (stamp, share, slices) = bool(paths.is_remote(shared.root)), message
     sliced = next((x.leaves for x in slices.values()), ())
     head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "", sliced)
+    hashes: dict[str, str] = {}
 
     def fault_of(work: Callable[[], None]) -> str:
         try:
@@ -102,7 +106,7 @@ def write(
         shares = {
             _prefix((folder, number, part), stamp): x for part, x in {None: share, **slices}.items()
         }
-        array_files.write(shared, shares, codec=head.codec, heartbeat=others.tell)
+        hashes.update(array_files.write(shared, shares, codec=head.codec, heartbeat=others.tell))
 
     def commit() -> None:
         assert_lock_held()
@@ -113,6 +117,33 @@ def write(
         fault = fault_of(commit)
     if fault := others.announce(fault):
         raise NoRoom(fault)
+    return hashes
+
+
+def is_confirmed(
+    shared: Shared,
+    folder: str,
+    number: int,
+    hashes: Mapping[str, str],
+    *,
+    heartbeat: Callable[[], None],
+) -> bool:
+    """Whether an object store confirms that a message is intact, which saves downloading it.
+
+    All processes call this function, each with its result of `write`.
+    """
+    if not paths.is_remote(shared.root):
+        return False
+
+    def has_hash(name: str) -> bool:
+        return paths.read_md5(shared.path(name)) == hashes[name]
+
+    checks: list[Callable[[], object]] = [partial(has_hash, name) for name in hashes]
+    if coordinator.is_first():
+        checks.append(partial(message_metadata.read_metadata, shared, folder, number))
+    others = keepalive.exchange(f"confirm message{CHANNEL.get()}", heartbeat)
+    answers = others.collect(all(transfers.together(*checks)))
+    return others.announce(all(answers))
 
 
 def read(

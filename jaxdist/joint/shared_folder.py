@@ -71,9 +71,11 @@ class Shared:
         stems = (name.removesuffix(suffix) for name in names if name.endswith(suffix))
         return sorted(int(x) for x in stems if x.isascii() and x.isdecimal() and len(x) < 19)
 
-    def write(self, name: str, data: bytes) -> None:
-        """Writes a file atomically, sealed or with a checksum."""
-        self.write_plain(name, self._protected(name, data))
+    def write(self, name: str, data: bytes) -> bytes:
+        """Writes a file atomically, sealed or with a checksum, and returns the bytes that are stored."""
+        stored = self._protected(name, data)
+        self.write_plain(name, stored)
+        return stored
 
     def create(self, name: str, data: bytes) -> bool:
         """As `write`, but returns False if the file exists."""

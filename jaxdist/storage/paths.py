@@ -5,6 +5,7 @@ systems of fsspec: `gs://`, `s3://`, `file://`, `memory://`. Object stores have 
 each object is written atomically. So a checkpoint is uploaded file by file, with its manifest last.
 """
 
+import base64
 import contextlib
 import errno
 import glob
@@ -345,6 +346,22 @@ def create(file: Path, data: str | bytes) -> bool:
             raise
         return False
     return True
+
+
+@retried
+def read_md5(file: Path) -> str:
+    """The MD5 hash that an object store has computed of a file; another text if it tells none.
+
+    The ETag of S3 is that hash, unless the file was uploaded in parts or is encrypted by a key of the user.
+    """
+    remote = cast(Any, file)
+    try:
+        details = remote.fs.info(remote.path)
+    except FileNotFoundError:
+        return ""
+    if details.get("md5Hash"):
+        return base64.b64decode(details["md5Hash"]).hex()
+    return str(details.get("ETag", "")).strip('"')
 
 
 def _status(error: BaseException) -> int | None:

@@ -18,7 +18,9 @@ MODES = (
     "streaming",
     "streaming quorum",
 )
-FAULTS = "kill", "leave", "stop", "freeze", "outage", "damage", "drift"
+# Sites in lockstep that wait for each other get through these faults with the same model.
+HARMLESS_FAULTS = "kill", "stop", "freeze", "outage", "lost answer"
+FAULTS = *HARMLESS_FAULTS, "leave", "short loop", "damage", "drift"
 
 
 def strike(world, kind, site):
@@ -35,6 +37,10 @@ def strike(world, kind, site):
         case "leave":
             site.kill()
             site.has_left = True
+        case "short loop":
+            site.ends_its_loop = True
+        case "lost answer":
+            site.lost_answers += 3
         case "stop":
             site.is_asked_to_stop = True
         case "freeze":
@@ -69,6 +75,7 @@ def schedule(seed, kind=None):
         slices=sites * (is_plain and draw.random() < 0.4),
         snapshot_parts=sites * (is_plain and draw.random() < 0.5),
         wait_for_restart=draw.random() < 0.6,
+        has_feedback=rules.keeps_outer and draw.random() < 0.5,
         initial_sites=draw.choice([None, None, draw.randint(1, sites)]),
     )
     if "streaming" in mode:
@@ -88,13 +95,46 @@ def schedule(seed, kind=None):
         site.rules = site.rules._replace(
             weight=weight,
             evaluate_every=every * (draw.random() < 0.9),
-            saves_outer=draw.random() < 0.9,
+            saves_outer=draw.random() < 0.7,
         )
+        site.saves_state = draw.random() < 0.5
         site.step_seconds = draw.choice([1.0, 1.0, 1.2, 3.0])
         site.start(after=draw.choice([1, 1, 1, 10, 100]) * draw.random())
+    add_faults(world, draw, FAULTS, seconds=15 * rounds)
+    return world
+
+
+def add_faults(world, draw, kinds, *, seconds):
     for _ in range(draw.choice([0, 2, 4, 8, 16])):
-        fault = strike(world, draw.choice(FAULTS), draw.choice(world.sites))
-        world.spawn(fault, after=draw.uniform(0, 15 * rounds))
+        fault = strike(world, draw.choice(kinds), draw.choice(world.sites))
+        world.spawn(fault, after=draw.uniform(0, seconds))
+
+
+def patient_schedule(seed):
+    """A world in lockstep whose deadline outlasts all its faults, so that no step may be lost."""
+    draw = random.Random(seed)
+    sites = draw.randint(1, 4)
+    fragments = draw.choice([1, 1, 2])
+    rules = Rules(0, sites, PERIOD, PERIOD * fragments * draw.randint(2, 6))._replace(
+        deadline_seconds=10_000.0,
+        fragments=fragments,
+        delay=draw.choice([0, draw.randrange(fragments * PERIOD)]),
+        slices=draw.choice([0, sites]),
+        snapshot_parts=draw.choice([0, sites]),
+        snapshots=fragments * draw.choice([1, 2, 8]),
+        has_feedback=draw.random() < 0.5,
+        pauses=(0.5, 5.0),
+    )
+    world = World(rules, seed)
+    # A loop that restarts may lose its residual, and its unsent fragments.
+    may_be_loop = not (rules.has_feedback or rules.is_streaming)
+    for site in world.sites:
+        is_loop = may_be_loop and draw.random() < 0.7
+        site.rules = site.rules._replace(weight=draw.choice([1.0, 3.0]), saves_outer=not is_loop)
+        site.saves_state = draw.random() < 0.5
+        site.step_seconds = draw.choice([1.0, 1.2, 3.0])
+        site.start(after=10 * draw.random())
+    add_faults(world, draw, HARMLESS_FAULTS, seconds=4 * rules.steps)
     return world
 
 

@@ -1,7 +1,8 @@
 """Drives the real protocol of many sites with a store in memory and a virtual clock.
 
-Each fragment of a model is one number. Each local step of each site adds a number of its own, so that the
-final model shows whether the updates have counted as the records say.
+Each fragment of a model is one number. Each local step of each site adds a number of its own, which depends
+on the count of its schedule. With error feedback, a message is rounded to an integer. The world notes what
+the sites send and apply, so that tests need not trust the records of the protocol.
 """
 
 import heapq
@@ -11,7 +12,8 @@ import random
 from collections import Counter, defaultdict
 from typing import NamedTuple
 
-from jaxdist.joint.protocol import guests, requests
+from jaxdist.errors import Refused
+from jaxdist.joint.protocol import guests, requests, restart
 from jaxdist.joint.protocol.member import Member
 from jaxdist.joint.protocol.records import Metadata, Report, Verdict
 from jaxdist.joint.protocol.requests import (
@@ -44,6 +46,16 @@ class File(NamedTuple):
     stamp: Metadata
     value: float
     damage: str = ""
+    schedule_count: int | None = None
+
+
+class Upload(NamedTuple):
+    """A message that has reached the store, with the local steps in it."""
+
+    site: int
+    number: int
+    time: float
+    steps: frozenset
 
 
 class Saved(NamedTuple):
@@ -54,6 +66,7 @@ class Saved(NamedTuple):
     outer: tuple
     delta: tuple = ()
     sent: tuple = ()
+    residual: tuple = ()
 
 
 class World:
@@ -65,6 +78,10 @@ class World:
         self.files, self.announced = defaultdict(dict), {}
         # All that was ever written: the first record of each round, and the messages by their tokens.
         self.history, self.sent = {}, {}
+        self.uploads = {}  # By token.
+        self.applied = set()  # The tokens of the messages that have moved a model.
+        self.sliced = {}  # The messages that were averaged for each plan.
+        self.opened_at = {}  # When the first site had its message for a round.
         self.lines, self.seen = [], Counter()
         self.sites = [(kind or Site)(self, rules._replace(site=i)) for i in range(rules.sites)]
         self._queue, self._order = [], itertools.count()
@@ -99,7 +116,7 @@ class Site:
     def __init__(self, world, rules):
         self.world, self.rules, self.zeros = world, rules, (0.0,) * rules.fragments
         self.saved, self.has_started, self.stepped_at = (
-            Saved(Position(), 0, *[self.zeros] * 3),
+            Saved(Position(), 0, *[self.zeros] * 4),
             False,
             [],
         )
@@ -107,6 +124,11 @@ class Site:
         self.life, self.is_up, self.has_left, self.result = 0, False, False, None
         self.frozen_until, self.to_damage, self.step_seconds = 0.0, "", 1.0
         self.errors, self.verdicts, self.drift = [], {}, 0.0
+        self.lost_answers = 0
+        self.ends_its_loop = False
+        self.saves_state = False  # Whether a loop stores `site.state`, or only its step.
+        self.steps_taken = set()
+        self.residual_changes = {}  # Whether the residual has advanced, by the token of the message.
 
     def start(self, after=0.0):
         """Kills the process, and starts a new one."""
@@ -119,7 +141,6 @@ class Site:
 
     def _live(self):
         rules, draw = self.rules, self.world.draw
-        position, self.step, self.outer, self.delta, self.sent = self.saved
         self.has_started, self.flights, self.is_cancelled = True, {}, False
         self.is_up, self.is_asked_to_stop, self.memory, self.busy = (
             True,
@@ -128,13 +149,10 @@ class Site:
             0,
         )
         self.clock = draw.uniform(-1e5, 1e5), draw.uniform(0.99, 1.01)
-        member = Member(
-            rules, position, lambda x: self.world.lines.append((self.world.now, rules.site, x))
-        )
         if not rules.wait_for_restart:
             yield from self._carry_out(guests.knock(rules.site))
         yield self.start_seconds
-        outcome = yield from self._carry_out(member.join(self.step))
+        member, outcome = yield from self._join_run() if rules.saves_outer else self._join_loop()
         while not outcome.is_interrupted:
             assert outcome.step == self.step
             if outcome.verdict:
@@ -151,27 +169,101 @@ class Site:
             for _ in range(count):
                 if self.step % self.save_every == 0:
                     self._save(outcome)
+                if self.ends_its_loop:
+                    return (yield from self._leave())
                 self._take_step()
                 yield self.step_seconds
-            outcome = yield from self._carry_out(member.exchange(self.step))
-        if self.step < rules.steps:
+            outcome = yield from self._exchange(member, outcome)
+        if self.step < rules.steps and rules.saves_outer:
             self._save(outcome)
         self.errors += [outcome.error] * bool(outcome.error)
         self.start(after=draw.uniform(5, 60))
 
-    def _take_step(self):
+    def _log(self, line):
+        self.world.lines.append((self.world.now, self.rules.site, line))
+
+    def _restore(self, saved):
+        _, self.step, self.outer, self.delta, self.sent, self.residual = saved
+        self.schedule_count = self.step
+        self.unsent_steps = frozenset()
+
+    def _join_run(self):
+        self._restore(self.saved)
+        member = Member(self.rules, self.saved.position, self._log)
+        return member, (yield from self._carry_out(member.join(self.step)))
+
+    def _join_loop(self):
+        """Starts as `jd.Site` does, whose checkpoint has only the sum of the outer model and the delta."""
         rules = self.rules
-        self.delta = tuple(x + change(rules.site, self.step) for x in self.delta)
+        saved = self.saved
+        rounds = saved.position.taken if self.saves_state else None
+        checkpoint = restart.LoopCheckpoint(saved.step, rounds)
+        try:
+            yield from self._carry_out(restart.check_checkpoint(rules, checkpoint, self._log))
+        except Refused as error:
+            if "to get the final model" not in str(error):
+                raise
+            checkpoint = restart.LoopCheckpoint(rules.steps)
+
+        is_lost = checkpoint.step > 0 and min(self.Numbers(ROUNDS, None), default=0) > 1
+        self._restore(Saved(Position(), 0, *[self.zeros] * 4))
+        member = Member(rules, Position(is_lost=is_lost), self._log)
+        outcome = yield from self._carry_out(member.join(0))
+        action = restart.choose_action(rules, checkpoint, outcome.position, may_be_global=False)
+        if outcome.is_interrupted or action is restart.Action.REPLACE:
+            return member, outcome
+
+        self.world.seen[action.name] += bool(saved.step)
+        assert saved.position.taken == outcome.position.taken, (
+            "a loop keeps a model of another round"
+        )
+        member.keep_progress()
+        self.step = self.schedule_count = saved.step
+        self.delta = saved.delta
+        outcome = outcome._replace(step=saved.step)
+        if action is restart.Action.EXCHANGE:
+            self._note_what_to_send()
+            outcome = yield from self._exchange(member, outcome)
+        return member, outcome
+
+    def _exchange(self, member, previous):
+        before = self._checkpoint(previous)
+        outcome = yield from self._carry_out(member.exchange(self.step))
+        if outcome.is_interrupted and self.saves_state and not self.rules.saves_outer:
+            self.saved = before  # `sync` returns the model that it was given.
+        return outcome
+
+    def _leave(self):
+        yield from self._carry_out(guests.leave(self.rules))
+        yield from self.Cancel()
+        yield from self.Flush()
+        self.ends_its_loop = False
+        self.kill()
+        if not self.has_left:
+            self.start(after=self.world.draw.uniform(5, 60))
+
+    def _take_step(self):
+        assert self.schedule_count == self.step, "wrong schedule"
+        self.delta = tuple(x + change(self.rules.site, self.schedule_count) for x in self.delta)
+        self.steps_taken.add(self.step)
+        self.unsent_steps |= {self.step}
         self.step += 1
+        self.schedule_count += 1
         self.stepped_at.append(self.world.now)
+        self._note_what_to_send()
+
+    def _note_what_to_send(self):
+        rules = self.rules
         turn, rest = divmod(self.step + rules.delay, rules.period)
         if rules.round_seconds or not rest:
             p = (turn - 1) % rules.fragments
             self.sent = replaced(self.sent, p, self.delta[p])
 
+    def _checkpoint(self, outcome):
+        return Saved(outcome.position, self.step, self.outer, self.delta, self.sent, self.residual)
+
     def _save(self, outcome):
-        if self.rules.saves_outer:
-            self.saved = Saved(outcome.position, self.step, self.outer, self.delta, self.sent)
+        self.saved = self._checkpoint(outcome)
 
     def duration(self, request):
         """The seconds that a request takes."""
@@ -234,7 +326,11 @@ class Site:
     def Create(self, folder, number, record):
         if folder == ROUNDS:
             self.world.history.setdefault(number, record)
-        return self.world.files[folder, None].setdefault(number, record) is record
+        is_new = self.world.files[folder, None].setdefault(number, record) is record
+        if is_new and self.lost_answers:  # The request is repeated, and finds its own file.
+            self.lost_answers -= 1
+            return False
+        return is_new
 
     def WriteReport(self, number, report):
         self.world.files[REPORTS, self.rules.site][number] = report
@@ -294,17 +390,28 @@ class Site:
         self.is_cancelled, self.memory = False, defaultdict(dict)
 
     def Encode(self, number):
-        p = self.rules.fragment_of(number)
-        self.memory[number]["message"] = self.sent[p] + (
-            0 if self.rules.keeps_outer else self.outer[p]
+        rules = self.rules
+        fragment = rules.fragment_of(number)
+        exact = self.sent[fragment] + self.residual[fragment]
+        if not rules.keeps_outer:
+            exact += self.outer[fragment]
+        message = round(exact) if rules.has_feedback else exact
+        steps_ahead = max(rules.applied_at(number) - self.step, 0) if rules.delay else 0
+        self.memory[number].update(
+            message=message,
+            residual=exact - message,
+            schedule_count=self.schedule_count + steps_ahead,
+            steps=self.unsent_steps,
         )
+        self.world.opened_at.setdefault(number, self.world.now)
         return self.saved.step
 
     def Send(self, number, stamp, other):
         world, site = self.world, self.rules.site
-        file = File(
-            stamp._replace(token=world.name(), size_bytes=8), self.memory[number]["message"]
-        )
+        encoded = self.memory[number]
+        stamp = stamp._replace(token=world.name(), size_bytes=8)
+        file = File(stamp, encoded["message"], schedule_count=encoded["schedule_count"])
+        world.uploads[stamp.token] = Upload(site, number, world.now, encoded["steps"])
         self.memory[number][site, number] = file
         if self.to_damage != "slice":
             file, self.to_damage = file._replace(damage=self.to_damage), ""
@@ -346,6 +453,7 @@ class Site:
         if [x.token for x in summed.stamps] == [x.token for x in updates] and part not in files:
             # Each site rounds in its own way, so all have to use the same copy of a slice.
             files[part] = File(Metadata(version), mean + 1e-13 * self.rules.site)
+            self.world.sliced[version] = updates
             if self.to_damage == "slice":
                 files[part], self.to_damage = files[part]._replace(damage="arrays"), ""
                 self.world.seen["damaged slice"] += 1
@@ -367,8 +475,13 @@ class Site:
         else:
             slices = self.slices(number, self.memory[number]["plan"])
             mean, summed = sum(slices[i] for i in range(rules.slices)) / rules.slices, Summed()
+            updates = self.world.sliced[self.memory[number]["plan"]]
         if mean is None:
             return summed
+        self.summed_tokens = {x.token for x in updates if x.weight}
+        self.loaded_count = None
+        if is_replay:
+            self.world.applied |= self.summed_tokens
         before = self.next if is_replay else self.outer
         value, self.drift = before[self.fragment] * rules.keeps_outer + mean + self.drift, 0.0
         self.next = replaced(before, self.fragment, value)
@@ -378,10 +491,30 @@ class Site:
         return [TOLERANCE, *self.outer]
 
     def Release(self, number, counts):
-        self.memory.pop(number, None)
+        encoded = self.memory.pop(number, {})
+        if counts and "residual" in encoded:
+            fragment = self.rules.fragment_of(number)
+            self.residual = replaced(self.residual, fragment, encoded["residual"])
+        sent = encoded.get((self.rules.site, number))
+        # A site that finds its round removed cannot know whether its message has counted.
+        record = self.world.files[ROUNDS, None].get(number)
+        if sent and record and record is self.world.history[number]:
+            self.residual_changes[sent.stamp.token] = counts
+
+    def _skip_to(self, step, schedules):
+        """Takes the count of the schedule from the first file that has one, or else advances its own."""
+        if step <= self.step:
+            return
+        files = [self.world.files[MESSAGES, site].get(number) for site, number in schedules]
+        counts = [self.loaded_count, *(x.schedule_count for x in files if x and not x.damage)]
+        self.schedule_count = next((count for count in counts if count is not None), step)
+        self.step = step
 
     def Apply(self, step, schedules, with_statistics):
-        p, self.outer, self.step = self.fragment, self.next, max(step, self.step)
+        self.world.applied |= self.summed_tokens
+        self.unsent_steps = frozenset()
+        self._skip_to(step, schedules)
+        p, self.outer = self.fragment, self.next
         self.delta, self.sent = (
             replaced(self.delta, p, self.delta[p] - self.sent[p]),
             replaced(self.sent, p, 0.0),
@@ -392,9 +525,14 @@ class Site:
         if None in files:
             return Summed(stamps=files[: files.index(None)], fault="it is missing")
         self.next = files[-1].value if files else self.outer
+        self.loaded_count = files[0].schedule_count if files else None
         return Summed([TOLERANCE, *self.next])
 
-    def Adopt(self, step, schedules):
+    def Adopt(self, step, schedules, is_snapshot_current):
+        if not is_snapshot_current:
+            self.loaded_count = None
+        self.unsent_steps = frozenset()
+        self._skip_to(step, schedules)
         self.outer, self.delta, self.sent, self.step = self.next, self.zeros, self.zeros, step
 
     def upload_seconds(self, parts):
@@ -407,4 +545,6 @@ class Site:
             self.world.files[SNAPSHOTS, self.rules.site][number] = file
 
         assert self.rules.keeps_outer or not any(self.delta), "the outer model is gone"
-        self._in_background(uploads(File(Metadata(version, parts=parts), self.outer)))
+        count = self.schedule_count if has_schedules else None
+        file = File(Metadata(version, parts=parts), self.outer, schedule_count=count)
+        self._in_background(uploads(file))

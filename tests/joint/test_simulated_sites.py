@@ -5,10 +5,10 @@ import os
 from collections import Counter
 
 import pytest
-from site_schedules import FAULTS, schedule
-from site_simulation import TOLERANCE, Site, replaced
+from site_schedules import FAULTS, patient_schedule, schedule
+from site_simulation import TOLERANCE, Site, change, replaced
 
-from jaxdist.joint.protocol import inbox, meeting, member, weights
+from jaxdist.joint.protocol import inbox, meeting, member, restart, weights
 from jaxdist.joint.protocol.requests import VERDICTS
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "1000"))
@@ -45,7 +45,10 @@ def check_records(world):
         assert len({x.site for x in record.deliveries}) >= rules.min_sites, "below the minimum"
         steps.update((x.site, x.step - k) for x in record.deliveries for k in range(x.steps))
         assert max(steps.values(), default=1) == 1, "counted twice"
-        if not record.is_void:
+        if record.is_void:
+            trained = {x.site for x in record.deliveries if world.sent[x.token].stamp.steps}
+            assert len(trained) < rules.min_sites, "lost work"
+        else:
             check_weights(world, number, record)
             trained = {x.site for x in record.deliveries if x.weight and x.steps}
             assert len(trained) >= rules.min_sites or not rules.is_streaming, "below the minimum"
@@ -58,24 +61,45 @@ def check_records(world):
     return models
 
 
-def has_lost_the_model(world):
-    """Whether the newest model cannot be replayed, and all sites that had it have died."""
-    rounds = world.history.items()
-    is_damaged = any(world.sent[x.token].damage for _, each in rounds for x in each.deliveries)
-    has_died = world.seen["kill"] + world.seen["leave"] + world.seen["stop"] or any(
-        x.errors for x in world.sites
-    )
-    advised = {site for _, site, line in world.lines if "if all sites wait" in line}
-    are_told = all(x.has_left or x.rules.site in advised for x in world.sites)
-    return is_damaged and has_died and are_told
+def check_no_work_is_lost(world):
+    """Compares what the sites have done with what has moved a model, whatever the records claim."""
+    rules = world.rules
+    if rules.is_lockstep or world.seen["drift"]:
+        return
+    last_round = len(world.history)
+    newest_uploads = {(x.site, x.number): token for token, x in world.uploads.items()}
+    # The others may reject a damaged message before its site has written it again.
+    damaged = {(x.site, x.number) for token, x in world.uploads.items() if world.sent[token].damage}
+    for place, token in newest_uploads.items():
+        upload = world.uploads[token]
+        file = world.sent[token]
+        later_rounds = range(upload.number, last_round + 1, rules.fragments)
+        was_in_time = any(upload.time < world.opened_at[number] for number in later_rounds)
+        # Too few sites may have trained a fragment, which `check_records` confirms.
+        is_postponed = any(world.history[number].is_void for number in later_rounds)
+        if was_in_time and not is_postponed and file.stamp.steps and place not in damaged:
+            assert token in world.applied, "lost work"
+
+    for site in world.sites:
+        if site.life == 1 and not rules.is_streaming:
+            uploads = [x.steps for x in world.uploads.values() if x.site == site.rules.site]
+            assert site.steps_taken <= set().union(*uploads), "unsent work"
+
+
+def check_residuals(world):
+    """Error feedback continues from a message if it has counted, and in lockstep only then."""
+    for site in world.sites:
+        if site.life > 1 or not world.rules.has_feedback:
+            continue
+        for token, has_advanced in site.residual_changes.items():
+            if token in world.applied or world.rules.is_lockstep:
+                assert has_advanced == (token in world.applied), "wrong residual"
 
 
 def checked(seed):
     """Runs a schedule, and returns what has happened in it."""
     world = schedule(seed).run(4000)
     models, results = check_records(world), [x.result for x in world.sites if not x.has_left]
-    if not any(results) and has_lost_the_model(world):
-        return Counter(lost=1)
     assert all(results), "no progress"
     ends = {(x.position.taken, x.position.is_stopped_early) for x in results}
     # With a delay the sketches are late too, and miss a drift of the last rounds.
@@ -97,6 +121,8 @@ def checked(seed):
         assert not evaluated or max(evaluated) - min(evaluated) <= max_drift, "two models"
     errors = [error for site in world.sites for error in site.errors]
     assert all("min_sites" in error for error in errors), errors
+    check_no_work_is_lost(world)
+    check_residuals(world)
     late = sum(x.late for x in world.history[last].totals)
     return world.seen + Counter(early=is_early, too_few=len(errors), late=late)
 
@@ -112,11 +138,41 @@ def test_all_sites_end_with_the_model_that_the_records_describe():
             error.add_note(f"to replay it: python tests/joint/site_schedules.py {seed}")
             raise
     assert all(seen[kind] > SCHEDULES / 20 for kind in (*FAULTS, "early", "too_few", "late")), seen
-    assert seen["lost"] < SCHEDULES / 200
+    assert seen["KEEP"] > 0
+    assert seen["EXCHANGE"] > 0
 
 
-def test_an_evaluation_may_include_a_site_that_drifted_and_left():
-    assert checked(1152)["drift"]
+def train_without_faults(world):
+    """The final model, computed step by step from the settings alone."""
+    rules = world.rules
+    model = [0.0] * rules.fragments
+    total_weight = sum(site.rules.weight for site in world.sites)
+    for site in world.sites:
+        unsent = [0.0] * rules.fragments
+        for step in range(rules.steps - rules.delay):
+            unsent = [x + change(site.rules.site, step) for x in unsent]
+            turn, remainder = divmod(step + 1 + rules.delay, rules.period)
+            if remainder == 0:
+                fragment = (turn - 1) % rules.fragments
+                message = round(unsent[fragment]) if rules.has_feedback else unsent[fragment]
+                unsent[fragment] -= message
+                model[fragment] += site.rules.weight / total_weight * message
+    return model
+
+
+def check_patient_schedule(seed):
+    world = patient_schedule(seed).run(4000)
+    assert all(site.result for site in world.sites), f"no progress in schedule {seed}"
+    expected = train_without_faults(world)
+    for site in world.sites:
+        assert math.dist(site.result.outer, expected) < 1e-9, f"wrong model in schedule {seed}"
+
+
+@pytest.mark.essential
+@pytest.mark.slow
+def test_sites_that_wait_for_each_other_end_with_the_model_of_a_training_without_faults():
+    for seed in range(SCHEDULES // 3):
+        check_patient_schedule(seed)
 
 
 def test_a_schedule_replays_from_its_seed():
@@ -144,14 +200,36 @@ def stops_alone(real):
     return lambda self: real(self) if self._rules.site else iter(())
 
 
+def drops_late_updates(real):
+    def add(self, place, stamp):
+        return real(self, place, stamp) if place[1] == self._number else iter(())
+
+    return add
+
+
+def always_advances_the_residual(real):
+    return lambda self, number, counts: real(self, number, True)
+
+
+def trusts_any_snapshot(real):
+    return lambda self, step, schedules, is_snapshot_current: real(self, step, schedules, True)
+
+
+def keeps_any_checkpoint(real):
+    return lambda *arguments, **options: restart.Action.KEEP
+
+
 PLANTED = {
+    "lost work": (inbox.Inbox, "add", drops_late_updates),
+    "wrong residual": (Site, "Release", always_advances_the_residual),
+    "wrong schedule": (Site, "Adopt", trusts_any_snapshot),
+    "a model of another round": (restart, "choose_action", keeps_any_checkpoint),
     "counted twice": (inbox.Inbox, "proposal", forgets_what_has_counted),
     "below the minimum": (meeting.Meeting, "__init__", ignores_the_minimum),
     "wrong weight": (weights, "claim", lambda real: lambda stamp: stamp.steps),
     "two models": (member, "distance", lambda real: lambda *sketches: 0),
     "two models|wrong model|no progress": (Site, "Create", overwrites),
     "two models|a stop is ignored|no progress": (member.Member, "_await_verdict", stops_alone),
-    "no progress": (Site, "Announce", lambda real: lambda *given: None),
 }
 
 

@@ -11,9 +11,9 @@ from jaxdist.joint.protocol.rules import Rules
 from jaxdist.result_warnings import WarningMessage
 
 
-def started(sites=3, rounds=5, *, late=(), speeds=(), kind=Site, **options):
+def started(sites=3, rounds=5, *, late=(), speeds=(), kind=Site, latency=0.001, **options):
     world = World(Rules(0, sites, PERIOD, PERIOD * rounds, pauses=(0.1, 0.5), **options), kind=kind)
-    world.latency = 0.001
+    world.latency = latency
     for number, site in enumerate(world.sites):
         site.step_seconds = dict(speeds).get(number, 1.0)
         site.start(after=dict(late).get(number, 0.0))
@@ -42,6 +42,52 @@ def test_a_site_that_is_gone_is_waited_for_once(options):
     assert "warning: site 2 counted in fewer than half of the rounds" in lines(world, 1)
 
 
+@pytest.mark.parametrize("options", [{}, {"round_seconds": 4.5}, {"delay": 2}], ids=str)
+def test_nobody_waits_for_a_loop_that_has_ended_early(options):
+    world = started(**options).run(6)
+    world.sites[2].ends_its_loop = world.sites[2].has_left = True
+    assert members(world.run())[-1] == [0, 1]
+    assert longest_pause(world.sites[0]) < 1
+
+
+def test_loops_that_have_ended_together_wait_for_each_other_when_they_resume():
+    world = started(2).run(6)
+    for site in world.sites:
+        site.ends_its_loop = site.has_left = True
+    world.run()
+    world.sites[0].start()
+    world.sites[1].start(after=100)
+    assert members(world.run()) == [[0, 1]] * 5
+
+
+def test_a_site_does_not_decide_a_round_that_only_its_memory_can_replay():
+    world = started(2, speeds={1: 2.0})
+    world.sites[1].to_damage = "arrays"
+    world.run(5).sites[0].frozen_until = 20
+    world.run(5).sites[1].kill()
+    assert world.run(2000).sites[0].result
+    assert members(world)[0] == [0, 1]
+
+
+@pytest.mark.parametrize("min_sites", [1, 2])
+def test_a_site_asks_for_a_snapshot_if_a_message_is_damaged_after_its_round(min_sites):
+    world = started(2, 7, speeds={1: 2.0}, min_sites=min_sites)
+    world.run(5).sites[0].frozen_until = 10
+    messages = world.run(4).files[MESSAGES, 1]
+    messages[1] = messages[1]._replace(damage="arrays")
+    assert members(world.run(100))[3:] == [[0, 1]] * 4
+    assert "step 4: a message cannot be read: it is damaged" in lines(world, 0)
+    assert world.sites[0].result.outer == world.sites[1].result.outer
+
+
+def test_a_lost_answer_leaves_no_announcement_behind():
+    world = started(2, late={1: 15.0}, deadline_seconds=5)
+    for site in world.sites:
+        site.lost_answers = 100
+    assert members(world.run())[-1] == [0, 1]
+    assert world.announced == {1: None}
+
+
 def test_a_site_that_is_back_is_waited_for():
     world = started(2, late={1: 15.0}, speeds={1: 1.5}, deadline_seconds=5).run()
     assert members(world) == [[0], [0], [0, 1], [0, 1], [0, 1]]
@@ -58,7 +104,8 @@ def test_a_site_whose_message_was_ignored_is_waited_for_in_the_next_round():
 
 
 def test_a_quorum_waits_for_a_slow_site_only_in_the_last_round():
-    world = started(speeds={2: 2.4}, quorum=2).run(19)
+    """Without latency the fast sites send at the same time, so neither is late."""
+    world = started(speeds={2: 2.4}, quorum=2, latency=0).run(19)
     assert members(world) == [[0, 1]] * 4
     assert [x.weight for x in world.history[3].deliveries] == pytest.approx([3 / 7, 3 / 7, 1 / 7])
     assert members(world.run())[4:] == [[0, 1, 2]]
@@ -75,7 +122,7 @@ class WithAnotherModel(Site):
 
 def test_a_late_message_that_started_from_another_model_is_ignored():
     """The message for round 1 counts, because the version of the initial model is unknown."""
-    world = started(rounds=8, speeds={2: 2.4}, quorum=2, kind=WithAnotherModel).run(23)
+    world = started(rounds=8, speeds={2: 2.4}, quorum=2, kind=WithAnotherModel, latency=0).run(23)
     assert [x.site for x in world.history[5].deliveries] == [0, 1]
     assert (
         "step 20: the message of site 2 for round 3 is ignored: it started from another model"

@@ -9,7 +9,7 @@ from jaxdist.joint.protocol import recovery, requests, slices
 from jaxdist.joint.protocol.inbox import Inbox
 from jaxdist.joint.protocol.polling import is_decided, poll
 from jaxdist.joint.protocol.records import FORGOTTEN, Round
-from jaxdist.joint.protocol.requests import AWAY, RETIRED, ROUNDS, Procedure
+from jaxdist.joint.protocol.requests import AWAY, LEFT, RETIRED, ROUNDS, Procedure
 from jaxdist.joint.protocol.rules import Rules
 
 
@@ -17,6 +17,12 @@ def knock(site: int) -> Procedure[None]:
     """Runs as soon as a site has its lock, which the others would take for a reason to wait."""
     if (yield requests.Numbers(ROUNDS)):
         yield requests.Announce(site, AWAY)
+
+
+def leave(rules: Rules) -> Procedure[None]:
+    """Tells the others not to wait for a loop that has ended early, unless its lock does so."""
+    if rules.wait_for_restart:
+        yield requests.Announce(rules.site, LEFT)
 
 
 def is_away(rules: Rules) -> Procedure[bool]:

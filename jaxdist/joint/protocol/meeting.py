@@ -14,7 +14,15 @@ from jaxdist.joint.protocol.inbox import Inbox
 from jaxdist.joint.protocol.narration import listed
 from jaxdist.joint.protocol.polling import is_decided, poll
 from jaxdist.joint.protocol.records import FORGOTTEN, Metadata, Round, names_match
-from jaxdist.joint.protocol.requests import AWAY, MESSAGES, RETIRED, ROUNDS, Procedure, Summed
+from jaxdist.joint.protocol.requests import (
+    AWAY,
+    LEFT,
+    MESSAGES,
+    NEEDS_NO_SNAPSHOT,
+    ROUNDS,
+    Procedure,
+    Summed,
+)
 from jaxdist.joint.protocol.rules import PATIENCE_SECONDS, Rules, poll_intervals
 from jaxdist.joint.protocol.waiting import GRACE, Waiting
 from jaxdist.type_aliases import Log
@@ -22,6 +30,7 @@ from jaxdist.type_aliases import Log
 QUIET_SECONDS = 10.0  # After this time the user is told which sites are missing.
 # An object store answers only hundreds of requests a second, so in lockstep only so many sites are polled.
 POLLED = 4
+MAX_REWRITES = 5
 
 
 class NeedsDevices(Exception):
@@ -104,13 +113,19 @@ class Meeting:
         self.writing_seconds = (yield requests.Now()) - began
 
     def _verify(self, inbox: Inbox) -> Procedure[None]:
-        """Reads this site's message back, and writes it again if it is damaged."""
-        if not self._is_verified and (fault := (yield requests.ReadBack(self._number))):
+        """Checks this site's stored message, and writes it again until it is intact."""
+        for _ in range(MAX_REWRITES):
+            fault = "" if self._is_verified else (yield requests.ReadBack(self._number))
+            if not fault:
+                self._is_verified = True
+                return
             self._log(f"this site writes its message again: {fault}")
             yield from self._send(None)
             yield from inbox.add((self._rules.site, self._number), self._stamp)
-        else:
-            self._is_verified = True
+        raise requests.Interrupted(
+            f"the message of this site was damaged {MAX_REWRITES} times in {self._rules.folder}: repair "
+            "that disk or server, and resume"
+        )
 
     def _wait(self, inbox: Inbox, waiting: Waiting) -> Procedure[Round]:
         rules, number = self._rules, self._number
@@ -142,7 +157,6 @@ class Meeting:
             decision, announced, *plans = yield [decision, requests.Announced(), *plans]
             if is_decided(number, decision):
                 return (yield requests.Read(ROUNDS, number)) or FORGOTTEN
-            has_time = self.open_at > -math.inf and now - self.began > self.writing_seconds
             self.open_at, missing = now, (yield from waiting.missing(announced, now))
             if any(plans):
                 if record := (yield from self._follow(inbox, plans[0])):
@@ -154,9 +168,9 @@ class Meeting:
                 yield from self._verify(inbox)
                 yield from self._wait_for_minimum(inbox, announced, now - self.began)
             else:
-                # If no other site is there, nobody else checks the message, and the link is free.
-                is_alone = rules.sites > 1 and inbox.arrived() == {rules.site}
-                if not rules.slices and (is_alone or (has_time and not self._in_background)):
+                if not rules.slices:
+                    # This site sums its own copy from memory. If the stored one were damaged, the model
+                    # would be lost with this site.
                     yield from self._verify(inbox)
                 if record := (yield from self._propose(inbox)):
                     return record
@@ -172,7 +186,7 @@ class Meeting:
         ):
             raise requests.Interrupted(reason)
         absent = {*range(rules.sites)} - members
-        unable = {site for site, n in announced.items() if number < n not in (AWAY, RETIRED)} - {
+        unable = {site for site, n in announced.items() if number < n not in NEEDS_NO_SNAPSHOT} - {
             rules.site
         }
         if unable and rules.keeps_outer and not self._has_stored:
@@ -188,6 +202,9 @@ class Meeting:
                     has_schedules=False,
                 )
         need = f"a round needs a quorum of min_sites={rules.min_sites}"
+        departed = [site for site in absent if announced.get(site) == LEFT]
+        if departed:
+            self._say(f"{listed(departed)} left before the end, and {need}")
         if waited >= rules.deadline_seconds:
             coming = yield from requests.running(absent)
             if len(members) + len(coming) < rules.min_sites or waited >= PATIENCE_SECONDS:
@@ -238,21 +255,25 @@ class Meeting:
         record = proposal._replace(
             by=rules.site,
             absent=sorted(
-                {site for site, n in announced.items() if n not in (AWAY, RETIRED)}
+                {site for site, n in announced.items() if n not in NEEDS_NO_SNAPSHOT}
                 - {*proposal.sites}
             ),
             sketch=() if rules.is_gossip(number, proposal) else summed.sketch,
             earlier_sketch=self.earlier_sketch,
         )
-        if not is_decided(number, decision) and (yield requests.Create(ROUNDS, number, record)):
+        is_open = not is_decided(number, decision)
+        is_mine = is_open and (yield requests.Create(ROUNDS, number, record))
+        if not is_mine:
+            record = (yield requests.Read(ROUNDS, number)) or FORGOTTEN
+            # A write whose answer was lost is repeated, and then finds its own file.
+            is_mine = (record.by, record.version) == (rules.site, proposal.version)
+        if is_mine:
             self.open_at = yield requests.Now()
             yield [
                 requests.Announce(site, AWAY if n > AWAY else None)
                 for site, n in announced.items()
                 if not number < n <= AWAY
             ]
-        else:
-            record = (yield requests.Read(ROUNDS, number)) or FORGOTTEN
         is_same = (record.deliveries, record.attempt) == (proposal.deliveries, proposal.attempt)
         if is_same and not self._in_background:
             self.summed = summed

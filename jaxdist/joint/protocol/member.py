@@ -26,7 +26,7 @@ from jaxdist.joint.protocol.records import (
     distance,
     names_match,
 )
-from jaxdist.joint.protocol.requests import MESSAGES, RETIRED, ROUNDS, Interrupted, Procedure
+from jaxdist.joint.protocol.requests import LEFT, MESSAGES, RETIRED, ROUNDS, Interrupted, Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
@@ -196,8 +196,11 @@ class Member:
         record = (yield requests.Read(ROUNDS, taken)) if taken else FORGOTTEN
         self._record, self._narrator = record or FORGOTTEN, Narrator(rules, record, self._log)
         self._pacing.note((yield requests.Now()))
-        if (yield requests.Announced()).get(rules.site) == RETIRED:  # It may have a new budget.
+        announced = yield requests.Announced()
+        if announced.get(rules.site) == RETIRED:  # It may have a new budget.
             yield requests.Announce(rules.site, None)
+        # Loops that have ended together start again one by one, and the first must wait for the others.
+        yield [requests.Announce(site, None) for site, n in announced.items() if n == LEFT]
         self._is_away = yield from guests.is_away(rules)
         if position.is_due and not self._is_away:
             yield from self._meet()

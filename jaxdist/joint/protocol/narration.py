@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from jaxdist.joint.protocol.records import Round, Totals
-from jaxdist.joint.protocol.requests import RETIRED, Announced, Procedure
+from jaxdist.joint.protocol.requests import LEFT, RETIRED, Announced, Procedure
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.protocol.weights import shares
 from jaxdist.result_warnings import WarningMessage
@@ -46,6 +46,9 @@ class Narrator:
                 self._log(
                     f"step {step}: site {absent} has spent its privacy budget, and sends nothing more"
                 )
+                continue
+            if announced.get(absent) == LEFT:
+                self._log(f"step {step}: site {absent} has ended its loop early, and is left out")
                 continue
             was_awaited = (
                 rules.is_lockstep and rules.wait_for_restart and absent not in record.absent
@@ -109,7 +112,9 @@ class Narrator:
             )
             if x.rounds
         ]
-        since = f" since round {number - record.summed + 1}" if record.summed < number else ""
+        since = ""
+        if record.summed < number and not rules.delay:  # With a delay, void rounds are not summed.
+            since = f" since round {number - record.summed + 1}"
         self._log(f"the model has learned{since} from the data of {', '.join(each)}")
         if never := [site for site in self._expected if not totals[site].rounds]:
             self._log(

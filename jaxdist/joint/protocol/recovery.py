@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from jaxdist.errors import Refused
-from jaxdist.joint.protocol import gossip, requests, snapshots
+from jaxdist.joint.protocol import gossip, requests, restart, snapshots
 from jaxdist.joint.protocol.records import MessageId, Metadata, Round, distance, names_match
 from jaxdist.joint.protocol.requests import (
     AWAY,
@@ -160,9 +160,11 @@ class Recovery:
                     or not (yield requests.IsRunning(record.by))
                 ):
                     self._tolerance = DRIFT  # The exact model may be gone with that site.
+                advice = restart.NEW_TRAINING_ADVICE
+                if rules.saves_outer:
+                    advice = f"remove all but joint.json from {rules.folder}, and start them again"
                 self._log(
-                    "still waiting for an outer state; if all sites wait, stop them, remove all but "
-                    f"joint.json from {rules.folder}, and start them again"
+                    f"still waiting for an outer state; if all sites wait, stop them, {advice}"
                 )
             yield from requests.pause(next(pauses))
 
@@ -208,14 +210,14 @@ class Recovery:
                 return False
         record = records[newest]
         if distance(summed.sketch, record.sketch) <= self._tolerance:
-            yield from self._adopt(newest, record)
+            yield from self._adopt(newest, record, is_snapshot_current=begin == newest)
             return True
         self._log(WarningMessage(f"site {rules.site} gets other parameters than site {record.by}"))
         self._unusable = newest
         self._bad_snapshots |= {(begin, site) for site in sites or [None]}
         return False
 
-    def _adopt(self, number: int, record: Round) -> Procedure[None]:
+    def _adopt(self, number: int, record: Round, *, is_snapshot_current: bool) -> Procedure[None]:
         """The site continues after all steps that it has sent, also before a kill, so none counts twice."""
         site, step = self._rules.site, max(self.step, self._rules.step_after(number, record))
         schedules = furthest(record)
@@ -224,5 +226,6 @@ class Recovery:
             stamp = yield requests.Read(MESSAGES, n, site)
             if isinstance(stamp, Metadata) and stamp.step > step:
                 step, schedules = stamp.step, [(site, n)]
-        yield requests.Adopt(step, schedules)
+                is_snapshot_current = False
+        yield requests.Adopt(step, schedules, is_snapshot_current)
         self.step = step

@@ -27,6 +27,8 @@ SLICES, PLANS = "slices", "plans"
 # A site announces one of these in place of a round while nobody has to wait for it.
 AWAY, AWAY_WITHOUT_SNAPSHOT = 2**53, 2**53 + 1
 RETIRED = AWAY - 1  # It announces this when its privacy budget is spent.
+LEFT = AWAY - 2  # It announces this when its loop has ended before the training.
+NEEDS_NO_SNAPSHOT = AWAY, RETIRED, LEFT
 
 
 class Now(NamedTuple):
@@ -247,11 +249,13 @@ class Load(NamedTuple):
 class Adopt(NamedTuple):
     """Continues at a step from what was loaded and replayed.
 
-    A site that is behind takes the schedules of the snapshot, or of the first readable one of some messages.
+    A site that is behind takes the schedules of the snapshot if `is_snapshot_current`, or else those of the
+    first readable one of some messages.
     """
 
     step: int
     schedules: Sequence[MessageId]
+    is_snapshot_current: bool = False
 
 
 class StoreSnapshot(NamedTuple):

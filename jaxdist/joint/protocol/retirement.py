@@ -2,10 +2,10 @@
 
 from collections.abc import Mapping
 
-from jaxdist.joint.protocol import requests
+from jaxdist.joint.protocol import polling, requests
 from jaxdist.joint.protocol.narration import listed
-from jaxdist.joint.protocol.records import FORGOTTEN, Metadata, Round
-from jaxdist.joint.protocol.requests import MESSAGES, RETIRED, ROUNDS, VERDICTS, Procedure
+from jaxdist.joint.protocol.records import Metadata
+from jaxdist.joint.protocol.requests import MESSAGES, RETIRED, Procedure
 from jaxdist.joint.protocol.rules import PATIENCE_SECONDS, Rules
 
 
@@ -45,13 +45,10 @@ def await_the_end(rules: Rules) -> Procedure[str]:
         running = yield from requests.running(
             x for x in range(rules.sites) if announced.get(x) != RETIRED
         )
-        number, record = yield from _newest()
-        verdict = (yield requests.Read(VERDICTS, number)) if record.evaluators else None
-        now, is_stopped = (
-            (yield requests.Now()),
-            verdict and verdict.stop and verdict.steps >= rules.steps,
-        )
-        if is_stopped or rules.is_last(number, record):
+        number, record = yield from polling.read_newest_round()
+        is_over = yield from polling.ends_training(rules, number, record)
+        now = yield requests.Now()
+        if is_over:
             # The others replace their messages by the final model before they end.
             if not running or now - active_at > rules.deadline_seconds:
                 return ""
@@ -69,14 +66,9 @@ def await_the_end(rules: Rules) -> Procedure[str]:
 
 def steps_sent(rules: Rules) -> Procedure[int]:
     """A lower bound on the steps that this site has sent, by which it notices a lost or outdated ledger."""
-    number, record = yield from _newest()
+    number, record = yield from polling.read_newest_round()
     waiting = yield requests.Read(MESSAGES, number + 1, rules.site)
     steps = record.totals[rules.site].steps if record.totals else 0
     steps += waiting.steps if isinstance(waiting, Metadata) else 0
     # The first messages of a streaming site claim whole periods.
     return max(steps - rules.delay, min(steps, 1))
-
-
-def _newest() -> Procedure[tuple[int, Round]]:
-    number = max((yield requests.Numbers(ROUNDS)), default=0)
-    return number, (number and (yield requests.Read(ROUNDS, number))) or FORGOTTEN

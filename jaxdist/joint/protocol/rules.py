@@ -95,6 +95,10 @@ class Rules(NamedTuple):
         """The number of rounds that end at or before a step, if they are not timed."""
         return max(step // self.period - self.delay // self.period, 0)
 
+    def exchanges_at(self, step: int) -> bool:
+        """Whether a message is sent or applied after a step, if rounds are not timed."""
+        return step % self.period == 0 or (step + self.delay) % self.period == 0
+
     def fragment_of(self, number: int) -> int:
         """The fragment that a round exchanges."""
         return (self.applied_at(number) // self.period - 1) % self.fragments

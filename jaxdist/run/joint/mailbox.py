@@ -37,6 +37,7 @@ class Mail:
       message: its own message, on the devices, without the mean once that is in `outgoing`.
       outgoing: the slices of that message.
       stamp: the metadata with which this process has sent it; None if it has not.
+      hashes: what `messages.write` has returned then.
       fetched: whole messages that were read.
       plan: the version of the plan that `slices` and `offered` belong to.
       slices: the published slices that were read.
@@ -46,6 +47,7 @@ class Mail:
     message: Any = None
     outgoing: dict[int, HostArrays] = field(default_factory=dict)
     stamp: Metadata | None = None
+    hashes: dict[str, str] = field(default_factory=dict)
     fetched: dict[MessageId, tuple[HostArrays, Metadata]] = field(default_factory=dict)
     plan: str = ""
     slices: dict[int, HostArrays] = field(default_factory=dict)
@@ -96,7 +98,7 @@ class Mailbox:
             writing = pool.submit(contextvars.copy_context().run, write)
             if other is not None:
                 self.fetch(number, [CountedUpdate(other, number, 0, 0.0)])
-            writing.result()
+            mail.hashes = writing.result()
         mail.stamp = ready.stamp
         return ready.stamp
 
@@ -104,6 +106,11 @@ class Mailbox:
         """Verifies the stored message of this site."""
         rules, like = self._rules, self._like(number)
         folder = message_folder(rules.site)
+        mail = self.rounds[number]
+        if mail.stamp is not None and messages.is_confirmed(
+            self._shared, folder, number, mail.hashes, heartbeat=self._context.heartbeat
+        ):
+            return ""
         if rules.slices:
             return self.read([(folder, number, part) for part in range(rules.slices)], like.mean)[1]
         results, fault = self.read([(folder, number, None)], like)
@@ -241,7 +248,9 @@ class Mailbox:
         """See `messages.read`."""
         return messages.read(self._shared, folder, number, like, heartbeat=self._context.heartbeat)
 
-    def writer(self, folder: str, number: int, ready: messages.Ready) -> Callable[[], None]:
+    def writer(
+        self, folder: str, number: int, ready: messages.Ready
+    ) -> Callable[[], dict[str, str]]:
         """The function that writes a message, a slice or a snapshot."""
         watch = {
             "assert_lock_held": self._context.assert_lock_held,

@@ -178,8 +178,10 @@ class SiteArrays:
         )
         return Summed(whole_array(programs.sketch(agreed)).tolist())
 
-    def adopt(self, step: int, schedules: Sequence[MessageId]) -> None:
+    def adopt(self, step: int, schedules: Sequence[MessageId], is_snapshot_current: bool) -> None:
         """Takes over the loaded outer state. The inner optimizers keep their moments."""
+        if not is_snapshot_current:
+            self._snapshot = None
         self.state = self._programs.rejoin(
             self.state, self._loaded, self._schedules(step, schedules), step
         )
