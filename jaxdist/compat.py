@@ -185,3 +185,14 @@ def cudnn_attention() -> Any:
             module._dot_product_attention_bwd_p_wrapper,
         ),
     )
+
+
+@_optional(
+    "threading._register_atexit",
+    consequence="A script that does not close its jd.Site may wait for the other sites at its end.",
+)
+def register_before_threads_end() -> Any:
+    """Like `atexit.register`, for a function that runs before Python waits for other threads."""
+    import threading
+
+    return _require(threading)._register_atexit

@@ -1,5 +1,7 @@
 """Rejects the algorithms, models and folders with which a user's loop cannot be a site."""
 
+import re
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +26,13 @@ from jaxdist.run.identity.policies import Identity, other_sketches
 from jaxdist.run.joint import sketches
 from jaxdist.run.record import digests
 from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
 
 EXAMPLE = "jd.diloco(optax.identity(), optax.sgd(0.7, momentum=0.5), period=100)"
+# The names of running statistics in Flax, Haiku, Keras and PyTorch.
+STATISTICS = re.compile(
+    r"batch_stats|\b(running|moving)_(mean|var)|\b(mean|var)_ema\b|\bvar(iance)?$"
+)
 
 
 def check_settings(joint: Joint, algorithm: Algorithm, steps: int) -> None:
@@ -114,6 +121,33 @@ def warn_of_half_precision(params: Any) -> None:
             f"the outer optimizer works in {narrow[0]}, which rounds small outer steps away; hand "
             "over float32 master weights"
         )
+
+
+def report_roles(model: Any, untrained: Untrained, log: Log) -> None:
+    """Says which arrays are taken for weights, and warns of those that are named like statistics."""
+    names: dict[Role, list[str]] = defaultdict(list)
+    for entry, array in entries_of(split(model, untrained)):
+        if jnp.issubdtype(jnp.result_type(array), jnp.inexact):
+            names[entry.role].append(text_of(entry.path) or "the model")
+    weights = names[Role.TRAINED]
+    log(
+        f"the outer optimizer takes these arrays for weights: {_summarize(weights)}; statistics: "
+        f"{_summarize(names[Role.MUTABLE])}; frozen: {_summarize(names[Role.FROZEN])}"
+    )
+
+    suspects = [name for name in weights if STATISTICS.search(name)]
+    if suspects:
+        warn_in_first_process(
+            f"some weights are named like running statistics ({_summarize(suspects)}), and an outer "
+            'momentum can make a variance negative; hand over {"params": ..., "batch_stats": ...}, or name '
+            "the statistics with jd.Site(..., mutable=...)"
+        )
+
+
+def _summarize(names: list[str]) -> str:
+    if len(names) > 4:
+        return f"{names[0]}, {names[-1]} and {len(names) - 2} more"
+    return ", ".join(names) or "none"
 
 
 def frozen_sketches(model: Any, untrained: Untrained) -> dict[str, list[float]]:

@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Self
 
@@ -13,18 +13,30 @@ from jaxdist import terminal
 from jaxdist.adapter import roles
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
+from jaxdist.adapter.structure import Flat
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.arguments import check_count, check_period, log_nothing, log_of
+from jaxdist.arguments import check_count, log_nothing, log_of
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.features.partition import with_frozen
 from jaxdist.joint import agreement, checks, presence
+from jaxdist.joint.protocol import restart
 from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.protocol.rules import Position
 from jaxdist.joint.settings import Joint
+from jaxdist.joint.transport import Transport
 from jaxdist.processes import barriers, coordinator
+from jaxdist.result_warnings import route_warnings
 from jaxdist.run.context import RunContext, warn_in_first_process
-from jaxdist.run.joint import joint_record, loop_checks, loop_model, model_record, site_rules
+from jaxdist.run.joint import (
+    joint_record,
+    loop_checks,
+    loop_model,
+    loop_state,
+    model_record,
+    open_sites,
+    site_rules,
+)
 from jaxdist.run.joint.initial_model import InitialModel
 from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.loop_record import LoopRecord
@@ -44,8 +56,9 @@ class Site:
     `jaxdist train`. All processes of a loop make the same calls.
 
     A site that has dropped out continues with the model and the step of the others, so steps may be skipped.
-    The site closes itself after the last step, and after an error of its own. Use it as a context manager if
-    the process outlives a loop that ends earlier.
+    The site closes itself after the last step, and at the end of the process. Use it as a context manager if
+    the process outlives a loop that ends earlier. The others do not wait for a loop that has ended early.
+    After an exception or a `stop`, they wait for its restart as `jd.Joint` says.
 
     Args:
       joint: the shared folder, the number of this site, and how the sites exchange their updates.
@@ -62,10 +75,13 @@ class Site:
         restart replays the messages since then.
       log: shows a message to the user, in the first process.
       verbose: False shows no messages. A `jd.ResultWarning` is shown in any case.
+      stop: returns whether the loop has to save and end, for example after SIGTERM. The first process asks it
+        at each exchange and while it waits. The site then closes, and the iteration ends.
 
     Attributes:
       step: the number of steps that the model has taken, including skipped ones.
       is_done: whether the training has reached its last step, or the sites have stopped it early.
+      is_stopped: whether `stop` has closed the site. Save the model together with `state` then.
       metrics: figures of the newest exchange, such as `outer_seconds`.
 
     Raises:
@@ -97,12 +113,19 @@ class Site:
         snapshot_periods: int = 8,
         log: Log = print,
         verbose: bool = True,
+        stop: Callable[[], bool] | None = None,
     ) -> None:
+        if stop is not None and not callable(stop):
+            raise Refused(f"stop={stop!r}: expected a function; write stop=event.is_set")
         steps = check_count("steps", steps)
         loop_checks.check_settings(joint, algorithm, steps)
         outer = algorithm.outer_step
         assert outer is not None, "it has been checked"
-        self.step, self.is_done = 0, False
+        self.step = 0
+        self.is_done = False
+        self.is_stopped = False
+        self._stop = stop
+        self._loop_state = loop_state.LoopState()
         self.metrics: Mapping[str, float] = {}
         self._joint, self._meaning = joint, short_texts(meaning or {})
         self._algorithm = algorithm._replace(
@@ -122,7 +145,22 @@ class Site:
         self._state: State | None = None  # None while the site is closed.
         self._is_checked = self._has_warned = False
 
-    def join(self, model: Any, opt_state: Any = None, *, step: int = 0) -> Any:
+    @property
+    def state(self) -> dict[str, int]:
+        """Three integers to store in each checkpoint, and to give to `join` after a restart.
+
+        They tie the checkpoint to its training and its round. Before `join`, all are 0.
+        """
+        return self._loop_state._replace(step=self.step)._asdict()
+
+    def join(
+        self,
+        model: Any,
+        opt_state: Any = None,
+        *,
+        step: int = 0,
+        state: Mapping[str, Any] | None = None,
+    ) -> Any:
         """Joins the training, and returns the model to start with, as `sync` does.
 
         Args:
@@ -130,45 +168,41 @@ class Site:
             initial model, which all sites must share, or else the one that the loop has restored.
           opt_state: as in `sync`.
           step: the value that `site.step` had when the restored model was saved; 0 for the initial model.
+          state: the value that `site.state` had then, in place of `step`.
 
         Raises:
-          Refused: the folder is missing, the key is wrong, another process has this site's number, or the
-            other sites have another model or another outer step.
+          Refused: the folder is missing, the key is wrong, another process has this site's number, the
+            other sites have another model or another outer step, the checkpoint belongs to another
+            training, or this site has finished the training and starts again at step 0.
         """
         if self._state is not None:
             raise Refused("this site has joined already: after a step, write site.sync(model)")
-        self.step = check_period("step", _as_number(step), least=0)
+        self._loop_state = loop_state.parse_state(step, state)
+        self.step = self._loop_state.step
+        self.is_stopped = False
         if self.step > self._rules.steps:
             raise Refused(
                 f"step={self.step} of steps={self._rules.steps}: expected a step of this training; to begin "
                 "a new one from this model, write step=0"
             )
+        rounds = self._loop_state.rounds if self._loop_state.training else None
+        if self.step and rounds is None and self._stop and self._rules.is_streaming:
+            raise Refused(
+                f"step={self.step} does not tell whether stop= has interrupted the exchange of a fragment: "
+                "store site.state in the checkpoint, and write site.join(..., state=...)"
+            )
         loop_checks.check_model(model)
+        open_sites.close_predecessor(self._joint)
         with self._exchanging():
-            state = self._open(model)
-            state, outcome = self._exchange.join(state, 0, lambda: False)
-            arrays = self._conclude(state, outcome)
-            # The last call of a training that has been extended has returned the global model.
-            is_global = self._rules.is_streaming and self._is_extended and self.step == outcome.step
-            if self._is_in_round(outcome.step) and not is_global:
-                self._exchange.keep_progress()
-                if outcome.step:
-                    self._log(
-                        f"the loop keeps its own model of step {self.step}, which builds on these"
-                    )
-                return self._continue_at(self.step, model, opt_state)
-            if self._rules.is_streaming and self.step and not self.is_done:
-                warn_in_first_process(
-                    "this loop loses the local steps that it had not sent, at most a period of them"
-                )
-            model = self._model.write(arrays, model)
-        return self._continue_at(outcome.step, model, opt_state)
+            model, step = self._resume(model, restart.LoopCheckpoint(self.step, rounds))
+        return self._continue_at(step, model, opt_state)
 
     def __iter__(self) -> Iterator[int]:
-        """Yields `site.step` before each step, until the training is over."""
-        while not self.is_done:
+        """Yields `site.step` before each step, until the training is over or the site is stopped."""
+        while not (self.is_done or self.is_stopped):
             self._open_state()
-            yield (step := self.step)
+            step = self.step
+            yield step
             if self.step == step and not self.is_done:
                 raise Refused(
                     f"step {step} has ended without site.sync: write model = site.sync(model) after each step"
@@ -192,7 +226,8 @@ class Site:
           Refused: the model has other arrays than in `join`, or fewer than `min_sites` sites have come.
           NotFinite: the parameters are not finite. The other sites continue.
         """
-        state, step = self._open_state(), self.step + check_count("steps", steps)
+        self._open_state()
+        step = self.step + check_count("steps", steps)
         if not self._is_checked:
             self._model.places(loop_model.arrays_of(model))
             self._is_checked = True
@@ -205,13 +240,7 @@ class Site:
         if self._exchange.is_due(step):
             flat = loop_model.arrays_of(model)
             with self._exchanging():
-                if not self.metrics or step == self._rules.steps:
-                    loop_checks.check_frozen(self._frozen, model, self._untrained)
-                state = self._model.insert(self._model.read(flat), state, step)
-                state, outcome = self._exchange.after_step(state, step, lambda: False)
-                if self._workdir is not None and outcome.metrics:
-                    self._exchange.store_residual(outcome.step)
-                model, step = self._model.write(self._conclude(state, outcome), model), outcome.step
+                model, step = self._exchange_updates(model, flat)
         return self._continue_at(step, model, opt_state)
 
     def close(self) -> None:
@@ -222,8 +251,96 @@ class Site:
         return self
 
     def __exit__(self, *error: Any) -> None:
-        with jax.set_mesh(None):
-            self._stack.__exit__(*error)
+        try:
+            if error[0] is None:
+                self._leave_if_unfinished()
+        finally:
+            with jax.set_mesh(None):
+                self._stack.__exit__(*error)
+
+    def _abandon(self, has_failed: bool) -> None:
+        """Closes the site as after an error, because the other processes may be gone."""
+        try:
+            if not has_failed:
+                self._leave_if_unfinished()
+        finally:
+            self.__exit__(SystemExit, SystemExit(), None)
+
+    def _leave_if_unfinished(self) -> None:
+        if self._state is None or self.is_done or self.is_stopped:
+            return
+        if self._should_stop():
+            self.is_stopped = True
+            return
+        self._exchange.leave()
+        self._log(f"step {self.step}: this site leaves, and the others do not wait for it")
+        warn_in_first_process(
+            f"the loop has ended after {self.step:,} of {self._rules.steps:,} steps, so its model is not the "
+            "final one of all sites; if its data ran out, repeat them until the iteration over the site ends"
+        )
+
+    def _should_stop(self) -> bool:
+        return self._stop is not None and bool(self._stop())
+
+    def _resume(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[Any, int]:
+        """Catches up with the shared folder, and returns the model and the step to continue with."""
+        state, outcome = self._open(model, checkpoint)
+        if outcome.is_interrupted:
+            self._interrupt(outcome)
+            return model, checkpoint.step
+        arrays = self._conclude(state, outcome)
+
+        action = restart.choose_action(
+            self._rules, checkpoint, outcome.position, may_be_global=self._is_extended
+        )
+        if action is restart.Action.REPLACE:
+            self._warn_of_lost_steps(outcome.step)
+            return self._model.write(arrays, model), outcome.step
+
+        del state, arrays  # An exchange needs their memory.
+        self._exchange.keep_progress()
+        if outcome.step:
+            self._log(f"the loop keeps its own model of step {self.step}, which builds on these")
+        if action is restart.Action.EXCHANGE:
+            return self._exchange_updates(model, loop_model.arrays_of(model))
+        return model, checkpoint.step
+
+    def _warn_of_lost_steps(self, new_step: int) -> None:
+        if self.is_done:
+            return
+        if new_step < self.step:
+            warn_in_first_process(
+                f"this loop goes back from step {self.step:,} to the newest round in {self._rules.folder}, "
+                f"at step {new_step:,}, and loses the local steps that are not in that round"
+            )
+        elif self._rules.is_streaming and self.step:
+            warn_in_first_process(
+                "this loop loses the local steps that it had not sent, at most a period of them"
+            )
+
+    def _exchange_updates(self, model: Any, flat: Flat) -> tuple[Any, int]:
+        """Sends and applies what is due, and returns the model and the step to continue with."""
+        if not self.metrics or self.step == self._rules.steps:
+            loop_checks.check_frozen(self._frozen, model, self._untrained)
+        state = self._model.insert(self._model.read(flat), self._open_state(), self.step)
+        state, outcome = self._exchange.after_step(state, self.step, self._should_stop)
+        if outcome.is_interrupted:
+            self._interrupt(outcome)
+            return model, self.step
+
+        if self._workdir is not None and outcome.metrics:
+            self._exchange.store_residual(outcome.step)
+        model = self._model.write(self._conclude(state, outcome), model)
+        if self._stop and not self.is_done and on_first_process(lambda: None, self._should_stop):
+            self._interrupt(outcome)
+        return model, outcome.step
+
+    def _interrupt(self, outcome: Outcome) -> None:
+        if outcome.error:
+            raise Refused(outcome.error)
+        self.is_stopped = True
+        self._log(f"step {self.step}: this site stops, and can resume from a checkpoint")
+        self.close()
 
     @contextlib.contextmanager
     def _exchanging(self) -> Iterator[None]:
@@ -233,15 +350,16 @@ class Site:
             yield
             on_error.pop_all()
 
-    def _open(self, model: Any) -> State:
-        """Locks the number of this site, compares it with the others, and returns its first state."""
+    def _open(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[State, Outcome]:
+        """Locks the number of this site, compares it with the others, and rebuilds the outer state."""
         joint, workdir, step = self._joint, self._workdir, self.step
         flat = loop_model.arrays_of(model)
         context = RunContext(workdir or presence.lock_folder(joint.root, joint.site), self._log)
         in_first = partial(on_first_process, context.heartbeat)
         barriers.check_same_step(step)
         in_first(partial(loop_checks.check_folder, joint.root, step))
-        joint_record.open_shared_folder(joint)  # A wrong key is reported first.
+        shared = joint_record.open_shared_folder(joint)  # A wrong key is reported first.
+        loop_state.check_training(self._loop_state, shared)
         known = in_first(lambda: agreement.opened(joint.root, joint.key)[1])
         shapes = trained_part(param_shapes(split(model, self._untrained)))
         params = self._split(model, known)
@@ -253,6 +371,11 @@ class Site:
         context = self._stack.enter_context(site_lock(joint, context))
         state = loop_model.initial_state(trainer, params)
         record.write(state, self._log)
+        shared = joint_record.open_shared_folder(joint)
+        self._training = loop_state.identify_training(shared)
+        check = restart.check_checkpoint(self._rules, checkpoint, route_warnings(self._log))
+        in_first(partial(Transport(shared, joint.site).run, check))
+        loop_checks.report_roles(model, self._untrained, self._log)
         for warning in checks.warnings_of(joint, self._algorithm):
             warn_in_first_process(warning)
 
@@ -262,7 +385,7 @@ class Site:
             )
         self._frozen = loop_checks.frozen_sketches(model, self._untrained)
         loop_checks.warn_of_half_precision(shapes)
-        shared, state = joint_record.open_shared_folder(joint), with_frozen(state, {})
+        state = with_frozen(state, {})
         self._model = loop_model.LoopModel(trainer, flat, state)
         self._initial, position = InitialModel(shared, joint.site, workdir, context), Position()
         if not step:
@@ -278,7 +401,8 @@ class Site:
         )
         self._stack.callback(self._free)
         self._stack.enter_context(self._exchange.running())
-        return state
+        open_sites.remember(joint, self._abandon)
+        return self._exchange.join(state, 0, self._should_stop)
 
     def _split(self, model: Any, known: Mapping[str, Any]) -> Any:
         """Splits a model so that its arrays have the names that a masked optimizer gave them elsewhere."""
@@ -289,6 +413,7 @@ class Site:
     def _free(self) -> None:
         self._state = None
         del self._exchange
+        open_sites.forget(self._joint)
 
     def _open_state(self) -> State:
         if self._state is not None:
@@ -301,8 +426,9 @@ class Site:
 
     def _conclude(self, state: State, outcome: Outcome) -> loop_model.Arrays:
         """Keeps the outer state after an exchange, and returns the arrays for the loop."""
-        if outcome.is_interrupted:
-            raise Refused(outcome.error)
+        self._loop_state = loop_state.LoopState(
+            outcome.step, outcome.position.taken, self._training
+        )
         self.metrics = outcome.metrics or self.metrics
         self.is_done = outcome.position.is_stopped_early or outcome.step >= self._rules.steps
         if self.is_done:
@@ -318,17 +444,6 @@ class Site:
             return self._rules.steps * (self._rules.steps in steps)
         return next(filter(self._exchange.is_due, steps), 0)
 
-    def _is_in_round(self, start: int) -> bool:
-        """Whether the restored model has only taken local steps since the newest exchange."""
-        rules = self._rules
-        if self.is_done or rules.round_seconds or self.step < start + (not rules.is_streaming):
-            return False
-        if (
-            start and rules.delay >= rules.period
-        ):  # The merge would need the fragments as they were sent.
-            return False
-        return not self._first_due(range(start + 1, self.step + 1))
-
     def _continue_at(self, step: int, model: Any, opt_state: Any) -> Any:
         if step != self.step:
             with jax.transfer_guard("allow"):
@@ -341,8 +456,3 @@ class Site:
                 )
             self.step = step
         return model if opt_state is None else (model, opt_state)
-
-
-def _as_number(step: Any) -> Any:
-    """A restored step is often an array."""
-    return step.item() if getattr(step, "shape", None) == () else step

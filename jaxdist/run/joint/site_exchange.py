@@ -20,6 +20,7 @@ from jaxdist.joint.protocol.requests import Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.processes import coordinator
 from jaxdist.result_warnings import route_warnings
 from jaxdist.run.context import RunContext
 from jaxdist.run.joint import optimizer_keys, residual_files, site_rules
@@ -92,13 +93,13 @@ class SiteExchange:
         )
         self._programs = make()
         fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [self._programs]
-        store = transport.Transport(shared, joint.site, context.assert_lock_held)
+        self._store = transport.Transport(shared, joint.site, context.assert_lock_held)
         self._log = route_warnings(context.log)
         self._member = Member(rules, position, self._log)
         self._are_keys = partial(optimizer_keys.are_keys, trainer)
         reseed = partial(optimizer_keys.reseeded, trainer)
         self._arrays = SiteArrays(rules, shared, self._programs, fragments, context, reseed)
-        self._driver = Driver(store, self._arrays, evaluation, context.heartbeat, budget)
+        self._driver = Driver(self._store, self._arrays, evaluation, context.heartbeat, budget)
         self._timer = RoundTimer(
             joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
         )
@@ -137,11 +138,16 @@ class SiteExchange:
         """See `Member.keep_progress`."""
         self._member.keep_progress()
 
+    def leave(self) -> None:
+        """Tells the other sites not to wait for this one. It needs no other process."""
+        if coordinator.is_first() and self._has_folder():
+            self._store.run(guests.leave(self._rules))
+
     def is_due(self, step: int) -> bool:
         """Whether to call `after_step`; ask once after each call of the compiled step."""
         if self._rules.round_seconds:
             return step == self._rules.steps or self._timer.is_over(step)
-        return step % self._rules.period in (0, -self._rules.delay % self._rules.period)
+        return self._rules.exchanges_at(step)
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Sends and applies what is due; donates the state."""

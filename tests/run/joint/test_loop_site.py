@@ -125,6 +125,7 @@ def test_a_loop_rejoins_a_sealed_run_and_stops_early_with_it(tmp_path):
 @pytest.mark.parametrize(
     ("dies_at", "step", "resumed"), [(1, 1, 1), (3, 3, 3), (4, 4, 4), (5, 0, 4), (69, 3, 68)]
 )
+@pytest.mark.filterwarnings("ignore:site 0 joins at step 0")
 def test_a_training_resumes_after_all_its_sites_were_killed(tmp_path, dies_at, step, resumed):
     saved, steps = {}, dies_at // 2 * 2 + 4
     loop(site_in(tmp_path, steps=steps), saved=saved, dies_at=dies_at)
@@ -275,7 +276,8 @@ def test_a_site_that_differs_is_rejected_in_one_line(tmp_path):
         assert "\n" not in str(error.value)
     assert not (tmp_path / "disk").exists()
     with (
-        site() as last,
+        site(stop=lambda: True) as last,
+        pytest.warns(jd.ResultWarning, match="joins at step 0"),
         pytest.warns(jd.ResultWarning, match="continues at step 2 instead of 0, but any schedules"),
     ):
         last.join(START)

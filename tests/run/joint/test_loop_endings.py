@@ -1,0 +1,158 @@
+"""A loop with `jd.Site` that ends early releases the others, and a second start never gets a wrong model."""
+
+import shutil
+import subprocess
+import sys
+import threading
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+import runs
+from support.joint_jobs import has_message, together
+
+import jaxdist as jd
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
+
+DILOCO = jd.diloco(optax.identity(), optax.sgd(0.5), period=2)
+START = {"a": np.zeros(2, np.float32), "b": np.zeros(2, np.float32)}
+
+
+def make_site(folder, number=0, *, sites=1, **options):
+    joint = jd.Joint(folder, site=number, sites=sites, deadline_seconds=100)
+    return jd.Site(joint, DILOCO, steps=8, **{"log": lambda line: None, **options})
+
+
+def train(site, increments=(1,) * 8, model=START, **checkpoint):
+    """Each step adds an increment to all weights."""
+    with site:
+        model, _ = site.join(model, (), **checkpoint)
+        for _, increment in zip(site, increments, strict=False):
+            model, _ = site.sync({name: x + increment for name, x in model.items()}, ())
+    return model
+
+
+def train_until(folder, step):
+    site = make_site(folder, stop=lambda: site.step >= step)
+    return train(site), site.state
+
+
+@pytest.mark.parametrize("has_workdir", [False, True])
+def test_a_second_training_in_a_finished_folder_is_rejected(tmp_path, has_workdir):
+    workdir = tmp_path / "mine" if has_workdir else None
+    train(make_site(tmp_path / "shared", workdir=workdir))
+    with pytest.raises(jd.Refused, match=r"has finished the training .* step=8"):
+        train(make_site(tmp_path / "shared", workdir=workdir), [7] * 8)
+    assert train(make_site(tmp_path / "shared", workdir=workdir), step=8)["a"][0] == 4
+
+
+def test_a_second_start_without_a_checkpoint_warns_of_the_earlier_updates(tmp_path):
+    train_until(tmp_path, 4)
+    with pytest.warns(jd.ResultWarning, match="has updates from an earlier start"):
+        assert train(make_site(tmp_path), [3] * 8)["a"][0] == 2 + 6
+
+
+def test_the_state_ties_a_checkpoint_to_its_training(tmp_path):
+    model, state = train_until(tmp_path / "first", 4)
+    train_until(tmp_path / "second", 4)
+    restored = jax.tree.map(jnp.asarray, state)
+    with pytest.raises(jd.Refused, match="belongs to another training"):
+        train(make_site(tmp_path / "second"), model=model, state=restored)
+    assert train(make_site(tmp_path / "first"), model=model, state=restored)["a"][0] == 4
+
+
+def test_a_folder_that_has_lost_rounds_never_rewinds_a_loop_silently(tmp_path):
+    folder = tmp_path / "shared"
+    model, state = train_until(folder, 4)
+    (folder / "members/2").unlink()
+    with pytest.warns(jd.ResultWarning, match="goes back from step 4 to .* at step 2"):
+        train(make_site(folder, stop=lambda: True), [], model, state=state)
+
+    shutil.rmtree(folder / "members")
+    for checkpoint in {"state": state}, {"step": 4}:
+        with pytest.raises(
+            jd.Refused, match="has lost their rounds.* step=0 in a new shared folder"
+        ):
+            train(make_site(folder), model=model, **checkpoint)
+    assert train(make_site(tmp_path / "new"), model=model)["a"][0] == 2 + 4
+
+
+def test_a_loader_that_runs_out_is_reported_and_nobody_waits_for_it(tmp_path):
+    lines = []
+    with pytest.warns(jd.ResultWarning, match="has ended after 5 of 8 steps"):
+        model, _ = together(
+            lambda: train(make_site(tmp_path, 0, sites=2, log=lines.append)),
+            lambda: train(make_site(tmp_path, 1, sites=2), [3] * 5),
+        )
+    assert "step 6: site 1 has ended its loop early, and is left out" in lines
+    assert model["a"][0] == 2 + 2 + 1 + 1
+
+
+@pytest.mark.parametrize("is_decided_meanwhile", [False, True])
+def test_a_loop_that_is_stopped_in_a_wait_resumes_without_losing_a_step(
+    tmp_path, is_decided_meanwhile
+):
+    site = make_site(tmp_path, sites=2, stop=lambda: has_message(tmp_path, 0, 1))
+    model = train(site)
+    assert (site.is_stopped, site.is_done, site.step, model["a"][0]) == (True, False, 2, 2)
+    is_waiting = threading.Event()
+
+    def resume():
+        if is_decided_meanwhile:
+            runs.until((tmp_path / "members/1").exists)
+        resumed = make_site(tmp_path, sites=2, stop=is_waiting.set)
+        return train(resumed, [1] * 6, model, state=site.state)
+
+    def train_partner():
+        assert is_decided_meanwhile or is_waiting.wait(100)
+        return train(make_site(tmp_path, 1, sites=2), [3] * 8)
+
+    assert [x["a"][0] for x in together(resume, train_partner)] == [8, 8]
+
+
+def test_a_cell_that_was_interrupted_runs_again(tmp_path):
+    interrupted = make_site(tmp_path)
+    interrupted.join(START)
+    assert train(make_site(tmp_path))["a"][0] == 4
+    with pytest.raises(jd.Refused, match="is closed"):
+        interrupted.sync(START)
+
+
+def test_statistics_among_the_weights_get_a_warning(tmp_path):
+    lines = []
+    statistics = {"norm": {"mean": np.zeros(2, np.float32), "var": np.ones(2, np.float32)}}
+    with make_site(tmp_path / "named", log=lines.append, stop=lambda: True) as site:
+        site.join({"params": START, "batch_stats": statistics})
+    assert "weights: params/a, params/b; statistics: batch_stats/norm/mean, batch" in lines[0]
+    with (
+        make_site(tmp_path / "tuple", stop=lambda: True) as site,
+        pytest.warns(jd.ResultWarning, match=r"like running statistics \(1/norm/var\)"),
+    ):
+        site.join((START, statistics))
+
+
+UNCLOSED = """
+import sys, jax.numpy as jnp, optax, jaxdist as jd
+algorithm = jd.streaming_diloco(optax.identity(), optax.sgd(0.5), period=4, fragments=1, delay=2)
+site = jd.Site(jd.Joint(sys.argv[1], site=0, sites=2), algorithm, steps=8)
+model = site.join(jnp.zeros(2))
+for _ in range(3):
+    model = site.sync(model + 1)
+assert sys.argv[2] == "ends"
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
+@pytest.mark.parametrize("ending", [pytest.param("fails", marks=pytest.mark.essential), "ends"])
+def test_a_script_exits_although_its_message_waits_for_another_site(tmp_path, ending):
+    command = [sys.executable, "-c", UNCLOSED, tmp_path, ending]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    has_left = ending == "ends"
+    assert result.returncode == (0 if has_left else 1), result.stderr
+    assert ("has ended after 3 of 8 steps" in result.stderr) == has_left
+    assert (tmp_path / "returning/0").exists() == has_left
