@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from benchmarks.programs import site_workload as work
-from jaxdist.joint.pieces import FILE_BYTES
+from jaxdist.joint.pieces import choose_file_bytes
 from jaxdist.joint.protocol import requests
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.storage.lease import RENEW_SECONDS
@@ -59,7 +59,8 @@ class LinkedSite(Site):
         """The requests and bytes of the real transport. Each commit also reads the site's lock."""
         rules, parts = self.rules, self.rules.slices or 1
         size = self.setting.message_bytes / rules.fragments / parts
-        files, size = math.ceil(size / FILE_BYTES), size * self.setting.packed
+        files = math.ceil(size / choose_file_bytes(int(size * parts)))
+        size *= self.setting.packed
         match request:
             case requests.Send():
                 return parts * files + 2, parts * size + HEAD_BYTES

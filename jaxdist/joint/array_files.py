@@ -33,7 +33,7 @@ class Share(NamedTuple):
     files: dict[File, list[np.ndarray]]
 
 
-def share_of(arrays: HostArrays) -> Share:
+def share_of(arrays: HostArrays, file_bytes: int) -> Share:
     """Copies this process's pieces to the host.
 
     Processes that hold the same shard split its files among them.
@@ -49,7 +49,8 @@ def share_of(arrays: HostArrays) -> Share:
         leaves.append(leaf._replace(group=groups.setdefault(holders, len(groups))))
         local.append((holders, shards))
     files: dict[File, list[np.ndarray]] = {}
-    for leaf, (holders, shards), each in zip(leaves, local, pieces.pieces_of(leaves), strict=True):
+    all_pieces = pieces.pieces_of(leaves, file_bytes)
+    for leaf, (holders, shards), each in zip(leaves, local, all_pieces, strict=True):
         for number, shard in shards.items():
             among = holders[number]
             mine = [x for x in each if among[x.file % len(among)] == jax.process_index()]
@@ -112,6 +113,7 @@ def read(
     targets: Mapping[str, jax.ShapeDtypeStruct],
     *,
     codec: str,
+    file_bytes: int,
     heartbeat: Callable[[], None],
 ) -> HostArrays:
     """Reads this process's shards of some arrays, without waiting for other processes.
@@ -120,7 +122,7 @@ def read(
       Invalid: a file is missing or invalid, or the message has other arrays.
     """
     places, packer = {leaf.name: i for i, leaf in enumerate(leaves)}, _codec(codec)
-    every, sizes = pieces.pieces_of(leaves), {}
+    every, sizes = pieces.pieces_of(leaves, file_bytes), {}
     for piece in (piece for each in every for piece in each):
         sizes[leaves[piece.leaf].group, piece.file] = piece.offset + piece.size_bytes
     buffers: dict[str, dict[Box, np.ndarray]] = {}

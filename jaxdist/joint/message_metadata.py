@@ -4,6 +4,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from jaxdist.joint.pieces import FILE_BYTES
 from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.protocol.requests import MESSAGES, SLICES, SNAPSHOTS
 from jaxdist.joint.rounds import known_fields
@@ -22,12 +23,14 @@ class Head(NamedTuple):
         the message as a checkpoint.
       codec: the compression of its files; empty if they are not compressed.
       sliced: the arrays of each of its slices, like `leaves`.
+      file_bytes: the largest size of its files, before their compression.
     """
 
     stamp: Metadata
     leaves: list[Any] | None
     codec: str = ""
     sliced: Sequence[Any] = ()
+    file_bytes: int = FILE_BYTES
 
 
 def message_folder(site: int) -> str:
@@ -71,6 +74,7 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
         fields["leaves"],
         fields["codec"],
         fields.get("sliced", ()),
+        fields.get("file_bytes", FILE_BYTES),
     )
 
 

@@ -18,7 +18,7 @@ from jaxdist.errors import NoRoom
 from jaxdist.joint import array_files, host_arrays, message_metadata
 from jaxdist.joint.host_arrays import HostArrays
 from jaxdist.joint.message_metadata import HEAD, Head
-from jaxdist.joint.pieces import Leaf
+from jaxdist.joint.pieces import Leaf, choose_file_bytes
 from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.processes import coordinator, keepalive
@@ -40,11 +40,13 @@ class Ready(NamedTuple):
       stamp: the metadata of the message, with its token.
       share: the pieces that this process writes.
       slices: those of each slice.
+      file_bytes: the largest size of a file.
     """
 
     stamp: Metadata
     share: array_files.Share
     slices: Mapping[int, array_files.Share]
+    file_bytes: int
 
 
 def ready(
@@ -54,9 +56,15 @@ def ready(
     others = keepalive.exchange(f"token{CHANNEL.get()}", lambda: None)
     others.collect(None)
     token = others.announce(secrets.token_hex(8))
-    shares = {part: array_files.share_of(x) for part, x in (slices or {}).items()}
+
+    whole = host_arrays.of_tree(message)
+    slices = slices or {}
+    shapes = [x.like for arrays in (whole, *slices.values()) for x in arrays.values()]
+    size_bytes = sum(x.size * x.dtype.itemsize for x in shapes)
+    file_bytes = choose_file_bytes(size_bytes // jax.process_count())
+    shares = {part: array_files.share_of(x, file_bytes) for part, x in slices.items()}
     return Ready(
-        stamp._replace(token=token), array_files.share_of(host_arrays.of_tree(message)), shares
+        stamp._replace(token=token), array_files.share_of(whole, file_bytes), shares, file_bytes
     )
 
 
@@ -86,9 +94,10 @@ def write(
       NoRoom: a file was not written; in all processes.
     """
     others = keepalive.exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
-    is_remote, (stamp, share, slices) = bool(paths.is_remote(shared.root)), message
+    is_remote = bool(paths.is_remote(shared.root))
+    stamp, share, slices, file_bytes = message
     sliced = next((x.leaves for x in slices.values()), ())
-    head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "", sliced)
+    head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "", sliced, file_bytes)
     hashes: dict[str, str] = {}
 
     def fault_of(work: Callable[[], None]) -> str:
@@ -230,7 +239,13 @@ def _read_share(
         leaves = [Leaf(*x) for x in (head.leaves or () if part is None else head.sliced)]
         prefix = _prefix(source, head.stamp)
         arrays = array_files.read(
-            shared, prefix, leaves, targets, codec=head.codec, heartbeat=heartbeat
+            shared,
+            prefix,
+            leaves,
+            targets,
+            codec=head.codec,
+            file_bytes=head.file_bytes,
+            heartbeat=heartbeat,
         )
     except Invalid as error:
         return {}, Metadata(), str(error)

@@ -1,4 +1,4 @@
-"""Divides the arrays of a message into files of a few megabytes, so that a process reads only its share.
+"""Divides the arrays of a message into files of some megabytes, so that a process reads only its share.
 
 An array has a grid of equal shards. Arrays whose shards lie on the same processes form a group. The files of
 a group are numbered by shard, and each holds pieces of the same shard of several arrays. So a short list of
@@ -11,6 +11,10 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 FILE_BYTES = 4 * 2**20
+# Each file costs a request, so a process that would write more files than this makes them larger.
+FILES_PER_PROCESS = 64
+# A process holds several files at a time, and a failed request repeats a whole one.
+MAX_FILE_BYTES = 32 * 2**20
 
 Box = tuple[tuple[int, int], ...]  # start and stop on each axis
 
@@ -68,21 +72,33 @@ class Piece(NamedTuple):
     size_bytes: int
 
 
-def pieces_of(leaves: Sequence[Leaf]) -> list[list[Piece]]:
+def choose_file_bytes(bytes_per_process: int) -> int:
+    """The largest size of a file in a message.
+
+    >>> [choose_file_bytes(size) // 2**20 for size in (10**6, 10**9, 10**11)]
+    [4, 16, 32]
+    """
+    file_bytes = FILE_BYTES
+    while file_bytes < MAX_FILE_BYTES and file_bytes * FILES_PER_PROCESS < bytes_per_process:
+        file_bytes *= 2
+    return file_bytes
+
+
+def pieces_of(leaves: Sequence[Leaf], file_bytes: int) -> list[list[Piece]]:
     """The pieces of a shard of each array, which are the same for all its shards.
 
     >>> small, large = (Leaf("w", shape, "float32", 4, (1, 1), 0) for shape in [(2, 3), (2048, 1024)])
-    >>> [[(piece.file, piece.box) for piece in each] for each in pieces_of([small, large])]
+    >>> [[(piece.file, piece.box) for piece in each] for each in pieces_of([small, large], FILE_BYTES)]
     [[(0, ((0, 2), (0, 3)))], [(1, ((0, 1024), (0, 1024))), (2, ((1024, 2048), (0, 1024)))]]
     """
     ends: dict[int, tuple[int, int]] = {}  # For each group, its last file and the bytes in it.
     result: list[list[Piece]] = []
     for i, leaf in enumerate(leaves):
         result.append([])
-        for box in _cut(full_box(leaf.shard_shape), FILE_BYTES // leaf.item_bytes):
+        for box in _cut(full_box(leaf.shard_shape), file_bytes // leaf.item_bytes):
             size = math.prod(shape_of(box)) * leaf.item_bytes
             file, used = ends.get(leaf.group, (0, 0))
-            if used + size > FILE_BYTES:
+            if used + size > file_bytes:
                 file, used = file + 1, 0
             result[-1].append(Piece(i, box, file, used, size))
             ends[leaf.group] = file, used + size

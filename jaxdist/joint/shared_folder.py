@@ -14,6 +14,7 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.joint import sealing
+from jaxdist.joint.traffic import Traffic
 from jaxdist.storage import paths
 
 CHECKSUM_BYTES = 32
@@ -22,7 +23,7 @@ CHECKSUM_BYTES = 32
 ALLOWED = (
     *("training.json", "joint.json", "inputs/S", "inputs/agreed"),
     *("messages/S/N.head", "messages/S/arrays/N/*", "snapshots/S/N.head", "snapshots/S/arrays/N/*"),
-    *("experiment.json", "initial/S/N.head", "initial/S/arrays/N/*"),
+    *("experiment.json", "initial/owner", "initial/S/N.head", "initial/S/arrays/N/*"),
     *("slices/N/plans/N", "slices/N/N/S.head", "slices/N/N/arrays/S/*"),
     *("members/N", "reports/S/N", "verdicts/N", "returning/*", "jobs/S/*"),
 )
@@ -54,12 +55,14 @@ class Shared:
       training: the random name of the training.
       has_checkpoints: whether the training was started by an earlier release, whose messages were
         checkpoints.
+      traffic: the bytes that have gone through this object.
     """
 
     root: Path
     key: bytes | None = field(default=None, repr=False)
     training: str = ""
     has_checkpoints: bool = False
+    traffic: Traffic = field(default_factory=Traffic, repr=False, compare=False)
 
     def path(self, name: str) -> Path:
         """The path of a file or a folder."""
@@ -79,7 +82,11 @@ class Shared:
 
     def create(self, name: str, data: bytes) -> bool:
         """As `write`, but returns False if the file exists."""
-        return paths.create(self._place(name), self._protected(name, data))
+        return self._create_plain(name, self._protected(name, data))
+
+    def _create_plain(self, name: str, data: bytes) -> bool:
+        self.traffic.count_upload(name, len(data))
+        return paths.create(self._place(name), data)
 
     def _protected(self, name: str, data: bytes) -> bytes:
         return _checksum(name, data) + data if self.key is None else self.sealed(name, data)
@@ -110,7 +117,7 @@ class Shared:
 
     def create_json(self, name: str, value: Any) -> bool:
         """As `write_json`, but returns False if the file exists."""
-        return paths.create(self._place(name), self.sealed(name, json.dumps(value).encode()))
+        return self._create_plain(name, self.sealed(name, json.dumps(value).encode()))
 
     def read_json(self, name: str) -> Any:
         """Reads what `write_json` has written; None if there is no such file.
@@ -145,17 +152,20 @@ class Shared:
 
     def write_plain(self, name: str, data: bytes) -> None:
         """Writes a file as it is."""
+        self.traffic.count_upload(name, len(data))
         paths.write(self._place(name), data)
 
     def _read(self, name: str) -> bytes:
         try:
-            return paths.read(self.path(name))
+            data = paths.read(self.path(name))
         except (IsADirectoryError, NotADirectoryError):
             raise Invalid(f"{self.path(name)} is not a file") from None
         except OSError as error:
             if error.errno == errno.ESTALE:  # NFS reports this if another host removes an open file
                 raise FileNotFoundError(name) from None
             raise
+        self.traffic.count_download(len(data))
+        return data
 
 
 def _checksum(name: str, data: bytes | memoryview) -> bytes:

@@ -1,16 +1,19 @@
 """Messages arrive whole under any sharding, and with a key only where and as they were written."""
 
 import shutil
+from functools import partial
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from stand_ins import object_stores
 from support import joint_jobs
 
 import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.joint import agreement, messages, pieces, rounds, sealing
+from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.identity import sites as site_identity
 from jaxdist.storage import paths
@@ -41,6 +44,33 @@ def test_arrays_in_many_files_are_read_with_another_sharding(tmp_path, monkeypat
         np.testing.assert_array_equal(read[name], x, strict=True)
     with pytest.raises(jd.Refused, match=r"lacks \['w'\] as float32\[3\]"):
         messages.read(shared, "messages/0", 1, {"w": jnp.zeros(3)})
+
+
+def test_the_files_of_a_message_grow_with_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(pieces, "FILE_BYTES", 4)
+    joint_jobs.write(Shared(tmp_path), 0, 1, MESSAGE)
+    assert len(joint_jobs.files_of(tmp_path, 0, 1)) == 1 + pieces.FILES_PER_PROCESS
+    read, _ = messages.read(Shared(tmp_path), "messages/0", 1, MESSAGE)
+    np.testing.assert_array_equal(read["w"], VALUES)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("scheme", ["s3", "gs"])
+def test_a_store_confirms_only_an_intact_message_and_sends_no_arrays_for_that(scheme):
+    values = jnp.asarray(np.random.default_rng(0).normal(size=10_000), jnp.float32)
+    with object_stores.serving(scheme):
+        shared = Shared(paths.folder(object_stores.fresh(scheme)))
+        hashes = messages.write(shared, "messages/0", 1, messages.ready(values, Metadata()))
+        is_confirmed = partial(
+            messages.is_confirmed, shared, "messages/0", 1, hashes, heartbeat=lambda: None
+        )
+        assert is_confirmed()
+        assert shared.traffic.get_counts()["downloads"] < 1000
+        for file in map(shared.path, [*hashes, "messages/0/1.head"]):
+            intact = paths.read(file)
+            paths.write(file, intact[::-1])
+            assert not is_confirmed()
+            paths.write(file, intact)
 
 
 def replayed(shared, source, job, number):

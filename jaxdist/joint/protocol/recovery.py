@@ -126,7 +126,7 @@ class Recovery:
         )
         has_waited, retries, asked_at = False, 0, 0.0
         while True:
-            if not (records := (yield from chain())):
+            if not (records := (yield from self._read_chain())):
                 raise Refused(f"{rules.folder} has lost its rounds: bring them back, and resume")
             newest = max(records)
             check_length(rules, newest, record := records[newest])
@@ -167,6 +167,15 @@ class Recovery:
                     f"still waiting for an outer state; if all sites wait, stop them, {advice}"
                 )
             yield from requests.pause(next(pauses))
+
+    def _read_chain(self) -> Procedure[dict[int, Round]]:
+        """Older rounds, of which there may be hundreds, matter only to a site without a usable model."""
+        position = self._position
+        if not position.is_lost:
+            records = yield from chain(position.taken)
+            if leads_on(records, position.taken, position.version):
+                return records
+        return (yield from chain())
 
     def _start(self, records: Mapping[int, Round]) -> Procedure[tuple[int, list[int]] | None]:
         """The round after which to replay and the sites with its snapshot; None if there is none yet."""

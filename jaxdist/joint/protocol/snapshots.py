@@ -1,11 +1,27 @@
 """Which site stores which part of a snapshot, and which snapshots are complete."""
 
+import math
 from collections.abc import Callable, Sequence
 
 from jaxdist.joint.protocol import requests
 from jaxdist.joint.protocol.records import Metadata, Round
 from jaxdist.joint.protocol.requests import SNAPSHOTS, Procedure
 from jaxdist.joint.protocol.rules import Rules, poll_intervals
+
+
+def choose_interval(rules: Rules, snapshot_bytes: int, period_bytes: int) -> int:
+    """The first multiple of `rules.snapshots` rounds whose messages are as large as a snapshot.
+
+    Args:
+      period_bytes: the size of one site's messages for all fragments.
+
+    >>> rules = Rules(0, sites=2, period=1, steps=1000, snapshots=8)
+    >>> choose_interval(rules, 141, 141), choose_interval(rules, 141, 1)
+    (8, 72)
+    """
+    periods = rules.snapshots / rules.fragments
+    message_bytes = periods * len(rules.first_sites()) * max(period_bytes, 1)
+    return rules.snapshots * max(math.ceil(snapshot_bytes / message_bytes), 1)
 
 
 def stored(newest: int) -> Procedure[list[tuple[int, list[int]]]]:

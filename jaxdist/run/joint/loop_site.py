@@ -19,7 +19,7 @@ from jaxdist.arguments import check_count, log_nothing, log_of
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.features.partition import with_frozen
-from jaxdist.joint import agreement, checks, presence
+from jaxdist.joint import agreement, checks, presence, traffic
 from jaxdist.joint.protocol import restart
 from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.protocol.rules import Position
@@ -72,7 +72,8 @@ class Site:
       frozen: the arrays that never change, as in `jd.execute`. They are compared once, and never sent.
       meaning: values that must be equal at all sites that declare them, as in `jd.tasks.Task`.
       snapshot_periods: how often the outer state is stored in the shared folder, unless rounds are timed. A
-        restart replays the messages since then.
+        restart replays the messages since then. If a snapshot is larger than these messages together, the
+        interval is multiplied until it is not.
       log: shows a message to the user, in the first process.
       verbose: False shows no messages. A `jd.ResultWarning` is shown in any case.
       stop: returns whether the loop has to save and end, for example after SIGTERM. The first process asks it
@@ -432,7 +433,9 @@ class Site:
         self.metrics = outcome.metrics or self.metrics
         self.is_done = outcome.position.is_stopped_early or outcome.step >= self._rules.steps
         if self.is_done:
+            exchange = self._exchange
             self.close()  # The final snapshot needs the whole state.
+            self.metrics = {**self.metrics, **traffic.as_metrics(exchange.traffic)}
             self._initial.remove()
             return self._model.readout(state, self._algorithm)
         arrays, self._state = self._model.extract(state)

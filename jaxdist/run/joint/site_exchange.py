@@ -1,6 +1,7 @@
 """Joins the protocol, the transport and the arrays of a site, whichever loop takes its local steps."""
 
 import contextlib
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 
@@ -12,15 +13,15 @@ from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partitioned_algorithm import WithStatistics
-from jaxdist.joint import agreement, presence, transport
-from jaxdist.joint.protocol import guests
+from jaxdist.joint import agreement, presence, traffic, transport
+from jaxdist.joint.protocol import guests, snapshots
 from jaxdist.joint.protocol.member import Member, Outcome
 from jaxdist.joint.protocol.records import Verdict
 from jaxdist.joint.protocol.requests import Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.processes import coordinator
+from jaxdist.processes import coordinator, keepalive
 from jaxdist.result_warnings import route_warnings
 from jaxdist.run.context import RunContext
 from jaxdist.run.joint import optimizer_keys, residual_files, site_rules
@@ -31,6 +32,7 @@ from jaxdist.run.joint.round_timer import RoundTimer
 from jaxdist.run.joint.site_arrays import SiteArrays
 from jaxdist.run.loop.hooks import StopRequested
 from jaxdist.run.record import folder_lock
+from jaxdist.worker.shapes import size_bytes
 
 
 @contextlib.contextmanager
@@ -69,6 +71,9 @@ class SiteExchange:
       context: the result of `site_lock`.
       weights: the weights of this site's workers; None means equal ones.
       budget: the privacy budget, if the rules have one.
+
+    Attributes:
+      traffic: the bytes that all processes had moved after the newest round, or at the end, by kind.
     """
 
     def __init__(
@@ -92,13 +97,17 @@ class SiteExchange:
             outer_programs, trainer, joint.compressor, weights=weights, slices=rules.slices
         )
         self._programs = make()
-        fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [self._programs]
+        self._fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [
+            self._programs
+        ]
         self._store = transport.Transport(shared, joint.site, context.assert_lock_held)
+        self._shared = shared
+        self.traffic: dict[str, int] = {}
         self._log = route_warnings(context.log)
         self._member = Member(rules, position, self._log)
         self._are_keys = partial(optimizer_keys.are_keys, trainer)
         reseed = partial(optimizer_keys.reseeded, trainer)
-        self._arrays = SiteArrays(rules, shared, self._programs, fragments, context, reseed)
+        self._arrays = SiteArrays(rules, shared, self._programs, self._fragments, context, reseed)
         self._driver = Driver(self._store, self._arrays, evaluation, context.heartbeat, budget)
         self._timer = RoundTimer(
             joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
@@ -111,6 +120,8 @@ class SiteExchange:
             yield
             if on_first_process(self._context.heartbeat, self._has_folder):
                 self._driver.run(self._member.finish(), lambda: False)
+        self._sum_traffic()
+        self._log(traffic.describe_traffic(self.traffic))
 
     def join(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Finishes an interrupted outer step, or catches up with the other sites; donates the state."""
@@ -122,12 +133,7 @@ class SiteExchange:
                 "secret seed in one training only, or jd.DPSGD"
             )
         self._arrays.state = state
-        if self._rules.delay and isinstance(
-            jax.eval_shape(self._programs.agreed, state), WithStatistics
-        ):
-            self._member = Member(
-                self._rules._replace(has_statistics=True), self._position, self._log
-            )
+        self._member = Member(self._fit_rules(state), self._position, self._log)
         if self._rules.has_feedback and (
             at := step if self._rules.saves_outer else residual_files.newest(self._context)
         ):
@@ -163,6 +169,24 @@ class SiteExchange:
                 residual_files.KEPT if self._rules.saves_outer else 1,
             )
 
+    def _fit_rules(self, state: State) -> Rules:
+        """Completes the rules with what depends on the shapes of the state."""
+        rules = self._rules
+        outer_state = jax.eval_shape(self._programs.agreed, state)
+        messages = [jax.eval_shape(programs.message, state)[0] for programs in self._fragments]
+        period_bytes = sum(size_bytes(message.mean) for message in messages)
+        return rules._replace(
+            has_statistics=rules.delay > 0 and isinstance(outer_state, WithStatistics),
+            snapshots=snapshots.choose_interval(rules, size_bytes(outer_state), period_bytes),
+        )
+
+    def _sum_traffic(self) -> None:
+        others = keepalive.exchange("traffic", self._context.heartbeat)
+        total = Counter[str]()
+        for counts in others.collect(self._shared.traffic.get_counts()):
+            total.update(counts)
+        self.traffic = others.announce(dict(total))
+
     def _run(
         self, procedure: Procedure[Outcome], state: State, step: int, stop: StopRequested
     ) -> tuple[State, Outcome]:
@@ -170,6 +194,11 @@ class SiteExchange:
         self._arrays.state, self._arrays.step = jax.block_until_ready(state), step
         outcome = Outcome(*self._driver.run(procedure, stop))
         self._timer.begin(outcome.step, outcome.seconds)
+        if outcome.metrics:
+            self._sum_traffic()
+            outcome = outcome._replace(
+                metrics={**outcome.metrics, **traffic.as_metrics(self.traffic)}
+            )
         verdict = Verdict(*outcome.verdict) if outcome.verdict else None
         return self._arrays.state, outcome._replace(
             position=Position(*outcome.position), verdict=verdict
