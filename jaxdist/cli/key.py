@@ -1,4 +1,4 @@
-"""jaxdist key: makes the key with which the sites of jd.Joint seal their messages."""
+"""jaxdist key: makes the keys with which the sites of jd.Joint seal and sign their messages."""
 
 import os
 from pathlib import Path
@@ -7,32 +7,56 @@ from typing import Annotated
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE
 from jaxdist.errors import Refused
-from jaxdist.joint import sealing
+from jaxdist.joint import key_files, sealing
 from jaxdist.storage import paths
 
 
-def run(file: Annotated[Path, FILE], /) -> None:
-    """Create a random key with which the sites of jd.Joint encrypt and authenticate their messages.
+def run(file: Annotated[Path, FILE], /, *, site: int | None = None) -> None:
+    """Create the key with which all sites of jd.Joint encrypt their messages, or with which one signs them.
 
-    Give every site a copy, but not through the folder that the sites share.
+    Give every site a copy of the shared key, but not through the folder that the sites share. A signing key
+    never leaves its site.
 
     Args:
       file: the file to create, for example sites.key; only you can read it
+      site: create the signing key of this site, and write its line for the file of members to FILE.pub
     """
     if paths.is_remote(file):
         raise Refused(
             f"{file}: a key does not belong in object storage; write a path, such as sites.key"
         )
     paths.check_writable(file.parent)
+    if site is not None:
+        return _create_signing_key(file, site)
+    _create_file(file, sealing.new_key(), mode=0o600)
+    printing.row(
+        "to use it", f'jd.Joint(..., key_file="{file}"), or its text in {sealing.VARIABLE}'
+    )
+
+
+def _create_signing_key(file: Path, site: int) -> None:
+    if site < 0:
+        raise Refused(f"--site {site}: expected the number of a site; write --site 0 for the first")
+    public_file = Path(f"{file}.pub")
+    if public_file.exists():
+        raise Refused(f"{public_file} exists and was not changed; choose another name")
+    private_key, public_key = key_files.new_signing_key()
+    line = " ".join([str(site), public_key, *file.stem.split()])
+    _create_file(file, private_key, mode=0o600)
+    _create_file(public_file, f"{line}\n", mode=0o644)
+    printing.row("line for members.txt", line)
+    printing.row(
+        "to use it", f'jd.Joint(..., signing_key_file="{file}", members_file="members.txt")'
+    )
+
+
+def _create_file(file: Path, text: str, *, mode: int) -> None:
     try:
-        handle = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        handle = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(handle, "w", encoding="utf-8") as new:
-            new.write(sealing.new_key())
+            new.write(text)
     except FileExistsError:
         raise Refused(f"{file} exists and was not changed; choose another name") from None
     except OSError as error:
         raise Refused(f"{file}: {error.strerror}; choose another name") from None
     printing.row("written", file)
-    printing.row(
-        "to use it", f'jd.Joint(..., key_file="{file}"), or its text in {sealing.VARIABLE}'
-    )

@@ -27,6 +27,7 @@ from jaxdist.cli import (
     sweep,
     topology,
     train,
+    verify,
     watch,
 )
 from jaxdist.lifecycle import protocol, tracebacks
@@ -53,6 +54,7 @@ COMMANDS: Mapping[str, Callable[..., int | None]] = {
     "sweep": sweep.run,
     "new": new.run,
     "key": key.run,
+    "verify": verify.run,
     "check": check.run,
     "inspect": inspect.run,
     "plan": plan.run,
@@ -72,6 +74,7 @@ ON_CPU = {
     "compare",
     "new",
     "key",
+    "verify",
     "inspect",
     "plan",
     "topology",

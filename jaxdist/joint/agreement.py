@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import dataclasses
 import json
 import secrets
 from collections.abc import Mapping
@@ -11,8 +12,10 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.joint import message_metadata, rounds, sealing
+from jaxdist.joint.key_files import KEY_VARIABLE, MEMBERS_VARIABLE, NO_KEYS, Keys
 from jaxdist.joint.settings import KEY_PLACE, PLACE, RECORD
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.joint.signing import Signer
 from jaxdist.storage import paths
 
 # This file names a training whose sites exchange summaries before they know their model, and so have no facts
@@ -25,6 +28,9 @@ LATE_RECORD, WORKERS = "experiment.json", "workers"
 # `FORMAT` is the format of its messages; without it, messages may be checkpoints. With a key, `SEALED` holds
 # all other fields, encrypted.
 TRAINING, FORMAT, SEALED = "training", "format", "sealed"
+# With signatures, `MEMBERS` is the hash of the public keys. Without a shared key, `SIGNED` replaces `SEALED`.
+MEMBERS = "members"
+SIGNED = "signed"
 
 
 def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
@@ -42,20 +48,32 @@ def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
     return known
 
 
-def opened(root: Path, key: bytes | None) -> tuple[Shared, dict[str, Any]]:
+def opened(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
     """The shared folder and the facts of its training, which are empty if it has none yet.
 
     Raises:
-      Refused: the key is wrong, or only one of this site and the training has a key.
+      Refused: the key or the members are wrong, or only one of this site and the training has them.
     """
     name, stored = RECORD, read(root)
     if not stored:
         name, stored = EARLY_RECORD, read(root, EARLY_RECORD)
-    is_old = bool(stored) and key is None and FORMAT not in stored
-    shared = Shared(root, key, str(stored.get(TRAINING, "")), has_checkpoints=is_old)
+    key = keys.shared_key
+    is_old = bool(stored) and key is None and keys.signer is None and FORMAT not in stored
+    shared = Shared(
+        root,
+        key,
+        str(stored.get(TRAINING, "")),
+        has_checkpoints=is_old,
+        signer=keys.signer,
+        is_unverified=keys.is_unverified and MEMBERS in stored,
+    )
+    if stored and not keys.is_unverified:
+        check_members(root, stored, keys.signer)
     if stored and (SEALED in stored) != (key is not None):
         raise Refused(_needs_key(root) if key is None else _takes_no_key(root))
-    facts = _unsealed(shared, name, stored[SEALED]) if SEALED in stored else stored
+    facts = stored
+    if stored and shared.is_authenticated:
+        facts = _unsealed(shared, name, stored.get(SIGNED if key is None else SEALED, ""))
     # A record without facts would turn off the comparison of sites.
     if facts is None or (name == RECORD and facts.keys() <= {TRAINING, FORMAT}):
         problem = f"this key is not that of the training in {root}, or its {name} was altered"
@@ -66,6 +84,26 @@ def opened(root: Path, key: bytes | None) -> tuple[Shared, dict[str, Any]]:
     if is_of_loop(facts) and isinstance(late := shared.read_json(LATE_RECORD), dict):
         facts = late | facts
     return shared, facts
+
+
+def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None) -> None:
+    """Explains why the signatures of a training would not fit the members that a site knows."""
+    if signer is None:
+        if MEMBERS in stored:
+            raise Refused(
+                f"the sites of the training in {folder} sign what they write: write signing_key_file= and "
+                f"members_file=, or set {KEY_VARIABLE} and {MEMBERS_VARIABLE}"
+            )
+    elif MEMBERS not in stored:
+        raise Refused(
+            f"a file of members was given, and the training in {folder} is not signed: start all sites "
+            "with their signing keys in a new folder"
+        )
+    elif stored[MEMBERS] != signer.members_hash:
+        raise Refused(
+            f"the training in {folder} has other keys than this file of members: compare the file with "
+            "those of the other sites; other members need a new folder"
+        )
 
 
 def is_of_loop(facts: Mapping[str, Any]) -> bool:
@@ -97,37 +135,39 @@ def _takes_no_key(root: Path) -> str:
     )
 
 
-def begin(root: Path, key: bytes | None) -> Shared:
+def begin(root: Path, keys: Keys) -> Shared:
     """Opens the shared folder, and gives its training a name if it has none."""
-    if not (shared := opened(root, key)[0]).training and not shared.has_checkpoints:
+    if not (shared := opened(root, keys)[0]).training and not shared.has_checkpoints:
         paths.make(root)
-        paths.create(
-            root / EARLY_RECORD, _text(Shared(root, key, secrets.token_hex(8)), {}, EARLY_RECORD)
-        )
-    return opened(root, key)[0]
+        named = dataclasses.replace(shared, training=secrets.token_hex(8))
+        paths.create(root / EARLY_RECORD, _text(named, {}, EARLY_RECORD))
+    return opened(root, keys)[0]
 
 
 def _text(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
-    """Serializes a record for storage, and encrypts its facts if there is a key."""
+    """Serializes a record for storage, and signs and encrypts its facts if there are keys."""
     plain: dict[str, Any] = {TRAINING: shared.training} if shared.training else {}
     plain |= {} if shared.has_checkpoints else {FORMAT: 1}
-    if shared.key is None:
+    if not shared.is_authenticated:
         return json.dumps({**facts, **plain})
+    if shared.signer is not None:
+        plain[MEMBERS] = shared.signer.members_hash
+    field = SIGNED if shared.key is None else SEALED
     sealed = shared.sealed(name, json.dumps(facts).encode())
-    return json.dumps({**plain, SEALED: base64.b64encode(sealed).decode()})
+    return json.dumps({**plain, field: base64.b64encode(sealed).decode()})
 
 
-def create(root: Path, key: bytes | None, facts: Mapping[str, Any]) -> None:
+def create(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
     """Writes the record, unless another site has done so."""
     if not read(root):
-        paths.create(root / RECORD, _text(begin(root, key), facts))
+        paths.create(root / RECORD, _text(begin(root, keys), facts))
 
 
-def replace(root: Path, key: bytes | None, facts: Mapping[str, Any]) -> None:
+def replace(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
     """Replaces the facts of the record."""
     # On a disk, sites that write at the same time must not share a temporary file.
     draft = root / (RECORD if paths.is_remote(root) else f"{RECORD}.{secrets.token_hex(8)}")
-    paths.write(draft, _text(opened(root, key)[0], facts))
+    paths.write(draft, _text(opened(root, keys)[0], facts))
     if draft.name != RECORD:
         draft.replace(root / RECORD)
 
@@ -138,9 +178,7 @@ def belongs(root: Path, run: Path) -> bool:
     return bool(mine) and mine.get(TRAINING) == read(root).get(TRAINING)
 
 
-def check_training(
-    root: Path, run: Path, site: int, *, is_new: bool, key: bytes | None = None
-) -> None:
+def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys = NO_KEYS) -> None:
     """Rejects a run that does not belong to the training in a folder. Changes nothing.
 
     A training has one run for each site, whose folder has a copy of the training's record.
@@ -150,7 +188,7 @@ def check_training(
       run: the folder of the run.
       site: the number of the site.
       is_new: whether the run has not begun yet.
-      key: the key that the sites share, or None.
+      keys: the keys of the site.
 
     Raises:
       Refused: the folder has lost the training of this run, or another run has had this site's number.
@@ -166,13 +204,14 @@ def check_training(
             f"{root} has the rounds of a training, but no {RECORD} to compare this site with: copy it back "
             "from the run of another site, or choose another folder"
         )
-    if SEALED in mine and (SEALED not in known or known.get(TRAINING) != mine.get(TRAINING)):
+    protections = mine.keys() & {SEALED, MEMBERS}
+    if protections and (protections - known.keys() or known.get(TRAINING) != mine.get(TRAINING)):
         raise Refused(
             f"{root} holds another training than the sealed one of {run}: bring that back, or start this "
             "site with a new --workdir"
         )
     is_another = known.get(TRAINING) != mine.get(TRAINING) if mine else is_new
-    if known and is_another and has_sent(opened(root, key)[0], site):
+    if known and is_another and has_sent(opened(root, keys)[0], site):
         raise Refused(
             f"site {site} of the training in {root} was another run than {run}: resume that one, or choose "
             f"another folder for a new training; if that run is lost, copy {root / RECORD} to {run}"

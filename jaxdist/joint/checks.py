@@ -6,6 +6,9 @@ from jaxdist.algorithms.base import Algorithm, OuterStep
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.errors import Refused
 from jaxdist.joint.settings import Joint
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.result_warnings import WarningMessage
+from jaxdist.type_aliases import Log
 
 
 def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, clock: Any) -> None:
@@ -129,6 +132,23 @@ def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
             f"jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
         )
     return lines
+
+
+def report_protection(shared: Shared, log: Log) -> None:
+    """Says what protects the messages, and warns of a bucket in which anyone could read them."""
+    if shared.signer is not None:
+        log(f"the messages in {shared.root} are signed by each site")
+    is_bucket = getattr(shared.root, "protocol", "") not in ("", "file", "local", "memory")
+    if shared.key is not None:
+        log(f"the messages in {shared.root} are sealed with the key of the sites")
+    elif is_bucket:
+        power = "read" if shared.signer else "read and change"
+        log(
+            WarningMessage(
+                f"whoever has access to {shared.root} can {power} the model; to prevent that, run "
+                "jaxdist key sites.key, and write key_file= at all sites of a new training"
+            )
+        )
 
 
 def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:

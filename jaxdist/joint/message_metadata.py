@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from jaxdist.joint.pieces import FILE_BYTES
-from jaxdist.joint.protocol.records import Metadata
+from jaxdist.joint.protocol.records import CountedUpdate, Metadata
 from jaxdist.joint.protocol.requests import MESSAGES, SLICES, SNAPSHOTS
 from jaxdist.joint.rounds import known_fields
-from jaxdist.joint.shared_folder import Shared
+from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import manifest, paths
 
 HEAD = ".head"
@@ -49,6 +49,31 @@ def stored(shared: Shared, folder: str) -> list[int]:
     return sorted({*shared.numbers(folder, HEAD), *old})
 
 
+def sign_update(shared: Shared, number: int, stamp: Metadata) -> Metadata:
+    """Adds the short signature by which the record of a round proves that this site has sent an update."""
+    if shared.signer is None:
+        return stamp
+    signature = shared.signer.sign(b"", _describe_update(shared, number, stamp))
+    return stamp._replace(signature=signature.hex())
+
+
+def is_update_signed(
+    shared: Shared, site: int, number: int, update: Metadata | CountedUpdate
+) -> bool:
+    """Whether an update has the signature of a site, or needs none."""
+    if shared.signer is None:
+        return True
+    try:
+        signature = bytes.fromhex(update.signature)
+    except ValueError:
+        return False
+    return shared.signer.find_author(signature, _describe_update(shared, number, update)) == site
+
+
+def _describe_update(shared: Shared, number: int, update: Metadata | CountedUpdate) -> bytes:
+    return json.dumps(["update", shared.training, number, update.token, update.steps]).encode()
+
+
 def write_head(shared: Shared, folder: str, number: int, head: Head) -> None:
     """Writes the header of a message. Of the sites that publish the same slice, the first one wins."""
     fields = {**head._asdict(), "stamp": head.stamp._asdict()}
@@ -69,8 +94,12 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
         if shared.has_checkpoints and paths.exists(old / manifest.MANIFEST):
             return Head(known_fields(Metadata, manifest.read_extra(old)), None)
         return None
+    stamp = known_fields(Metadata, fields["stamp"])
+    kind, _, site = folder.partition("/")
+    if kind == MESSAGES and not is_update_signed(shared, int(site), number, stamp):
+        raise Invalid(f"{shared.path(folder)} has no signature for the record of round {number}")
     return Head(
-        known_fields(Metadata, fields["stamp"]),
+        stamp,
         fields["leaves"],
         fields["codec"],
         fields.get("sliced", ()),

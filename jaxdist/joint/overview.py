@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.joint import agreement, message_metadata, presence, rounds, sealing
+from jaxdist.joint.key_files import Keys
 from jaxdist.joint.protocol.records import Round
 from jaxdist.joint.protocol.requests import ROUNDS
 from jaxdist.joint.protocol.weights import shares
@@ -74,7 +75,7 @@ def _noted(folder: Path, name: str) -> str:
 
 def parts(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatus]:
     """Reads the status of each site; `now` is seconds since the epoch."""
-    shared, facts = agreement.opened(root, key)
+    shared, facts = agreement.opened(root, Keys(key, is_unverified=True))
     numbers, jobs = rounds.decided(shared)[-RECENT:], facts.get("jobs", 0)
     newest = rounds.read(shared, numbers[-1]) if numbers else None
     result = _whole(newest) if newest and newest.totals else _recent(shared, numbers, jobs)

@@ -14,7 +14,8 @@ VARIABLE = "JAXDIST_KEY"
 PREFIX = "jaxdist-key-"
 NONCE_BYTES, TAG_BYTES = 12, 16
 _KEY = re.compile(rf"{PREFIX}([0-9a-f]{{64}})", re.IGNORECASE)
-_LONGEST_BYTES = 4096  # The largest key file that is read.
+_LONGEST_BYTES = 2**20  # The largest file of keys that is read.
+NEEDS_PACKAGE = "a key needs the package cryptography; run pip install 'jaxdist[sealed]'"
 
 
 def new_key() -> str:
@@ -30,7 +31,12 @@ def read_key(file: str | os.PathLike[str] | None) -> bytes | None:
     """
     if file is not None:
         check_name(file)
-        text, where = _text_of(home.expanded(os.fspath(file))), f"the key file {file}"
+        path = home.expanded(os.fspath(file))
+        advice = (
+            f"copy the key of the other sites there, or run jaxdist key {path} for a new training"
+        )
+        text = read_text(path, advice=advice)
+        where = f"the key file {file}"
     elif VARIABLE in os.environ:
         text, where = os.environ[VARIABLE], f"the environment variable {VARIABLE}"
     else:
@@ -57,16 +63,14 @@ def check_name(file: Any) -> None:
         )
 
 
-def _text_of(file: Path) -> str:
+def read_text(file: Path, *, advice: str) -> str:
+    """Reads a file of keys in UTF-8 or UTF-16; the error for a missing one ends with `advice`."""
     try:
         with file.open("rb") as handle:
             data = handle.read(_LONGEST_BYTES)
     except (OSError, ValueError) as error:
         why = getattr(error, "strerror", error)
-        raise Refused(
-            f"the key file {file} cannot be read: {why}; copy the key of the other sites there, or run "
-            f"jaxdist key {file} for a new training"
-        ) from None
+        raise Refused(f"the key file {file} cannot be read: {why}; {advice}") from None
     is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return data.decode("utf-16" if is_wide else "utf-8-sig", "replace")
 
@@ -75,9 +79,7 @@ def _cipher(key: bytes) -> Any:
     try:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     except ImportError:
-        raise Refused(
-            "a key needs the package cryptography; run pip install 'jaxdist[sealed]'"
-        ) from None
+        raise Refused(NEEDS_PACKAGE) from None
     return AESGCM(key)
 
 

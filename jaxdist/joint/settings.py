@@ -9,7 +9,7 @@ from jaxdist.arguments import check_count, check_number, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
-from jaxdist.joint import sealing
+from jaxdist.joint import key_files, sealing
 from jaxdist.storage import paths
 from jaxdist.topology import Topology
 
@@ -20,6 +20,7 @@ RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
 # The agreed summaries of the inputs, by the name of the stage, and then by the number of the site.
 Agreed = dict[str, dict[str, Any]]
 RESIDUALS = "joint_residuals"  # The folder in a run with the residuals of error feedback.
+SIGNED_ROUNDS = "joint_rounds"  # The folder in a run with the signed records of all rounds.
 
 
 @dataclass(frozen=True, init=False)
@@ -59,6 +60,7 @@ class Joint:
 
     With a key, everything in the folder that carries parameters, statistics or summaries is encrypted and
     authenticated. A message that was altered, replayed or written without the key is ignored and named.
+    With `members_file`, each site also signs these files, so that none can write in the name of another.
 
     Args:
       folder: a path or a URL, `gs://bucket/model`, that all sites can read and write.
@@ -101,6 +103,10 @@ class Joint:
         slice of all messages and publishes it, so that it moves three messages, however many sites
         there are; a compressor is then applied a second time. None means "exchange" where that saves bytes
         and there is no compressor, robust aggregator or topology.
+      signing_key_file: the file with this site's own key, made by `jaxdist key FILE --site N`. None means the
+        file that `JAXDIST_SIGNING_KEY_FILE` names, if that is set. It needs the extra `sealed`.
+      members_file: the file with the public keys of all sites, of which each has a copy. None means the file
+        that `JAXDIST_MEMBERS_FILE` names, or no signatures if that is not set.
 
     Raises:
       Refused: `site` is out of range, a number is not positive, or `compressor` is not a compressor.
@@ -133,6 +139,8 @@ class Joint:
     wait_for_restart: bool = True
     initial_sites: int | None = None
     route: Literal["gather", "exchange"] | None = None
+    signing_key_file: str | os.PathLike[str] | None = None
+    members_file: str | os.PathLike[str] | None = None
 
     def __init__(
         self,
@@ -156,6 +164,8 @@ class Joint:
         wait_for_restart: bool = True,
         initial_sites: int | None = None,
         route: Literal["gather", "exchange"] | None = None,
+        signing_key_file: str | os.PathLike[str] | None = None,
+        members_file: str | os.PathLike[str] | None = None,
     ) -> None:
         # The earlier names take precedence, because `dataclasses.replace(joint, job=1)` passes both.
         site, sites = site if job is None else job, sites if jobs is None else jobs
@@ -199,6 +209,9 @@ class Joint:
             raise Refused(f'route={self.route!r}: expected "gather", "exchange" or None')
         if self.key_file is not None:
             sealing.check_name(self.key_file)
+        for name in ("signing_key_file", "members_file"):
+            if getattr(self, name) is not None:
+                key_files.check_path(name, getattr(self, name))
         if isinstance(self.compressor, Feedback):
             if self.compressor.rule == "ef21" or self.compressor.learning_rate:
                 raise Refused(
@@ -232,3 +245,15 @@ class Joint:
     def key(self) -> bytes | None:
         """The key of the sites, read from its file or the environment; None if there is none."""
         return sealing.read_key(self.key_file)
+
+
+def read_keys(joint: Joint) -> key_files.Keys:
+    """The shared key, the members and the signing key of a site, as far as it has them."""
+    signer = key_files.read_signer(
+        joint.signing_key_file,
+        joint.members_file,
+        site=joint.site,
+        sites=joint.sites,
+        root=joint.root,
+    )
+    return key_files.Keys(joint.key, signer)

@@ -1,6 +1,6 @@
-"""The folder that sites share. With a key, every file is sealed and bound to its training and its name.
+"""The folder that sites share. With keys, its files are signed and sealed for their training and their name.
 
-A file's name includes the site and the round, so a sealed file is valid under no other name.
+A file's name includes the site and the round, so such a file is valid under no other name.
 """
 
 import errno
@@ -14,6 +14,7 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.joint import sealing
+from jaxdist.joint.signing import Signer, strip_signature
 from jaxdist.joint.traffic import Traffic
 from jaxdist.storage import paths
 
@@ -25,8 +26,12 @@ ALLOWED = (
     *("messages/S/N.head", "messages/S/arrays/N/*", "snapshots/S/N.head", "snapshots/S/arrays/N/*"),
     *("experiment.json", "initial/owner", "initial/S/N.head", "initial/S/arrays/N/*"),
     *("slices/N/plans/N", "slices/N/N/S.head", "slices/N/N/arrays/S/*"),
-    *("members/N", "reports/S/N", "verdicts/N", "returning/*", "jobs/S/*"),
+    *("members/N", "history/N", "reports/S/N", "verdicts/N", "returning/*", "jobs/S/*"),
 )
+# A file in one of these folders belongs to the site in its path.
+OWNED = re.compile(r"(?:messages|snapshots|initial|reports|inputs)/([0-9]+)(?:/|$)")
+# Any site may decide a round or a plan, and names itself in the field `by`.
+DECIDED = re.compile(r"members/|slices/[0-9]+/plans/")
 
 
 def kind_of(name: str) -> str:
@@ -51,10 +56,12 @@ class Shared:
 
     Attributes:
       root: its path or URL.
-      key: the key that the sites share. With None, files have checksums and are not sealed.
+      key: the key that the sites share. With None, files are not encrypted.
       training: the random name of the training.
       has_checkpoints: whether the training was started by an earlier release, whose messages were
         checkpoints.
+      signer: signs and verifies the files. Without it and without a key, they have checksums.
+      is_unverified: whether the files are signed, and are read without a `signer`.
       traffic: the bytes that have gone through this object.
     """
 
@@ -62,7 +69,14 @@ class Shared:
     key: bytes | None = field(default=None, repr=False)
     training: str = ""
     has_checkpoints: bool = False
+    signer: Signer | None = None
+    is_unverified: bool = False
     traffic: Traffic = field(default_factory=Traffic, repr=False, compare=False)
+
+    @property
+    def is_authenticated(self) -> bool:
+        """Whether the files are sealed or signed."""
+        return self.key is not None or self.signer is not None or self.is_unverified
 
     def path(self, name: str) -> Path:
         """The path of a file or a folder."""
@@ -82,14 +96,15 @@ class Shared:
 
     def create(self, name: str, data: bytes) -> bool:
         """As `write`, but returns False if the file exists."""
-        return self._create_plain(name, self._protected(name, data))
+        return self.create_plain(name, self._protected(name, data))
 
-    def _create_plain(self, name: str, data: bytes) -> bool:
+    def create_plain(self, name: str, data: bytes) -> bool:
+        """As `write_plain`, but returns False if the file exists."""
         self.traffic.count_upload(name, len(data))
         return paths.create(self._place(name), data)
 
     def _protected(self, name: str, data: bytes) -> bytes:
-        return _checksum(name, data) + data if self.key is None else self.sealed(name, data)
+        return self.sealed(name, data) if self.is_authenticated else _checksum(name, data) + data
 
     def _place(self, name: str) -> Path:
         kind_of(name)
@@ -103,8 +118,8 @@ class Shared:
           FileNotFoundError: there is no such file.
           Invalid: it is not what was written.
         """
-        data = self.opened(name, self._read(name))
-        if self.key is not None:
+        data = self.opened(name, self.read_plain(name))
+        if self.is_authenticated:
             return data
         rest = memoryview(data)[CHECKSUM_BYTES:]
         if data[:CHECKSUM_BYTES] != _checksum(name, rest):
@@ -117,7 +132,7 @@ class Shared:
 
     def create_json(self, name: str, value: Any) -> bool:
         """As `write_json`, but returns False if the file exists."""
-        return self._create_plain(name, self.sealed(name, json.dumps(value).encode()))
+        return self.create_plain(name, self.sealed(name, json.dumps(value).encode()))
 
     def read_json(self, name: str) -> Any:
         """Reads what `write_json` has written; None if there is no such file.
@@ -126,7 +141,7 @@ class Shared:
           Invalid: it is no JSON, or not sealed for this place.
         """
         try:
-            text = self.opened(name, self._read(name))
+            text = self.opened(name, self.read_plain(name))
         except FileNotFoundError:
             return None
         try:
@@ -135,11 +150,37 @@ class Shared:
             raise Invalid(f"{self.path(name)} was not written by jaxdist") from None
 
     def sealed(self, name: str, data: bytes) -> bytes:
-        """Encrypts data and binds it to a file name; without a key, returns the data unchanged."""
+        """Signs and encrypts data for a file name; without keys, returns the data unchanged."""
+        if self.signer is not None:
+            data = self.signer.sign(data, self._context(name))
         return data if self.key is None else sealing.seal(self.key, data, self._context(name))
 
     def opened(self, name: str, stored: bytes) -> bytes:
         """The reverse of `sealed`; raises `Invalid`."""
+        return self.verify(name, self.decrypt(name, stored))
+
+    def verify(self, name: str, signed: bytes) -> bytes:
+        """Returns the data without their signature, or raises `Invalid`.
+
+        The keys of the reader decide whether a signature is needed, and never the file.
+        """
+        if self.signer is None:
+            return strip_signature(signed) if self.is_unverified else signed
+        author = self.signer.find_author(signed, self._context(name))
+        if author is None:
+            raise Invalid(
+                f"{self.path(name)} was altered, copied from elsewhere, or not signed by a member"
+            )
+        data = strip_signature(signed)
+        owner = _find_owner(name, data)
+        if owner not in (None, author):
+            raise Invalid(
+                f"{self.path(name)} was signed by site {author} in the name of site {owner}"
+            )
+        return data
+
+    def decrypt(self, name: str, stored: bytes) -> bytes:
+        """Returns the data with their signature, if they have one, or raises `Invalid`."""
         data = stored if self.key is None else sealing.unseal(self.key, stored, self._context(name))
         if data is None:
             raise Invalid(
@@ -155,7 +196,8 @@ class Shared:
         self.traffic.count_upload(name, len(data))
         paths.write(self._place(name), data)
 
-    def _read(self, name: str) -> bytes:
+    def read_plain(self, name: str) -> bytes:
+        """Reads a file as it is."""
         try:
             data = paths.read(self.path(name))
         except (IsADirectoryError, NotADirectoryError):
@@ -166,6 +208,17 @@ class Shared:
             raise
         self.traffic.count_download(len(data))
         return data
+
+
+def _find_owner(name: str, data: bytes) -> int | None:
+    """The only site that may have written a file; None if any member may."""
+    match = OWNED.match(name)
+    if match:
+        return int(match[1])
+    if DECIDED.match(name):
+        decided_by = json.loads(data).get("by", -1)
+        return None if decided_by < 0 else decided_by
+    return None
 
 
 def _checksum(name: str, data: bytes | memoryview) -> bytes:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.joint import message_metadata, messages, presence, rounds
+from jaxdist.joint import message_metadata, messages, presence, round_history, rounds
 from jaxdist.joint.protocol import requests
 from jaxdist.joint.protocol.records import Report, Round, Verdict
 from jaxdist.joint.protocol.requests import (
@@ -133,11 +133,14 @@ class Transport:
         shared = self._shared
         if folder.startswith((MESSAGES, SNAPSHOTS)):
             return messages.prune(shared, folder, before, assert_lock_held=self._assert_lock_held)
-        for number in shared.numbers(folder):
-            if number < before and folder == SLICES:
+        numbers = [number for number in shared.numbers(folder) if number < before]
+        if folder == ROUNDS and shared.signer is not None:
+            transfers.each(partial(round_history.preserve_record, shared), numbers)
+        for number in numbers:
+            if folder == SLICES:
                 with contextlib.suppress(OSError):  # Another site may be removing or writing there.
                     paths.remove(shared.path(f"{folder}/{number}"))
-            elif number < before:
+            else:
                 paths.unlink(shared.path(f"{folder}/{number}"), missing_ok=True)
 
     def _announced(self) -> dict[int, int]:

@@ -19,10 +19,10 @@ REQUIRED, NUMBERS = frozenset(ALWAYS), frozenset((int, float))
 DECODER = json.JSONDecoder()
 BEGIN = b'{"step": '  # How every line of the file begins.
 BLOCK_BYTES = 1 << 20
-# Measurements that depend on the timing: they differ between two equal runs.
+# Measurements of the machine's speed: they differ between two equal runs.
 MEASURED = (
     *("seconds", "examples_per_second", "tokens_per_second", "mfu"),
-    *("outer_seconds", "outer_waiting_seconds", "outer_bytes_uploaded", "outer_bytes_downloaded"),
+    *("outer_seconds", "outer_waiting_seconds"),
 )
 SUMS = "sums"  # the key of the totals in a checkpoint's `extra`
 DISTANCE = "consensus_distance"  # how far the workers are apart

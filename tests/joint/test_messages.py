@@ -13,6 +13,7 @@ from support import joint_jobs
 import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.joint import agreement, messages, pieces, rounds, sealing
+from jaxdist.joint.key_files import Keys
 from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.identity import sites as site_identity
@@ -112,26 +113,26 @@ def test_a_sealed_message_is_valid_only_as_and_where_it_was_written(tmp_path, ch
 
 @pytest.mark.parametrize("key", [KEY, None])
 def test_no_copy_or_deletion_turns_off_the_comparison_of_sites(tmp_path, key):
-    site_identity.record(tmp_path, {"steps": 1}, key=key)
-    shared, record = agreement.opened(tmp_path, key)[0], tmp_path / agreement.RECORD
+    site_identity.record(tmp_path, {"steps": 1}, keys=Keys(key))
+    shared, record = agreement.opened(tmp_path, Keys(key))[0], tmp_path / agreement.RECORD
     # The second is the early record as release 0.3.0 sealed it.
     for early in ((tmp_path / agreement.EARLY_RECORD).read_text(), agreement._text(shared, {})):
         record.write_text(early)
         with pytest.raises(jd.Refused, match=r"joint\.json was altered"):
-            site_identity.check(tmp_path, {"steps": 2}, key=key)
+            site_identity.check(tmp_path, {"steps": 2}, keys=Keys(key))
         record.rename(tmp_path / agreement.EARLY_RECORD)
-        assert agreement.opened(tmp_path, key)[0] == shared
+        assert agreement.opened(tmp_path, Keys(key))[0] == shared
     rounds.decide(shared, 1, rounds.Round([0]))
     with pytest.raises(jd.Refused, match=r"no joint\.json to compare"):
-        agreement.check_training(tmp_path, tmp_path / "run", 1, is_new=True, key=key)
+        agreement.check_training(tmp_path, tmp_path / "run", 1, is_new=True, keys=Keys(key))
 
 
 def test_a_sealed_training_reads_no_plain_checkpoint_round_or_record(tmp_path):
-    site_identity.record(tmp_path, {"steps": 1}, key=KEY)
+    site_identity.record(tmp_path, {"steps": 1}, keys=Keys(KEY))
     stored = agreement.read(tmp_path)
     del stored[agreement.FORMAT]
     (tmp_path / agreement.RECORD).write_text(str(stored).replace("'", '"'))
-    shared = agreement.opened(tmp_path, KEY)[0]
+    shared = agreement.opened(tmp_path, Keys(KEY))[0]
     jd.checkpoint.save(tmp_path / "messages/0", 1, MESSAGE)
     with pytest.raises(jd.Refused, match="has no round 1"):
         messages.read(shared, "messages/0", 1, MESSAGE)
@@ -149,9 +150,9 @@ def test_a_sealed_training_reads_no_plain_checkpoint_round_or_record(tmp_path):
     ],
 )
 def test_all_sites_need_the_key_of_the_first(tmp_path, first, second, words):
-    site_identity.record(tmp_path, {"steps": 1}, key=first)
+    site_identity.record(tmp_path, {"steps": 1}, keys=Keys(first))
     with pytest.raises(jd.Refused, match=words):
-        site_identity.check(tmp_path, {"steps": 1}, key=second)
+        site_identity.check(tmp_path, {"steps": 1}, keys=Keys(second))
 
 
 def test_a_new_key_is_private_and_is_read_as_people_pass_it_on(tmp_path, monkeypatch, capsys):

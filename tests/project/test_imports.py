@@ -47,9 +47,11 @@ def test_execute_imports_neither_the_supervisor_nor_the_file_readers():
 def test_a_plain_run_imports_nothing_of_cross_site_training_but_its_settings(tmp_path):
     modules = imported(TRAIN, runs.small(tmp_path), tmp_path / "run")
     assert "run.loop.training_loop" in modules
-    # `Experiment.joint` has the type `Joint`, which checks its key.
+    # `Experiment.joint` has the type `Joint`, which checks its keys.
     assert {x for x in modules if "joint" in x.split(".")} == {
         "joint",
         "joint.settings",
         "joint.sealing",
+        "joint.signing",
+        "joint.key_files",
     }

@@ -66,7 +66,7 @@ PACKAGES: dict[str, str] = {
     "fields",
     "templates": "",
     "cli": "errors compat worker adapter topology execution testing audit plan models data tasks storage "
-    "algorithms terminal lifecycle supervise processes joint run",
+    "algorithms terminal text_tables lifecycle supervise processes joint run",
     "__main__": "cli",
 }
 

@@ -9,6 +9,7 @@ import runs
 from references.problem import quadratic
 
 import jaxdist as jd
+from jaxdist.cli import key as key_command
 from jaxdist.joint import message_metadata, messages, rounds
 from jaxdist.joint.shared_folder import Shared
 
@@ -105,7 +106,18 @@ def has_message(root, job, number):
 def write(shared, job, number, message, **stamp):
     """Writes a message in the name of a job."""
     ready = messages.ready(message, message_metadata.Metadata(**stamp))
+    ready = ready._replace(stamp=message_metadata.sign_update(shared, number, ready.stamp))
     messages.write(shared, message_metadata.message_folder(job), number, ready)
+
+
+def make_signing_keys(folder, sites):
+    """Writes a key for each site and the file of members, and returns each site's options of `jd.Joint`."""
+    files = [folder / f"site{site}.key" for site in range(sites)]
+    for site, file in enumerate(files):
+        key_command.run(file, site=site)
+    members_file = folder / "members.txt"
+    members_file.write_text("".join(file.read_text() for file in sorted(folder.glob("*.key.pub"))))
+    return [{"signing_key_file": file, "members_file": members_file} for file in files]
 
 
 def files_of(root, job, number):

@@ -17,6 +17,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAXDIST_NO_LIMITS": "`1` lifts the [limits](../limits.md) on the size of files and options.",
         "JAXDIST_KEY": "The text of the key that [seals the messages](../site_security.md) of "
         "`jd.Joint`, unless it has a `key_file`.",
+        "JAXDIST_SIGNING_KEY_FILE JAXDIST_MEMBERS_FILE": "The `signing_key_file` and the `members_file` of "
+        "`jd.Joint`, unless it has its own.",
         "JAXDIST_DATA_VERSION": "`1` chooses files and held-out examples as jaxdist 0.4 did, for example to "
         "resume a loop of your own. A run folder keeps its version without it.",
         "JAXDIST_OFFLINE": "`1` makes jaxdist assume that there is no network when it prepares a data set.",

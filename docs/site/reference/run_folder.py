@@ -36,6 +36,7 @@ FILES = {
     "joint_folder.txt": "With `jd.Joint`: the folder that the sites share, for `jaxdist status`.",
     "joint_key_file.txt": "With `jd.Joint(key_file=...)`: the path of that file, for `jaxdist status`. "
     "The key itself is never recorded.",
+    "joint_rounds/": "With `jd.Joint(members_file=...)`: the signed records for `jaxdist verify`.",
     "joint_inputs.json": "With `jd.Joint`: the summaries of all sites, to which its inputs are fitted.",
 }
 EVERY, EVALUATION, CLOCK = "every step", "evaluations", "with a simulated clock"
@@ -80,11 +81,6 @@ METRICS = {
     "outer_jobs": (OUTER, "The number of sites that took part."),
     "outer_bytes_written": (OUTER, "The size of the arrays that this site sent in this round."),
     "outer_bytes_read": (OUTER, "The size of the arrays that it received in this round."),
-    "outer_bytes_uploaded": (
-        OUTER,
-        "All bytes of files that it has written since its start, including snapshots.",
-    ),
-    "outer_bytes_downloaded": (OUTER, "All bytes of files that it has read since its start."),
     "outer_seconds": (OUTER, "The duration for which training stood still for the outer step."),
     "outer_waiting_seconds": (OUTER, "The part of that duration spent waiting for other sites."),
     "outer_local_steps": (QUORUM, "The number of local steps that this site took."),

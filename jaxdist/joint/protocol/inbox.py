@@ -145,7 +145,7 @@ class Inbox:
             on_time,
             self._starts[number],
             deliveries=[
-                CountedUpdate(*place, x.step, weight[place], x.steps, x.token)
+                CountedUpdate(*place, x.step, weight[place], x.steps, x.token, x.signature)
                 for place, x in counting.items()
             ],
             counted=() if rules.is_lockstep else counted,

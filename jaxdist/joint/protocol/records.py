@@ -23,6 +23,7 @@ class Metadata(NamedTuple):
       weight: the weight that the site declares; 0 if it declares none.
       evaluate_every: the intervals in steps at which the site wants to evaluate together with the others.
       parts: the parts of a snapshot that this site has stored; empty for a whole one.
+      signature: the site's signature of the round, the token and the steps; empty if the sites do not sign.
     """
 
     version: str = ""
@@ -37,6 +38,7 @@ class Metadata(NamedTuple):
     weight: float = 0.0
     evaluate_every: Sequence[int] = ()
     parts: Sequence[int] = ()
+    signature: str = ""
 
 
 class CountedUpdate(NamedTuple):
@@ -49,6 +51,7 @@ class CountedUpdate(NamedTuple):
       steps: the local steps of the message.
       token: the token of the message, by which a reader knows that it has not been rewritten; empty if
         unknown.
+      signature: that of the message, which outlasts it here.
     """
 
     site: int
@@ -57,6 +60,7 @@ class CountedUpdate(NamedTuple):
     weight: float
     steps: int = 0
     token: str = ""
+    signature: str = ""
 
 
 class Totals(NamedTuple):

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.joint.protocol import polling, requests
+from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.protocol.requests import MESSAGES, Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.result_warnings import WarningMessage
@@ -58,7 +59,8 @@ def check_checkpoint(rules: Rules, checkpoint: LoopCheckpoint, log: Log) -> Proc
             f"site.join(model, step={rules.steps})"
         )
     has_counted = bool(record.totals) and record.totals[rules.site].rounds > 0
-    if has_counted or (yield requests.Numbers(MESSAGES, rules.site)):
+    waiting = yield requests.Read(MESSAGES, number + 1, rules.site)
+    if has_counted or isinstance(waiting, Metadata):
         log(
             WarningMessage(
                 f"site {rules.site} joins at step 0, but {rules.folder} has updates from an earlier start of "

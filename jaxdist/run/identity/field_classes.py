@@ -81,6 +81,8 @@ FIELD_CLASSES = {
     "joint.wait_for_restart": EXECUTION,
     "joint.initial_sites": EXECUTION,
     "joint.route": EXECUTION,
+    "joint.signing_key_file": EXECUTION,
+    "joint.members_file": EXECUTION,
     "privacy": RESULT,
     "privacy.epsilon": ADJUSTABLE,
     "privacy.delta": RESULT,

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement
+from jaxdist.joint.key_files import NO_KEYS, Keys
 from jaxdist.run.identity import policies
 from jaxdist.run.identity.policies import FORMULA, LONGER, MEANING, MEMBER, NORM, SHAPES, Identity
 
@@ -16,7 +17,7 @@ def check(
     root: Path,
     facts: Identity,
     *,
-    key: bytes | None = None,
+    keys: Keys = NO_KEYS,
     is_member: bool = False,
     fix: str = FIX,
 ) -> Identity:
@@ -26,7 +27,7 @@ def check(
       is_member: whether the site belongs to the training already, and so may extend it.
       fix: what to suggest if the initial or the frozen arrays differ.
     """
-    shared, known = agreement.opened(root, key)
+    shared, known = agreement.opened(root, keys)
     allowed = _of_member(known, facts) if is_member else ()
     names = policies.differences("sites", known, facts, *allowed) if known.keys() - BLANK else []
     if is_member and "steps" in names:
@@ -46,16 +47,16 @@ def record(
     root: Path,
     facts: Identity,
     *,
-    key: bytes | None = None,
+    keys: Keys = NO_KEYS,
     is_member: bool = False,
     fix: str = FIX,
 ) -> Identity:
     """Like `check`, but records the facts of the first site, and those that a member may change."""
-    agreement.create(root, key, facts)
-    known = check(root, facts, key=key, is_member=is_member, fix=fix)
+    agreement.create(root, keys, facts)
+    known = check(root, facts, keys=keys, is_member=is_member, fix=fix)
     if agreement.is_of_loop(known) and agreement.WORKERS in facts:
-        agreement.opened(root, key)[0].create_json(agreement.LATE_RECORD, facts)
-        known = check(root, facts, key=key, is_member=is_member, fix=fix)
+        agreement.opened(root, keys)[0].create_json(agreement.LATE_RECORD, facts)
+        known = check(root, facts, keys=keys, is_member=is_member, fix=fix)
     if not is_member:
         return known
     new = {
@@ -65,7 +66,7 @@ def record(
     if LONGER in _of_member(known, facts):
         new = {**facts} | {x: new[x] for x in new if not policies.allows("sites", x, LONGER)}
     if json.dumps(new) != json.dumps(known):
-        agreement.replace(root, key, new)
+        agreement.replace(root, keys, new)
     return new
 
 

@@ -6,6 +6,7 @@ import contextvars
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from jaxdist.algorithms.base import State
@@ -131,7 +132,8 @@ class Driver:
                 elif isinstance(request, requests.Spend) and self._budget:
                     answer = self._budget.spend()
                 elif isinstance(request, requests.InBackground):
-                    answer = self._tidy(request.procedure)
+                    cleanup = partial(self._transport.run, request.procedure)
+                    answer = self.start_unless_busy("cleanup", cleanup)
                 else:
                     answer = self._transport.answer(request)
         except StopIteration as end:
@@ -143,10 +145,11 @@ class Driver:
             return type(request).__name__, [request.number]
         return type(request).__name__, request
 
-    def _tidy(self, procedure: requests.Procedure[None]) -> None:
-        if "cleanup" not in self._tasks or self._tasks["cleanup"].done():
-            self._wait("cleanup")
-            self._tasks["cleanup"] = self._pool.submit(self._transport.run, procedure)
+    def start_unless_busy(self, kind: str, task: Callable[[], None]) -> None:
+        """Starts a task in the background, unless the previous one of its kind is still running."""
+        if kind not in self._tasks or self._tasks[kind].done():
+            self._wait(kind)
+            self._tasks[kind] = self._pool.submit(task)
 
     def _launch(self, number: int) -> None:
         context, procedure = contextvars.copy_context(), self._procedures.pop(number, None)

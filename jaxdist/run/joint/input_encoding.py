@@ -8,7 +8,7 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, summaries
-from jaxdist.joint.settings import Joint
+from jaxdist.joint.settings import Joint, read_keys
 from jaxdist.processes import barriers, coordinator, keepalive
 from jaxdist.run import site_experiment
 from jaxdist.run.config.config_file import Config
@@ -43,7 +43,7 @@ def _agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
     stored = site_experiment.stored(folder)
     if stored or paths.exists(folder / run_folder.RECORD):
         return stored
-    shared, facts = agreement.opened(joint.root, joint.key)
+    shared, facts = agreement.opened(joint.root, read_keys(joint))
     return summaries.agreed(shared) or ({} if "jobs" in facts else None)
 
 
@@ -53,7 +53,7 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
     The summaries are recorded as agreed only if one encoding fits them all.
     """
     heartbeat = context.heartbeat
-    on_first_process(heartbeat, lambda: agreement.begin(joint.root, joint.key).training)
+    on_first_process(heartbeat, lambda: agreement.begin(joint.root, read_keys(joint)).training)
     shared, current = open_shared_folder(joint), [heartbeat]
 
     def pause(seconds: float) -> None:

@@ -13,7 +13,7 @@ from jaxdist.errors import Refused
 from jaxdist.joint import agreement, summaries
 from jaxdist.joint.protocol.records import distance
 from jaxdist.joint.protocol.rules import Position, Rules
-from jaxdist.joint.settings import Joint
+from jaxdist.joint.settings import Joint, read_keys
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run import site_experiment
@@ -41,7 +41,7 @@ from jaxdist.type_aliases import Log
 def open_shared_folder(joint: Joint) -> Shared:
     """Opens the shared folder in all processes, which all raise `Refused` if one lacks the right key."""
     with barriers.refusing_together("key"):
-        return agreement.opened(joint.root, joint.key)[0]
+        return agreement.opened(joint.root, read_keys(joint))[0]
 
 
 def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) -> None:
@@ -53,9 +53,9 @@ def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) ->
     """
     with barriers.refusing_together("joint"):
         if (joint := experiment.joint) and coordinator.is_first():
-            root, key, facts = joint.root, joint.key, _facts(experiment, joint, params)
-            sites.check(root, facts, key=key, is_member=agreement.belongs(root, folder))
-            agreement.check_training(root, folder, joint.site, is_new=is_new, key=key)
+            root, keys, facts = joint.root, read_keys(joint), _facts(experiment, joint, params)
+            sites.check(root, facts, keys=keys, is_member=agreement.belongs(root, folder))
+            agreement.check_training(root, folder, joint.site, is_new=is_new, keys=keys)
 
 
 def write(run: PreparedRun, params: Any, context: RunContext, position: Position) -> None:
@@ -88,9 +88,11 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
         numbers = optimizer_constants(trainer, outer_programs(trainer), state)
         facts |= {f"{NUMBERS} of {versions}": numbers}
         facts |= formula_facts(formula_digests(trainer, state))
-        root, key, tracing = joint.root, joint.key, _tracing()
+        root, keys, tracing = joint.root, read_keys(joint), _tracing()
         more[STOP] = [tracing, digests.of_function(run.config.stop)]
-        known = sites.record(root, facts | more, key=key, is_member=agreement.belongs(root, folder))
+        known = sites.record(
+            root, facts | more, keys=keys, is_member=agreement.belongs(root, folder)
+        )
         if begins and known.get(STOP, [""])[0] == tracing and known[STOP] != more[STOP]:
             warn_in_first_process(
                 "this site has another stop= than the first one, and either may end the training"
@@ -100,7 +102,7 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
         if joint.sites > 1 and (line := _skipped_comparison(known, facts)):
             context.log(line)
         join(joint, folder, position)
-        _keep_summaries(agreement.opened(root, key)[0], folder)
+        _keep_summaries(agreement.opened(root, keys)[0], folder)
 
 
 def common_facts(
@@ -127,7 +129,9 @@ def common_facts(
         "min_sites": rules.min_sites,
         "weight given": bool(rules.weight),
         "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
-    } | site_rules.route_facts(joint, outer, params, agreement.opened(joint.root, joint.key)[1])
+    } | site_rules.route_facts(
+        joint, outer, params, agreement.opened(joint.root, read_keys(joint))[1]
+    )
 
 
 def formula_facts(formulas: Mapping[str, str]) -> dict[str, str]:

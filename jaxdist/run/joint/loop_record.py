@@ -10,7 +10,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement
 from jaxdist.joint.protocol.rules import Position, Rules
-from jaxdist.joint.settings import Joint
+from jaxdist.joint.settings import Joint, read_keys
 from jaxdist.run.identity import sites
 from jaxdist.run.identity.policies import (
     FORMULA,
@@ -56,10 +56,10 @@ class LoopRecord(NamedTuple):
 
         def compare() -> None:
             facts = self._facts(state) | model_record.shapes_in(self.trainer, state)
-            sites.check(root, facts, key=joint.key, is_member=self._belongs())
+            sites.check(root, facts, keys=read_keys(joint), is_member=self._belongs())
             if self.workdir is not None:
                 agreement.check_training(
-                    root, self.workdir, joint.site, is_new=not self.step, key=joint.key
+                    root, self.workdir, joint.site, is_new=not self.step, keys=read_keys(joint)
                 )
 
         on_first_process(lambda: None, compare)
@@ -72,8 +72,8 @@ class LoopRecord(NamedTuple):
         arrays = {name: x for name, x in arrays.items() if name not in (NORM, INITIAL)}
 
         def record() -> None:
-            facts, key = self._facts(state) | arrays, joint.key
-            known = sites.record(joint.root, facts, key=key, is_member=self._belongs(), fix=FIX)
+            facts, keys = self._facts(state) | arrays, read_keys(joint)
+            known = sites.record(joint.root, facts, keys=keys, is_member=self._belongs(), fix=FIX)
             if joint.sites > 1 and not self.step:
                 log(_uncompared(known, facts))
             if self.workdir is not None:

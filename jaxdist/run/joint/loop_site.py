@@ -23,7 +23,7 @@ from jaxdist.joint import agreement, checks, presence, traffic
 from jaxdist.joint.protocol import restart
 from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.protocol.rules import Position
-from jaxdist.joint.settings import Joint
+from jaxdist.joint.settings import Joint, read_keys
 from jaxdist.joint.transport import Transport
 from jaxdist.processes import barriers, coordinator
 from jaxdist.result_warnings import route_warnings
@@ -66,7 +66,8 @@ class Site:
         `optax.identity()`, because the loop takes the local steps.
       steps: the steps of the whole training, a multiple of the period.
       workdir: a private folder of this site, for the initial model and the residual of error feedback.
-        With None, the former is stored in the shared folder, and a restart loses the latter.
+        With None, the former is stored in the shared folder, and a restart loses the latter. A site that
+        signs needs one, for the records of the rounds.
       mutable: the arrays that hold statistics instead of weights, as in `jd.execute`. The sites average
         those of a floating-point type. Flax's batch statistics need not be named.
       frozen: the arrays that never change, as in `jd.execute`. They are compared once, and never sent.
@@ -83,7 +84,8 @@ class Site:
       step: the number of steps that the model has taken, including skipped ones.
       is_done: whether the training has reached its last step, or the sites have stopped it early.
       is_stopped: whether `stop` has closed the site. Save the model together with `state` then.
-      metrics: figures of the newest exchange, such as `outer_seconds`.
+      metrics: figures of the newest exchange, such as `outer_seconds`. After the last step,
+        `outer_bytes_uploaded` and `outer_bytes_downloaded` count all files since `join`.
 
     Raises:
       Refused: the algorithm has no outer step, or would have to change the local steps.
@@ -360,8 +362,13 @@ class Site:
         barriers.check_same_step(step)
         in_first(partial(loop_checks.check_folder, joint.root, step))
         shared = joint_record.open_shared_folder(joint)  # A wrong key is reported first.
+        if shared.signer is not None and workdir is None:
+            raise Refused(
+                "a site that signs needs a private folder for the records of the rounds; write "
+                f'jd.Site(..., workdir="runs/site{joint.site}")'
+            )
         loop_state.check_training(self._loop_state, shared)
-        known = in_first(lambda: agreement.opened(joint.root, joint.key)[1])
+        known = in_first(lambda: agreement.opened(joint.root, read_keys(joint))[1])
         shapes = trained_part(param_shapes(split(model, self._untrained)))
         params = self._split(model, known)
         trainer = loop_model.trainer_for(self._algorithm, flat, params, self._untrained, joint.site)

@@ -15,7 +15,7 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.joint import host_arrays, messages
 from jaxdist.joint.host_arrays import HostArrays
-from jaxdist.joint.message_metadata import message_folder
+from jaxdist.joint.message_metadata import message_folder, sign_update
 from jaxdist.joint.protocol.records import CountedUpdate, MessageId, Metadata, names_match
 from jaxdist.joint.protocol.requests import SLICES, Summed
 from jaxdist.joint.protocol.rules import Rules
@@ -93,6 +93,7 @@ class Mailbox:
             size_bytes=size_bytes(self._like(number)), time=time.time()
         )
         ready = messages.ready(mail.message, whole, mail.outgoing)
+        ready = ready._replace(stamp=sign_update(self._shared, number, ready.stamp))
         with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
             write = self.writer(message_folder(rules.site), number, ready)
             writing = pool.submit(contextvars.copy_context().run, write)

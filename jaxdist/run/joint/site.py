@@ -11,7 +11,7 @@ from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, checks
 from jaxdist.joint.protocol.member import Outcome
-from jaxdist.joint.settings import RUN_FILES, Joint
+from jaxdist.joint.settings import RUN_FILES, Joint, read_keys
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.joint import input_encoding, joint_record, site_rules
@@ -52,7 +52,7 @@ def joining(
 
 
 def _check_new_training(joint: Joint) -> None:
-    if agreement.has_sent(agreement.opened(joint.root, joint.key)[0], joint.site):
+    if agreement.has_sent(agreement.opened(joint.root, read_keys(joint))[0], joint.site):
         raise Refused(
             f"site {joint.site} has taken part in the training in {joint.root}, and a shared folder is never "
             "overwritten: to start over, give all sites a new shared folder; to resume, leave out overwrite"
@@ -103,8 +103,6 @@ class SiteHook:
         joint, rules, context = self._joint, self._rules, self._context
         shared = joint_record.open_shared_folder(joint)
         weights = site_rules.worker_weights(run.experiment)
-        if shared.key is not None:
-            context.log(f"the messages in {shared.root} are sealed with the key of the sites")
         if weights is not None and not rules.weight:
             context.log(
                 "each site has one vote, whatever its size, because the aggregator is robust"

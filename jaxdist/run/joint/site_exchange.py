@@ -13,13 +13,13 @@ from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partitioned_algorithm import WithStatistics
-from jaxdist.joint import agreement, presence, traffic, transport
+from jaxdist.joint import agreement, checks, presence, round_history, traffic, transport
 from jaxdist.joint.protocol import guests, snapshots
 from jaxdist.joint.protocol.member import Member, Outcome
 from jaxdist.joint.protocol.records import Verdict
 from jaxdist.joint.protocol.requests import Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
-from jaxdist.joint.settings import Joint
+from jaxdist.joint.settings import Joint, read_keys
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.result_warnings import route_warnings
@@ -73,7 +73,7 @@ class SiteExchange:
       budget: the privacy budget, if the rules have one.
 
     Attributes:
-      traffic: the bytes that all processes had moved after the newest round, or at the end, by kind.
+      traffic: the bytes that all processes have moved, by kind; empty until `running` has ended.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class SiteExchange:
     ) -> None:
         outer = trainer.algorithm.outer_step
         assert outer is not None, "see check_joint"
-        rules = site_rules.with_route(rules, agreement.opened(shared.root, shared.key)[1])
+        rules = site_rules.with_route(rules, agreement.opened(shared.root, read_keys(joint))[1])
         self._rules, self._context, self._position = rules, context, position
         make = partial(
             outer_programs, trainer, joint.compressor, weights=weights, slices=rules.slices
@@ -102,8 +102,11 @@ class SiteExchange:
         ]
         self._store = transport.Transport(shared, joint.site, context.assert_lock_held)
         self._shared = shared
+        self._keeps_records = shared.signer is not None and coordinator.is_first()
         self.traffic: dict[str, int] = {}
         self._log = route_warnings(context.log)
+        if coordinator.is_first():
+            checks.report_protection(shared, self._log)
         self._member = Member(rules, position, self._log)
         self._are_keys = partial(optimizer_keys.are_keys, trainer)
         reseed = partial(optimizer_keys.reseeded, trainer)
@@ -120,6 +123,8 @@ class SiteExchange:
             yield
             if on_first_process(self._context.heartbeat, self._has_folder):
                 self._driver.run(self._member.finish(), lambda: False)
+        if self._keeps_records and self._has_folder():
+            self._copy_records()
         self._sum_traffic()
         self._log(traffic.describe_traffic(self.traffic))
 
@@ -180,6 +185,12 @@ class SiteExchange:
             snapshots=snapshots.choose_interval(rules, size_bytes(outer_state), period_bytes),
         )
 
+    def _copy_records(self) -> None:
+        position = self._position
+        round_history.copy_records(
+            self._shared, self._context.folder, position.taken, position.version
+        )
+
     def _sum_traffic(self) -> None:
         others = keepalive.exchange("traffic", self._context.heartbeat)
         total = Counter[str]()
@@ -194,15 +205,11 @@ class SiteExchange:
         self._arrays.state, self._arrays.step = jax.block_until_ready(state), step
         outcome = Outcome(*self._driver.run(procedure, stop))
         self._timer.begin(outcome.step, outcome.seconds)
-        if outcome.metrics:
-            self._sum_traffic()
-            outcome = outcome._replace(
-                metrics={**outcome.metrics, **traffic.as_metrics(self.traffic)}
-            )
+        self._position = Position(*outcome.position)
+        if self._keeps_records:
+            self._driver.start_unless_busy("records", self._copy_records)
         verdict = Verdict(*outcome.verdict) if outcome.verdict else None
-        return self._arrays.state, outcome._replace(
-            position=Position(*outcome.position), verdict=verdict
-        )
+        return self._arrays.state, outcome._replace(position=self._position, verdict=verdict)
 
     def _has_folder(self) -> bool:
         """The user may remove the shared folder as soon as one site has ended."""

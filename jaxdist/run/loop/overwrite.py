@@ -12,7 +12,7 @@ from typing import get_args
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.joint.settings import RESIDUALS, RUN_FILES
+from jaxdist.joint.settings import RESIDUALS, RUN_FILES, SIGNED_ROUNDS
 from jaxdist.processes import barriers, coordinator
 from jaxdist.result_warnings import warn
 from jaxdist.run.context import RunContext, warn_in_first_process
@@ -26,7 +26,14 @@ from jaxdist.storage import manifest, paths, privacy_status, retries
 from jaxdist.type_aliases import Log, Resume
 
 _STEP = r"\d+(\.refused-\d+|\.orbax-checkpoint-tmp.*)?|saving"
-_FILES = (PLOT, run_folder.FIRST_RECORD, privacy_status.STATUS_FILE, RESIDUALS, *RUN_FILES)
+_FILES = (
+    PLOT,
+    run_folder.FIRST_RECORD,
+    privacy_status.STATUS_FILE,
+    RESIDUALS,
+    SIGNED_ROUNDS,
+    *RUN_FILES,
+)
 # The names that a run writes, by subfolder. Anything else stays, and so do the files that belong to no
 # particular run: the lock, the status of the launcher, and compiled programs.
 WRITTEN = {

@@ -12,7 +12,7 @@ from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, transport
 from jaxdist.joint.protocol import retirement
-from jaxdist.joint.settings import Joint
+from jaxdist.joint.settings import Joint, read_keys
 from jaxdist.run.joint import site_rules
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.storage import home, paths
@@ -78,7 +78,7 @@ def of_run(
             f"delta={min(other):g}"
         )
     if (joint := run.experiment.joint) is not None:
-        shared = agreement.opened(joint.root, joint.key)[0]
+        shared = agreement.opened(joint.root, read_keys(joint))[0]
         training = training if extra else shared.training
         rules = site_rules.rules_of(run.experiment, joint)
         sent = transport.Transport(shared, joint.site).run(retirement.steps_sent(rules))
