@@ -16,6 +16,11 @@ def is_jaxpr(x: Any) -> bool:
     return isinstance(x, ClosedJaxpr | Jaxpr)
 
 
+def is_literal(operand: Any) -> bool:
+    """Whether an operand of an equation is a constant, whose value is `operand.val`."""
+    return isinstance(operand, Literal)
+
+
 def closed(program: Any) -> ClosedJaxpr:
     """A jaxpr with its constants. Before JAX 0.11 that is another type."""
     return program if isinstance(program, ClosedJaxpr) else ClosedJaxpr(program, ())

@@ -27,7 +27,7 @@ ALGORITHMS = {
 
 
 def pull(params, target, key):
-    return sum(jnp.sum((x - target.mean(0)) ** 2) for x in params), {}
+    return sum(jnp.mean((x[None] - target) ** 2) for x in params), {}
 
 
 def program(algorithm, n, **more):

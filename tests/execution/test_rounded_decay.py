@@ -39,6 +39,7 @@ def test_only_a_decay_that_the_dtype_rounds_to_one_gets_a_warning():
 
 
 @pytest.mark.medium
+@pytest.mark.interop
 def test_the_suggested_fix_gives_haiku_its_statistics():
     hk = pytest.importorskip("haiku")
 

@@ -9,13 +9,12 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.extend.core import Literal
 
 from jaxdist.execution.checks.loss import LossTrace
 from jaxdist.execution.loss.compared_examples import ExampleAxes, follow_axes, mark_examples
 from jaxdist.execution.loss.model_calls import UPDATED, Weights
 from jaxdist.jaxprs.table import CALLS, name_of
-from jaxdist.jaxprs.traversal import bodies, interpret
+from jaxdist.jaxprs.traversal import bodies, interpret, is_literal
 from jaxdist.result_warnings import warn
 
 # These operations keep a sum a sum.
@@ -131,7 +130,7 @@ def _may_divide_by_examples(equation: Any, operands: Sequence[Value], rows: int)
     """Whether a product or a quotient has a factor that is, or may be, one over the number of examples."""
     is_quotient = name_of(equation) == "div"
     for atom in equation.invars[1:] if is_quotient else equation.invars:
-        if isinstance(atom, Literal) and not np.ndim(atom.val):
+        if is_literal(atom) and not np.ndim(atom.val):
             number = abs(complex(atom.val))
             divisor = number if is_quotient else 1 / (number or math.inf)
             multiple = divisor / rows
