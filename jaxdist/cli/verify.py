@@ -27,10 +27,11 @@ def run(workdir: Annotated[Path, FOLDER_OR_URL], /, *, members_file: Annotated[P
     rounds = Counter[int]()
     steps = Counter[int]()
     weights = defaultdict[int, float](float)
-    all_rounds = last_step = 0
+    all_rounds = step = last_step = 0
     for record in round_history.verify_records(workdir, Signer(members)):
         all_rounds += 1
-        last_step = record.step
+        step = record.step
+        last_step = record.last_step
         updates = [update for update in record.deliveries if update.weight]
         round_weight = sum(update.weight for update in updates)
         rounds.update({update.site for update in updates})
@@ -46,5 +47,9 @@ def run(workdir: Annotated[Path, FOLDER_OR_URL], /, *, members_file: Annotated[P
         rows.append(
             (str(site), terminal.printable(member.name), included, share, f"{steps[site]:,}")
         )
-    printing.row("verified", f"rounds 1 to {all_rounds:,}, up to step {last_step:,}")
+    printing.row("verified", f"rounds 1 to {all_rounds:,}, up to step {step:,} of {last_step:,}")
+    if step < last_step:
+        printing.row(
+            "incomplete", "the site has not finished, has stopped early, or lacks the later records"
+        )
     terminal.print_line(aligned(rows, numbers=[2, 3, 4]), sys.stdout)

@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import dataclasses
+import itertools
 import json
 import secrets
 from collections.abc import Mapping
@@ -13,6 +14,7 @@ from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.joint import message_metadata, rounds, sealing
 from jaxdist.joint.key_files import KEY_VARIABLE, MEMBERS_VARIABLE, NO_KEYS, Keys
+from jaxdist.joint.protocol.narration import listed
 from jaxdist.joint.settings import KEY_PLACE, PLACE, RECORD
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.joint.signing import Signer
@@ -28,7 +30,7 @@ LATE_RECORD, WORKERS = "experiment.json", "workers"
 # `FORMAT` is the format of its messages; without it, messages may be checkpoints. With a key, `SEALED` holds
 # all other fields, encrypted.
 TRAINING, FORMAT, SEALED = "training", "format", "sealed"
-# With signatures, `MEMBERS` is the hash of the public keys. Without a shared key, `SIGNED` replaces `SEALED`.
+# With signatures, `MEMBERS` has a hash of each public key. Without a shared key, `SIGNED` replaces `SEALED`.
 MEMBERS = "members"
 SIGNED = "signed"
 
@@ -97,12 +99,17 @@ def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None
     elif MEMBERS not in stored:
         raise Refused(
             f"a file of members was given, and the training in {folder} is not signed: start all sites "
-            "with their signing keys in a new folder"
+            "with their signing keys in a new shared folder and new workdirs"
         )
-    elif stored[MEMBERS] != signer.members_hash:
+    elif stored[MEMBERS] != signer.fingerprints:
+        pairs = itertools.zip_longest(
+            str(stored[MEMBERS]).split(" "), signer.fingerprints.split(" ")
+        )
+        different = [site for site, (theirs, mine) in enumerate(pairs) if theirs != mine]
         raise Refused(
-            f"the training in {folder} has other keys than this file of members: compare the file with "
-            "those of the other sites; other members need a new folder"
+            f"the training in {folder} has another key for {listed(different)} than this file of members: "
+            "use the file that it began with; other keys need a new training, with a new shared folder and "
+            "new workdirs"
         )
 
 
@@ -151,7 +158,7 @@ def _text(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
     if not shared.is_authenticated:
         return json.dumps({**facts, **plain})
     if shared.signer is not None:
-        plain[MEMBERS] = shared.signer.members_hash
+        plain[MEMBERS] = shared.signer.fingerprints
     field = SIGNED if shared.key is None else SEALED
     sealed = shared.sealed(name, json.dumps(facts).encode())
     return json.dumps({**plain, field: base64.b64encode(sealed).decode()})
@@ -196,8 +203,9 @@ def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys
     known, mine = read(root), read(run)
     if mine and not known:
         raise Refused(
-            f"{root} does not hold the training of {run}: mount its disk, or bring it back; to continue in "
-            f"an empty folder, copy {run / RECORD} to it"
+            f"{root} does not hold the training of {run}: mount its disk, or bring it back; for a new "
+            "training, choose a new workdir too; only to resume the old one in an empty folder, copy "
+            f"{run / RECORD} to it"
         )
     if not known and rounds.decided(Shared(root)) and not read(root):
         raise Refused(

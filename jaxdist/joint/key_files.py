@@ -95,7 +95,7 @@ def read_signer(
     if private_key.public_key() != members[site].public_key:
         raise Refused(
             f"{key_file} is not the key that {members_file} lists for site {site}: give this site its own "
-            "key and its own number"
+            f"key and its own number, or, if the key is new, put {key_file}.pub in place of its old line"
         )
     return Signer(members, site, private_key)
 
@@ -104,6 +104,11 @@ def read_members(file: File) -> list[SiteIdentity]:
     """Parses lines such as `0 ssh-ed25519 AAAA... north`, in any order. A comment begins with `#`."""
     serialization, _ = _import_cryptography()
     text = sealing.read_text(home.expanded(os.fspath(file)), advice=MEMBERS_ADVICE)
+    if "PRIVATE KEY" in text:
+        raise Refused(
+            f"{file} holds a private key, which must be replaced if it has left its site: expected the "
+            "lines of the .pub files"
+        )
     members: dict[int, SiteIdentity] = {}
     for line_number, line in enumerate(text.splitlines(), start=1):
         words = line.lstrip("\ufeff").split()

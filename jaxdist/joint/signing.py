@@ -48,6 +48,12 @@ class Signer:
         keys = (member.public_key.public_bytes_raw() for member in self.members)
         return hashlib.sha256(b"".join(keys)).hexdigest()
 
+    @property
+    def fingerprints(self) -> str:
+        """A short hash of each key, by which an error message finds the one that differs."""
+        keys = (member.public_key.public_bytes_raw() for member in self.members)
+        return " ".join(hashlib.sha256(key).hexdigest()[:8] for key in keys)
+
     def sign(self, data: bytes, context: bytes) -> bytes:
         """Returns the data behind their signature."""
         assert self.private_key is not None, "a reader writes nothing"

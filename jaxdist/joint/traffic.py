@@ -15,7 +15,7 @@ UPLOAD_KINDS = {
     MESSAGES: "messages",
     SLICES: "messages",
     SNAPSHOTS: "snapshots",
-    "initial": "the initial model",
+    "initial": "initialization",
 }
 
 

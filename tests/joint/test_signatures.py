@@ -84,6 +84,15 @@ def test_a_message_that_is_changed_or_moved_is_invalid(sites):
             messages.read(sites[0], "messages/1", number, jnp.zeros(3))
 
 
+def test_the_site_whose_key_has_changed_is_named(sites):
+    shared = sites[0]
+    first, second = shared.signer.members
+    renewed = second._replace(public_key=Ed25519PrivateKey.generate().public_key())
+    signer = dataclasses.replace(shared.signer, members=[first, renewed])
+    with pytest.raises(jd.Refused, match="has another key for site 1 than"):
+        agreement.opened(shared.root, Keys(shared.key, signer))
+
+
 def test_a_record_without_its_signature_turns_no_check_off(sites):
     shared = sites[0]
     stored = agreement.read(shared.root)
@@ -141,6 +150,7 @@ def test_keys_that_do_not_fit_are_named(tmp_path, key_options):
         ({"members_file": tmp_path / "gap"}, "no line for site 0"),
         ({"members_file": tmp_path / "twice"}, "line 2 .* repeats a site or a key"),
         ({"members_file": tmp_path / "bare"}, "line 1 .* is not a site's number"),
+        ({"members_file": key_options[0]["signing_key_file"]}, "holds a private key"),
         ({"signing_key_file": members_file}, "holds no private Ed25519 key"),
         ({"signing_key_file": key_files.new_signing_key()[0]}, "^signing_key_file is not the path"),
         ({"folder": members_file.parent}, "is in the shared folder"),

@@ -80,6 +80,26 @@ def test_a_site_asks_for_a_snapshot_if_a_message_is_damaged_after_its_round(min_
     assert world.sites[0].result.outer == world.sites[1].result.outer
 
 
+def test_only_one_site_uploads_a_whole_final_snapshot():
+    world = started().run()
+    assert sum(5 in world.files[SNAPSHOTS, site] for site in range(3)) == 1
+
+
+def test_a_repeated_round_counts_the_bytes_of_its_stored_message():
+    sizes = []
+
+    class Counting(Site):
+        def _exchange(self, member, previous):
+            outcome = yield from super()._exchange(member, previous)
+            sizes.append(outcome.metrics["outer_bytes_written"])
+            return outcome
+
+    world = started(1, 2, kind=Counting).run(5)
+    world.sites[0].start()
+    world.run()
+    assert sizes == [8, 8, 8]
+
+
 def test_a_lost_answer_leaves_no_announcement_behind():
     world = started(2, late={1: 15.0}, deadline_seconds=5)
     for site in world.sites:

@@ -157,6 +157,7 @@ class Inbox:
             ),
             summed=before.summed + (not is_void),
             is_void=is_void,
+            last_step=rules.steps,
             evaluators=evaluators if self.may_end() else (),
         )
 

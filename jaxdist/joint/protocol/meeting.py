@@ -47,6 +47,7 @@ class Meeting:
     Attributes:
       earlier_sketch: that of the record, if this site creates it.
       written_bytes: the size of the message; 0 if none was needed, or one from before a restart is used.
+      reused_bytes: the size of such a message from before a restart.
       writing_seconds: how long the writing took.
       began: when the wait began.
       open_at: the latest time at which the round was seen undecided; -inf if it never was.
@@ -59,6 +60,7 @@ class Meeting:
         self.earlier_sketch: Sequence[Any] = ()
         self._in_background, self._attempt = in_background, 1
         self.written_bytes, self.writing_seconds = 0, 0.0
+        self.reused_bytes = 0
         self.began, self.open_at = 0.0, -math.inf
         self.summed: Summed | None = None
         self._rules, self._number, self._stamp, self._log = rules, number, stamp, log
@@ -82,6 +84,7 @@ class Meeting:
         is_stored = isinstance(mine, Metadata) and names_match(mine.version, version)
         if is_stored and not (yield requests.ReadBack(number)):
             self._stamp, self._is_verified = mine, True  # It may have counted already.
+            self.reused_bytes = mine.size_bytes
         elif record is None or self._may_count(record):
             ready = [
                 x for x, head in zip(others, theirs, strict=True) if isinstance(head, Metadata)

@@ -273,7 +273,8 @@ class Member:
         self._writing = meeting.writing_seconds
         self._waiting = round(flight.waited_seconds if flight else now - meeting.began, 3)
         self._measure(
-            outer_bytes_written=meeting.written_bytes, outer_waiting_seconds=self._waiting
+            outer_bytes_written=meeting.written_bytes or meeting.reused_bytes,
+            outer_waiting_seconds=self._waiting,
         )
         if not rules.is_lockstep:
             self._measure(outer_local_steps=steps)

@@ -113,6 +113,7 @@ class Round(NamedTuple):
         background, where no outer step can be computed.
       is_void: whether the round has no outer step, because fewer than `min_sites` messages have local steps.
         The sites keep their progress for the fragment's next round.
+      last_step: the step at which the training is planned to end; 0 if unknown. It is only shown to users.
     """
 
     sites: list[int]
@@ -132,6 +133,7 @@ class Round(NamedTuple):
     attempt: int = 0
     earlier_sketch: Sequence[Any] = ()
     is_void: bool = False
+    last_step: int = 0
 
     def members(self) -> set[int]:
         """The sites that count, in time or late."""

@@ -16,8 +16,9 @@ from jaxdist.type_aliases import Log
 
 NEW_TRAINING_ADVICE = (
     "give all sites a copy of the newest model of one, and join with it "
-    "at step=0 in a new shared folder"
+    "at step=0 in a new shared folder and workdir"
 )
+NEW_FOLDERS_ADVICE = "give all sites a new shared folder, and a new workdir if they have one"
 
 
 class LoopCheckpoint(NamedTuple):
@@ -55,7 +56,7 @@ def check_checkpoint(rules: Rules, checkpoint: LoopCheckpoint, log: Log) -> Proc
     if is_finished and rules.site in record.members():
         raise Refused(
             f"site {rules.site} has finished the training in {rules.folder}, and now joins it at step 0: "
-            "to train again, give all sites a new shared folder; to get the final model, write "
+            f"to train again, {NEW_FOLDERS_ADVICE}; to get the final model, write "
             f"site.join(model, step={rules.steps})"
         )
     has_counted = bool(record.totals) and record.totals[rules.site].rounds > 0
@@ -64,8 +65,8 @@ def check_checkpoint(rules: Rules, checkpoint: LoopCheckpoint, log: Log) -> Proc
         log(
             WarningMessage(
                 f"site {rules.site} joins at step 0, but {rules.folder} has updates from an earlier start of "
-                "it, which stay in the model; if the data or the optimizer have changed, give all sites a "
-                "new shared folder"
+                f"it, which stay in the model; if the data or the optimizer have changed, "
+                f"{NEW_FOLDERS_ADVICE}"
             )
         )
 

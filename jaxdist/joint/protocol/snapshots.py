@@ -54,6 +54,8 @@ def holders(
 
 
 def _parts_of(rules: Rules, site: int, record: Round) -> set[int]:
+    if not rules.snapshot_parts:  # The site that has decided the round stores the only part.
+        return {0} if site == record.by else set()
     sites = record.sites
     return {*range(sites.index(site), rules.snapshot_parts, len(sites))} if site in sites else set()
 
@@ -63,8 +65,10 @@ def store_if_due(rules: Rules, number: int, record: Round) -> Procedure[None]:
     is_due = record.absent or number % rules.snapshots == 0
     if (is_due and rules.topology is None) or rules.is_last(number, record):
         parts = _parts_of(rules, rules.site, record)
-        if parts if rules.snapshot_parts else record.by == rules.site:
-            yield requests.StoreSnapshot(number, record.version, sorted(parts))
+        if parts:
+            yield requests.StoreSnapshot(
+                number, record.version, sorted(parts) if rules.snapshot_parts else []
+            )
 
 
 def complete(rules: Rules, number: int, record: Round) -> Procedure[None]:
@@ -75,9 +79,8 @@ def complete(rules: Rules, number: int, record: Round) -> Procedure[None]:
         yield requests.Flush()
         unable = {site for site, n in (yield requests.Announced()).items() if n > number + 1}
         # This comes first, because a site ends as soon as it has stored its parts.
-        others = yield from requests.running(
-            {*record.sites} - unable - {rules.site} if rules.snapshot_parts else ()
-        )
+        storing = {site for site in record.sites if _parts_of(rules, site, record)}
+        others = yield from requests.running(storing - unable - {rules.site})
         sites = yield from holders(rules, number, (yield requests.Numbers(SNAPSHOTS)))
         if not (missing := {part for part, site in enumerate(sites) if site < 0}):
             return

@@ -89,7 +89,8 @@ def _problem(root: Path, names: list[str], known: Identity, facts: Identity, fix
         )
         return (
             f"this site has {local} where the first site in {root} has {remote}: expected the same names, "
-            "shapes and dtypes; give all sites the same model, with the same frozen= and mutable="
+            "shapes and dtypes; give all sites the same model, with the same frozen= and mutable=, or "
+            "begin a new training in a new shared folder and workdir"
         )
     if policy.label and policy.differs:
         is_norm = names[0] == NORM

@@ -11,6 +11,7 @@ import optax
 
 from jaxdist import keys
 from jaxdist.adapter.leaves import is_instance, text_of
+from jaxdist.adapter.nnx_modules import is_kind
 from jaxdist.adapter.roles import Untrained
 from jaxdist.adapter.split_model import entries_of, split
 from jaxdist.adapter.structure import Role, flatten
@@ -114,6 +115,15 @@ def check_folder(root: Path, step: int) -> None:
         )
 
 
+def claim_workdir(workdir: Path, site: int) -> None:
+    """Rejects the folder of another site, whose residuals and records this one would replace."""
+    file = workdir / "joint_site.txt"
+    paths.create(file, str(site))
+    owner = paths.read(file).decode(errors="replace")
+    if owner != str(site):
+        raise Refused(f"{workdir} belongs to site {owner}: give site {site} a workdir of its own")
+
+
 def warn_of_half_precision(params: Any) -> None:
     """The outer state has the dtype of the parameters."""
     if narrow := [x.dtype for x in jax.tree.leaves(params) if x.dtype.itemsize < 4]:
@@ -141,6 +151,23 @@ def report_roles(model: Any, untrained: Untrained, log: Log) -> None:
             f"some weights are named like running statistics ({_summarize(suspects)}), and an outer "
             'momentum can make a variance negative; hand over {"params": ..., "batch_stats": ...}, or name '
             "the statistics with jd.Site(..., mutable=...)"
+        )
+
+
+def warn_of_counters(model: Any, untrained: Untrained) -> None:
+    """Names the mutable integers, other than those of random streams, when a loop has skipped steps."""
+    counters = [
+        text_of(entry.path)
+        for entry, array in entries_of(split(model, untrained))
+        if entry.role == Role.MUTABLE
+        and jnp.issubdtype(jnp.result_type(array), jnp.integer)
+        and not is_kind(entry.variable, "RngState")
+    ]
+    if counters:
+        warn_in_first_process(
+            f"the loop continues at another step, and its mutable integers do not ({_summarize(counters)}); "
+            "if they count steps, as in Haiku's BatchNorm, set them to site.step after join and sync, or the "
+            "statistics of all sites will be wrong"
         )
 
 

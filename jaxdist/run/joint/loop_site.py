@@ -146,7 +146,7 @@ class Site:
         self._log: Log = terminal.outlive_reader()(log if coordinator.is_first() else log_nothing)
         self._stack = contextlib.ExitStack()
         self._state: State | None = None  # None while the site is closed.
-        self._is_checked = self._has_warned = False
+        self._is_checked = self._has_warned = self._has_skipped = False
 
     @property
     def state(self) -> dict[str, int]:
@@ -293,6 +293,14 @@ class Site:
             return model, checkpoint.step
         arrays = self._conclude(state, outcome)
 
+        has_all_rounds = checkpoint.rounds in (None, outcome.position.taken)
+        if self.is_done and checkpoint.step >= outcome.step and has_all_rounds:
+            warn_in_first_process(
+                f"the training in {self._rules.folder} had already finished, so this start takes no step, "
+                "and returns its model; to train again, start without a checkpoint, "
+                f"{restart.NEW_FOLDERS_ADVICE}"
+            )
+
         action = restart.choose_action(
             self._rules, checkpoint, outcome.position, may_be_global=self._is_extended
         )
@@ -383,6 +391,8 @@ class Site:
         self._training = loop_state.identify_training(shared)
         check = restart.check_checkpoint(self._rules, checkpoint, route_warnings(self._log))
         in_first(partial(Transport(shared, joint.site).run, check))
+        if workdir is not None and (shared.signer or self._rules.has_feedback):
+            in_first(partial(loop_checks.claim_workdir, workdir, joint.site))
         loop_checks.report_roles(model, self._untrained, self._log)
         for warning in checks.warnings_of(joint, self._algorithm):
             warn_in_first_process(warning)
@@ -405,7 +415,14 @@ class Site:
             position = Position(is_lost=True)
         self._is_extended = position.is_lost  # The initial model is removed at the end.
         self._exchange = SiteExchange(
-            joint, self._rules, position, trainer, context, shared=shared, evaluation=NoEvaluation()
+            joint,
+            self._rules,
+            position,
+            trainer,
+            context,
+            shared=shared,
+            evaluation=NoEvaluation(),
+            keeps_pending=self._rules.has_feedback and workdir is not None,
         )
         self._stack.callback(self._free)
         self._stack.enter_context(self._exchange.running())
@@ -464,5 +481,8 @@ class Site:
                     f"the loop continues at step {step} instead of {self.step}, but any schedules "
                     f"in its optimizer may not, because jd.Site {doubt}; compute them from site.step"
                 )
+            if not (self.is_done or self._has_skipped):
+                self._has_skipped = True
+                loop_checks.warn_of_counters(model, self._untrained)
             self.step = step
         return model if opt_state is None else (model, opt_state)

@@ -1,18 +1,24 @@
 """Keeps the residual of a site's error feedback beside each checkpoint, in the format of a snapshot."""
 
 from jaxdist.errors import Refused
-from jaxdist.joint import messages
-from jaxdist.joint.message_metadata import read_metadata, snapshot_folder
+from jaxdist.joint import messages, rounds
+from jaxdist.joint.message_metadata import message_folder, read_metadata, snapshot_folder
 from jaxdist.joint.protocol.records import Metadata
+from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.settings import RESIDUALS
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext, warn_in_first_process
+from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.site_arrays import SiteArrays
+from jaxdist.type_aliases import PyTree
 
 FOLDER = snapshot_folder(0)  # Folder 1 + p has the residual of this site's slices of fragment p.
 # The newest checkpoint may be unfinished, and the one before it damaged.
 KEPT = 3
+# A loop does not repeat a round that the others have taken while it was away. So before each message leaves,
+# it stores here, by round, the residual that is left if that message counts.
+PENDING = message_folder(0)
 
 
 def write(arrays: SiteArrays, step: int, context: RunContext, kept: int) -> None:
@@ -29,6 +35,49 @@ def write(arrays: SiteArrays, step: int, context: RunContext, kept: int) -> None
                 messages.prune(store, folder, min(earlier[-kept:]), assert_lock_held=lambda: None)
     finally:
         messages.CHANNEL.reset(channel)
+
+
+def write_pending(context: RunContext, number: int, residual: PyTree) -> None:
+    """Stores the residual of a message that is about to be sent. All processes call this function."""
+    store = Shared(context.folder / RESIDUALS)
+    messages.write(
+        store, PENDING, number, messages.ready(residual, Metadata()), heartbeat=context.heartbeat
+    )
+
+
+def remove_pending(context: RunContext, taken: int) -> None:
+    """Removes the pending residuals up to a round, which `write` has made unnecessary."""
+    if coordinator.is_first():
+        store = Shared(context.folder / RESIDUALS)
+        messages.prune(store, PENDING, taken + 1, assert_lock_held=lambda: None)
+
+
+def read_pending(
+    arrays: SiteArrays, context: RunContext, *, rules: Rules, shared: Shared, taken: int
+) -> None:
+    """Continues error feedback from the messages that have counted while this site was away."""
+    store = Shared(context.folder / RESIDUALS)
+
+    def has_counted(number: int) -> bool:
+        record = rounds.read(shared, number)
+        if record is None or record.is_void:
+            return False
+        weights = [
+            x.weight for x in record.deliveries if (x.site, x.number) == (rules.site, number)
+        ]
+        return any(weights) if weights else not rules.is_lockstep  # A late message counts later.
+
+    def list_counted() -> list[int]:
+        return [n for n in store.numbers(PENDING, messages.HEAD) if n <= taken and has_counted(n)]
+
+    for number in on_first_process(context.heartbeat, list_counted):
+        fragment = rules.fragment_of(number)
+        try:
+            residual, _ = messages.read(store, PENDING, number, arrays.residual_like(fragment))
+        except Refused as error:
+            warn_in_first_process(f"error feedback continues from an older residual: {error}")
+        else:
+            arrays.residuals[fragment] = residual
 
 
 def newest(context: RunContext) -> int:

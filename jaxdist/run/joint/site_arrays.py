@@ -43,6 +43,7 @@ class SiteArrays:
       state: the state of the run, which the methods donate and replace.
       step: its step.
       residuals: the residual of error feedback for each fragment, before any message in flight.
+      on_encode: gets the number of each round, and the residual that is left if its message counts.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class SiteArrays:
         self.reseed = reseed
         self.state: Any = None
         self.step = 0
+        self.on_encode: Callable[[int, PyTree], None] = lambda number, residual: None
         self.residuals: dict[int, PyTree] = {}
         self.mailbox = Mailbox(
             rules, shared, context, self._like, lambda n: self._of(n).slice_format()
@@ -89,6 +91,7 @@ class SiteArrays:
             message = message._replace(schedules=_advanced(message.schedules, self.step, step))
         self._shapes[fragment], self._next_residuals[number] = abstract_like(message), residual
         self.mailbox.rounds[number].message = message
+        self.on_encode(number, residual)
         is_needed = self._rules.repeats_steps and coordinator.is_first()
         return max(
             manifest.saved(self._context.folder / CHECKPOINTS) if is_needed else [], default=0

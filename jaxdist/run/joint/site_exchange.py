@@ -71,6 +71,7 @@ class SiteExchange:
       context: the result of `site_lock`.
       weights: the weights of this site's workers; None means equal ones.
       budget: the privacy budget, if the rules have one.
+      keeps_pending: whether to store the residual of each message before it is sent, as a loop needs.
 
     Attributes:
       traffic: the bytes that all processes have moved, by kind; empty until `running` has ended.
@@ -88,6 +89,7 @@ class SiteExchange:
         evaluation: Evaluations,
         weights: np.ndarray | None = None,
         budget: Budget | None = None,
+        keeps_pending: bool = False,
     ) -> None:
         outer = trainer.algorithm.outer_step
         assert outer is not None, "see check_joint"
@@ -111,6 +113,9 @@ class SiteExchange:
         self._are_keys = partial(optimizer_keys.are_keys, trainer)
         reseed = partial(optimizer_keys.reseeded, trainer)
         self._arrays = SiteArrays(rules, shared, self._programs, self._fragments, context, reseed)
+        self._keeps_pending = keeps_pending
+        if keeps_pending:
+            self._arrays.on_encode = partial(residual_files.write_pending, context)
         self._driver = Driver(self._store, self._arrays, evaluation, context.heartbeat, budget)
         self._timer = RoundTimer(
             joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
@@ -143,7 +148,16 @@ class SiteExchange:
             at := step if self._rules.saves_outer else residual_files.newest(self._context)
         ):
             residual_files.read(self._arrays, at, self._context)
-        return self._run(self._member.join(step), state, step, stop)
+        state, outcome = self._run(self._member.join(step), state, step, stop)
+        if self._keeps_pending:
+            residual_files.read_pending(
+                self._arrays,
+                self._context,
+                rules=self._rules,
+                shared=self._shared,
+                taken=outcome.position.taken,
+            )
+        return state, outcome
 
     def keep_progress(self) -> None:
         """See `Member.keep_progress`."""
@@ -173,6 +187,8 @@ class SiteExchange:
                 self._context,
                 residual_files.KEPT if self._rules.saves_outer else 1,
             )
+        if self._keeps_pending:
+            residual_files.remove_pending(self._context, self._position.taken)
 
     def _fit_rules(self, state: State) -> Rules:
         """Completes the rules with what depends on the shapes of the state."""

@@ -21,8 +21,8 @@ DILOCO = jd.diloco(optax.identity(), optax.sgd(0.5), period=2)
 START = {"a": np.zeros(2, np.float32), "b": np.zeros(2, np.float32)}
 
 
-def make_site(folder, number=0, *, sites=1, **options):
-    joint = jd.Joint(folder, site=number, sites=sites, deadline_seconds=100)
+def make_site(folder, number=0, *, sites=1, compressor=None, **options):
+    joint = jd.Joint(folder, site=number, sites=sites, deadline_seconds=100, compressor=compressor)
     return jd.Site(joint, DILOCO, steps=8, **{"log": lambda line: None, **options})
 
 
@@ -46,7 +46,8 @@ def test_a_second_training_in_a_finished_folder_is_rejected(tmp_path, has_workdi
     train(make_site(tmp_path / "shared", workdir=workdir))
     with pytest.raises(jd.Refused, match=r"has finished the training .* step=8"):
         train(make_site(tmp_path / "shared", workdir=workdir), [7] * 8)
-    assert train(make_site(tmp_path / "shared", workdir=workdir), step=8)["a"][0] == 4
+    with pytest.warns(jd.ResultWarning, match="had already finished"):
+        assert train(make_site(tmp_path / "shared", workdir=workdir), step=8)["a"][0] == 4
 
 
 def test_a_second_start_without_a_checkpoint_warns_of_the_earlier_updates(tmp_path):
@@ -111,6 +112,38 @@ def test_a_loop_that_is_stopped_in_a_wait_resumes_without_losing_a_step(
         return train(make_site(tmp_path, 1, sites=2), [3] * 8)
 
     assert [x["a"][0] for x in together(resume, train_partner)] == [8, 8]
+
+
+def test_the_residual_follows_a_message_that_counts_while_its_loop_is_away(tmp_path):
+    """The messages of site 0 are [6, 0], [0, 8], [12, 0] and [0, 8], and those of site 1 are zero."""
+    folder = tmp_path / "shared"
+    options = {"sites": 2, "compressor": jd.compress.error_feedback(jd.compress.top_k(0.5))}
+    increments = [np.float32([3, 2])] * 8
+    site = make_site(
+        folder, workdir=tmp_path / "mine", stop=lambda: has_message(folder, 0, 1), **options
+    )
+    model = train(site, increments)
+    with pytest.raises(jd.Refused, match="mine belongs to site 0"):
+        train(make_site(folder, 1, workdir=tmp_path / "mine", **options))
+
+    def resume():
+        runs.until((folder / "members/1").exists)
+        return train(
+            make_site(folder, workdir=tmp_path / "mine", **options),
+            increments,
+            model,
+            state=site.state,
+        )
+
+    final, _ = together(resume, lambda: train(make_site(folder, 1, **options), [0] * 8))
+    assert final["a"].tolist() == [18 / 4, 16 / 4]
+
+
+def test_a_counter_that_misses_skipped_steps_gets_a_warning(tmp_path):
+    model = {**START, "counter": jnp.int32(0)}
+    train(make_site(tmp_path, mutable="counter", stop=lambda: True), model=model)
+    with pytest.warns(jd.ResultWarning, match=r"mutable integers do not \(counter\)"):
+        train(make_site(tmp_path, mutable="counter"), model=model, step=1)
 
 
 def test_a_cell_that_was_interrupted_runs_again(tmp_path):

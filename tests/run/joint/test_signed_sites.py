@@ -57,6 +57,8 @@ def test_each_site_keeps_the_proof_of_all_rounds(joints, tmp_path, capsys, route
         assert code == 0
         assert output.endswith("site0 10 of 10 rounds 75.0 % 20 1 site1 10 of 10 rounds 25.0 % 20")
 
+    (tmp_path / "run0/joint_rounds/10").unlink()
+    assert "up to step 18 of 20 incomplete" in verify(joints[0], capsys)[1]
     joint_jobs.damage(tmp_path / "run0/joint_rounds/4")
     (tmp_path / "run1/joint_rounds/4").unlink()
     for joint in joints:
