@@ -129,7 +129,7 @@ def _read_label_values(model: Model) -> np.ndarray:
     label = Label.from_json(model.metadata["label"])
     if not label.classes:
         raise Refused(f"{label.name} is a number, which has no classes; write model.predict(rows)")
-    values = model.metadata.get("label_values") or _name_earlier_classes(label)
+    values = model.metadata["label"].get("values") or _name_earlier_classes(label)
     has_one_type = len({type(value) for value in values}) == 1
     # Strings are objects, as in pandas and scikit-learn.
     is_numeric = has_one_type and not isinstance(values[0], str)

@@ -55,7 +55,8 @@ class Label(NamedTuple):
     @classmethod
     def from_json(cls, made: Mapping[str, Any]) -> "Label":
         """Reads what `to_json` has written."""
-        return cls(**{**made, "classes": tuple(made["classes"])})
+        fields = {name: made[name] for name in cls._fields if name in made}
+        return cls(**{**fields, "classes": tuple(made["classes"])})
 
 
 def probabilities(outputs: Any) -> np.ndarray:

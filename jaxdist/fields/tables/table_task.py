@@ -281,8 +281,8 @@ def _task(
         return goal.predict(fitted.outputs(params, features))
 
     test_examples = _test_examples(loaded, examples, first or 0)
-    about = {"columns": loaded.columns.to_json(), "label": loaded.label.to_json(), "workers": names}
-    about["label_values"] = list(loaded.label_values)
+    about_label = loaded.label.to_json() | {"values": list(loaded.label_values)}
+    about = {"columns": loaded.columns.to_json(), "label": about_label, "workers": names}
     return Task(
         init=fitted.init,
         loss_fn=fitted.loss_fn,

@@ -137,8 +137,8 @@ def test_arrays_of_raw_values_are_not_taken_for_rows_in_silence(model):
 @pytest.mark.medium
 def test_a_model_of_an_earlier_release_gives_integers_and_warns_of_yes_and_no(model):
     def without_values(model):
-        metadata = {name: x for name, x in model.metadata.items() if name != "label_values"}
-        return dataclasses.replace(model, metadata=metadata)
+        label = {name: x for name, x in model.metadata["label"].items() if name != "values"}
+        return dataclasses.replace(model, metadata={**model.metadata, "label": label})
 
     assert without_values(model).predict({"age": [20, 80]}).tolist() == [0, 1]
     with pytest.warns(jd.ResultWarning, match="its labels are 'no' and 'yes'"):
