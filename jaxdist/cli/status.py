@@ -12,9 +12,9 @@ from typing import Annotated, Any
 from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
-from jaxdist.lifecycle import goodput, heartbeats
+from jaxdist.lifecycle import goodput, heartbeats, protocol
 from jaxdist.run.reports import progress
-from jaxdist.storage import privacy_status
+from jaxdist.storage import paths, privacy_status
 from jaxdist.supervise import health, server, status, trace_request
 
 
@@ -52,7 +52,7 @@ def run(
     while True:
         # Read everything first: a consistent snapshot, and an error before the screen is cleared.
         jobs = trainings([workdir])
-        is_run = not jobs or jobs[0]["folder"] != str(workdir)
+        is_run = not jobs or _holds_run(workdir, jobs[0]["folder"])
         seen = progress.read_status(workdir, now=time.time()) if is_run else {}
         seen |= privacy_status.read(workdir) if is_run else {}
         if json:
@@ -69,6 +69,13 @@ def run(
         if not watch:
             return
         time.sleep(1)
+
+
+def _holds_run(folder: Path, shared_folder: str) -> bool:
+    """Whether a folder of sites is neither the shared one nor the workdir of a `jd.Site`."""
+    if str(folder) == shared_folder:
+        return False
+    return paths.exists(folder / status.RECORD) or paths.exists(folder / protocol.STATUS)
 
 
 @contextlib.contextmanager

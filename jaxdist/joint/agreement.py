@@ -108,8 +108,8 @@ def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None
         different = [site for site, (theirs, mine) in enumerate(pairs) if theirs != mine]
         raise Refused(
             f"the training in {folder} has another key for {listed(different)} than this file of members: "
-            "use the file that it began with; other keys need a new training, with a new shared folder and "
-            "new workdirs"
+            "if this file is outdated, use the one that the training began with; if that one was outdated, "
+            "begin a new training in a new shared folder and new workdirs"
         )
 
 

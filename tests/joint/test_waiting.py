@@ -80,6 +80,18 @@ def test_a_site_asks_for_a_snapshot_if_a_message_is_damaged_after_its_round(min_
     assert world.sites[0].result.outer == world.sites[1].result.outer
 
 
+@pytest.mark.parametrize("options", [{}, {"delay": 2, "has_statistics": True}], ids=str)
+def test_all_sites_report_in_each_round_in_which_an_evaluation_is_due(options):
+    world = started(rounds=7, evaluate_every=(10,), **options).run()
+    verdicts = world.sites[0].verdicts.values()
+    assert [(x.step, len(x.metrics)) for x in verdicts] == [(12, 3), (20, 3), (28, 3)]
+
+
+def test_the_totals_have_the_steps_and_the_examples_of_each_site():
+    totals = started(2, examples=7).run().history[5].totals
+    assert [(x.steps, x.examples) for x in totals] == [(20, 140)] * 2
+
+
 def test_only_one_site_uploads_a_whole_final_snapshot():
     world = started().run()
     assert sum(5 in world.files[SNAPSHOTS, site] for site in range(3)) == 1

@@ -213,7 +213,7 @@ class Meeting:
             if len(members) + len(coming) < rules.min_sites or waited >= PATIENCE_SECONDS:
                 raise requests.Interrupted(
                     f"{need}, and {listed(absent)} did not come within {waited:.0f} s: start the missing "
-                    "sites, and then this one again"
+                    "sites, and then this one again; if they are gone for good, write a smaller min_sites"
                 )
         if waited >= min(QUIET_SECONDS, rules.deadline_seconds):
             self._say(f"waiting for {listed(absent)}, because {need}")

@@ -279,7 +279,8 @@ class Site:
         self._log(f"step {self.step}: this site leaves, and the others do not wait for it")
         warn_in_first_process(
             f"the loop has ended after {self.step:,} of {self._rules.steps:,} steps, so its model is not the "
-            "final one of all sites; if its data ran out, repeat them until the iteration over the site ends"
+            "final one of all sites; if its data ran out, repeat them until the iteration over the site "
+            "ends, or begin a new training with fewer steps"
         )
 
     def _should_stop(self) -> bool:
@@ -305,10 +306,12 @@ class Site:
             self._rules, checkpoint, outcome.position, may_be_global=self._is_extended
         )
         if action is restart.Action.REPLACE:
-            self._warn_of_lost_steps(outcome.step)
+            self._warn_of_lost_steps(checkpoint, outcome.step)
             return self._model.write(arrays, model), outcome.step
 
         del state, arrays  # An exchange needs their memory.
+        if checkpoint.step:
+            loop_checks.check_finite(self._model.read(loop_model.arrays_of(model)), checkpoint.step)
         self._exchange.keep_progress()
         if outcome.step:
             self._log(f"the loop keeps its own model of step {self.step}, which builds on these")
@@ -316,9 +319,15 @@ class Site:
             return self._exchange_updates(model, loop_model.arrays_of(model))
         return model, checkpoint.step
 
-    def _warn_of_lost_steps(self, new_step: int) -> None:
+    def _warn_of_lost_steps(self, checkpoint: restart.LoopCheckpoint, new_step: int) -> None:
         if self.is_done:
             return
+        if checkpoint.rounds is not None and 0 < checkpoint.step < new_step:
+            warn_in_first_process(
+                f"the restored weights of step {checkpoint.step:,} are replaced by the common model of step "
+                f"{new_step:,}; to go back instead, let all sites join with the same earlier model at step=0 "
+                "in a new shared folder and workdir"
+            )
         if new_step < self.step:
             warn_in_first_process(
                 f"this loop goes back from step {self.step:,} to the newest round in {self._rules.folder}, "

@@ -14,6 +14,7 @@ import runs
 from support.joint_jobs import has_message, together
 
 import jaxdist as jd
+from jaxdist.errors import NotFinite
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 
@@ -63,6 +64,19 @@ def test_the_state_ties_a_checkpoint_to_its_training(tmp_path):
     with pytest.raises(jd.Refused, match="belongs to another training"):
         train(make_site(tmp_path / "second"), model=model, state=restored)
     assert train(make_site(tmp_path / "first"), model=model, state=restored)["a"][0] == 4
+
+
+def test_an_older_checkpoint_is_not_mistaken_for_a_rollback(tmp_path):
+    model, state = train_until(tmp_path, 2)
+    train(make_site(tmp_path, stop=lambda: True), model=model, state=state)
+    with pytest.warns(jd.ResultWarning, match="step 2 are replaced by the common model of step 4"):
+        train(make_site(tmp_path), model=model, state=state)
+
+
+def test_a_checkpoint_that_is_not_finite_is_rejected(tmp_path):
+    model, _ = train_until(tmp_path, 2)
+    with pytest.raises(NotFinite, match="restored model of step 3"):
+        train(make_site(tmp_path), model=model | {"b": np.float32([0, np.nan])}, step=3)
 
 
 def test_a_folder_that_has_lost_rounds_never_rewinds_a_loop_silently(tmp_path):
