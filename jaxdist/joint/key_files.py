@@ -102,7 +102,9 @@ def read_signer(
 
 def read_members(file: File) -> list[SiteIdentity]:
     """Parses lines such as `0 ssh-ed25519 AAAA... north`, in any order. A comment begins with `#`."""
-    serialization, _ = _import_cryptography()
+    serialization, ed25519 = _import_cryptography()
+    from cryptography.exceptions import UnsupportedAlgorithm
+
     text = sealing.read_text(home.expanded(os.fspath(file)), advice=MEMBERS_ADVICE)
     if "PRIVATE KEY" in text:
         raise Refused(
@@ -116,15 +118,12 @@ def read_members(file: File) -> list[SiteIdentity]:
             continue
         try:
             number, kind, encoded, *name = words
-            if kind != "ssh-ed25519":
-                raise ValueError(kind)
             site = int(number)
-            public_key = serialization.load_ssh_public_key(f"{kind} {encoded}".encode())
-        except ValueError:
-            raise Refused(
-                f"line {line_number} of {file} is not a site's number, ssh-ed25519 and a public key: "
-                f"{MEMBERS_ADVICE}"
-            ) from None
+            public_key: Any = serialization.load_ssh_public_key(f"{kind} {encoded}".encode())
+        except (ValueError, UnsupportedAlgorithm):
+            raise _make_line_error(file, line_number) from None
+        if not isinstance(public_key, ed25519.Ed25519PublicKey):
+            raise _make_line_error(file, line_number)
         if site in members or any(public_key == x.public_key for x in members.values()):
             raise Refused(
                 f"line {line_number} of {file} repeats a site or a key: expected one line for each site, "
@@ -136,6 +135,13 @@ def read_members(file: File) -> list[SiteIdentity]:
     if missing:
         raise Refused(f"{file} has no line for site {min(missing)}: {MEMBERS_ADVICE}")
     return [members[site] for site in sorted(members)]
+
+
+def _make_line_error(file: File, line_number: int) -> Refused:
+    return Refused(
+        f"line {line_number} of {file} is not a site's number, ssh-ed25519 and a public key: "
+        f"{MEMBERS_ADVICE}"
+    )
 
 
 def _read_private_key(file: File, site: int) -> "Ed25519PrivateKey":

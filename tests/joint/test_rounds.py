@@ -32,13 +32,13 @@ def test_rounds_of_earlier_and_later_releases_are_read(root):
     decide(
         root,
         2,
-        '{"jobs": [1], "version": "a", "new": 1, "deliveries": [[1, 1, 9, 0.5, 3, "t", 7]]}',
+        '{"jobs": [1], "version": "a", "new": 1, "deliveries": [[1, 1, 9, 0.5, 3, "t", "s", 7]]}',
     )
     assert [(x.site, x.number, x.weight) for x in rounds.read(root, 1).deliveries] == [
         (0, 1, 1),
         (2, 1, 1),
     ]
-    assert rounds.read(root, 2)[:5] == ([1], "", "a", (), [(1, 1, 9, 0.5, 3, "t")])
+    assert rounds.read(root, 2)[:5] == ([1], "", "a", (), [(1, 1, 9, 0.5, 3, "t", "s")])
 
 
 def test_of_sites_that_decide_at_the_same_time_exactly_one_succeeds(tmp_path):
