@@ -16,6 +16,7 @@ from jaxdist.adapter.roles import Untrained
 from jaxdist.adapter.split_model import entries_of, split
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.execution import program
 from jaxdist.execution.checks.arguments import check_algorithm
@@ -79,18 +80,13 @@ def check_model(model: Any) -> None:
         )
 
 
-def check_finite(arrays: Any, step: int) -> None:
+def check_finite(weights: Any, step: int) -> None:
     """Rejects a restored model that would fail at its next exchange, however the loop trains it."""
-    if not _is_finite(arrays):
+    if not jax.jit(all_finite)(weights):
         raise NotFinite(
             f"the restored model of step {step:,} is not finite: restore an earlier checkpoint, or start "
             "without one to continue from the newest round"
         )
-
-
-@jax.jit
-def _is_finite(arrays: Any) -> jax.Array:
-    return jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(arrays)]).all()
 
 
 def check_local_step(trainer: Trainer, state: State) -> None:

@@ -157,6 +157,11 @@ class LoopModel:
             for i, place in self.places(flat).items()
         }
 
+    def read_weights(self, flat: Flat) -> Arrays:
+        """As `read`, without the mutable arrays, which may be infinite on purpose."""
+        arrays = self.read(flat)
+        return {i: arrays[i] for i in self._trained.indices}
+
     def places(self, flat: Flat) -> dict[int, int]:
         """Where these arrays are in a model, which may have gained others, such as sown intermediates."""
         places = {name_of(entry.path): i for i, entry in enumerate(flat.entries)}

@@ -311,7 +311,9 @@ class Site:
 
         del state, arrays  # An exchange needs their memory.
         if checkpoint.step:
-            loop_checks.check_finite(self._model.read(loop_model.arrays_of(model)), checkpoint.step)
+            loop_checks.check_finite(
+                self._model.read_weights(loop_model.arrays_of(model)), checkpoint.step
+            )
         self._exchange.keep_progress()
         if outcome.step:
             self._log(f"the loop keeps its own model of step {self.step}, which builds on these")

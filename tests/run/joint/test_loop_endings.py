@@ -79,6 +79,14 @@ def test_a_checkpoint_that_is_not_finite_is_rejected(tmp_path):
         train(make_site(tmp_path), model=model | {"b": np.float32([0, np.nan])}, step=3)
 
 
+def test_a_checkpoint_with_an_infinite_mask_resumes(tmp_path):
+    model = {**START, "mask": np.float32([0, -np.inf])}
+    model = train(make_site(tmp_path, mutable="mask", stop=lambda: True), [1], model)
+    model = train(make_site(tmp_path, mutable="mask"), model=model, step=1)
+    assert model["a"][0] == 4
+    assert model["mask"].tolist() == [8, -np.inf]
+
+
 def test_a_folder_that_has_lost_rounds_never_rewinds_a_loop_silently(tmp_path):
     folder = tmp_path / "shared"
     model, state = train_until(folder, 4)
