@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 from jaxdist.models.attention import Attention, attend
+from jaxdist.models.fold_vmap import fold_forward
 from jaxdist.worker import layout
 
 RematPolicy = Literal["nothing", "dots"] | Callable[..., Any]
@@ -162,6 +163,22 @@ def by_examples(x: jax.Array) -> jax.Array:
 
     Without this XLA splits them like the parameters, by width, and sums every product over the devices.
     """
+    # DP-SGD maps the model over batches of one example, so the examples are on the mapped axis.
+    if x.shape[0] == 1 and "fsdp" in layout.axes():
+        return _shard_mapped_rows(x)
+    return _shard_rows(x)
+
+
+@jax.custom_jvp
+def _shard_mapped_rows(x: jax.Array) -> jax.Array:
+    return fold_forward(_shard_rows)(x)
+
+
+# XLA gives a derivative the layout of its activations. `fold_vmap` would rule out forward mode.
+_shard_mapped_rows.defjvps(lambda tangent, result, x: tangent)
+
+
+def _shard_rows(x: jax.Array) -> jax.Array:
     mesh = jax.sharding.get_abstract_mesh()
     if "fsdp" not in mesh.auto_axes or x.shape[0] % mesh.shape["fsdp"]:
         return x

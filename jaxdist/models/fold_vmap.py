@@ -38,16 +38,17 @@ def fold_vmap(kernel: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
         return tuple(None if x.dtype == jax.dtypes.float0 else x for x in results)
 
     def forward(*arrays: jax.Array) -> Any:
-        result, saved = _folding(lambda *rows: linearized(*rows)[:2])(*arrays)
+        result, saved = fold_forward(lambda *rows: linearized(*rows)[:2])(*arrays)
         return result, (arrays, saved)
 
     # `custom_vmap` has no reverse mode, so each pass gets its own.
-    folded = jax.custom_vjp(lambda *arrays: _folding(kernel)(*arrays))
-    folded.defvjp(forward, lambda kept, cotangent: _folding(gradients)(*kept, cotangent))
+    folded = jax.custom_vjp(lambda *arrays: fold_forward(kernel)(*arrays))
+    folded.defvjp(forward, lambda kept, cotangent: fold_forward(gradients)(*kept, cotangent))
     return folded
 
 
-def _folding(function: Callable[..., Any]) -> Callable[..., Any]:
+def fold_forward(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Like `fold_vmap`, for a function of pytrees whose gradient is not needed."""
     folding = custom_vmap(lambda *args: function(*args))
 
     @folding.def_vmap
