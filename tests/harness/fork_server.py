@@ -36,7 +36,6 @@ def preload():
     import optax
     import orbax.checkpoint
     import scipy.sparse.csgraph
-    import tensorboardX
     import tyro
     from matplotlib.figure import Figure
 
@@ -44,7 +43,7 @@ def preload():
     from jaxdist.run.entry import train
     from jaxdist.run.reports import plots
 
-    del flax, main, optax, orbax, plots, scipy, tensorboardX, train, tyro
+    del flax, main, optax, orbax, plots, scipy, train, tyro
     with contextlib.suppress(ImportError):  # JAX imports it when it exports a program
         importlib.import_module("jaxlib.mlir.dialects.mhlo")
     figure = Figure()

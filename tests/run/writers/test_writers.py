@@ -7,6 +7,7 @@ import json
 import math
 import re
 import struct
+import sys
 import tomllib
 
 import pytest
@@ -162,7 +163,6 @@ def test_a_config_adds_a_writer_of_its_own(tmp_path):
     [
         (jd.writers.wandb, "wandb"),
         (jd.writers.mlflow, "mlflow"),
-        (jd.writers.tensorboard, "tensorboard"),
     ],
 )
 def test_a_writer_without_its_package_names_the_extra(monkeypatch, make, extra):
@@ -212,6 +212,28 @@ def test_tensorboard_is_told_which_steps_are_done_again(tmp_path):
                     assert event.step not in shown
                     shown[event.step] = value.simple_value
     assert shown == pytest.approx({step: 1.0 / step for step in range(1, 8)})
+
+
+def test_events_are_written_without_tensorboardx_and_have_its_checksums(tmp_path, monkeypatch):
+    from tensorboardX.record_writer import RecordWriter
+
+    metrics = {"größe/" + 200 * "x": -0.5, "bytes": 2**40, "huge": 1e300}
+    with monkeypatch.context() as patch:
+        for name in [name for name in sys.modules if name.startswith("tensorboardX")]:
+            patch.setitem(sys.modules, name, None)
+        with jd.writers.tensorboard()(Run(tmp_path, 299, 300)) as writer:
+            writer.write(300, metrics)
+
+    ((header, start, event),) = events(tmp_path)
+    assert header.file_version == "brain.Event:2"
+    assert start.session_log.status == start.session_log.START
+    assert start.step == event.step == 300
+    assert {x.tag: x.simple_value for x in event.summary.value} == metrics | {"huge": float("inf")}
+    reference = RecordWriter(str(tmp_path / "reference"))
+    reference.write(event.SerializeToString())
+    reference.close()
+    (file,) = (tmp_path / "events").iterdir()
+    assert file.read_bytes().endswith((tmp_path / "reference").read_bytes())
 
 
 def test_a_long_run_writes_some_events_and_all_evaluations(tmp_path):
