@@ -3,7 +3,8 @@
 import sys
 from collections.abc import Sequence
 
-from jaxdist.cli import fork_server, huge_pages
+from jaxdist.cli import fork_server
+from jaxdist.processes import huge_pages
 
 # Commands that train or evaluate, themselves or in processes that they start.
 COMPUTING = {"train", "launch", "sweep", "eval"}

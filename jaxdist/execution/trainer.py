@@ -25,6 +25,7 @@ from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import same
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.page_advisor import PageAdvisor
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
@@ -42,7 +43,7 @@ from jaxdist.execution.sharding.placement import (
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.step import StepSpec
 from jaxdist.features.partition import with_frozen
-from jaxdist.processes import equal_values
+from jaxdist.processes import equal_values, huge_pages
 from jaxdist.type_aliases import Params, PyTree
 
 Metrics = dict[str, Any]
@@ -120,6 +121,12 @@ class Trainer:
     def _bounded(self) -> bool:
         """Whether the number of steps in flight is limited; see `STEPS_BETWEEN_WAITS`."""
         return self.mesh.size > 1 and self.mesh.devices.flat[0].platform == "cpu"
+
+    @cached_property
+    def _page_advisor(self) -> PageAdvisor | None:
+        """What gives the steps huge pages, if they need that."""
+        on_cpu = self.mesh.devices.flat[0].platform == "cpu"
+        return PageAdvisor() if on_cpu and huge_pages.need_request() else None
 
     @under_any_mesh
     def init(self, params: Params | Callable[[], Params], *, share_frozen: bool = False) -> State:
@@ -459,9 +466,11 @@ class Trainer:
         if debug_nans.is_requested(state):
             return self._run_with_nan_checks(state, batch, leading=leading)
         if on_host:
-            state, metrics = call_from_host(compiled, state, batch)
-        else:
+            compiled = partial(call_from_host, compiled)
+        if self._page_advisor is None:
             state, metrics = compiled(state, batch)
+        else:
+            state, metrics = self._page_advisor.run(compiled, state, batch)
         self._newest[:] = map(id, state)
         if self._bounded:
             of_workers = self.spec.execution.metrics == "workers"

@@ -67,7 +67,7 @@ PACKAGES: dict[str, str] = {
     "templates": "",
     "cli": "errors compat worker adapter topology execution testing audit plan models data tasks storage "
     "algorithms terminal text_tables lifecycle supervise processes joint run",
-    "__main__": "cli",
+    "__main__": "processes cli",
 }
 
 

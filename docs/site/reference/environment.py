@@ -42,7 +42,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "folder, unless the first names a cache of your own or the second is `0`.",
         "XLA_FLAGS": "Options of the XLA compiler. `jaxdist doctor` shows them.",
         "GLIBC_TUNABLES": "`train`, `launch`, `sweep` and `eval` add `glibc.malloc.hugetlb=1` where huge "
-        "pages need it. Set `glibc.malloc.hugetlb=0` to prevent that.",
+        "pages need it. In a script, a trainer asks for huge pages while its steps run. Set "
+        "`glibc.malloc.hugetlb=0` to prevent both.",
     },
     "Multi-host training": {
         "JAX_COORDINATOR_ADDRESS": "`HOST:PORT` of process 0. Set it where JAX cannot detect the cluster, "

@@ -24,14 +24,16 @@ def restart_with_huge_pages() -> None:
     tunables = os.environ.get(VARIABLE, "")
     words = sys.orig_argv[1:]
     alone = words in (sys.argv, ["-m", "jaxdist", *sys.argv[1:]])
-    if TUNABLE in tunables or not alone or not left_to_programs():
+    if not alone or not need_request():
         return
     os.environ[VARIABLE] = ":".join(filter(None, (tunables, f"{TUNABLE}=1")))
     os.execv(sys.executable, [sys.executable, *words])
 
 
-def left_to_programs() -> bool:
-    """Whether transparent huge pages are in `madvise` mode, in which programs must ask for them."""
+def need_request() -> bool:
+    """Whether programs must ask for transparent huge pages, and glibc has not been told whether to do so."""
+    if TUNABLE in os.environ.get(VARIABLE, ""):
+        return False
     try:
         return "[madvise]" in ENABLED.read_text("ascii")
     except OSError:  # not Linux

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from jaxdist.cli import huge_pages
+from jaxdist.processes import huge_pages
 
 SCRIPT = ["/bin/jaxdist", "train", "my config.py"]
 MODULE = ["-m", "jaxdist", *SCRIPT[1:]]
