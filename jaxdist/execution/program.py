@@ -222,8 +222,11 @@ def constrain_shardings(state: State, where: tuple[NamedSharding, ...]) -> State
     return jax.tree.unflatten(structure, map(lax.with_sharding_constraint, leaves, where))
 
 
-def build(spec: StepSpec, mesh: Mesh) -> Programs:
-    """Builds the jitted functions of a trainer."""
+def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
+    """Builds the jitted functions of a trainer.
+
+    A step that is not `tuned` lacks the rewrites that only make it faster, which a digest must not depend on.
+    """
     over_workers = mapping(spec, mesh)
     begin = over_workers(partial(initial_state, spec), (None,), STATE_AXES)
 
@@ -246,8 +249,8 @@ def build(spec: StepSpec, mesh: Mesh) -> Programs:
             lambda state: mirrors.constrained(read(state), spec.axes.layouts, mesh, local=axis == 0)
         )
 
-    step, sharing_step = _stepping(spec, mesh, over_workers, scan=False)
-    steps, sharing_steps = _stepping(spec, mesh, over_workers, scan=True)
+    step, sharing_step = _stepping(spec, mesh, partial(over_workers, tuned=tuned), scan=False)
+    steps, sharing_steps = _stepping(spec, mesh, partial(over_workers, tuned=tuned), scan=True)
     return Programs(
         start=jax.jit(start, static_argnums=0),
         step=step,

@@ -19,7 +19,7 @@ from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import tracing_without_mesh
 from jaxdist.errors import NotFinite
-from jaxdist.execution.rewrites import xla_rewrites
+from jaxdist.execution.rewrites import cpu_products, xla_rewrites
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import scope
 
@@ -41,6 +41,7 @@ def over_workers(
     axis: str = worker.AXIS,
     first: int = 0,
     layouts: Callable[[], scope.Layouts] = tuple,
+    tuned: bool = False,
 ) -> Callable[..., Any]:
     """Maps a function of one worker over all workers.
 
@@ -59,6 +60,7 @@ def over_workers(
       axis: the name of the worker axis in the mesh.
       first: the index of worker 0 among the workers of all sites.
       layouts: returns the layouts of the parameters, which are known only when a program is traced.
+      tuned: whether to apply the rewrites that only make a training step on CPUs faster.
 
     Returns:
       A function of the stacked arguments, ready for `jax.jit`.
@@ -93,14 +95,20 @@ def over_workers(
 
     blocks = many_blocks if scan else block
     if xla_rewrites.enabled(reproducible=reproducible):
+        on_cpu = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
+        spread = mesh.size > mesh.shape[axis]
         rules = xla_rewrites.rules(
             lanes=lanes,
-            on_cpu=isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu",
-            spread=mesh.size > mesh.shape[axis],
+            on_cpu=on_cpu,
+            spread=spread,
             reproducible=reproducible,
             layouts=layouts,
         )
-        blocks = xla_rewrites.rewritten(blocks, rules)
+        passes = []
+        # The form of a product depends on its shape, and so on the number of lanes.
+        if tuned and cpu_products.IS_NEEDED and on_cpu and not spread and not reproducible:
+            passes = [cpu_products.arrange_products]
+        blocks = xla_rewrites.rewritten(blocks, rules, passes=passes)
     inputs, outputs = tuple(_specs(axes, axis) for axes in in_axes), _specs(out_axes, axis)
     if scan:
         inputs, outputs = (

@@ -10,6 +10,7 @@
   out of bounds.
 - Matrix products that contract adjacent axes contract one merged axis instead. For the gradient of a dense
   layer with examples `[workers, examples, features]` XLA on CPU would first copy an operand.
+- Large matrix products on CPU get the layout of XLA's fast kernels; see `cpu_products`.
 - Where results must not depend on the layout of the workers, products and quotients are rounded before
   anything else is done with them. XLA turns `a * b + c` into one operation that rounds once, and `a / b`
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
@@ -53,6 +54,8 @@ from jaxdist.worker.scope import Layouts
 # Maps the parameters and operands of a primitive to the function that replaces it, or to None to keep it.
 Rule = Callable[..., Callable[..., Any] | None]
 Rules = Mapping[Primitive, Rule]
+# Replaces equations of one jaxpr, where the choice depends on their neighbors.
+Pass = Callable[[Sequence[Any]], list[Any]]
 
 SWITCH = "JAXDIST_REWRITES"
 HIDDEN = (
@@ -121,8 +124,10 @@ def rules(
     return chosen
 
 
-def rewritten(function: Callable[..., PyTree], by: Rules) -> Callable[..., PyTree]:
-    """Applies rewrite rules to the jaxpr of a function, also inside its loops, branches and calls.
+def rewritten(
+    function: Callable[..., PyTree], by: Rules, *, passes: Sequence[Pass] = ()
+) -> Callable[..., PyTree]:
+    """Applies passes and then rules to the jaxpr of a function, also inside its loops, branches and calls.
 
     >>> wide = rules(lanes=1, on_cpu=True, spread=False, reproducible=False)
     >>> ones = jnp.ones((64, 64), jnp.bfloat16)
@@ -139,12 +144,12 @@ def rewritten(function: Callable[..., PyTree], by: Rules) -> Callable[..., PyTre
 
         with newton_schulz.marking():
             program, result = jax.make_jaxpr(workers, return_shape=True)(*args)
-        return call_traced(_rewriter(by)(program), result, args)
+        return call_traced(_rewriter(by, passes)(program), result, args)
 
     return call
 
 
-def _rewriter(by: Rules) -> Callable[[Any], Any]:
+def _rewriter(by: Rules, passes: Sequence[Pass]) -> Callable[[Any], Any]:
     """Returns a function that rewrites a jaxpr, or the jaxprs in a parameter of an equation."""
     known: dict[int, Any] = {}
 
@@ -156,6 +161,8 @@ def _rewriter(by: Rules) -> Callable[[Any], Any]:
         return known[id(value)][0] if is_jaxpr(value) else value
 
     def change(equations: Sequence[Any]) -> list[Any]:
+        for apply_pass in passes:
+            equations = apply_pass(equations)
         inside = partial(rewritten, by=by)
         return hoist_reduce_scatters(newton_schulz.distribute(equations, each, inside))
 

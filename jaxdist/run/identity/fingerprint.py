@@ -283,7 +283,7 @@ def _trace_with_stand_in(
     )
     with ignore_warnings():  # The run's own trainer issues them.
         warnings.filterwarnings("default", compat.WARNING)  # these are emitted only once
-        made = program.build(spec, mesh)
+        made = program.build(spec, mesh, tuned=False)
         # This drops the shardings, whose explicit axes the mesh here does not have.
         params = worker_traces.without_axes(checked.params, 0)
         state = program.abstract_state(spec, mesh, params, ())
