@@ -4,6 +4,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
 
 SHORTEST = 256  # In shorter rows, attention takes too little time to be worth a larger program.
 BLOCKS = 4  # They compute 5/8 of the scores. More blocks would take longer to compile.
@@ -34,6 +35,8 @@ def causal_attention(
     # The query heads that share a key head become further rows of one product.
     query = (query * size**-0.5).reshape(batch, length, kv_heads, -1, size).transpose(0, 2, 3, 1, 4)
     key, value = key.swapaxes(1, 2), value.swapaxes(1, 2)
+    # The default policy of the decoders keeps named arrays, so the backward pass need not make them again.
+    query, key, value = (checkpoint_name(x, "by_heads") for x in (query, key, value))
     for start in range(0, length, step):
         end = min(start + step, length)
         seen = (jnp.arange(start, end)[:, None] >= jnp.arange(end)[None])[None]

@@ -20,6 +20,20 @@ POLICIES = {"nothing": None, "dots": jax.checkpoint_policies.dots_with_no_batch_
 CHEAP = {
     *("convert_element_type", "reshape", "transpose", "broadcast_in_dim", "select_n"),
     *("mul", "div", "sub", "logistic", "tanh", "integer_pow"),
+    *(
+        "add",
+        "neg",
+        "square",
+        "slice",
+        "squeeze",
+        "split",
+        "concatenate",
+        "tile",
+        "iota",
+        "and",
+        "ge",
+        "eq",
+    ),
 }
 
 
@@ -33,11 +47,11 @@ def scanned(block: type[nn.Module], model: Any) -> Any:
         )
     same: Any = nn.broadcast
     saves: Any = policy if callable(policy) else POLICIES[policy]
-    if not (model.remat or saves) and model.has_variable("lora", "blocks"):
+    if not (model.remat or saves):
         saves = _is_costly
     # The body of a scan is not merged with its backward pass anyway: `prevent_cse` would only cost time.
     return nn.scan(
-        nn.remat(block, prevent_cse=False, policy=saves) if model.remat or saves else block,
+        nn.remat(block, prevent_cse=False, policy=saves),
         variable_axes={"params": 0, "lora": 0, "cache": 0},
         split_rngs={"params": True},
         in_axes=same,
@@ -46,9 +60,10 @@ def scanned(block: type[nn.Module], model: Any) -> Any:
 
 
 def _is_costly(primitive: Any, *_: Any, **__: Any) -> bool:
-    """The policy for LoRA without `remat`, which recomputes only elementwise operations and layouts.
+    """The policy without `remat`, which recomputes only elementwise operations and layouts.
 
-    Without a policy, JAX would keep a second copy of the frozen weights in the dtype of the computation.
+    Without a policy, the scan would store each intermediate array of a norm or an activation function, and a
+    second copy of the weights in the dtype of the computation. Fingerprints know this function by its name.
     """
     return primitive.name not in CHEAP
 

@@ -127,7 +127,8 @@ class GPT(nn.Module):
       dtype: the dtype of the matrix products, for instance `jnp.bfloat16`. Parameters, softmax and logits
         stay float32. None means inferred from the parameters.
       remat: whether to use activation checkpointing, which recomputes the activations of a block in the
-        backward pass. This needs less memory and a third more time.
+        backward pass. This needs less memory and a third more time. Without it, only elementwise operations
+        are recomputed, and no matrix product or attention kernel.
       attention: `"cudnn"`: a fused kernel for NVIDIA GPUs and 16-bit dtypes, whose memory grows only linearly
         with the length; `"xla"`: for all devices. None means the fastest on the chips that the program is
         compiled for, cudnn or, in the step of a trainer, a kernel like it for TPUs.

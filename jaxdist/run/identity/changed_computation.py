@@ -22,7 +22,12 @@ from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.identity import fingerprint
 from jaxdist.run.identity.changed_settings import Change
 from jaxdist.run.identity.field_classes import EXECUTION, LENGTH
-from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, WITHOUT_METRICS, Fingerprint
+from jaxdist.run.identity.fingerprint import (
+    DEFAULT_REMAT,
+    HYPERPARAMETERS,
+    WITHOUT_METRICS,
+    Fingerprint,
+)
 from jaxdist.run.identity.policies import LONGER, UNSEEDED, UPGRADED, allows, differences
 from jaxdist.run.record.run_folder import FINGERPRINT, Record
 from jaxdist.storage.metric_records import stream_metrics
@@ -82,8 +87,12 @@ def compare_fingerprints(
     if is_resharded and "parameters" in parts:
         parts.remove("parameters")
     has_other_remat = "forward" in old and old.get("remat") != new.get("remat")
-    if has_other_remat and old["forward"] == new.get("forward") and "step" in parts:
+    has_new_default = bool(new.get(DEFAULT_REMAT)) and DEFAULT_REMAT not in old
+    is_same_forward = "forward" in old and old["forward"] == new.get("forward")
+    if (has_other_remat or has_new_default) and is_same_forward and "step" in parts:
         parts.remove("step")
+    if has_new_default and not old.get("remat"):  # The user has changed nothing.
+        has_other_remat = False
     is_same_training = WITHOUT_METRICS in old and old[WITHOUT_METRICS] == new.get(WITHOUT_METRICS)
     # A stopping criterion may read the metrics.
     has_other_metrics = "step" in parts and is_same_training and config.stop is None

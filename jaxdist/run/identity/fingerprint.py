@@ -49,6 +49,8 @@ HYPERPARAMETERS = "hyperparameters"  # The field with those of `optax.inject_hyp
 BATCH_SIZE, ALL_EXAMPLES = "examples_per_batch", "all_examples"
 # The digest of the step, if its loss reported nothing else.
 WITHOUT_METRICS = "step_without_metrics"
+# Whether a GPT or a Llama recomputes its cheap operations. In a run without this field, it may not have.
+DEFAULT_REMAT = "default_remat"
 EVALUATION_ROWS = "evaluation_rows"  # The size of the first batch of each evaluation.
 # It stands for the checksum of examples that are too large to be read whole.
 SAMPLED_ONLY = "sampled"
@@ -238,6 +240,7 @@ def _of_step(
         "operations": sorted(operations),
         "is_random": "random_bits" in map(name_of, equations(loss.program)),
         "remat": _describe_remat(loss.program),
+        DEFAULT_REMAT: any(map(_is_default_policy, _list_policies(loss.program))),
     }
 
 
@@ -250,9 +253,17 @@ def _split_off_metrics(result: Any) -> tuple[Any, list[int]]:
     return (value, state_updates), [place for place, flag in enumerate(flags) if flag]
 
 
+def _list_policies(loss: ClosedJaxpr) -> list[Any]:
+    return [x.params["policy"] for x in equations(loss) if name_of(x) == "remat2"]
+
+
+def _is_default_policy(policy: Any) -> bool:
+    return getattr(policy, "__module__", None) == "jaxdist.models.decoder"
+
+
 def _describe_remat(loss: ClosedJaxpr) -> str:
     """A digest of the policies of all calls of `jax.checkpoint` in a loss; empty if it has none."""
-    policies = [x.params["policy"] for x in equations(loss) if name_of(x) == "remat2"]
+    policies = _list_policies(loss)
     if not policies:
         return ""
     return digests.of_texts((as_json(policy), digests.of_function(policy)) for policy in policies)
