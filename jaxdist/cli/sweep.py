@@ -1,8 +1,10 @@
 """jaxdist sweep: trains a config with several values and seeds, and compares the results."""
 
+import contextlib
+import gc
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -14,6 +16,9 @@ from jaxdist.cli import printing
 from jaxdist.cli.types import LOCAL_FOLDER
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
+
+# Tracing makes many objects that stay alive. With Python's default, searching them takes a tenth of the time.
+OBJECTS_BETWEEN_COLLECTIONS = 50_000
 
 
 def run(
@@ -54,9 +59,10 @@ def run(
     Returns:
       The exit code.
     """
-    from jaxdist.run.sweeps import halving as successive_halving
-    from jaxdist.run.sweeps import results_table, sweep
-    from jaxdist.storage import metric_records
+    with _importing_without_collection():
+        from jaxdist.run.sweeps import halving as successive_halving
+        from jaxdist.run.sweeps import results_table, sweep
+        from jaxdist.storage import metric_records
 
     if until and halving:
         printing.refuse(
@@ -94,3 +100,18 @@ def run(
     print(text)
     printing.row("run folders", folder)
     return 0
+
+
+@contextlib.contextmanager
+def _importing_without_collection() -> Iterator[None]:
+    """Keeps the garbage collector away from the objects of JAX's modules, and then lets it run less often."""
+    if "jax" in sys.modules:  # The process belongs to another program.
+        yield
+        return
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.set_threshold(OBJECTS_BETWEEN_COLLECTIONS)
+        gc.enable()

@@ -95,6 +95,7 @@ def _finite(value: jax.Array, grads: PyTree) -> jax.Array:
     return jnp.stack([_all_finite(x) for x in (value, *jax.tree.leaves(grads))])
 
 
+@jax.jit  # Leaves of one shape, and the runs of a sweep, share a trace.
 def _all_finite(x: jax.Array) -> jax.Array:
     """Whether all numbers of an array are finite.
 

@@ -46,6 +46,8 @@ def check_size(topology: Topology) -> None:
 
 def gathers(topology: Topology) -> bool:
     """Whether a topology has so many distinct rounds that `mix` uses one all-gather instead of branches."""
+    if len(topology.rounds) <= MOST_BRANCHES:  # The cache compares whole topologies, for each step.
+        return False
     return len(distinct_rounds(topology)[0]) > MOST_BRANCHES
 
 

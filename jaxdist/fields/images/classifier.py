@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -60,10 +61,7 @@ def classifier(
     in_training = "train" in inspect.signature(type(model).__call__).parameters
     testing = {"train": False} if in_training else {}
 
-    def parameters(key: jax.Array) -> Params:
-        variables = model.init(key, jnp.zeros((1, *shape)), **testing)
-        return variables if in_training else variables["params"]
-
+    parameters = partial(_init_model, model, tuple(shape), in_training)
     mutable = ()
     if in_training:
         mutable = tuple(sorted({*jax.eval_shape(parameters, jax.random.key(0))} - {"params"}))
@@ -71,10 +69,9 @@ def classifier(
     def init(key: jax.Array) -> Params:
         if isinstance(key, Tracer):
             return parameters(key)
-        # LLVM would optimize a program that runs once: 18 s of CPU time for a small ResNet, 3 s without.
-        cpu = jax.default_backend() == "cpu"
-        options = {"xla_backend_optimization_level": 0} if cpu else None
-        return jax.jit(parameters, compiler_options=options)(key)
+        if _is_built_in(model):  # The runs of a sweep then share one program.
+            return _jit_quickly(_init_model, static_argnums=(0, 1, 2))(*parameters.args, key)
+        return _jit_quickly(parameters)(key)
 
     def apply(params: Params, inputs: Any, **options: Any) -> Any:
         x = inputs.astype(jnp.float32) / white
@@ -106,3 +103,26 @@ def classifier(
 
     init = init if params is None else lambda key: params
     return Classifier(init, predict, logits, loss_fn, mutable)
+
+
+def _init_model(model: Any, shape: tuple[int, ...], has_modes: bool, key: jax.Array) -> Params:
+    inputs = jnp.zeros((1, *shape))
+    if has_modes:
+        return model.init(key, inputs, train=False)
+    return model.init(key, inputs)["params"]
+
+
+def _is_built_in(model: Any) -> bool:
+    """Whether a model is described by its fields alone. A user's own may read variables that change."""
+    try:
+        hash(model)
+    except TypeError:
+        return False
+    return type(model).__module__.startswith("jaxdist.")
+
+
+def _jit_quickly(function: Callable[..., Params], **options: Any) -> Callable[..., Params]:
+    # LLVM would optimize a program that runs once: 18 s of CPU time for a small ResNet, 3 s without.
+    if jax.default_backend() == "cpu":
+        options["compiler_options"] = {"xla_backend_optimization_level": 0}
+    return jax.jit(function, **options)

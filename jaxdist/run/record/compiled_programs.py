@@ -17,6 +17,7 @@ import copy
 import hashlib
 import time
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -41,6 +42,25 @@ OPTIONS = {
     "jax_persistent_cache_enable_xla_caches": "none",
 }
 
+_SHARED_CACHE: ContextVar[Path | None] = ContextVar("shared_cache", default=None)
+
+
+@contextlib.contextmanager
+def sharing_programs() -> Iterator[None]:
+    """In this context, the runs of a single process compile equal programs only once, such as their init."""
+    options = {name: getattr(jax.config, name) for name in (CACHE, *OPTIONS)}
+    if options[CACHE] or not getattr(jax.config, ENABLED) or jax.process_count() > 1:
+        yield
+        return
+    with scratch.folder() as cache:
+        token = _SHARED_CACHE.set(cache)
+        _switch({**OPTIONS, CACHE: str(cache)})
+        try:
+            yield
+        finally:
+            _switch(options)
+            _SHARED_CACHE.reset(token)
+
 
 @contextlib.contextmanager
 def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
@@ -64,13 +84,15 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
         finally:
             _switch({ENABLED: True})
         return
-    if options[CACHE] or not getattr(jax.config, ENABLED) or paths.is_remote(folder):
+    shared = _SHARED_CACHE.get()
+    has_users_cache = options[CACHE] and shared is None
+    if has_users_cache or not getattr(jax.config, ENABLED) or paths.is_remote(folder):
         yield lambda: None
         return
     apart = several and not coordinator.is_first() and compat.compiler() is not None
     mine = folder / FOLDER / (f"process_{coordinator.rank_and_size()[0]}" if apart else "")
     with (
-        scratch.folder() as cache,
+        scratch.folder() if shared is None else contextlib.nullcontext(shared) as cache,
         _writing_in_every_process() if apart else contextlib.nullcontext(),
     ):
         _fetch(mine, cache)

@@ -16,7 +16,8 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.evaluation.evaluate import evaluator, measures_of
 from jaxdist.run.experiment import Experiment, initializer, intervals, model_shapes, trainer_of
 from jaxdist.run.loop.preparing import Compiled
-from jaxdist.run.sweeps import hoisted_constants, run_axis
+from jaxdist.run.sweeps import hoisted_constants, node_classes, run_axis
+from jaxdist.run.sweeps.node_classes import Replacements, convert_function
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.type_aliases import Log
@@ -36,6 +37,24 @@ class Group(NamedTuple):
     compiled: tuple[Compiled, ...]
     step: Callable[..., Any]
     constants: list[jax.Array]
+
+
+class Member(NamedTuple):
+    """A run whose step has been traced.
+
+    Attributes:
+      place: its index among the runs that were given.
+      experiment: what it trains.
+      trainer: its trainer, on one device.
+      step: the trace of its step.
+      classes: maps the classes in its state to those that all runs use in their shared programs.
+    """
+
+    place: int
+    experiment: Experiment
+    trainer: Trainer
+    step: hoisted_constants.Traced
+    classes: Replacements
 
 
 def why_not_grouped(experiment: Experiment) -> str:
@@ -73,11 +92,12 @@ def group_by_program(configs: Sequence[Config], log: Log = lambda line: None) ->
       configs: the configs of runs for which `why_not_grouped` is empty.
       log: gets messages about the progress.
     """
-    trainers, by_program = [], {}
+    by_program: dict[Any, list[Member]] = {}
+    first_classes: dict[Any, type] = {}
     for place, config in enumerate(with_progress(configs, "tracing the step of each run", log)):
         experiment = config.experiment
         trainer, step = _traced(experiment)
-        trainers.append(trainer)
+        classes = node_classes.match_classes(step.structure, first_classes)
         rhythm = (
             experiment.steps,
             experiment.report_every,
@@ -85,24 +105,21 @@ def group_by_program(configs: Sequence[Config], log: Log = lambda line: None) ->
             tuple(intervals(experiment).items()),
         )
         # The settings of a module, such as its dropout rate, are part of the structure of a state.
-        by_program.setdefault((step.text, step.structure, rhythm), []).append((place, step))
+        structure = node_classes.replace_classes(step.structure, classes)
+        member = Member(place, experiment, trainer, step, classes)
+        by_program.setdefault((step.text, structure, rhythm), []).append(member)
     groups = []
     for members in by_program.values():
-        shared = _group(members, trainers, configs)
+        shared = _group(members)
         whole = len(members) == 1 or _can_be_mapped(shared, configs)
-        groups += [shared] if whole else [_group([member], trainers, configs) for member in members]
+        groups += [shared] if whole else [_group([member]) for member in members]
     return groups
 
 
-def _group(
-    members: Sequence[tuple[int, hoisted_constants.Traced]],
-    trainers: Sequence[Trainer],
-    configs: Sequence[Config],
-) -> Group:
-    places = tuple(place for place, _ in members)
-    experiments = [configs[place].experiment for place in places]
-    compiled = _compiled([trainers[place] for place in places], experiments)
-    joined, constants = hoisted_constants.merge_traced([step for _, step in members])
+def _group(members: Sequence[Member]) -> Group:
+    places = tuple(member.place for member in members)
+    compiled = _compiled(members)
+    joined, constants = hoisted_constants.merge_traced([member.step for member in members])
 
     def step(constants: Any, state: Any, batch: Any) -> Any:
         # A module may hold functions, which are new objects each time that it is built.
@@ -145,19 +162,19 @@ def _traced(experiment: Experiment) -> tuple[Trainer, hoisted_constants.Traced]:
     )
 
 
-def _compiled(
-    trainers: Sequence[Trainer], experiments: Sequence[Experiment]
-) -> tuple[Compiled, ...]:
+def _compiled(members: Sequence[Member]) -> tuple[Compiled, ...]:
     """The trainers and evaluators of the runs, whose programs are compiled once for all runs."""
+    trainers = [member.trainer for member in members]
+    experiments = [member.experiment for member in members]
     # The checks of `trainer.init` run once, because the runs have the same program.
     program.check_algorithm_state(trainers[0].spec, trainers[0].mesh, model_shapes(experiments[0]))
     programs = [trainer.programs for trainer in trainers]
-    starts = hoisted_constants.compiled_once([partial(each.start, ()) for each in programs])
+    starts = _compile_once(members, [partial(each.start, ()) for each in programs])
     shared = {
-        name: hoisted_constants.compiled_once([getattr(each, name) for each in programs])
+        name: _compile_once(members, [getattr(each, name) for each in programs])
         for name in ("gradient_at", "evaluated_at", "readout")
     }
-    measures = _measures(trainers, experiments)
+    measures = _measures(members)
     compiled = []
     for place, (trainer, experiment) in enumerate(zip(trainers, experiments, strict=True)):
         mine = trainer.programs._replace(
@@ -175,18 +192,27 @@ def _compiled(
     return tuple(compiled)
 
 
+def _compile_once(
+    members: Sequence[Member], functions: Sequence[Callable[..., Any]]
+) -> list[Callable[..., Any]]:
+    """Jits a function of each run, which keeps the classes of its run but shares its program."""
+    classes = [member.classes for member in members]
+    shared = hoisted_constants.compiled_once([*map(convert_function, functions, classes)])
+    return [*map(convert_function, shared, map(node_classes.invert, classes))]
+
+
 def _started(start: Callable[..., Any], params: Any) -> Any:
     return start(checks.as_params(params))
 
 
-def _measures(trainers: Sequence[Trainer], experiments: Sequence[Experiment]) -> list[Any]:
+def _measures(members: Sequence[Member]) -> list[Any]:
     measures = [
-        measures_of(experiment.task.evaluations, trainer, seed=experiment.seed)
-        for trainer, experiment in zip(trainers, experiments, strict=True)
+        measures_of(x.experiment.task.evaluations, x.trainer, seed=x.experiment.seed)
+        for x in members
     ]
     for name in measures[0]:
-        readouts = hoisted_constants.compiled_once([each[name].readout for each in measures])
-        workers = hoisted_constants.compiled_once([each[name].workers for each in measures])
+        readouts = _compile_once(members, [each[name].readout for each in measures])
+        workers = _compile_once(members, [each[name].workers for each in measures])
         for each, readout, of_workers in zip(measures, readouts, workers, strict=True):
             each[name] = each[name]._replace(readout=readout, workers=of_workers)
     return measures

@@ -15,6 +15,7 @@ import numpy as np
 
 from jaxdist.jaxprs.constants import Program, split_constants
 from jaxdist.keys import as_numpy
+from jaxdist.run.sweeps import run_axis
 from jaxdist.type_aliases import PyTree
 
 
@@ -73,7 +74,7 @@ def merge_traced(traced: Sequence[Traced]) -> tuple[Callable[..., PyTree], list[
         return jax.tree.unflatten(first.structure, results)
 
     with jax.ensure_compile_time_eval():  # The caller may itself be traced.
-        return function, [jnp.stack([*map(jnp.asarray, columns[i])]) for i in differ]
+        return function, [run_axis.stack(*columns[i]) for i in differ]
 
 
 def compiled_once(functions: Sequence[Callable[..., PyTree]]) -> list[Callable[..., PyTree]]:

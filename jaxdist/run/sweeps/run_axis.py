@@ -31,10 +31,16 @@ def put(tree: PyTree, mesh: Mesh) -> PyTree:
 
 def stacked(states: Sequence[State], mesh: Mesh) -> State:
     """One state with leaves `[runs, ...]`, except for the step."""
-    leaves = jax.tree.map(stack, *(state[1:] for state in states))
+    leaves = stack_trees([state[1:] for state in states])
     # A copy, because the step of all runs donates its state.
     step = jax.device_put(np.array(states[0].step), NamedSharding(mesh, PartitionSpec()))
     return State(step, *put(leaves, mesh))
+
+
+def stack_trees(trees: Sequence[PyTree]) -> PyTree:
+    """Stacks a pytree of each run. The result has the classes of the first; see `node_classes`."""
+    leaves = zip(*map(jax.tree.leaves, trees), strict=True)
+    return jax.tree.structure(trees[0]).unflatten([stack(*rows) for rows in leaves])
 
 
 def stack(*leaves: Any) -> Any:
@@ -42,9 +48,10 @@ def stack(*leaves: Any) -> Any:
     return (jnp if is_key(leaves[0]) else np).stack(leaves)
 
 
-def state_of(state: State, row: int) -> State:
-    """The state of a run, on the first device."""
-    return jax.device_put(_taken(state, np.int32(row)), jax.devices()[0])
+def state_of(structures: Sequence[Any], state: State, row: int) -> State:
+    """The state of a run on the first device, with that run's tree structure."""
+    leaves = jax.tree.leaves(_taken(state, np.int32(row)))
+    return structures[row].unflatten(jax.device_put(leaves, jax.devices()[0]))
 
 
 @jax.jit

@@ -5,6 +5,7 @@ Runs whose programs differ only in numbers are trained together (`jaxdist/run/sw
 
 import contextlib
 import dataclasses
+import gc
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,6 +21,7 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.entry.train import train
+from jaxdist.run.record.compiled_programs import sharing_programs
 from jaxdist.run.reports.run_options import SEED, is_option_name
 from jaxdist.run.reports.seeds import remove_seed
 from jaxdist.run.sweeps.checked_seeds import mark_seeds
@@ -192,7 +194,8 @@ def train_all(
     log: Log,
 ) -> bool:
     """Trains the runs of some configs, whose folders `check_folders` has accepted; see `run_all`."""
-    finished = _train_incomplete(configs, folder, runs, one_by_one=one_by_one, log=log)
+    with sharing_programs():
+        finished = _train_incomplete(configs, folder, runs, one_by_one=one_by_one, log=log)
     settings: dict[str, list[Path]] = {}
     for run in runs:
         settings.setdefault(remove_seed(run.group), []).append(folder / run.name)
@@ -225,6 +228,7 @@ def _train_incomplete(
         if not train_together(group, [configs[place] for place in places], folders, log=log):
             return False
         left.difference_update(places)
+        _release_arrays()
     for place in sorted(left):
         log(f"run {place + 1} of {len(runs)}: {runs[place].name}")
         try:
@@ -232,7 +236,14 @@ def _train_incomplete(
                 return False
         except NotFinite as error:
             log(f"{runs[place].name} ended: {error}")
+        _release_arrays()
     return True
+
+
+def _release_arrays() -> None:
+    """Frees the states that reference cycles of ended runs still hold, before the next run needs memory."""
+    if gc.get_freeze_count():  # Only the command collects rarely, and only there is this quick.
+        gc.collect()
 
 
 def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> list[bool]:

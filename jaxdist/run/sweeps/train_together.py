@@ -106,7 +106,9 @@ def _train(group: Group, rows: Sequence[int], trackers: Sequence[Tracker]) -> No
     trainer = StackedTrainer(
         *(partial(program, constants) for program in run_axis.programs(group.step))
     )
-    tracker, first = StackedTracker(trackers, run_axis.state_of), runs[0]
+    structures = [jax.tree.structure(run.state) for run in runs]
+    tracker = StackedTracker(trackers, partial(run_axis.state_of, structures))
+    first = runs[0]
     with _batches(runs, mesh) as batches:
         context = trackers[0].context
         TrainingLoop(
@@ -127,7 +129,7 @@ def _batches(runs: Sequence[PreparedRun], mesh: Mesh) -> Iterator[Iterator[tuple
             run.batch_digests.add(calls)
         parts = zip(*calls_of_runs, strict=True)
         return [
-            (part[0][0], run_axis.put(jax.tree.map(run_axis.stack, *(b for _, b in part)), mesh))
+            (part[0][0], run_axis.put(run_axis.stack_trees([b for _, b in part]), mesh))
             for part in parts
         ]
 

@@ -40,10 +40,11 @@ def test_two_seeds_in_one_program_equal_each_by_itself(name, label, standard_pro
     _, steps = run_axis.programs(step)
     batches = jax.tree.map(lambda x: np.broadcast_to(x, (len(SEEDS), STEPS, *x.shape)), batch)
     state, _ = steps(constants, state, run_axis.put(batches, devices))
+    structures = [*map(jax.tree.structure, states)]
     for row, (trainer, alone) in enumerate(zip(trainers, states, strict=True)):
         for _ in range(STEPS):
             alone, _ = trainer.step(alone, batch)
-        mine = trainer.gradient_at(run_axis.state_of(state, row))
+        mine = trainer.gradient_at(run_axis.state_of(structures, state, row))
         np.testing.assert_allclose(
             cases.flat(mine), cases.flat(trainer.gradient_at(alone)), rtol=1e-5, atol=1e-6
         )

@@ -1,7 +1,10 @@
 """Runs that are trained in one program equal those trained one by one, also after an interruption."""
 
 import contextlib
+import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -177,3 +180,68 @@ def test_a_target_that_no_evaluation_has_is_rejected_before_the_first_run(config
             config, [], tmp_path / "all", sweep.members([], 2), until=Target("none/error", 1)
         )
     assert not (tmp_path / "all").exists()
+
+
+OWN_CLASSES = """
+import dataclasses, typing
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass
+class Weights:
+    value: typing.Any
+
+class Local(typing.NamedTuple):
+    weights: Weights
+
+def averaging(rate):
+    def init(params):
+        return jd.State(jnp.int32(0), (), Local(Weights(params)))
+
+    def params_of(state):
+        assert isinstance(state.local, Local) and isinstance(state.local.weights, Weights)
+        return state.local.weights.value
+
+    def update(grads, state, **_):
+        moved = params_of(state) - rate * grads
+        return jd.State(state.step + 1, (), Local(Weights((moved + jd.worker.mean(moved)) / 2)))
+
+    readout = lambda state: jd.worker.mean(params_of(state))
+    return jd.Algorithm("mine", init=init, gradient_at=params_of, update=update, readout=readout)
+"""
+
+
+@pytest.mark.medium
+def test_seeds_train_together_although_each_has_its_own_copy_of_the_configs_classes(
+    config, tmp_path
+):
+    gossip = "jd.gossip(optax.sgd(rate, momentum=0.5), jd.topology.ring(workers))"
+    Path(config).write_text(CONFIG.replace(gossip, "averaging(rate)") + OWN_CLASSES)
+    members = sweep.members([], seeds=2)
+    messages = []
+    sweep.run_all(config, [], tmp_path / "together", members, log=messages.append)
+    sweep.run_all(config, [], tmp_path / "alone", members[1:])
+    assert any("2 of 2 runs are trained together" in message for message in messages)
+    check_equal(tmp_path / "together/seed=1", tmp_path / "alone/seed=1")
+
+
+@pytest.mark.slow
+def test_runs_that_are_trained_one_by_one_share_equal_programs(config, tmp_path):
+    sweep_command = (
+        "sweep",
+        config,
+        "--set",
+        "rate=0.05,0.1",
+        "--one-by-one",
+        "--workdir",
+        str(tmp_path / "s"),
+    )
+    variables = {name: x for name, x in os.environ.items() if "COMPILATION_CACHE" not in name}
+    done = subprocess.run(
+        [sys.executable, "-m", "jaxdist", *sweep_command],
+        env={**variables, "JAX_LOG_COMPILES": "1"},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert "cache hit for 'jit_start'" in done.stderr
+    assert any((tmp_path / "s/rate=0.05/compiled").iterdir())
