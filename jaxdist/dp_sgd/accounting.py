@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 # most that probability to delta in each step.
 OVERFLOW = 1e-10
 LEAST_NOISE = 0.125
+# The most grid points for the privacy losses of one step. The time of the accountant is proportional to it.
+POINTS = 20_000
 
 
 class Mechanism(NamedTuple):
@@ -25,18 +27,27 @@ class Mechanism(NamedTuple):
 Steps = Counter[Mechanism]
 
 
-def epsilon_of(steps: Steps, delta: float) -> float:
-    """An upper bound on the epsilon of some steps, for adding or removing one record."""
+def epsilon_of(steps: Steps, delta: float, *, points: float = POINTS) -> float:
+    """An upper bound on the epsilon of some steps, for adding or removing the contribution of one record."""
     if not (steps := +steps):
         return 0.0
-    return _epsilon((*sorted(steps.items()),), delta * (1 - OVERFLOW * steps.total()))
+    grid = _choose_grid(steps, points)
+    return _epsilon((*sorted(steps.items()),), delta * (1 - OVERFLOW * steps.total()), grid)
+
+
+def _choose_grid(steps: Steps, points: float) -> float:
+    """The spacing of the privacy losses. Any grid gives an upper bound, and a finer one a tighter bound."""
+    typical_loss = min(rate / noise for rate, noise in steps)
+    # `dp_accounting` follows the noise to ten standard deviations.
+    largest_loss = max(
+        math.log1p(rate * math.expm1(10 / noise + 0.5 / noise**2)) for rate, noise in steps
+    )
+    return min(max(typical_loss / 20, largest_loss / points, 1e-5), 0.01)
 
 
 @functools.lru_cache(maxsize=16)
-def _epsilon(steps: tuple[tuple[Mechanism, int], ...], delta: float) -> float:
-    # The grid has to be much finer than the privacy loss of one step. Any grid gives an upper bound.
-    grid = min(min(rate / noise for (rate, noise), _ in steps) / 20, 0.01)
-    each = (_distribution(x, max(grid, 1e-5)).self_compose(n) for x, n in steps)
+def _epsilon(steps: tuple[tuple[Mechanism, int], ...], delta: float, grid: float) -> float:
+    each = (_distribution(x, grid).self_compose(n) for x, n in steps)
     composed = functools.reduce(lambda a, b: a.compose(b), each)
     return float(composed.get_epsilon_for_delta(delta))
 
@@ -79,3 +90,11 @@ def affordable(
         return epsilon_of(spent + Counter({mechanism: count}), delta) > epsilon
 
     return bisect.bisect_left(range(most), True, key=is_above) - 1 if is_above(most) else most
+
+
+def is_within(steps: Steps, *, epsilon: float, delta: float) -> bool:
+    """Whether some steps stay within `epsilon`. A narrow miss is checked on the finest grid, which is slow."""
+    bound = epsilon_of(steps, delta)
+    if epsilon < bound < 1.1 * epsilon:
+        bound = epsilon_of(steps, delta, points=math.inf)
+    return bound <= epsilon

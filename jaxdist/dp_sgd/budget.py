@@ -66,8 +66,15 @@ def plan(wanted: Entry, ledger: Ledger, seen: Entries, *, remaining: int) -> tup
         )
     else:
         mechanism = accounting.calibrate(rate, remaining, epsilon=epsilon, delta=delta, spent=spent)
-    steps = min(
+    entry = wanted._replace(noise_multiplier=mechanism.noise_multiplier)
+    limits = [(epsilon, spent), (ledger.total_epsilon, steps_in(entries))]
+
+    # Release 0.4 has calibrated on the finest grid, and its trainings must reach their last step.
+    if same and spent.total() + remaining <= wanted.planned_steps:
+        rest = Counter({mechanism: remaining})
+        if all(accounting.is_within(x + rest, epsilon=limit, delta=delta) for limit, x in limits):
+            return entry, remaining
+    return entry, min(
         accounting.affordable(mechanism, remaining, epsilon=limit, delta=delta, spent=x)
-        for limit, x in ((epsilon, spent), (ledger.total_epsilon, steps_in(entries)))
+        for limit, x in limits
     )
-    return wanted._replace(noise_multiplier=mechanism.noise_multiplier), steps
