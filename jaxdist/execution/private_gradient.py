@@ -15,6 +15,7 @@ from jaxdist import keys, worker
 from jaxdist.dp_sgd.libraries import jax_privacy
 from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.private_noise import add_noise
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
@@ -70,10 +71,9 @@ def private_gradient(
         return grads, jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), values)
 
     total, values = _summed(of_example, batch, loss_key, microbatch, constrain)
-    noise = jax_privacy().noise_addition.gaussian_privatizer(
-        stddev=norm * batch.noise_multiplier, prng_key=noise_key
+    noisy = add_noise(
+        total, noise_key, deviation=norm * batch.noise_multiplier, constrain=constrain
     )
-    noisy, _ = noise.update(total, noise.init(total))
     grads = jax.tree.map(
         lambda g, x: (g / batch.expected_size.astype(g.dtype)).astype(x.dtype),
         noisy,
