@@ -48,6 +48,7 @@ HEADINGS = {
         "docs/site_in_your_loop": "Sites in your own loop",
         "docs/table_sites": "",
         "docs/site_security": "",
+        "docs/changing_sites": "",
         "docs/differential_privacy": "",
         "docs/troubleshooting": "",
         "docs/limits": "",

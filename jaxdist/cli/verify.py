@@ -27,9 +27,12 @@ def run(workdir: Annotated[Path, FOLDER_OR_URL], /, *, members_file: Annotated[P
     rounds = Counter[int]()
     steps = Counter[int]()
     weights = defaultdict[int, float](float)
-    all_rounds = step = last_step = 0
+    all_rounds = step = first_step = last_step = 0
     for record in round_history.verify_records(workdir, Signer(members)):
-        all_rounds += 1
+        if record.is_opening:
+            first_step = record.step
+        else:
+            all_rounds += 1
         step = record.step
         last_step = record.last_step
         updates = [update for update in record.deliveries if update.weight]
@@ -48,6 +51,12 @@ def run(workdir: Annotated[Path, FOLDER_OR_URL], /, *, members_file: Annotated[P
             (str(site), terminal.printable(member.name), included, share, f"{steps[site]:,}")
         )
     printing.row("verified", f"rounds 1 to {all_rounds:,}, up to step {step:,} of {last_step:,}")
+    if first_step:
+        printing.row(
+            "continues",
+            f"another training at step {first_step:,}; to see whose data are in those steps, verify an "
+            "earlier workdir with the earlier members",
+        )
     if step < last_step:
         printing.row(
             "incomplete", "the site has not finished, has stopped early, or lacks the later records"

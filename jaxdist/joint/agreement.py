@@ -15,7 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.joint import message_metadata, rounds, sealing
 from jaxdist.joint.key_files import KEY_VARIABLE, MEMBERS_VARIABLE, NO_KEYS, Keys
 from jaxdist.joint.protocol.narration import listed
-from jaxdist.joint.settings import KEY_PLACE, PLACE, RECORD
+from jaxdist.joint.settings import FACTS, KEY_PLACE, PLACE, RECORD
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.joint.signing import Signer
 from jaxdist.storage import paths
@@ -48,6 +48,11 @@ def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
     if not isinstance(known, dict):
         raise Refused(f"{folder / name} was not written by jaxdist: choose another folder")
     return known
+
+
+def read_own_facts(run: Path) -> dict[str, Any]:
+    """The facts of the training of a site, without its keys; empty if an earlier release has sealed them."""
+    return read(run, FACTS) or read(run)
 
 
 def opened(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
@@ -108,8 +113,8 @@ def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None
         different = [site for site, (theirs, mine) in enumerate(pairs) if theirs != mine]
         raise Refused(
             f"the training in {folder} has another key for {listed(different)} than this file of members: "
-            "if this file is outdated, use the one that the training began with; if that one was outdated, "
-            "begin a new training in a new shared folder and new workdirs"
+            "if this file is outdated, use the one that the training began with; to change the members, "
+            "write continue_from= with a new shared folder and new workdirs"
         )
 
 

@@ -62,8 +62,26 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
             f"steps={steps} is not a multiple of period={outer.period}: the sites would end with different "
             f"models; write steps={up}"
         )
+    if joint.continue_at is not None:
+        _check_first_step(joint, joint.continue_at, outer, steps)
     if clock is not None:
         raise Refused("joint and a simulated clock: sites take real time; leave out clock")
+
+
+def _check_first_step(joint: Joint, first_step: int, outer: OuterStep, steps: int) -> None:
+    """Rejects a continuation that has no step to take, or would begin before its own first round."""
+    if first_step >= steps:
+        raise Refused(
+            f"continue_at={first_step} of steps={steps}, which include those of the earlier training: write "
+            f"more steps, such as steps={(2 * first_step // outer.period + 1) * outer.period}"
+        )
+    spacing = outer.period // (len(outer.fragments) or 1)
+    first_round = (1 + outer.delay // spacing) * spacing
+    if first_step < first_round and joint.round_seconds is None:
+        raise Refused(
+            f"continue_at={first_step} comes before step {first_round}, at which the first round with "
+            f"period={outer.period} ends: continue at a later step, or with a shorter period"
+        )
 
 
 def _check_exchange(joint: Joint, outer: OuterStep) -> None:

@@ -40,6 +40,8 @@ def copy_records(shared: Shared, run: Path, newest: int, version: str) -> None:
             )
             break
         new_records[number], record = download
+        if record.is_opening:
+            break
         version = record.before
 
     # The oldest comes first, so that a kill leaves no gap.
@@ -62,8 +64,15 @@ def _parse_record(shared: Shared, number: int, signed: bytes) -> Round:
     return rounds.from_json(json.loads(shared.verify(f"{ROUNDS}/{number}", signed)), number)
 
 
+def _find_first_round(shared: Shared, run: Path, oldest: int) -> int:
+    with contextlib.suppress(Invalid):
+        if _parse_record(shared, oldest, paths.read(run / SIGNED_ROUNDS / str(oldest))).is_opening:
+            return oldest
+    return 1
+
+
 def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
-    """Yields the records of a run, from the first round on.
+    """Yields the records of a run, from the first round on, or from the opening record of a continuation.
 
     Raises:
       Refused: a record is missing, is not signed by a member, does not continue the one before it, or counts
@@ -79,7 +88,7 @@ def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
     agreement.check_members(run, training, signer)
 
     version = ""
-    for number in range(1, numbers[-1] + 1):
+    for number in range(_find_first_round(shared, run, numbers[0]), numbers[-1] + 1):
         file = run / SIGNED_ROUNDS / str(number)
         try:
             record = _parse_record(shared, number, paths.read(file))

@@ -43,7 +43,9 @@ def read(shared: Shared, number: int, folder: str = ROUNDS) -> Round | None:
 def from_json(fields: Mapping[str, Any], number: int) -> Round:
     """Parses a record. In lockstep, earlier releases listed only the sites, which had equal weights."""
     record: Round = known_fields(Round, {**fields, "sites": fields["jobs"]})
-    deliveries = record.deliveries or [CountedUpdate(x, number, 0, 1.0) for x in record.sites]
+    deliveries = record.deliveries
+    if not (deliveries or record.is_opening):
+        deliveries = [CountedUpdate(x, number, 0, 1.0) for x in record.sites]
     return record._replace(
         deliveries=[CountedUpdate._make(x) for x in _padded(CountedUpdate(0, 0, 0, 0), deliveries)],
         ignored=[(site, n) for site, n in record.ignored],

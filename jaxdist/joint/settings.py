@@ -14,9 +14,15 @@ from jaxdist.storage import paths
 from jaxdist.topology import Topology
 
 # The files that a site adds to its run folder: the record of the training, the path or URL of the shared
-# folder, the path of the key, and the summaries of the inputs of all sites.
-RUN_FILES = "joint.json", "joint_folder.txt", "joint_key_file.txt", "joint_inputs.json"
-RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
+# folder, the path of the key, the summaries of the inputs of all sites, and the facts of a sealed record.
+RUN_FILES = (
+    "joint.json",
+    "joint_folder.txt",
+    "joint_key_file.txt",
+    "joint_inputs.json",
+    "joint_facts.json",
+)
+RECORD, PLACE, KEY_PLACE, SUMMARIES, FACTS = RUN_FILES
 # The agreed summaries of the inputs, by the name of the stage, and then by the number of the site.
 Agreed = dict[str, dict[str, Any]]
 RESIDUALS = "joint_residuals"  # The folder in a run with the residuals of error feedback.
@@ -107,6 +113,11 @@ class Joint:
         file that `JAXDIST_SIGNING_KEY_FILE` names, if that is set. It needs the extra `sealed`.
       members_file: the file with the public keys of all sites, of which each has a copy. None means the file
         that `JAXDIST_MEMBERS_FILE` names, or no signatures if that is not set.
+      continue_from: the workdir that this site had in an earlier training, which this one continues in a new
+        shared folder and workdir. The members, keys, period, delay and compressor may differ. A site that is
+        new leaves it out, and gets the model from the others.
+      continue_at: the step of the outer state with which such a training begins; the same at all sites.
+        `steps` includes the earlier ones. Without it, `continue_from` fails with a list of the stored steps.
 
     Raises:
       Refused: `site` is out of range, a number is not positive, or `compressor` is not a compressor.
@@ -141,6 +152,8 @@ class Joint:
     route: Literal["gather", "exchange"] | None = None
     signing_key_file: str | os.PathLike[str] | None = None
     members_file: str | os.PathLike[str] | None = None
+    continue_from: str | os.PathLike[str] | None = None
+    continue_at: int | None = None
 
     def __init__(
         self,
@@ -166,6 +179,8 @@ class Joint:
         route: Literal["gather", "exchange"] | None = None,
         signing_key_file: str | os.PathLike[str] | None = None,
         members_file: str | os.PathLike[str] | None = None,
+        continue_from: str | os.PathLike[str] | None = None,
+        continue_at: int | None = None,
     ) -> None:
         # The earlier names take precedence, because `dataclasses.replace(joint, job=1)` passes both.
         site, sites = site if job is None else job, sites if jobs is None else jobs
@@ -212,6 +227,13 @@ class Joint:
         for name in ("signing_key_file", "members_file"):
             if getattr(self, name) is not None:
                 key_files.check_path(name, getattr(self, name))
+        if self.continue_at is not None:
+            object.__setattr__(self, "continue_at", check_count("continue_at", self.continue_at))
+        if not isinstance(self.continue_from, str | os.PathLike | None) or self.continue_from == "":
+            raise Refused(
+                f"continue_from={self.continue_from!r}: expected the workdir that this site had in the "
+                'earlier training; write continue_from="runs/north"'
+            )
         if isinstance(self.compressor, Feedback):
             if self.compressor.rule == "ef21" or self.compressor.learning_rate:
                 raise Refused(
@@ -245,6 +267,11 @@ class Joint:
     def key(self) -> bytes | None:
         """The key of the sites, read from its file or the environment; None if there is none."""
         return sealing.read_key(self.key_file)
+
+
+def find_earlier_folder(joint: Joint) -> Path | None:
+    """The path of `continue_from`, if the site has one."""
+    return None if joint.continue_from is None else paths.folder(joint.continue_from)
 
 
 def read_keys(joint: Joint) -> key_files.Keys:

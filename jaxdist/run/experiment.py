@@ -202,17 +202,20 @@ def better_of(experiment: Experiment, metric: str) -> Literal["higher", "lower",
     return metric_records.better_of({"better": ends}, metric)
 
 
-def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
+def trainer_of(
+    experiment: Experiment, *, mesh: Mesh | None = None, workers: int | None = None
+) -> Trainer:
     """The trainer of an experiment. It returns the metrics of each worker, for `worker_metrics.step_records`.
 
     Args:
       mesh: the devices. None takes the largest number of devices that divides the number of workers.
+      workers: another number of workers, for reading the state of an earlier run.
     """
     privacy = experiment.privacy
     return run_with(
         experiment.algorithm,
         experiment.task.loss_fn,
-        workers=experiment.workers,
+        workers=workers or experiment.workers,
         mesh=mesh,
         seed=experiment.seed,
         execution=experiment.execution._replace(

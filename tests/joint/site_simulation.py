@@ -150,7 +150,7 @@ class Site:
         )
         self.clock = draw.uniform(-1e5, 1e5), draw.uniform(0.99, 1.01)
         if not rules.wait_for_restart:
-            yield from self._carry_out(guests.knock(rules.site))
+            yield from self._carry_out(guests.knock(rules))
         yield self.start_seconds
         member, outcome = yield from self._join_run() if rules.saves_outer else self._join_loop()
         while not outcome.is_interrupted:

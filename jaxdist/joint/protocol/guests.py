@@ -13,10 +13,10 @@ from jaxdist.joint.protocol.requests import AWAY, LEFT, RETIRED, ROUNDS, Procedu
 from jaxdist.joint.protocol.rules import Rules
 
 
-def knock(site: int) -> Procedure[None]:
+def knock(rules: Rules) -> Procedure[None]:
     """Runs as soon as a site has its lock, which the others would take for a reason to wait."""
-    if (yield requests.Numbers(ROUNDS)):
-        yield requests.Announce(site, AWAY)
+    if max((yield requests.Numbers(ROUNDS)), default=0) > rules.opening_round:
+        yield requests.Announce(rules.site, AWAY)
 
 
 def leave(rules: Rules) -> Procedure[None]:

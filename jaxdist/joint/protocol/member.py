@@ -12,7 +12,15 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.joint.protocol import cleanup, guests, recovery, requests, retirement, snapshots
+from jaxdist.joint.protocol import (
+    cleanup,
+    continuation,
+    guests,
+    recovery,
+    requests,
+    retirement,
+    snapshots,
+)
 from jaxdist.joint.protocol.evaluation import Verdicts
 from jaxdist.joint.protocol.flights import Flights
 from jaxdist.joint.protocol.meeting import Meeting
@@ -181,6 +189,8 @@ class Member:
 
     def _resume(self) -> Procedure[None]:
         rules, position, taken = self._rules, self._position, self._position.taken
+        if rules.first_step:
+            yield from continuation.open_training(rules, position, self._step, self._log)
         newest = max((yield requests.Numbers(ROUNDS)), default=0)
         if position.is_lost and not newest:
             raise Refused(

@@ -67,7 +67,7 @@ class Narrator:
         rules, site = self._rules, self._rules.site
         self._present = record.members() | (record.ignored_sites() & self._present)
         self._expected |= {*record.members(), *record.absent}
-        if record.totals and len(record.members()) < rules.min_sites:
+        if record.totals and not record.is_opening and len(record.members()) < rules.min_sites:
             self._log(
                 WarningMessage(
                     f"site {record.by} has decided round {number} with fewer sites than "
@@ -112,8 +112,9 @@ class Narrator:
             )
             if x.rounds
         ]
-        since = ""
-        if record.summed < number and not rules.delay:  # With a delay, void rounds are not summed.
+        since = f" since step {rules.first_step:,}" if rules.first_step else ""
+        # With a delay, void rounds are not summed.
+        if record.summed < number - rules.opening_round and not rules.delay:
             since = f" since round {number - record.summed + 1}"
         self._log(f"the model has learned{since} from the data of {', '.join(each)}")
         if never := [site for site in self._expected if not totals[site].rounds]:

@@ -38,7 +38,7 @@ class Pacing:
 
     def seconds_left(self, now: float, before: Round) -> float:
         """The seconds for the local steps of the round that follows a record."""
-        if not before.sites:  # The first round begins when this site does.
+        if not before.sites or before.is_opening:  # The first round begins when this site does.
             return self._seconds
         pace = max((x.steps for x in before.deliveries), default=0)
         part = min(SPARE * (self._steps - before.step) / pace, 1.0) if pace else 1.0

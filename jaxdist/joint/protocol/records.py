@@ -114,6 +114,8 @@ class Round(NamedTuple):
       is_void: whether the round has no outer step, because fewer than `min_sites` messages have local steps.
         The sites keep their progress for the fragment's next round.
       last_step: the step at which the training is planned to end; 0 if unknown. It is only shown to users.
+      is_opening: whether the record stands for all rounds of an earlier training, which this one continues.
+        No message counts in it, and `sites` are those for which the next round waits.
     """
 
     sites: list[int]
@@ -134,6 +136,7 @@ class Round(NamedTuple):
     earlier_sketch: Sequence[Any] = ()
     is_void: bool = False
     last_step: int = 0
+    is_opening: bool = False
 
     def members(self) -> set[int]:
         """The sites that count, in time or late."""

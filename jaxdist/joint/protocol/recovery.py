@@ -95,7 +95,7 @@ def sum_round(
 
 def furthest(record: Round) -> list[MessageId]:
     """The messages that have the schedules of the step after a round."""
-    step = max(x.step for x in record.deliveries)
+    step = max((x.step for x in record.deliveries), default=0)
     return [(x.site, x.number) for x in record.deliveries if x.step == step]
 
 

@@ -32,6 +32,7 @@ class Rules(NamedTuple):
       has_statistics: whether messages have batch statistics, which are outdated after a delay.
       has_feedback: whether messages and slices are compressed with error feedback.
       has_budget: whether the local steps of this site spend a privacy budget, and so are never repeated.
+      first_step: the step at which the training continues another; 0 if it continues none.
     """
 
     site: int
@@ -61,6 +62,12 @@ class Rules(NamedTuple):
     has_statistics: bool = False
     has_feedback: bool = False
     has_budget: bool = False
+    first_step: int = 0
+
+    @property
+    def opening_round(self) -> int:
+        """The number of the record that stands for an earlier training; 0 if there is none."""
+        return max(self.rounds_until(self.first_step), 1) if self.first_step else 0
 
     @property
     def is_lockstep(self) -> bool:
@@ -110,7 +117,7 @@ class Rules(NamedTuple):
 
     def step_after(self, number: int, record: Round) -> int:
         """The step of the training at the end of a round."""
-        return record.step if self.round_seconds else self.applied_at(number)
+        return record.step if self.round_seconds else max(self.applied_at(number), self.first_step)
 
     def is_last(self, number: int, record: Round) -> bool:
         """Whether a round reaches the last step."""

@@ -58,7 +58,8 @@ class Waiting:
             expected = {*self._regular, *announced, *inbox.members()} - unable - inbox.arrived()
             dead = yield from self._deaths.among(expected, now)
             # The first round waits for a site that has not been started yet.
-            unable |= dead & {*(yield Numbers(LOCKS))} if dead and self._number == 1 else dead
+            is_first = self._number == rules.opening_round + 1
+            unable |= dead & {*(yield Numbers(LOCKS))} if dead and is_first else dead
         if rules.is_lockstep:
             return sorted({*self._regular, *announced} - unable - inbox.arrived())
         if inbox.may_end():

@@ -88,6 +88,7 @@ def train(
             resume=resume,
             init_from=init_from,
             after_removal=site and site.move_into_run_folder,
+            earlier_run=site and site.earlier_run,
         )
         stack.enter_context(warnings.recording())
         if run.is_complete:

@@ -83,6 +83,8 @@ FIELD_CLASSES = {
     "joint.route": EXECUTION,
     "joint.signing_key_file": EXECUTION,
     "joint.members_file": EXECUTION,
+    "joint.continue_from": EXECUTION,  # The shared folder compares the training in it.
+    "joint.continue_at": RESULT,
     "privacy": RESULT,
     "privacy.epsilon": ADJUSTABLE,
     "privacy.delta": RESULT,

@@ -26,6 +26,8 @@ NUMBERS, FORMULA = "numbers in the optimizers", "another formula or hyperparamet
 MEANING, PROBE, STOP = "the task's ", "model on made-up inputs", "stopping criterion"
 SHAPES, FIXED, MODEL = "shapes", "frozen and plain arrays", "initial model"
 NORM, INITIAL = "norm", "initial arrays"
+FIRST_STEP = "continue_at"
+EARLIER_TRAINING = "earlier training"
 
 
 class Policy(NamedTuple):

@@ -7,7 +7,17 @@ from jaxdist.errors import Refused
 from jaxdist.joint import agreement
 from jaxdist.joint.key_files import NO_KEYS, Keys
 from jaxdist.run.identity import policies
-from jaxdist.run.identity.policies import FORMULA, LONGER, MEANING, MEMBER, NORM, SHAPES, Identity
+from jaxdist.run.identity.policies import (
+    EARLIER_TRAINING,
+    FIRST_STEP,
+    FORMULA,
+    LONGER,
+    MEANING,
+    MEMBER,
+    NORM,
+    SHAPES,
+    Identity,
+)
 
 BLANK = {agreement.TRAINING, agreement.FORMAT}  # A training has these before it has any facts.
 FIX = "start all sites with the same seed, the same files and the same --init-from"
@@ -28,6 +38,8 @@ def check(
       fix: what to suggest if the initial or the frozen arrays differ.
     """
     shared, known = agreement.opened(root, keys)
+    if "jobs" in known:
+        check_first_step(root, known, facts.get(FIRST_STEP))
     allowed = _of_member(known, facts) if is_member else ()
     names = policies.differences("sites", known, facts, *allowed) if known.keys() - BLANK else []
     if is_member and "steps" in names:
@@ -35,12 +47,34 @@ def check(
             f"the training in {root} has {known['steps']:,} steps now, and this site {facts['steps']:,}: "
             f"write steps={known['steps']}"
         )
+    if EARLIER_TRAINING in names:
+        raise Refused(
+            f"the training in {root} continues another one than that in continue_from: name the workdir "
+            "that this site had in the same training as the others, or choose another folder"
+        )
     if names:
         raise Refused(_problem(root, names, known, facts, fix))
     # Earlier releases recorded no meaning, and a training that has only a name has no facts yet.
     if "jobs" in known and not (shared.has_checkpoints or agreement.is_of_loop(facts)):
         _check_declared(root, known, facts)
     return known
+
+
+def check_first_step(root: Path, recorded: Identity, first_step: int | None) -> None:
+    """Rejects a site that disagrees on the step at which the training continues another."""
+    expected = recorded.get(FIRST_STEP)
+    if expected == first_step:
+        return
+    if expected is None:
+        raise Refused(
+            f"the training in {root} began at step 0, and this site has continue_at={first_step}: give all "
+            "sites that step, a new shared folder and a new workdir"
+        )
+    raise Refused(
+        f"the training in {root} continues another at step {expected:,}: write continue_at={expected}, and "
+        "continue_from= with the earlier workdir unless this site is new; for another step, give all sites a "
+        "new shared folder and workdir"
+    )
 
 
 def record(

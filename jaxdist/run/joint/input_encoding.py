@@ -8,7 +8,7 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, summaries
-from jaxdist.joint.settings import Joint, read_keys
+from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.processes import barriers, coordinator, keepalive
 from jaxdist.run import site_experiment
 from jaxdist.run.config.config_file import Config
@@ -43,6 +43,9 @@ def _agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
     stored = site_experiment.stored(folder)
     if stored or paths.exists(folder / run_folder.RECORD):
         return stored
+    earlier = find_earlier_folder(joint)
+    if earlier is not None:  # The weights fit only the encoding with which they were trained.
+        return site_experiment.stored(earlier)
     shared, facts = agreement.opened(joint.root, read_keys(joint))
     return summaries.agreed(shared) or ({} if "jobs" in facts else None)
 

@@ -1,5 +1,6 @@
 """Compares the experiment of a site with those of the other sites that train the same model."""
 
+import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,7 +14,7 @@ from jaxdist.errors import Refused
 from jaxdist.joint import agreement, summaries
 from jaxdist.joint.protocol.records import distance
 from jaxdist.joint.protocol.rules import Position, Rules
-from jaxdist.joint.settings import Joint, read_keys
+from jaxdist.joint.settings import FACTS, Joint, find_earlier_folder, read_keys
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run import site_experiment
@@ -27,14 +28,14 @@ from jaxdist.run.identity.policies import (
     PROBE,
     STOP,
 )
-from jaxdist.run.joint import model_probe, model_record, site_rules
+from jaxdist.run.joint import earlier_training, model_probe, model_record, site_rules
 from jaxdist.run.joint.hyperparameter_fingerprint import OUTER, formula_digests, optimizer_constants
 from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.joint.task_signature import meaning_of
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.record import digests
 from jaxdist.run.record.as_json import shapes_text
-from jaxdist.storage import home
+from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Log
 
 
@@ -53,7 +54,11 @@ def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) ->
     """
     with barriers.refusing_together("joint"):
         if (joint := experiment.joint) and coordinator.is_first():
-            root, keys, facts = joint.root, read_keys(joint), _facts(experiment, joint, params)
+            root, keys, facts = (
+                joint.root,
+                read_keys(joint),
+                describe_site(experiment, joint, params),
+            )
             sites.check(root, facts, keys=keys, is_member=agreement.belongs(root, folder))
             agreement.check_training(root, folder, joint.site, is_new=is_new, keys=keys)
 
@@ -70,9 +75,10 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
         or an option cannot be combined with `jd.Joint`.
     """
     experiment, trainer, state, folder = run.experiment, run.trainer, run.state, context.folder
-    joint, begins = experiment.joint, run.origin != "checkpoint"
+    joint = experiment.joint
     if joint is None:
         return
+    begins = run.origin != "checkpoint" and joint.continue_at is None
     programs = outer_programs(trainer, joint.compressor)
     jax.eval_shape(programs.message, state)
     more = model_record.describe(trainer, state, is_initial=begins)
@@ -81,7 +87,7 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
     with barriers.refusing_together("joint"):
         if not coordinator.is_first():
             return
-        facts = _facts(experiment, joint, params)
+        facts = describe_site(experiment, joint, params)
         # Other versions of JAX or optax may compute the same with other constants, so each version has its
         # own entry.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
@@ -99,10 +105,16 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
             )
         if PROBE in more:
             _compare_functions(root, known.get(PROBE), more[PROBE], context.log)
+        elif run.origin == "init" and joint.continue_at:
+            context.log(
+                "what the model computes is not compared between the sites, because this one is new in a "
+                "continued training"
+            )
         if joint.sites > 1 and (line := _skipped_comparison(known, facts)):
             context.log(line)
         join(joint, folder, position)
-        _keep_summaries(agreement.opened(root, keys)[0], folder)
+        earlier = find_earlier_folder(joint) if run.origin == "other run" else None
+        _keep_summaries(agreement.opened(root, keys)[0], folder, earlier)
 
 
 def common_facts(
@@ -129,6 +141,7 @@ def common_facts(
         "min_sites": rules.min_sites,
         "weight given": bool(rules.weight),
         "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
+        **earlier_training.describe_origin(joint),
     } | site_rules.route_facts(
         joint, outer, params, agreement.opened(joint.root, read_keys(joint))[1]
     )
@@ -152,6 +165,9 @@ def join(joint: Joint, folder: Path, position: Position) -> None:
     taken = position.taken + position.is_due
     key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
     agreement.join(joint.root, folder, taken=taken, version=position.version, key_file=key_file)
+    shared, facts = agreement.opened(joint.root, read_keys(joint))
+    if shared.is_authenticated:  # A continuation may have other keys.
+        paths.write(folder / FACTS, json.dumps(facts))
 
 
 def _compare_functions(root: Path, known: Any, mine: dict[str, Any], log: Log) -> None:
@@ -186,15 +202,18 @@ def _skipped_comparison(known: Mapping[str, Any], facts: dict[str, Any]) -> str:
     return ""
 
 
-def _keep_summaries(shared: Shared, folder: Path) -> None:
-    """Copies the summaries of the inputs to the run, or back to a shared folder that has lost them."""
+def _keep_summaries(shared: Shared, folder: Path, earlier: Path | None) -> None:
+    """Copies the summaries of the inputs to the run, or to a shared folder that lacks them."""
+    inherited = site_experiment.stored(earlier) if earlier else {}
+    if inherited:
+        site_experiment.store(folder, inherited)
     if stored := site_experiment.stored(folder):
         shared.create_json(summaries.AGREED, stored)
     elif agreed := summaries.agreed(shared):
         site_experiment.store(folder, agreed)
 
 
-def _facts(experiment: Experiment, joint: Joint, params: Any) -> dict[str, Any]:
+def describe_site(experiment: Experiment, joint: Joint, params: Any) -> dict[str, Any]:
     """The identity of a site that trains an experiment, as far as it is known without a state."""
     task, rules = experiment.task, site_rules.rules_of(experiment, joint)
     return common_facts(joint, rules, experiment.algorithm, params, meaning_of(task)) | {

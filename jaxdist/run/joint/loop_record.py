@@ -55,7 +55,7 @@ class LoopRecord(NamedTuple):
         jax.eval_shape(outer_programs(self.trainer, joint.compressor).message, state)
 
         def compare() -> None:
-            facts = self._facts(state) | model_record.shapes_in(self.trainer, state)
+            facts = self.describe(state) | model_record.shapes_in(self.trainer, state)
             sites.check(root, facts, keys=read_keys(joint), is_member=self._belongs())
             if self.workdir is not None:
                 agreement.check_training(
@@ -67,12 +67,13 @@ class LoopRecord(NamedTuple):
     def write(self, state: State, log: Log) -> None:
         """Records the training if this site is the first, and otherwise compares its arrays too."""
         joint = self.joint
-        arrays = model_record.describe(self.trainer, state, is_initial=not self.step)
+        is_initial = not self.step and joint.continue_at is None
+        arrays = model_record.describe(self.trainer, state, is_initial=is_initial)
         # These two depend on the number of workers.
         arrays = {name: x for name, x in arrays.items() if name not in (NORM, INITIAL)}
 
         def record() -> None:
-            facts, keys = self._facts(state) | arrays, read_keys(joint)
+            facts, keys = self.describe(state) | arrays, read_keys(joint)
             known = sites.record(joint.root, facts, keys=keys, is_member=self._belongs(), fix=FIX)
             if joint.sites > 1 and not self.step:
                 log(_uncompared(known, facts))
@@ -85,7 +86,8 @@ class LoopRecord(NamedTuple):
     def _belongs(self) -> bool:
         return agreement.belongs(self.joint.root, self.workdir) if self.workdir else self.step > 0
 
-    def _facts(self, state: State) -> dict[str, Any]:
+    def describe(self, state: State) -> dict[str, Any]:
+        """The facts of this site that follow from the shapes of its state."""
         given = self.joint, self.rules, self.trainer.algorithm, self.shapes, self.meaning
         formulas = joint_record.formula_facts(outer_digest(self.trainer, state))
         return joint_record.common_facts(*given) | formulas

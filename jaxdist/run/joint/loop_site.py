@@ -15,7 +15,7 @@ from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
 from jaxdist.adapter.structure import Flat
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.arguments import check_count, log_nothing, log_of
+from jaxdist.arguments import check_count, check_period, log_nothing, log_of
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.features.partition import with_frozen
@@ -23,7 +23,7 @@ from jaxdist.joint import agreement, checks, presence, traffic
 from jaxdist.joint.protocol import restart
 from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.protocol.rules import Position
-from jaxdist.joint.settings import Joint, read_keys
+from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.joint.transport import Transport
 from jaxdist.processes import barriers, coordinator
 from jaxdist.result_warnings import route_warnings
@@ -31,7 +31,9 @@ from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.joint import (
     joint_record,
     loop_checks,
+    loop_continuation,
     loop_model,
+    loop_snapshots,
     loop_state,
     model_record,
     open_sites,
@@ -42,7 +44,7 @@ from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.loop_record import LoopRecord
 from jaxdist.run.joint.loop_schedules import shift_schedules
 from jaxdist.run.joint.shared_evaluation import NoEvaluation
-from jaxdist.run.joint.site_exchange import SiteExchange, site_lock
+from jaxdist.run.joint.site_exchange import SiteExchange, await_earlier_training, site_lock
 from jaxdist.run.joint.task_signature import short_texts
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
@@ -66,8 +68,8 @@ class Site:
         `optax.identity()`, because the loop takes the local steps.
       steps: the steps of the whole training, a multiple of the period.
       workdir: a private folder of this site, for the initial model and the residual of error feedback.
-        With None, the former is stored in the shared folder, and a restart loses the latter. A site that
-        signs needs one, for the records of the rounds.
+        With None, the former is stored in the shared folder, and a restart loses the latter. A site needs
+        one to sign, and for a later `continue_from` of `jd.Joint`.
       mutable: the arrays that hold statistics instead of weights, as in `jd.execute`. The sites average
         those of a floating-point type. Flax's batch statistics need not be named.
       frozen: the arrays that never change, as in `jd.execute`. They are compared once, and never sent.
@@ -79,6 +81,8 @@ class Site:
       verbose: False shows no messages. A `jd.ResultWarning` is shown in any case.
       stop: returns whether the loop has to save and end, for example after SIGTERM. The first process asks it
         at each exchange and while it waits. The site then closes, and the iteration ends.
+      keep_outer_states: how many outer states the `workdir` keeps, from which another training can continue.
+        One is stored every `snapshot_periods` periods, after a `stop`, and at the end.
 
     Attributes:
       step: the number of steps that the model has taken, including skipped ones.
@@ -117,6 +121,7 @@ class Site:
         log: Log = print,
         verbose: bool = True,
         stop: Callable[[], bool] | None = None,
+        keep_outer_states: int = 2,
     ) -> None:
         if stop is not None and not callable(stop):
             raise Refused(f"stop={stop!r}: expected a function; write stop=event.is_set")
@@ -141,6 +146,7 @@ class Site:
         self._rules = rules._replace(saves_outer=False)
         self._untrained = roles.checked(mutable, frozen, average=False)
         self._workdir = None if workdir is None else paths.folder(workdir)
+        self._keep_outer_states = check_period("keep_outer_states", keep_outer_states, least=0)
         log = log_of(None, log, verbose=verbose)
         coordinator.check_connected("jd.Site")
         self._log: Log = terminal.outlive_reader()(log if coordinator.is_first() else log_nothing)
@@ -288,11 +294,20 @@ class Site:
 
     def _resume(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[Any, int]:
         """Catches up with the shared folder, and returns the model and the step to continue with."""
-        state, outcome = self._open(model, checkpoint)
+        is_inherited = on_first_process(
+            lambda: None,
+            partial(loop_continuation.check_start, self._joint, self._loop_state, self._workdir),
+        )
+        state, outcome = self._open(model, restart.LoopCheckpoint() if is_inherited else checkpoint)
         if outcome.is_interrupted:
             self._interrupt(outcome)
             return model, checkpoint.step
+        if self._is_over(outcome) or self._agree_to_stop():
+            self._store_outer_state(outcome)
         arrays = self._conclude(state, outcome)
+        if is_inherited:
+            loop_continuation.warn_of_other_step(checkpoint.step, outcome.step)
+            return self._model.write(arrays, model), outcome.step
 
         has_all_rounds = checkpoint.rounds in (None, outcome.position.taken)
         if self.is_done and checkpoint.step >= outcome.step and has_all_rounds:
@@ -327,8 +342,8 @@ class Site:
         if checkpoint.rounds is not None and 0 < checkpoint.step < new_step:
             warn_in_first_process(
                 f"the restored weights of step {checkpoint.step:,} are replaced by the common model of step "
-                f"{new_step:,}; to go back instead, let all sites join with the same earlier model at step=0 "
-                "in a new shared folder and workdir"
+                f"{new_step:,}; to go back instead, give all sites continue_from= and continue_at=, with a "
+                "new shared folder and workdir"
             )
         if new_step < self.step:
             warn_in_first_process(
@@ -347,15 +362,36 @@ class Site:
         state = self._model.insert(self._model.read(flat), self._open_state(), self.step)
         state, outcome = self._exchange.after_step(state, self.step, self._should_stop)
         if outcome.is_interrupted:
+            if self._rules.keeps_outer:
+                self._store_outer_state(outcome)
             self._interrupt(outcome)
             return model, self.step
 
         if self._workdir is not None and outcome.metrics:
             self._exchange.store_residual(outcome.step)
+        is_over = self._is_over(outcome)
+        is_stopping = not is_over and self._agree_to_stop()
+        rules = self._rules
+        if (
+            is_over
+            or is_stopping
+            or loop_snapshots.is_due(rules, self._loop_state.rounds, outcome.position.taken)
+        ):
+            self._store_outer_state(outcome)
         model = self._model.write(self._conclude(state, outcome), model)
-        if self._stop and not self.is_done and on_first_process(lambda: None, self._should_stop):
+        if is_stopping:
             self._interrupt(outcome)
         return model, outcome.step
+
+    def _agree_to_stop(self) -> bool:
+        return self._stop is not None and on_first_process(lambda: None, self._should_stop)
+
+    def _is_over(self, outcome: Outcome) -> bool:
+        return outcome.position.is_stopped_early or outcome.step >= self._rules.steps
+
+    def _store_outer_state(self, outcome: Outcome) -> None:
+        if self._workdir is not None and self._keep_outer_states and outcome.position.taken:
+            self._exchange.store_outer_state(self._keep_outer_states)
 
     def _interrupt(self, outcome: Outcome) -> None:
         if outcome.error:
@@ -374,11 +410,11 @@ class Site:
 
     def _open(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[State, Outcome]:
         """Locks the number of this site, compares it with the others, and rebuilds the outer state."""
-        joint, workdir, step = self._joint, self._workdir, self.step
+        joint, workdir, step = self._joint, self._workdir, checkpoint.step
         flat = loop_model.arrays_of(model)
         context = RunContext(workdir or presence.lock_folder(joint.root, joint.site), self._log)
         in_first = partial(on_first_process, context.heartbeat)
-        barriers.check_same_step(step)
+        barriers.check_same_step(self.step)
         in_first(partial(loop_checks.check_folder, joint.root, step))
         shared = joint_record.open_shared_folder(joint)  # A wrong key is reported first.
         if shared.signer is not None and workdir is None:
@@ -386,7 +422,9 @@ class Site:
                 "a site that signs needs a private folder for the records of the rounds; write "
                 f'jd.Site(..., workdir="runs/site{joint.site}")'
             )
-        loop_state.check_training(self._loop_state, shared)
+        if step:
+            loop_state.check_training(self._loop_state, shared)
+        await_earlier_training(joint, context)
         known = in_first(lambda: agreement.opened(joint.root, read_keys(joint))[1])
         shapes = trained_part(param_shapes(split(model, self._untrained)))
         params = self._split(model, known)
@@ -395,8 +433,11 @@ class Site:
         abstract = loop_model.abstract_state(trainer, params)
         loop_checks.check_local_step(trainer, abstract)
         record.check(abstract)
-        context = self._stack.enter_context(site_lock(joint, context))
+        context = self._stack.enter_context(site_lock(joint, self._rules, context))
         state = loop_model.initial_state(trainer, params)
+        position = Position()
+        if joint.continue_at:
+            state, position = loop_continuation.restore_earlier_state(record, state)
         record.write(state, self._log)
         shared = joint_record.open_shared_folder(joint)
         self._training = loop_state.identify_training(shared)
@@ -416,14 +457,16 @@ class Site:
         loop_checks.warn_of_half_precision(shapes)
         state = with_frozen(state, {})
         self._model = loop_model.LoopModel(trainer, flat, state)
-        self._initial, position = InitialModel(shared, joint.site, workdir, context), Position()
-        if not step:
-            self._initial.write(self._model.read(flat))
-        elif initial := self._initial.read(self._model.shapes):
-            del state
-            state = self._model.restart(initial, params)
-        else:
-            position = Position(is_lost=True)
+        self._initial = InitialModel(shared, joint.site, workdir, context)
+        if joint.continue_at is None:
+            if not step:
+                self._initial.write(self._model.read(flat))
+            elif initial := self._initial.read(self._model.shapes):
+                del state
+                state = self._model.restart(initial, params)
+            else:
+                position = Position(is_lost=True)
+        earlier = find_earlier_folder(joint)
         self._is_extended = position.is_lost  # The initial model is removed at the end.
         self._exchange = SiteExchange(
             joint,
@@ -434,11 +477,12 @@ class Site:
             shared=shared,
             evaluation=NoEvaluation(),
             keeps_pending=self._rules.has_feedback and workdir is not None,
+            earlier_residuals=earlier and earlier / loop_snapshots.OUTER_STATES,
         )
         self._stack.callback(self._free)
         self._stack.enter_context(self._exchange.running())
         open_sites.remember(joint, self._abandon)
-        return self._exchange.join(state, 0, self._should_stop)
+        return self._exchange.join(state, position.start, self._should_stop)
 
     def _split(self, model: Any, known: Mapping[str, Any]) -> Any:
         """Splits a model so that its arrays have the names that a masked optimizer gave them elsewhere."""
@@ -466,7 +510,7 @@ class Site:
             outcome.step, outcome.position.taken, self._training
         )
         self.metrics = outcome.metrics or self.metrics
-        self.is_done = outcome.position.is_stopped_early or outcome.step >= self._rules.steps
+        self.is_done = self._is_over(outcome)
         if self.is_done:
             exchange = self._exchange
             self.close()  # The final snapshot needs the whole state.

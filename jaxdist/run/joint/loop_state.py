@@ -6,6 +6,8 @@ from typing import Any, NamedTuple
 
 from jaxdist.arguments import check_period
 from jaxdist.errors import Refused
+from jaxdist.joint import agreement
+from jaxdist.joint.settings import Joint, find_earlier_folder
 from jaxdist.joint.shared_folder import Shared
 
 
@@ -49,10 +51,27 @@ def _parse_count(name: str, value: Any) -> int:
     return check_period(name, value.item() if is_scalar_array else value, least=0)
 
 
+def is_of_earlier_training(state: LoopState, joint: Joint) -> bool:
+    """Whether a checkpoint was saved in the training that this one continues."""
+    earlier = find_earlier_folder(joint)
+    if earlier is None or not state.step:
+        return False
+    if not state.training and state.step == joint.continue_at:
+        return True
+    if not state.training:
+        raise Refused(
+            f"step={state.step} does not tell whether the checkpoint belongs to this training or to that of "
+            f"{earlier}: store site.state in the checkpoint, and write site.join(..., state=...)"
+        )
+    name = str(agreement.read(earlier).get(agreement.TRAINING, ""))
+    return state.training == identify_training(Shared(earlier, training=name))
+
+
 def check_training(state: LoopState, shared: Shared) -> None:
     """Rejects a checkpoint that was saved in another training than that of the shared folder."""
     if state.step and state.training not in (0, identify_training(shared)):
         raise Refused(
             f"the checkpoint of step {state.step:,} belongs to another training than that in {shared.root}: "
-            "name the shared folder that it was saved with, or start without this checkpoint"
+            "name the shared folder that it was saved with, continue that training with continue_from=, or "
+            "start without this checkpoint"
         )

@@ -1,5 +1,7 @@
 """Keeps the residual of a site's error feedback beside each checkpoint, in the format of a snapshot."""
 
+from pathlib import Path
+
 from jaxdist.errors import Refused
 from jaxdist.joint import messages, rounds
 from jaxdist.joint.message_metadata import message_folder, read_metadata, snapshot_folder
@@ -80,19 +82,19 @@ def read_pending(
             arrays.residuals[fragment] = residual
 
 
-def newest(context: RunContext) -> int:
-    """The last step for which there are residuals; 0 if there is none."""
-    return max(Shared(context.folder / RESIDUALS).numbers(FOLDER, messages.HEAD), default=0)
+def list_steps(folder: Path) -> list[int]:
+    """The steps for which the private folder of a site has residuals."""
+    return Shared(folder / RESIDUALS).numbers(FOLDER, messages.HEAD)
 
 
-def read(arrays: SiteArrays, step: int, context: RunContext) -> None:
+def read(arrays: SiteArrays, step: int, context: RunContext, *, has_slices: bool) -> None:
     """Restores the residuals of a step, or says that they are lost."""
     store = Shared(context.folder / RESIDUALS)
     try:
         fragments = messages.read(store, FOLDER, step, ())[1].parts
         like = {fragment: arrays.residual_like(fragment) for fragment in fragments}
         arrays.residuals = messages.read(store, FOLDER, step, like, heartbeat=context.heartbeat)[0]
-        for p in fragments:
+        for p in fragments if has_slices else ():
             if stamp := read_metadata(store, folder := snapshot_folder(1 + p), step):
                 sources, like = (
                     [(folder, step, part) for part in stamp.parts],

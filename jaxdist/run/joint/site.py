@@ -11,16 +11,25 @@ from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, checks
 from jaxdist.joint.protocol.member import Outcome
-from jaxdist.joint.settings import RUN_FILES, Joint, read_keys
+from jaxdist.joint.protocol.rules import Rules
+from jaxdist.joint.settings import RUN_FILES, Joint, find_earlier_folder, read_keys
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext, warn_in_first_process
-from jaxdist.run.joint import input_encoding, joint_record, site_rules
+from jaxdist.run.joint import (
+    continued_run,
+    earlier_training,
+    input_encoding,
+    joint_record,
+    site_rules,
+)
 from jaxdist.run.joint.local_counts import warn_of_local_counts
 from jaxdist.run.joint.shared_evaluation import SharedEvaluation, pooled_names
-from jaxdist.run.joint.site_exchange import SiteExchange, site_lock
+from jaxdist.run.joint.site_exchange import SiteExchange, await_earlier_training, site_lock
 from jaxdist.run.loop.hooks import HookResult, StopRequested
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.storage import paths, scratch
+from jaxdist.run.loop.preparing import EarlierRun
+from jaxdist.run.state.saved_state import CHECKPOINTS
+from jaxdist.storage import manifest, paths, scratch
 from jaxdist.type_aliases import PyTree
 
 
@@ -41,14 +50,41 @@ def joining(
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
+    rules = site_rules.rules_of(config.experiment, joint)
+    choose_step = partial(_choose_earlier_step, joint, rules, context.folder, overwrites=overwrites)
+    earlier_step = input_encoding.on_first_process(context.heartbeat, choose_step)
     with contextlib.ExitStack() as stack:
-        locked = stack.enter_context(site_lock(joint, context))
+        locked = stack.enter_context(site_lock(joint, rules, context))
+        await_earlier_training(joint, context)
         folder = context.folder
         if overwrites:
             input_encoding.on_first_process(context.heartbeat, partial(_check_new_training, joint))
             folder = stack.enter_context(scratch.folder())
         config = input_encoding.agree(joint, config, context._replace(folder=folder))
-        yield SiteHook(joint, config, locked, budget, folder)
+        hook = SiteHook(joint, config, locked, budget, folder)
+        earlier = find_earlier_folder(joint)
+        if earlier is not None and earlier_step:
+            restore = partial(
+                continued_run.restore_earlier_state,
+                config.experiment,
+                earlier,
+                earlier_step,
+                context,
+            )
+            hook.earlier_run = EarlierRun(earlier, restore)
+        yield hook
+
+
+def _choose_earlier_step(joint: Joint, rules: Rules, folder: Path, *, overwrites: bool) -> int:
+    """The step of the checkpoint in `continue_from` to start with; 0 if the run needs none."""
+    earlier = find_earlier_folder(joint)
+    if earlier is None:
+        return 0
+    is_continued = joint.continue_at and folder.resolve() != earlier.resolve()
+    if is_continued and not overwrites and manifest.saved(folder / CHECKPOINTS):
+        return 0
+    earlier_training.check_folders(joint, earlier, folder)
+    return continued_run.choose_checkpoint(joint, rules, earlier)
 
 
 def _check_new_training(joint: Joint) -> None:
@@ -64,6 +100,7 @@ class SiteHook:
 
     Attributes:
       config: the config with the encoding of the inputs on which the sites have agreed.
+      earlier_run: where the first state comes from, if the run begins to continue another training.
     """
 
     def __init__(
@@ -76,6 +113,7 @@ class SiteHook:
     ) -> None:
         self._folder = folder  # It takes the files of this site until the run folder is ready.
         self.config, self._joint, self._context, self._budget = config, joint, context, budget
+        self.earlier_run: EarlierRun | None = None
         self.phase, self.skips_steps = "outer", True
         # Otherwise the algorithm knows neither when this site sends nor how much.
         is_regular = joint.is_lockstep and joint.compressor is None and joint.route != "exchange"
@@ -121,6 +159,7 @@ class SiteHook:
             weights=weights,
             evaluation=self._evaluation,
             budget=self._budget(),
+            earlier_residuals=find_earlier_folder(joint),
         )
         with self._exchange.running():
             yield

@@ -4,6 +4,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -24,7 +25,13 @@ from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.result_warnings import route_warnings
 from jaxdist.run.context import RunContext
-from jaxdist.run.joint import optimizer_keys, residual_files, site_rules
+from jaxdist.run.joint import (
+    earlier_training,
+    loop_snapshots,
+    optimizer_keys,
+    residual_files,
+    site_rules,
+)
 from jaxdist.run.joint.driver import Driver, Evaluations
 from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.outer_programs import outer_programs
@@ -36,7 +43,7 @@ from jaxdist.worker.shapes import size_bytes
 
 
 @contextlib.contextmanager
-def site_lock(joint: Joint, context: RunContext) -> Iterator[RunContext]:
+def site_lock(joint: Joint, rules: Rules, context: RunContext) -> Iterator[RunContext]:
     """Locks the number of this site in the shared folder, and yields a context that checks this lock.
 
     Raises:
@@ -55,12 +62,25 @@ def site_lock(joint: Joint, context: RunContext) -> Iterator[RunContext]:
             ) from None
         if not joint.wait_for_restart:
             store = transport.Transport(Shared(joint.root), joint.site)
-            on_first_process(context.heartbeat, lambda: store.run(guests.knock(joint.site)))
+            on_first_process(context.heartbeat, lambda: store.run(guests.knock(rules)))
         if joint.sites > 1:
             on_first_process(
                 context.heartbeat, partial(transport.check_store, joint.root, joint.site)
             )
         yield context._replace(assert_lock_held=lock)
+
+
+def await_earlier_training(joint: Joint, context: RunContext) -> None:
+    """Lets all processes of a site that is new in a continued training wait for its opening."""
+    if joint.continue_at is None or joint.continue_from is not None:
+        return
+    heartbeats = [context.heartbeat]
+
+    def wait() -> None:
+        if not agreement.read(context.folder):  # Otherwise the site has joined before.
+            earlier_training.await_opening(joint, context.log, heartbeats[0])
+
+    on_first_process(context.heartbeat, wait, heartbeats)
 
 
 class SiteExchange:
@@ -72,6 +92,7 @@ class SiteExchange:
       weights: the weights of this site's workers; None means equal ones.
       budget: the privacy budget, if the rules have one.
       keeps_pending: whether to store the residual of each message before it is sent, as a loop needs.
+      earlier_residuals: the folder with the residuals of the training that this one continues.
 
     Attributes:
       traffic: the bytes that all processes have moved, by kind; empty until `running` has ended.
@@ -90,6 +111,7 @@ class SiteExchange:
         weights: np.ndarray | None = None,
         budget: Budget | None = None,
         keeps_pending: bool = False,
+        earlier_residuals: Path | None = None,
     ) -> None:
         outer = trainer.algorithm.outer_step
         assert outer is not None, "see check_joint"
@@ -113,6 +135,7 @@ class SiteExchange:
         self._are_keys = partial(optimizer_keys.are_keys, trainer)
         reseed = partial(optimizer_keys.reseeded, trainer)
         self._arrays = SiteArrays(rules, shared, self._programs, self._fragments, context, reseed)
+        self._earlier_residuals = earlier_residuals
         self._keeps_pending = keeps_pending
         if keeps_pending:
             self._arrays.on_encode = partial(residual_files.write_pending, context)
@@ -144,10 +167,8 @@ class SiteExchange:
             )
         self._arrays.state = state
         self._member = Member(self._fit_rules(state), self._position, self._log)
-        if self._rules.has_feedback and (
-            at := step if self._rules.saves_outer else residual_files.newest(self._context)
-        ):
-            residual_files.read(self._arrays, at, self._context)
+        if self._rules.has_feedback:
+            self._restore_residual(step)
         state, outcome = self._run(self._member.join(step), state, step, stop)
         if self._keeps_pending:
             residual_files.read_pending(
@@ -189,6 +210,31 @@ class SiteExchange:
             )
         if self._keeps_pending:
             residual_files.remove_pending(self._context, self._position.taken)
+
+    def store_outer_state(self, keep: int) -> None:
+        """Writes the outer state of a loop to its private folder, which keeps so many."""
+        loop_snapshots.write(
+            self._arrays,
+            self._programs,
+            rules=self._rules,
+            position=self._position,
+            context=self._context,
+            keep=keep,
+        )
+
+    def _restore_residual(self, step: int) -> None:
+        rules = self._rules
+        context = self._context
+        own_steps = residual_files.list_steps(context.folder)
+        if own_steps and not rules.saves_outer:
+            step = own_steps[-1]
+        elif rules.first_step and step < min(own_steps, default=step + 1):
+            earlier = self._earlier_residuals
+            if earlier is None or not residual_files.list_steps(earlier):
+                return  # This site is new, or had no error feedback.
+            context = context._replace(folder=earlier)
+        if step:
+            residual_files.read(self._arrays, step, context, has_slices=rules.slices > 0)
 
     def _fit_rules(self, state: State) -> Rules:
         """Completes the rules with what depends on the shapes of the state."""

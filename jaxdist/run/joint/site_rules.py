@@ -96,6 +96,7 @@ def rules_for(
         has_feedback=isinstance(joint.compressor, Feedback),
         wait_for_restart=joint.wait_for_restart,
         initial_sites=joint.initial_sites,
+        first_step=joint.continue_at or 0,
     )
 
 
@@ -158,6 +159,7 @@ def position_of(run: PreparedRun, rules: Rules, folder: Path) -> Position:
         is_due,
         best=best,
         rejoined=extra.get(OUTER_REJOINED, 0),
+        is_lost=start < rules.first_step,
     )
 
 

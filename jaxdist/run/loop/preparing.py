@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -67,6 +67,18 @@ class Compiled(NamedTuple):
     init: Callable[[Any], Any]
 
 
+class EarlierRun(NamedTuple):
+    """The run of a site in the training that a new run continues.
+
+    Attributes:
+      folder: the folder of that run.
+      restore: `restore(checked, fingerprint)` returns the first state of the new run.
+    """
+
+    folder: Path
+    restore: Callable[[Checked, Mapping[str, Any] | None], InitialState]
+
+
 def prepare(
     config: Config,
     context: RunContext,
@@ -76,6 +88,7 @@ def prepare(
     compiled: Compiled | None = None,
     init_from: InitFrom = NOTHING,
     after_removal: Callable[[], None] | None = None,
+    earlier_run: EarlierRun | None = None,
 ) -> PreparedRun:
     """Checks the experiment and restores its state, and only then writes to the folder.
 
@@ -88,6 +101,7 @@ def prepare(
       compiled: the programs of a sweep; None builds those of the experiment.
       init_from: another run, from whose newest checkpoint a new run starts.
       after_removal: called in the first process when the old run is removed.
+      earlier_run: gives the first state of a site that continues another training.
 
     Raises:
       Refused: the run cannot be trained in this folder. Nothing was written, and no step was compiled.
@@ -101,7 +115,11 @@ def prepare(
     check_folder(folder, experiment.profile)
     trainer = compiled.trainer if compiled else trainer_of(experiment)
     state, origin = None, ""
-    if source := warm_start.source_of(folder, init_from.folder, resume=resume):
+    if init_from.folder and experiment.joint and experiment.joint.continue_at:
+        raise Refused("--init-from and continue_at both say where to start: leave out --init-from")
+    if earlier_run is not None:
+        source = earlier_run.folder
+    elif source := warm_start.source_of(folder, init_from.folder, resume=resume):
         # This comes first, because parameters of other shapes would fail in the task, with a traceback.
         state, origin = warm_start.inherit_state(
             config, trainer, source, context, named=init_from.config
@@ -141,7 +159,10 @@ def prepare(
 
     # Get the state: that of another run, that of the newest checkpoint, or the initial one.
     watch.enter("restore", 0)
-    if state is not None:
+    if earlier_run is not None:
+        initial = earlier_run.restore(checked, differences.fingerprint)
+        origin = f"continuing from step {initial.step} of {earlier_run.folder}"
+    elif state is not None:
         initial = InitialState(state, int(state.step), Sums(began=int(state.step)), "other run")
     else:
         make = compiled.init if compiled else None
@@ -368,7 +389,7 @@ def _write_folder(
         with saved_state.saving(
             context, algorithm=experiment.algorithm.name, asynchronously=False
         ) as saver:
-            saver.save(begin, with_frozen(run.state, {}), run.sums.as_extra())
+            saver.save(begin, with_frozen(run.state, {}), {**run.extra, **run.sums.as_extra()})
     for message in step_folders.set_aside(saves, after=begin):
         context.log(message)
 

@@ -12,10 +12,11 @@ from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, transport
 from jaxdist.joint.protocol import retirement
-from jaxdist.joint.settings import Joint, read_keys
+from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.run.joint import site_rules
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.storage import home, paths
+from jaxdist.run.state.saved_state import CHECKPOINTS
+from jaxdist.storage import home, manifest, paths
 from jaxdist.storage.privacy_status import PRIVACY
 
 
@@ -26,7 +27,8 @@ def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path) -> Path | No
     elif joint is not None and (state := home.state_folder()):
         root = joint.root if paths.is_remote(joint.root) else joint.root.resolve()
         name = hashlib.sha256(os.fsencode(str(root))).hexdigest()[:16]
-        path = state / "ledgers" / f"{name}-site-{joint.site}.json"
+        file = _find_inherited_ledger(joint, folder) or f"{name}-site-{joint.site}.json"
+        path = state / "ledgers" / file
     elif joint is None and settings.total_epsilon is None:
         return None
     else:
@@ -39,6 +41,18 @@ def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path) -> Path | No
                 f"the ledger {path} is inside {other}, and would be removed with it; keep it beside the data"
             )
     return path
+
+
+def _find_inherited_ledger(joint: Joint, folder: Path) -> str | None:
+    """The name of the ledger in which a continued training keeps counting."""
+    if joint.continue_at is None:
+        return None
+    for run in filter(None, [find_earlier_folder(joint), folder]):
+        for step in reversed(manifest.saved(run / CHECKPOINTS)):
+            budget = manifest.read_extra(run / CHECKPOINTS / str(step)).get(PRIVACY)
+            if budget and budget["file"]:
+                return Path(budget["file"]).name
+    return None
 
 
 def as_extra(budget: Budget, path: Path | None) -> dict[str, Any]:

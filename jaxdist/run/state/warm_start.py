@@ -121,9 +121,9 @@ def inherit_state(
         old, like = trainer, trainer.abstract_state(initializer(config.experiment))
     else:
         axes = other.experiment.execution.model_axes
-        mesh = _mesh_for(other.experiment.workers, trainer.mesh, model_axes=axes)
+        mesh = make_mesh_for(other.experiment.workers, trainer.mesh, model_axes=axes)
         old = trainer_of(other.experiment, mesh=mesh)
-        like = _split_further(old.abstract_state(initializer(other.experiment)), mesh)
+        like = split_further(old.abstract_state(initializer(other.experiment)), mesh)
     restored = role_migration.read(folder, old, like, heartbeat=context.heartbeat)
     if restored is None:
         raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
@@ -212,7 +212,7 @@ def _with_streams_of(new: Any, saved: Any) -> dict[Name, Any]:
     }
 
 
-def _mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]] = ()) -> Mesh:
+def make_mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]] = ()) -> Mesh:
     """Rearranges all devices of a mesh for any number of workers, with a spare axis for the rest.
 
     Args:
@@ -222,7 +222,7 @@ def _mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]]
 
     Example:
       >>> six = jax.make_mesh((6,), ("worker",), devices=jax.devices()[:6])
-      >>> dict(_mesh_for(4, six).shape)
+      >>> dict(make_mesh_for(4, six).shape)
       {'worker': 2, 'spare': 3}
     """
     sizes = {name: mesh.shape.get(name, 1) for name, _ in model_axes}
@@ -231,12 +231,12 @@ def _mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]]
     return Mesh(mesh.devices.reshape(used, rows // used, *sizes.values()), (AXIS, SPARE, *sizes))
 
 
-def _split_further(state: State, mesh: Mesh) -> State:
+def split_further(state: State, mesh: Mesh) -> State:
     """Also shards each leaf of an abstract state over the spare axis, if one of its dimensions allows it.
 
     Args:
       state: shapes with shardings on `mesh`.
-      mesh: the result of `_mesh_for`.
+      mesh: the result of `make_mesh_for`.
     """
 
     def split(x: Any) -> Any:

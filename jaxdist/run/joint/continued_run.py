@@ -1,0 +1,186 @@
+"""Gives a new run the state that its site had in an earlier training; see `continue_from` of `jd.Joint`."""
+
+import json
+import re
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.local_updates.streaming_diloco import StreamingDilocoLocal
+from jaxdist.errors import Refused
+from jaxdist.execution.resize import resize
+from jaxdist.execution.trainer import Trainer
+from jaxdist.joint.protocol.rules import Position, Rules
+from jaxdist.joint.settings import Joint
+from jaxdist.run.batch_loading import STREAM
+from jaxdist.run.checks.task import Checked
+from jaxdist.run.context import RunContext, warn_in_first_process
+from jaxdist.run.experiment import Experiment, trainer_of
+from jaxdist.run.identity import fingerprint
+from jaxdist.run.identity.hyperparameters import replace_hyperparameters
+from jaxdist.run.joint import earlier_training, joint_record, optimizer_keys, site_rules
+from jaxdist.run.joint.input_encoding import on_first_process
+from jaxdist.run.joint.outer_programs import outer_programs
+from jaxdist.run.joint.site_rules import OUTER_DUE, OUTER_REJOINED, OUTER_ROUND, OUTER_VERSION
+from jaxdist.run.loop.restore_or_init import InitialState
+from jaxdist.run.record import run_folder
+from jaxdist.run.state import saved_state, warm_start
+from jaxdist.run.state.saved_state import CHECKPOINTS
+from jaxdist.storage import manifest
+from jaxdist.storage.metric_records import Sums
+from jaxdist.storage.privacy_status import PRIVACY
+
+SENT = re.compile(r"local(\.algorithm)*\.sent\b")  # The leaves of `StreamingDilocoLocal.sent`.
+
+
+def choose_checkpoint(joint: Joint, rules: Rules, earlier: Path) -> int:
+    """The step of the first checkpoint with the outer state of `continue_at`, or else of an earlier one.
+
+    A checkpoint in the middle of a round still has the outer state with which that round began.
+    """
+    by_outer_step: dict[int, int] = {}
+    for step in manifest.saved(earlier / CHECKPOINTS):
+        extra = manifest.read_extra(earlier / CHECKPOINTS / str(step))
+        _, start = extra.get(OUTER_ROUND) or (0, 0)
+        next_round = rules.applied_at(rules.rounds_until(start) + 1)
+        is_in_round = rules.keeps_outer and (rules.round_seconds or step <= next_round)
+        if start and (step == start or is_in_round):
+            by_outer_step.setdefault(start, step)
+    earlier_training.check_step(joint, by_outer_step)
+    if rules.first_step in by_outer_step:
+        return by_outer_step[rules.first_step]
+
+    older = [step for step in manifest.saved(earlier / CHECKPOINTS) if step <= rules.first_step]
+    if not older:
+        raise Refused(
+            f"{earlier} has no checkpoint up to step {rules.first_step:,}: leave out continue_from, so that "
+            "this site joins like a new one; with differential privacy, name its earlier ledger then"
+        )
+    return max(older)
+
+
+def restore_earlier_state(
+    experiment: Experiment,
+    earlier: Path,
+    step: int,
+    context: RunContext,
+    checked: Checked,
+    new_fingerprint: Mapping[str, Any] | None,
+) -> InitialState:
+    """Restores the checkpoint of a step, and fits it to the new training. All processes call this."""
+    joint = experiment.joint
+    assert joint is not None, "only a site continues a training"
+    on_first = partial(on_first_process, context.heartbeat)
+    rules = site_rules.rules_of(experiment, joint)
+    facts = on_first(partial(joint_record.describe_site, experiment, joint, checked.trained))
+    on_first(partial(earlier_training.check_facts, earlier, facts))
+
+    state, old_extra = _read_checkpoint(experiment, earlier, step, context, checked)
+    if PRIVACY in old_extra and experiment.privacy is None:
+        raise Refused(
+            f"{earlier} was trained with differential privacy, which further steps without it would undo: "
+            "turn it on again"
+        )
+    state = replace_hyperparameters(
+        state, on_first(partial(_find_new_hyperparameters, earlier, new_fingerprint))
+    )
+    # The earlier training may have sent updates with the noise that follows this checkpoint.
+    state = optimizer_keys.reseeded(checked.trainer, state)
+
+    position = _translate_position(old_extra, step, rules)
+    if position.is_lost:
+        warn_in_first_process(
+            f"{earlier} lacks the outer state of step {rules.first_step:,}, so this site takes over that of "
+            f"the others, and continues its own optimizer from step {step:,}"
+        )
+    elif on_first(partial(earlier_training.loses_progress, earlier, facts, rules)):
+        warn_in_first_process(earlier_training.describe_lost_progress(rules.first_step))
+        state = _drop_local_progress(checked.trainer, state, step)
+        position = position._replace(rejoined=step)
+
+    extra = site_rules.as_extra(position, rules)
+    extra |= {name: old_extra[name] for name in (STREAM, PRIVACY) if name in old_extra}
+    return InitialState(state, step, Sums(began=step), "other run", extra)
+
+
+def _translate_position(extra: Mapping[str, Any], step: int, rules: Rules) -> Position:
+    """The position of an earlier checkpoint among the rounds of the new training."""
+    _, start = extra.get(OUTER_ROUND) or (0, 0)
+    if start != rules.first_step:
+        return Position(is_lost=True)
+    is_at_exchange = step == rules.applied_at(rules.opening_round + 1)
+    return Position(
+        rules.opening_round,
+        start,
+        extra.get(OUTER_VERSION, ""),
+        is_due=bool(extra.get(OUTER_DUE)) if rules.round_seconds else is_at_exchange,
+        rejoined=extra.get(OUTER_REJOINED, 0),
+    )
+
+
+def _read_checkpoint(
+    experiment: Experiment, earlier: Path, step: int, context: RunContext, checked: Checked
+) -> tuple[State, dict[str, Any]]:
+    """The state and the extra of a checkpoint that may have another delay or number of workers."""
+    about = json.loads(manifest.read_listed(earlier / CHECKPOINTS / str(step), "about/metadata"))
+    local_shapes = {name: shape for name, shape, _ in about["leaves"] if name.startswith("local")}
+    old_workers = next(iter(local_shapes.values()))[0]
+
+    trainer = old_trainer = checked.trainer
+    like = trainer.abstract_state(checked.initial)
+    if old_workers != trainer.workers:
+        axes = experiment.execution.model_axes
+        mesh = warm_start.make_mesh_for(old_workers, trainer.mesh, model_axes=axes)
+        old_trainer = trainer_of(experiment, mesh=mesh, workers=old_workers)
+        like = warm_start.split_further(old_trainer.abstract_state(checked.initial), mesh)
+
+    had_delay = any(SENT.match(name) for name in local_shapes)
+    try:
+        restored = saved_state.read(
+            earlier, _fit_delay(like, had_delay), step=step, heartbeat=context.heartbeat
+        )
+    except Refused as error:
+        raise Refused(f"this experiment cannot continue {earlier}: {error}") from None
+    assert restored is not None, "a named step is read or rejected"
+
+    outer = trainer.algorithm.outer_step
+    state = _fit_delay(restored.state, bool(outer and outer.delay))
+    extra = dict(restored.extra)
+    if old_trainer is not trainer:
+        state, summary = resize(state, old_trainer, trainer, donate=True)
+        context.log(f"this site had {old_workers} workers, and has {trainer.workers}: {summary}")
+        extra.pop(STREAM, None)
+    return state, extra
+
+
+def _fit_delay(state: State, has_delay: bool) -> State:
+    """Adds or removes the copy of the parameters that streaming needs only with a delay."""
+
+    def is_streaming(node: Any) -> bool:
+        return isinstance(node, StreamingDilocoLocal)
+
+    def fit(node: Any) -> Any:
+        if not is_streaming(node) or has_delay == (node.sent is not None):
+            return node
+        if not has_delay:
+            return node._replace(sent=None)
+        sent = jax.tree.map(lambda x: jnp.copy(x) if isinstance(x, jax.Array) else x, node.params)
+        return node._replace(sent=sent)
+
+    return jax.tree.map(fit, state, is_leaf=is_streaming)
+
+
+def _find_new_hyperparameters(earlier: Path, new: Mapping[str, Any] | None) -> dict[str, float]:
+    old = run_folder.read_record(earlier).get(run_folder.FINGERPRINT) or {}
+    return fingerprint.find_new_hyperparameters(old, new or {})
+
+
+def _drop_local_progress(trainer: Trainer, state: State, step: int) -> State:
+    programs = outer_programs(trainer)
+    jax.eval_shape(programs.message, state)
+    return programs.rejoin(state, programs.agreed(state), programs.schedules(state), step)

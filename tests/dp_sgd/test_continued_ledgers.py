@@ -1,0 +1,46 @@
+"""A private site that continues an earlier training keeps counting in the same ledger."""
+
+import json
+import shutil
+
+import optax
+import pytest
+from private_runs import TASK, experiment, privacy
+
+import jaxdist as jd
+from jaxdist.dp_sgd import ledger
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.essential,
+    pytest.mark.usefixtures("standard_promotion"),
+]
+
+
+def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+    def train(name, settings, steps=8, **origin):
+        joint = jd.Joint(tmp_path / f"{name}_shared", site=0, sites=1, **origin)
+        algorithm = jd.federated(optax.sgd(0.1), local_steps=2)
+        options = {"algorithm": algorithm, "joint": joint, "privacy": settings, "steps": steps}
+        jd.train(experiment(TASK, save_every=4, **options), tmp_path / name, verbose=False)
+        return json.loads((tmp_path / name / "privacy.json").read_text())
+
+    train("old", privacy())
+    origin = {"continue_from": tmp_path / "old", "continue_at": 4}
+    with pytest.raises(jd.Refused, match="turn it on again"):
+        train("public", None, **origin)
+    with pytest.raises(jd.Refused, match="lacks them: name that ledger"):
+        train("forgetful", privacy(ledger=tmp_path / "empty.ledger"), **origin)
+    with pytest.raises(jd.Refused, match="budget of site 0 is spent"):
+        train("spent", privacy(), **origin)
+
+    status = train("new", privacy(epsilon=3, total_epsilon=3), **origin)
+    assert status["steps"] == 8 + 4
+    assert status["epsilon"] == pytest.approx(3, abs=0.05)
+    shutil.rmtree(tmp_path / "old")
+    with pytest.warns(jd.ResultWarning, match="epsilon was"):
+        train("new", privacy(epsilon=4, total_epsilon=4), steps=10, **origin)
+    (file,) = (tmp_path / "state").rglob("*site-0.json")
+    assert ledger.steps_in(ledger.read(file).entries).total() == 8 + 6
