@@ -44,11 +44,13 @@ def steps(directory: str | os.PathLike[str]) -> list[int]:
 
 
 def has_step(root: Path, step: int) -> bool:
-    """Whether `steps` would list a step."""
+    """Whether `steps` would list a step, which is more than an emptied folder of an object store."""
     path = root / str(step)
     # This is one request to an object store if there is no such step.
     is_folder = paths.entries(root).get(path)
-    return bool(is_folder and is_folder()) and path != cut_short(root)
+    if not (is_folder and is_folder()) or path == cut_short(root):
+        return False
+    return not paths.is_remote(root) or bool(paths.files_below(path))
 
 
 def _is_number(name: str) -> bool:

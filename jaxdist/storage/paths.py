@@ -45,6 +45,7 @@ MISREAD = {
 }
 PRECONDITION_FAILED = 412  # An HTTP status.
 EXTRA = "run pip install 'jaxdist[stores]'"
+S3_KEYS_PER_REQUEST = 1000
 
 
 def folder(text: str | os.PathLike[str]) -> Path:
@@ -383,6 +384,9 @@ def remove(folder: Path) -> None:
     path = cast(Any, folder).path
     # In an object store an empty folder does not exist.
     with contextlib.suppress(FileNotFoundError):
+        if "s3" in _schemes(fs):
+            _remove_from_s3(fs, path)
+            return
         if _renames(fs) or glob.escape(path) == path:
             fs.rm(path, recursive=True)
             return
@@ -393,6 +397,18 @@ def remove(folder: Path) -> None:
             for empty in sorted(fs.find(path, withdirs=True), reverse=True):
                 fs.rmdir(empty)
             fs.rmdir(path)
+
+
+def _remove_from_s3(fs: Any, path: str) -> None:
+    """Removes each folder after its content. SeaweedFS would otherwise list it for some more seconds."""
+    names = sorted({path, *fs.find(path, withdirs=True)}, reverse=True)
+    bucket = path.partition("/")[0]
+    keys = [name.partition("/")[2] for name in names]
+    objects = [{"Key": key} for key in keys if key]
+    for start in range(0, len(objects), S3_KEYS_PER_REQUEST):
+        request = {"Objects": objects[start : start + S3_KEYS_PER_REQUEST], "Quiet": True}
+        fs.call_s3("delete_objects", Bucket=bucket, Delete=request)
+    fs.invalidate_cache()
 
 
 @retried
