@@ -1,12 +1,13 @@
-"""Compares cross-site training with torchft: on a slow link, in traffic, and when a site is killed.
+"""Compares cross-site training with torchft: on a slow link, in traffic, with signatures, and after a kill.
 
-    python -m benchmarks sites                    # about 15 minutes; needs root, util-linux and iproute2
+    python -m benchmarks sites                    # about 20 minutes; needs root, util-linux and iproute2
     python -m benchmarks sites --scenarios link --programs jaxdist --repeats 1
 
 Times and memory are those of site 0. benchmarks/programs/site_workload.py has the model.
 """
 
 import collections
+import subprocess
 import sys
 from collections.abc import Sequence
 from typing import Any, Literal
@@ -19,7 +20,7 @@ from benchmarks.site_network import ROOT, Network, isolated
 from jaxdist.arguments import check_count
 
 Program = Literal["torchft", "jaxdist"]
-Scenario = Literal["link", "traffic", "kill"]
+Scenario = Literal["link", "traffic", "signing", "kill"]
 PROGRAMS = ROOT / "benchmarks" / "programs"
 ROUNDS = 4
 SLOW_MEGABITS = 8e-6 * work.MODEL_BYTES / (2 * work.STEP_SECONDS)
@@ -31,7 +32,14 @@ class Training:
     """Starts sites, and waits until all take part and site 0 is in the middle of a round."""
 
     def __init__(
-        self, network: Network, program: Program, python: str, sites: int, delay: int, store: str
+        self,
+        network: Network,
+        program: Program,
+        python: str,
+        sites: int,
+        delay: int,
+        store: str,
+        is_signed: bool = False,
     ) -> None:
         self._network, self._sites = network, sites
         file = PROGRAMS / f"site_by_{program}.py"
@@ -43,6 +51,9 @@ class Training:
             train = [python, "-m", "jaxdist", "train", file, "--sites", sites, "--delay", delay]
             train += ["--folder", network.bucket() if store == "bucket" else "shared"]
             self._commands = [[*train, "--site", i, "--workdir", f"run{i}"] for i in range(sites)]
+            if is_signed:
+                make_keys(network, sites)
+                self._commands = [[*command, "--signed"] for command in self._commands]
         for site in range(sites):
             self.start(site)
         self.wait_for_rounds(sites, 4 if delay else 2)
@@ -77,6 +88,15 @@ class Training:
         if {*self.members()[before:]} != {self._sites}:
             sys.exit(f"expected {self._sites} sites in each outer step: {self.members()[before:]}")
         return self.times()[first:end]
+
+
+def make_keys(network: Network, sites: int) -> None:
+    """Writes a signing key for each site, and the file of members."""
+    for site in range(sites):
+        command = [sys.executable, "-m", "jaxdist", "key", f"site{site}.key", f"--site={site}"]
+        subprocess.run(command, cwd=network.folder, check=True, capture_output=True)
+    lines = [file.read_bytes() for file in sorted(network.folder.glob("*.key.pub"))]
+    (network.folder / "members.txt").write_bytes(b"".join(lines))
 
 
 def share_of_training(times: Sequence[float]) -> float:
@@ -123,6 +143,14 @@ def traffic(network: Network, sites: int, **program: Any) -> dict[str, float]:
     }
 
 
+def signing(network: Network, is_signed: bool, **program: Any) -> dict[str, float]:
+    """Times the rounds of two sites that do not train during an exchange."""
+    training = Training(network, sites=2, delay=0, store="bucket", is_signed=is_signed, **program)
+    times = training.steady()
+    name = "a round with signatures" if is_signed else "a round"
+    return {f"{name}, bucket (ms)": 1000 * (times[-1] - times[0]) / ROUNDS}
+
+
 def kill(network: Network, store: str, **program: Any) -> dict[str, float]:
     """Kills one of three sites, and starts it again."""
     training = Training(network, sites=3, delay=0, store=store, **program)
@@ -146,6 +174,9 @@ RUNS = (
     (link, "jaxdist", {"delay": DELAY}),
     (link, "jaxdist", {"delay": LONG_DELAY}),
     *((traffic, x, {"sites": sites}) for sites in (2, 8) for x in ("torchft", "jaxdist")),
+    (signing, "torchft", {"is_signed": False}),
+    (signing, "jaxdist", {"is_signed": False}),
+    (signing, "jaxdist", {"is_signed": True}),
     (kill, "jaxdist", {"store": "folder"}),
     (kill, "torchft", {"store": ""}),
     (kill, "jaxdist", {"store": "bucket"}),
@@ -167,7 +198,7 @@ def cell(values: Sequence[float]) -> str:
 
 def measure(
     *,
-    scenarios: tuple[Scenario, ...] = ("link", "traffic", "kill"),
+    scenarios: tuple[Scenario, ...] = ("link", "traffic", "signing", "kill"),
     programs: tuple[Program, ...] = ("torchft", "jaxdist"),
     repeats: int = 2,
 ) -> str:

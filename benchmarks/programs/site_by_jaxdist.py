@@ -23,7 +23,9 @@ class Batches(NamedTuple):
         return np.stack([work.examples(site, step) for site in range(self.workers)])
 
 
-def experiment(*, site: int = 0, sites: int = 2, delay: int = 0, folder: str = "shared"):
+def experiment(
+    *, site: int = 0, sites: int = 2, delay: int = 0, folder: str = "shared", signed: bool = False
+):
     """DiLoCo, which streams if there is a delay."""
 
     def slowly(x):
@@ -63,5 +65,12 @@ def experiment(*, site: int = 0, sites: int = 2, delay: int = 0, folder: str = "
         report_every=work.PERIOD,
         steps_per_call=1,
         writers=(),
-        joint=jd.Joint(folder, site=site, sites=sites, wait_for_restart=False),
+        joint=jd.Joint(
+            folder,
+            site=site,
+            sites=sites,
+            wait_for_restart=False,
+            signing_key_file=f"site{site}.key" if signed else None,
+            members_file="members.txt" if signed else None,
+        ),
     )
