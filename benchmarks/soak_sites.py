@@ -4,8 +4,8 @@
 
 The sites are processes of `jaxdist train`, for which this file is the config. They start one after the other,
 their steps take 20, 50 and 250 ms, and their clocks are hours apart and jump at every start. A fault kills a
-site, freezes it for some rounds, or changes a byte of its next message in the S3 server (moto). Up to three
-faults strike at a time.
+site, freezes it for some rounds, or changes a byte of its next message in the S3 server, which is SeaweedFS
+where that is installed. Up to three faults strike at a time.
 
 The model has one number for each step of each site, and a step adds 1 to its own number. So in the end the
 model itself shows with which weight each step has counted. That is compared with the messages and the rounds
@@ -16,7 +16,6 @@ import contextlib
 import dataclasses
 import io
 import json
-import logging
 import os
 import random
 import re
@@ -38,13 +37,14 @@ import optax
 import tyro
 
 import jaxdist as jd
+from benchmarks.s3_server import BUCKET, has_seaweedfs, serve_bucket
 from jaxdist.joint import agreement, message_metadata, rounds, sealing
 from jaxdist.joint.shared_folder import Shared
 
 STEP_SECONDS = 0.02, 0.05, 0.25
 HOLD, HELD_STEPS, HELD_SECONDS = "hold", 150, 0.8
 SITES, KINDS = len(STEP_SECONDS), ("kill", "freeze", "damage")
-BUCKET, FOLDER = "bucket", "soak"
+FOLDER = "soak"
 CLOSE = 0.1  # the largest difference between a site's shares of the weight and of the work
 PATIENCE_SECONDS = 240.0  # for the next round
 SITE = """
@@ -118,7 +118,7 @@ class Witness:
         self._shared = Shared(Path(FOLDER), key)
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
-        """Answers a request; one at a time, because moto does not create an object atomically."""
+        """Answers a request; with moto one at a time, because it does not create an object atomically."""
         name = environ["PATH_INFO"].removeprefix(f"/{BUCKET}/{FOLDER}/")
         size, statuses = int(environ.get("CONTENT_LENGTH") or 0), []
         sent = environ["wsgi.input"].read(size)
@@ -130,12 +130,14 @@ class Witness:
             statuses.append(status)
             return start_response(status, *rest)
 
+        is_put = environ["REQUEST_METHOD"] == "PUT"
         with self._lock:
-            is_put = environ["REQUEST_METHOD"] == "PUT"
             is_damaged = is_put and self._is_to_damage(name)
-            stored = sent[:-1] + bytes([sent[-1] ^ 1]) if is_damaged else sent
+        stored = sent[:-1] + bytes([sent[-1] ^ 1]) if is_damaged else sent
+        with contextlib.nullcontext() if has_seaweedfs() else self._lock:
             answer = [*self._application(environ | {"wsgi.input": io.BytesIO(stored)}, noted)]
-            if is_put and statuses[0].startswith("200"):
+        if is_put and statuses[0].startswith("200"):
+            with self._lock:
                 self._note(name, sent, is_damaged)
         return answer
 
@@ -169,32 +171,17 @@ class Witness:
 @contextlib.contextmanager
 def serving(key: bytes) -> Iterator[tuple[Witness, dict[str, str]]]:
     """A bucket on loopback, and the environment in which the sites find it."""
-    import boto3
-    from moto.server import DomainDispatcherApplication, create_backend_app
-    from werkzeug.serving import make_server
+    witnesses: list[Witness] = []
 
-    logging.getLogger("werkzeug").setLevel(logging.ERROR)
-    witness = Witness(DomainDispatcherApplication(create_backend_app), key)
-    server = make_server("127.0.0.1", 0, witness, threaded=True)
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    environment = {
-        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}",
-        "AWS_DEFAULT_REGION": "us-east-1",
-        "AWS_ACCESS_KEY_ID": "a",
-        "AWS_SECRET_ACCESS_KEY": "b",
+    def watch(application: Any) -> Witness:
+        witnesses.append(Witness(application, key))
+        return witnesses[0]
+
+    with serve_bucket(watch) as environment:
         # Otherwise the server would notice a damaged upload.
-        "AWS_REQUEST_CHECKSUM_CALCULATION": "when_required",
-    }
-    try:
+        environment["AWS_REQUEST_CHECKSUM_CALCULATION"] = "when_required"
         with mock.patch.dict(os.environ, environment):
-            client = boto3.Session().client("s3")
-            client.create_bucket(Bucket=BUCKET)
-            client.close()
-            yield witness, environment
-    finally:
-        server.shutdown()
-        thread.join()
+            yield witnesses[0], environment
 
 
 class Sites:
@@ -362,7 +349,8 @@ def soak(
             for job in [*sites.processes]:
                 sites.kill(job)
     models = [np.asarray(jd.load_model(room / str(job)).params) for job in range(SITES)]
-    return {"faults": dict(struck), **audit(witness, models)}
+    server = "SeaweedFS" if has_seaweedfs() else "moto"
+    return {"server": server, "faults": dict(struck), **audit(witness, models)}
 
 
 def main(

@@ -74,4 +74,5 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/full ${{ matrix.part }}/${{ strategy.job-total }}

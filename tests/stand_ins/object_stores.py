@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from http.server import HTTPServer
 from unittest import mock
 
-BUCKET = "bucket"
+from benchmarks.s3_server import BUCKET, serve_bucket
+
 # Otherwise gcsfs asks for the kind of a bucket by gRPC, which the emulator does not speak, and waits a minute
 # for the answer. It reads this when it is imported.
 BUCKET_KINDS = {"GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT": "false"}
@@ -69,7 +70,7 @@ def serving(scheme: str, traffic: Traffic | None = None) -> Iterator[dict[str, s
     Yields:
       What the environment of another process needs to find it.
     """
-    made = {"s3": lambda: _s3(traffic), "gs": _gs}[scheme]
+    made = {"s3": lambda: serve_bucket(traffic and traffic.around), "gs": _gs}[scheme]
     # The collection at the end then looks at what was made since, and not at all that JAX keeps.
     gc.freeze()
     with made() as environment:
@@ -91,34 +92,6 @@ def serving(scheme: str, traffic: Traffic | None = None) -> Iterator[dict[str, s
 def fresh(scheme: str) -> str:
     """A URL below which there is nothing; what a server holds outlives it in this process."""
     return f"{scheme}://{BUCKET}/{secrets.token_hex(6)}"
-
-
-@contextlib.contextmanager
-def _s3(traffic: Traffic | None) -> Iterator[dict[str, str]]:
-    import boto3
-    from moto.server import ThreadedMotoServer
-
-    logging.getLogger("werkzeug").setLevel(logging.ERROR)
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    server.start()
-    host, port = server.get_host_and_port()
-    if traffic:
-        server._server.app = traffic.around(server._server.app)
-    keys = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
-    where = {"AWS_ENDPOINT_URL": f"http://{host}:{port}", "AWS_DEFAULT_REGION": "us-east-1"}
-    client = boto3.client(
-        "s3",
-        endpoint_url=where["AWS_ENDPOINT_URL"],
-        region_name=where["AWS_DEFAULT_REGION"],
-        aws_access_key_id="a",
-        aws_secret_access_key="b",
-    )
-    client.create_bucket(Bucket=BUCKET)
-    client.close()
-    try:
-        yield {**keys, **where}
-    finally:
-        server.stop()
 
 
 @contextlib.contextmanager
