@@ -244,6 +244,20 @@ def trips(program: Program, loop: Instruction) -> int:
     return max(next(iter(limits.values())), 1) if len(limits) == 1 else 1
 
 
+def assume_trips(program: Program, name: re.Pattern[str], count: int) -> Program:
+    """Gives a trip count to the loops whose attributes match a pattern."""
+
+    def annotate(instruction: Instruction) -> Instruction:
+        if instruction.opcode != "while" or not name.search(instruction.rest):
+            return instruction
+        return instruction._replace(
+            rest=f'{instruction.rest}, "known_trip_count":{{"n":"{count}"}}'
+        )
+
+    computations = {key: list(map(annotate, body)) for key, body in program.computations.items()}
+    return program._replace(computations=computations)
+
+
 def _increment(body: list[Instruction], counter: Instruction) -> int:
     """What an iteration adds to the counter of its loop: more than 1 if XLA has unrolled the body."""
     named = {instruction.name: instruction for instruction in body}

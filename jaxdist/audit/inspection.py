@@ -78,9 +78,13 @@ def inspect(program: Any) -> Inspection:
     seconds = None
     if not hasattr(program, "as_text") or hasattr(program, "compile"):
         began = time.monotonic()
-        program = _compile(program)
+        program = compile_program(program)
         seconds = time.monotonic() - began
-    read = hlo.parse(program.as_text())
+    return read_costs(program, hlo.parse(program.as_text()), seconds)
+
+
+def read_costs(program: Any, read: hlo.Program, seconds: float | None) -> Inspection:
+    """The inspection of a compiled program, given its parsed text and its compile time."""
     memory = program.memory_analysis()
     return Inspection(
         transfers(read),
@@ -106,7 +110,8 @@ def _is_for_cpu(compiled: Any) -> bool:
     return all(device.platform == "cpu" for x in shardings[:1] for device in x.device_set)
 
 
-def _compile(lowered: Any) -> Any:
+def compile_program(lowered: Any) -> Any:
+    """Compiles a lowered program, and explains a lack of memory."""
     try:
         return lowered.compile()
     except Exception as error:  # the class of this error is private to jaxlib

@@ -42,10 +42,13 @@ def run(
     from jaxdist.run.identity.existing_run import read_matching_record
     from jaxdist.run.loop.history import is_run_finished
     from jaxdist.run.loop.unused_steps import describe_unused_steps
+    from jaxdist.run.privacy.planning import fill_in_clip_norm
+    from jaxdist.run.privacy.preview import preview_statement
 
     data_version = config_file.read_data_version(workdir) if workdir else None
     made = config_file.read(config, arguments, data_version=data_version)
     made = config_file.with_inputs_of(made, workdir) if workdir else made
+    made = fill_in_clip_norm(made)
     planned = made.experiment
     if has_unused_accelerators:
         planned = experiment.fit_to_devices(planned)
@@ -69,6 +72,7 @@ def run(
             )
             if differences.describe_result():
                 warn(f"the run would continue with a change: {differences.describe_result()}")
+        statement = preview_statement(made, workdir)
     unused_steps = describe_unused_steps(planned)
     if unused_steps:
         warn(flag_names.as_flags(unused_steps, made.keywords))
@@ -95,4 +99,5 @@ def run(
     for name, evaluation in planned.task.evaluations.items():
         steps = evaluation.every or planned.evaluate_every
         printing.row(f"evaluation {name}", f"every {steps} steps")
+    printing.print_text(statement)
     print(f"{config} is valid")

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.errors import Refused
-from jaxdist.storage import loaded_models, paths
+from jaxdist.result_warnings import warn
+from jaxdist.storage import loaded_models, paths, privacy_statement, privacy_status
 from jaxdist.storage.metric_records import as_text
 
 if TYPE_CHECKING:
@@ -88,11 +89,15 @@ def run(
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
     from jaxdist.run.export import exported_model, model_folder
-    from jaxdist.run.record.run_folder import read_record
+    from jaxdist.run.record.run_folder import FIELDS, read_record
 
     if not _is_file(to) and not (transformers or adapter or bfloat16):
         model_folder.check_folder(to)
     record = read_record(folder, near=config)
+    if record.get(FIELDS, {}).get("privacy") and not privacy_status.read(folder):
+        warn(
+            f"{folder / privacy_status.STATUS_FILE} is missing, so the export has no privacy statement"
+        )
     _check_base(record, to)
     if not overwrite:
         _check_not_initial_model(record, to)
@@ -252,6 +257,7 @@ def _export_by_config(
     model = stablehlo_export.model_of(
         made.task, readout, step=saved.step, method=made.algorithm.name, axes=axes
     )
+    model = dataclasses.replace(model, privacy=privacy_status.read_statement(folder))
     if not int8:
         _export(model, to, serving, steps=made.steps)
         return
@@ -261,7 +267,9 @@ def _export_by_config(
         with_scales = {f"{name}.scale": x for name, x in named(scales).items()}
         size = write_weights(to, {**named(values), **with_scales}, _about(model))
     else:
-        size = _write(to, program(made.task.predict, made.task.example, params, axes))
+        size = _write_program(
+            to, program(made.task.predict, made.task.example, params, axes), model.privacy
+        )
     _report(model, to, size, steps=made.steps)
     for name, (exact, rounded) in _metrics_with_int8(saved).items():
         printing.row(name, f"{as_text(exact)}, and {as_text(rounded)} as int8")
@@ -280,7 +288,7 @@ def _export(model: "Model", to: Path, serving: Serving, *, steps: int) -> None:
     elif not _is_file(to):
         size = _for_load_model(model, to, is_served=False)
     elif to.suffix == PROGRAM:
-        size = _write(to, model.bound_program())
+        size = _write_program(to, model.bound_program(), model.privacy)
     else:
         model_folder.check_dtypes(model)
         size = write_weights(to, named(model.params), _about(model))
@@ -339,8 +347,13 @@ def _for_load_model(model: "Model", to: Path, *, is_served: bool) -> int:
     return model_folder.write_model(to, model, is_served=is_served)
 
 
-def _write(to: Path, data: bytes) -> int:
-    with paths.explain_os_errors(to.parent, to.name):
+def _write_program(to: Path, data: bytes, statement: str) -> int:
+    """Writes a program. Its format has no metadata, so a privacy statement gets a file next to it."""
+    statement_file = to.parent / f"{to.name}.{privacy_statement.FILE}"
+    with (
+        paths.explain_os_errors(to.parent, to.name),
+        privacy_statement.replace_statement(statement_file, statement),
+    ):
         paths.make(to.parent)
         paths.write(to, data)
     return len(data)
@@ -350,11 +363,14 @@ def _report(model: "Model", to: Path, size: int, *, steps: int) -> None:
     printing.row("step", f"{model.step} of {steps}")
     printing.row("parameters", f"{sum(x.size for x in model.data):,}")
     printing.row("written", f"{to}, {size:,} bytes")
+    printing.print_text(model.privacy)
 
 
 def _about(model: "Model") -> dict[str, str]:
     """The metadata in a file of weights."""
     of_task = {"metadata": json.dumps(model.metadata)} if model.metadata else {}
+    if model.privacy:
+        of_task["privacy"] = model.privacy
     version = metadata.version("jaxdist")
     return {"step": str(model.step), "method": model.method, "jaxdist": version, **of_task}
 

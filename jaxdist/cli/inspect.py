@@ -35,6 +35,7 @@ def run(
     from jaxdist.plan import targets
     from jaxdist.run import experiment
     from jaxdist.run.config import config_file
+    from jaxdist.run.privacy.step_costs import inspect_private_step
 
     # Simulated devices must be configured before JAX creates its first array.
     devices = targets.devices(target)
@@ -46,10 +47,18 @@ def run(
         mesh = state_sharding.default_mesh(made.workers, devices, model_axes=axes)
         trainer = experiment.trainer_of(made, mesh=mesh)
         params = experiment.model_shapes(made)
-        inspection = audit.inspect(trainer.lower(params, made.task.stream.batch(0)))
+        mean_step = None
+        if made.privacy is None:
+            inspection = audit.inspect(trainer.lower(params, made.task.stream.batch(0)))
+        else:
+            inspection, mean_step = inspect_private_step(made, trainer, params)
     kind = mesh.devices.flat[0].device_kind
     print(f"{config}: {made.workers} workers on {mesh.size} x {kind}, one step\n")
     print(audit.table(inspection))
+    fields = inspection.as_json()
+    if mean_step is not None:
+        print(f"\n{mean_step.describe()}")
+        fields["mean_private_step"] = mean_step._asdict()
     if json:
-        paths.replace(json, dumps(inspection.as_json(), indent=1) + "\n")
+        paths.replace(json, dumps(fields, indent=1) + "\n")
         printing.row("written to", json)

@@ -37,6 +37,12 @@ def row(name: str, value: object) -> None:
     terminal.print_line(terminal.printable(f"{name:23} {value}"), sys.stdout)
 
 
+def print_text(text: str) -> None:
+    """Prints the lines of a text, with escaped control characters."""
+    for line in text.splitlines():
+        terminal.print_line(terminal.printable(line), sys.stdout)
+
+
 def rows(line: Mapping[str, float]) -> None:
     """Prints the metrics of evaluations, each with the value of the worst worker."""
     names = metric_names([line])

@@ -93,7 +93,7 @@ def affordable(
 
 
 def is_within(steps: Steps, *, epsilon: float, delta: float) -> bool:
-    """Whether some steps stay within `epsilon`. A narrow miss is checked on the finest grid, which is slow."""
+    """Whether some steps stay within `epsilon`. A narrow miss is checked on the finest grid, slowly."""
     bound = epsilon_of(steps, delta)
     if epsilon < bound < 1.1 * epsilon:
         bound = epsilon_of(steps, delta, points=math.inf)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxdist.data.record_stream import RecordStream, as_records
 from jaxdist.data.stream import Stream
 from jaxdist.dp_sgd.accounting import OVERFLOW
 from jaxdist.dp_sgd.libraries import jax_privacy
@@ -29,6 +30,7 @@ class PoissonBatch(NamedTuple):
       expected_size: the public number by which the sum of their gradients is divided.
       noise_multiplier: this worker's noise, in clipping norms.
       keys: uint32 `[2, 2]`: the data of one key for the noise, and of one for the loss.
+      computed_size: int32, the examples that a sharded worker computes; see `in_lockstep` of `PoissonStream`.
     """
 
     examples: PyTree
@@ -36,6 +38,7 @@ class PoissonBatch(NamedTuple):
     expected_size: Any
     noise_multiplier: Any
     keys: Any
+    computed_size: Any
 
 
 def shards_of(stream: Stream) -> list[np.ndarray]:
@@ -43,9 +46,14 @@ def shards_of(stream: Stream) -> list[np.ndarray]:
     return [stream.shards[i] for i in (stream.visit(0) if stream.visit else range(stream.workers))]
 
 
+def count_records(stream: Stream) -> int:
+    """The number of records of this run or site."""
+    return sum(map(len, shards_of(stream)))
+
+
 def sampling_rate(stream: Stream) -> float:
     """One rate for all workers, so that the ledger need not know which worker has which record."""
-    return min(stream.batch_size * stream.workers / sum(map(len, shards_of(stream))), 1.0)
+    return min(stream.batch_size * stream.workers / count_records(stream), 1.0)
 
 
 def capacity(examples: int, rate: float, delta: float) -> int:
@@ -62,6 +70,17 @@ def capacity(examples: int, rate: float, delta: float) -> int:
     return bisect.bisect_left(range(examples), True, key=is_enough)
 
 
+def expect_microbatches(stream: Stream, size: int, delta: float) -> float:
+    """The mean number of microbatches of some size in the largest sample of a step."""
+    from scipy.stats import binom
+
+    rate = sampling_rate(stream)
+    records = np.array([len(shard) for shard in shards_of(stream)])
+    starts = np.arange(0, capacity(int(records.max()), rate, delta), size)
+    all_end_before = binom.cdf(starts[:, None], records[None], rate).prod(1)
+    return float((1 - all_end_before).sum())
+
+
 def new_secret() -> bytes:
     """256 bits from the operating system."""
     return secrets.token_bytes(32)
@@ -75,22 +94,30 @@ class PoissonStream:
       secret: random bytes, the same in all processes.
       shares_noise: whether only the exact mean over the workers is used. Each then adds its part of the
         noise, and all records have the same weight.
+      in_lockstep: whether all workers compute as many examples as the largest sample has. Sharded workers
+        must, because all devices run the same collectives. Each process then draws all samples.
     """
 
     def __init__(
         self,
-        stream: Stream,
+        stream: Stream | RecordStream,
         secret: bytes,
         *,
         noise_multiplier: float,
         delta: float,
         shares_noise: bool,
+        in_lockstep: bool = True,
     ) -> None:
-        self.workers, self._examples, self._secret = stream.workers, stream.examples, secret
+        records = as_records(stream)
+        stream = records.order
+        self.workers = stream.workers
+        self._read = records.read
+        self._secret = secret
+        self._in_lockstep = in_lockstep
         self._shards, self._rate = shards_of(stream), sampling_rate(stream)
         sizes = np.array([*map(len, self._shards)], np.float64)
         if stream.is_iid:
-            generator = np.random.Generator(np.random.Philox(key=self._bits("shards", 0, 0)))
+            generator = self._make_generator("shards", 0, 0)
             rows = generator.permutation(np.concatenate(self._shards))
             self._shards = np.split(rows, np.cumsum(sizes[:-1], dtype=int))
         self._capacity = capacity(int(sizes.max()), self._rate, delta)
@@ -102,17 +129,16 @@ class PoissonStream:
     def batch(self, step: int, *, workers: Sequence[int] | None = None) -> PoissonBatch:
         """The batch of a step, for all workers or for some."""
         chosen = [*(range(self.workers) if workers is None else workers)]
+        drawn = range(self.workers) if self._in_lockstep else chosen
         with self._lock:
-            samples = [self._sample(step, worker) for worker in chosen]
-        rows = np.empty((len(chosen), self._capacity), np.int64)
-        for row, worker, sample in zip(rows, chosen, samples, strict=True):
-            row[: len(sample)], row[len(sample) :] = (
-                self._shards[worker][sample],
-                self._shards[worker][0],
-            )
+            samples = {worker: self._sample(step, worker) for worker in drawn}
+        sizes = np.array([len(samples[worker]) for worker in chosen], np.int32)
+        largest = max(map(len, samples.values()))
+        examples = [self._read_sample(step, worker, samples[worker]) for worker in chosen]
         return PoissonBatch(
-            jax.tree.map(lambda x: x[rows], self._examples),
-            size=np.array([*map(len, samples)], np.int32),
+            jax.tree.map(self._stack_with_padding, *examples),
+            size=sizes,
+            computed_size=np.full_like(sizes, largest) if self._in_lockstep else sizes,
             expected_size=self._expected[chosen].astype(np.float32),
             noise_multiplier=np.full(len(chosen), self._noise, np.float32),
             keys=np.stack(
@@ -120,10 +146,24 @@ class PoissonStream:
             ),
         )
 
+    def _read_sample(self, step: int, worker: int, sample: np.ndarray) -> PyTree:
+        # An empty sample takes its shapes from the first record, which counts as padding.
+        indices = self._shards[worker][sample if len(sample) else [0]]
+        return self._read(indices, self._make_generator("read", step, worker))
+
+    def _stack_with_padding(self, *samples: np.ndarray) -> np.ndarray:
+        stacked = np.zeros((len(samples), self._capacity, *samples[0].shape[1:]), samples[0].dtype)
+        for row, sample in zip(stacked, samples, strict=True):
+            row[: len(sample)] = sample
+        return stacked
+
+    def _make_generator(self, purpose: str, step: int, worker: int) -> np.random.Generator:
+        return np.random.Generator(np.random.Philox(key=self._bits(purpose, step, worker)))
+
     def _sample(self, step: int, worker: int) -> np.ndarray:
         # The library's iterator begins by shuffling all examples, so it is kept, and reseeded at each step.
         if worker not in self._samplers:
-            generator = np.random.Generator(np.random.Philox(key=self._bits("order", 0, worker)))
+            generator = self._make_generator("order", 0, worker)
             strategy = jax_privacy().batch_selection.CyclicPoissonSampling(
                 self._rate, iterations=sys.maxsize, truncated_batch_size=self._capacity
             )

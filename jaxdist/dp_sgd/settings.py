@@ -12,6 +12,7 @@ from jaxdist.errors import Refused
 
 # The accountant is accurate within these bounds.
 EPSILONS, DELTAS = (0.01, 100.0), (1e-12, 0.1)
+DEFAULT_DELTA = 1e-5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +29,8 @@ class DPSGD:
     Args:
       epsilon: what this training may spend. Smaller values are more private; 1 to 8 are common.
       delta: the delta of the guarantee. It has to be below one over the number of examples.
-      clip_norm: the L2 norm to which the gradient of each example is clipped.
+      clip_norm: the L2 norm to which the gradient of each example is clipped. None means `Task.clip_norm`,
+        which a table derives from its schema.
       ledger: the file that counts what has been spent on these data, outside the run folder. Name the same
         file in every training on the same data. With None, a site keeps one ledger for each shared folder
         under `~/.local/state/jaxdist/ledgers`, and any other run counts only in its checkpoints.
@@ -51,14 +53,15 @@ class DPSGD:
 
     epsilon: float
     delta: float
-    clip_norm: float
+    clip_norm: float | None = None
     ledger: str | os.PathLike[str] | None = None
     total_epsilon: float | None = None
 
     def __post_init__(self) -> None:
         self._check("epsilon", *EPSILONS, example=3)
         self._check("delta", *DELTAS, example=1e-5)
-        self._check("clip_norm", 1e-9, 1e9, example=1)
+        if self.clip_norm is not None:
+            self._check("clip_norm", 1e-9, 1e9, example=1)
         if self.total_epsilon is not None:
             self._check("total_epsilon", self.epsilon, EPSILONS[1], example=math.ceil(self.epsilon))
         is_path = isinstance(self.ledger, str | os.PathLike) and "://" not in str(self.ledger)
@@ -67,6 +70,31 @@ class DPSGD:
                 f"ledger={self.ledger!r}: expected a file on a disk of this site; write "
                 'ledger="patients.ledger"'
             )
+
+    @classmethod
+    def from_options(
+        cls,
+        epsilon: float | None,
+        delta: float = DEFAULT_DELTA,
+        *,
+        clip_norm: float | None = None,
+        ledger: str | os.PathLike[str] | None = None,
+        total_epsilon: float | None = None,
+    ) -> "DPSGD | None":
+        """The settings for the options of a config; None without `epsilon`, which the others need."""
+        if epsilon is not None:
+            return cls(
+                epsilon=epsilon,
+                delta=delta,
+                clip_norm=clip_norm,
+                ledger=ledger,
+                total_epsilon=total_epsilon,
+            )
+        # Runs of release 0.4 have recorded its default norm of 1, also without privacy.
+        has_norm = clip_norm not in (None, 1)
+        if has_norm or delta != DEFAULT_DELTA or ledger is not None or total_epsilon is not None:
+            raise Refused("differential privacy is off without its epsilon: write --epsilon 3")
+        return None
 
     def _check(self, name: str, least: float, most: float, *, example: float) -> None:
         value = getattr(self, name)

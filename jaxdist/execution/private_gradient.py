@@ -25,6 +25,9 @@ from jaxdist.worker.precision import widened
 # The most examples, and bytes of their gradients, that a device has at once. A CPU keeps them in cache.
 ON_CPU, ELSEWHERE = (16, 2**22), (1024, 2**30)
 NON_FINITE = "non_finite_gradients"  # The metric with the share of such examples in a sample.
+CLIPPED = "clipped_share"  # The metric with the share of clipped examples.
+SAMPLE_SIZE = "sampled_records"  # The metric by which those of the workers are weighted.
+LOOP_SCOPE = "private_microbatches_of_"  # With their size, it names the loop for `jaxdist inspect`.
 
 
 def private_gradient(
@@ -47,7 +50,7 @@ def private_gradient(
       platform: that of the devices.
     """
     constrain = partial(mirrors.constrained, layouts=axes.layouts if layout.axes() else ())
-    microbatch = _microbatch_size(weights.trained, microbatch, platform)
+    microbatch = _microbatch_size(weights, microbatch, platform)
     batch = inputs.batch if isinstance(inputs.batch, PoissonBatch) else _only_to_trace(inputs.batch)
     # With a public key, one record would move the others to dropout masks that an observer knows.
     noise_key, loss_key = jax.random.wrap_key_data(batch.keys, impl=keys.IMPL)
@@ -67,7 +70,7 @@ def private_gradient(
             warnings.filterwarnings("ignore", ".*global_norm", DeprecationWarning)
             grads, length = jax_privacy().clipping.clip_pytree(grads, norm, return_zero=is_padding)
         # That length leaves out NaN, and a gradient whose length overflows becomes zero.
-        values = value, {**aux, NON_FINITE: ~jnp.isfinite(total + length)}
+        values = value, {**aux, NON_FINITE: ~jnp.isfinite(total + length), CLIPPED: length > norm}
         return grads, jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), values)
 
     total, values = _summed(of_example, batch, loss_key, microbatch, constrain)
@@ -80,19 +83,27 @@ def private_gradient(
         weights.trained,
     )
     value, aux = jax.tree.map(lambda x: x / jnp.maximum(batch.size, 1).astype(x.dtype), values)
-    if jax.tree.leaves(
-        inputs.mutable
-    ):  # Counters and keys advance without seeing a record or a secret.
+    aux[SAMPLE_SIZE] = batch.size.astype(jnp.float32)
+    # Counters and keys advance without seeing a record or a secret.
+    if jax.tree.leaves(inputs.mutable):
         blank = jax.tree.map(lambda x: jnp.zeros_like(x[:1]), batch.examples)
         aux[UPDATED] = loss(weights, inputs._replace(batch=blank), key)[1].get(UPDATED, {})
     return (value, aux), grads
 
 
-def _microbatch_size(params: Params, most: int, platform: str) -> int:
+def _microbatch_size(weights: Weights, most: int, platform: str) -> int:
     devices = layout.device_count()
     examples, room = ON_CPU if platform == "cpu" else ELSEWHERE
-    fitting = max(min(devices * room // (4 * optax.tree.size(params)), devices * examples), 1)
-    size = max(min(2 ** int(math.log2(fitting)), most), 1)
+    trained = optax.tree.size(weights.trained)
+    frozen = optax.tree.size(weights.frozen)
+    # Each microbatch reads all frozen weights, which is worth a byte of gradients for each of them.
+    room = max(devices * room, frozen)
+    fitting = max(min(room // (4 * trained), devices * examples), 1)
+    size = 2 ** int(math.log2(fitting))
+    # Each device gets an example, if its gradient is smaller than the device's share of the frozen weights.
+    if devices * trained <= frozen:
+        size = max(size, devices)
+    size = max(min(size, most), 1)
     return size - size % devices or size
 
 
@@ -131,9 +142,9 @@ def _summed(
     zeros = jax.tree.map(
         lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(of_microbatch, first)
     )
-    # The devices of all workers have to run the same collectives, so sharded workers compute their padding.
-    last = count if layout.axes() and worker.count() > 1 else -(-batch.size // size)
-    return lax.fori_loop(first, last, add, worker.vary(zeros))
+    computed = batch.computed_size if layout.axes() else batch.size
+    with jax.named_scope(f"{LOOP_SCOPE}{size}"):
+        return lax.fori_loop(first, -(-computed // size), add, worker.vary(zeros))
 
 
 def _as_float(x: Any) -> jax.Array:
@@ -144,10 +155,11 @@ def _as_float(x: Any) -> jax.Array:
 def _only_to_trace(examples: PyTree) -> PoissonBatch:
     """Lets checks and plans trace the step with an ordinary batch. A step that ran with it would give NaN."""
     size = len(jax.tree.leaves(examples)[0])
-    numbers = (
-        jnp.int32(size),
-        jnp.float32(size),
-        jnp.float32(jnp.nan),
-        jnp.zeros((2, 2), jnp.uint32),
+    return PoissonBatch(
+        examples,
+        size=jnp.int32(size),
+        expected_size=jnp.float32(size),
+        noise_multiplier=jnp.float32(jnp.nan),
+        keys=jnp.zeros((2, 2), jnp.uint32),
+        computed_size=jnp.int32(size),
     )
-    return PoissonBatch(examples, *numbers)

@@ -28,7 +28,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.joint.settings import Joint
 from jaxdist.run.callback import Callback, check_callbacks
 from jaxdist.run.checks.evaluations import check_evaluations, directions
-from jaxdist.run.checks.privacy import check_privacy, records_of
+from jaxdist.run.checks.privacy import check_privacy, get_clip_norm, records_of
 from jaxdist.run.checks.task import check_task
 from jaxdist.run.early_stopping import Stop
 from jaxdist.run.metrics.schedules import check_schedules
@@ -211,7 +211,9 @@ def trainer_of(
       mesh: the devices. None takes the largest number of devices that divides the number of workers.
       workers: another number of workers, for reading the state of an earlier run.
     """
-    privacy = experiment.privacy
+    clipping = None
+    if experiment.privacy is not None:
+        clipping = (get_clip_norm(experiment), records_of(experiment.task.stream).order.batch_size)
     return run_with(
         experiment.algorithm,
         experiment.task.loss_fn,
@@ -227,7 +229,7 @@ def trainer_of(
         untrained=experiment.task.untrained,
         first=first_worker(experiment),
         by_process=isinstance(experiment.task.stream, ProcessLocal),
-        clipping=privacy and (privacy.clip_norm, records_of(experiment.task.stream).batch_size),
+        clipping=clipping,
     )
 
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdist import data, limits
+from jaxdist.data.record_stream import RecordStream
 from jaxdist.errors import Refused
 from jaxdist.joint.settings import SUMMARIES, Agreed
 from jaxdist.run.experiment import Experiment
@@ -79,6 +80,8 @@ def stream_of(stream: Any, mine: range) -> Any:
     """
     if isinstance(stream, data.ProcessLocal):  # This stream has only the rows of this site anyway.
         return dataclasses.replace(stream, workers=len(mine))
+    if isinstance(stream, RecordStream):
+        return dataclasses.replace(stream, order=stream_of(stream.order, mine))
     if type(stream) is data.Stream:
         shards = stream.visit or (lambda step: range(len(stream.shards)))
         return dataclasses.replace(stream, visit=lambda step: shards(step)[mine.start : mine.stop])

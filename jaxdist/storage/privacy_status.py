@@ -7,6 +7,7 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
+from jaxdist.storage.privacy_statement import format_statement
 
 STATUS_FILE = "privacy.json"  # In the run folder. It is only shown; the ledger decides.
 PRIVACY = "privacy"  # The key in a status, and in the `extra` of a checkpoint.
@@ -17,11 +18,18 @@ def read(folder: Path) -> dict[str, Any]:
     try:
         status = limits.parsed_json(paths.read(folder / STATUS_FILE), folder / STATUS_FILE)
         describe(status)
+        format_statement(status)
     except FileNotFoundError:
         return {}
     except (ValueError, KeyError, TypeError):
         raise Refused(f"{folder / STATUS_FILE} is damaged; remove it, or resume the run") from None
     return {PRIVACY: status}
+
+
+def read_statement(folder: Path) -> str:
+    """The privacy statement of a run, which holds for each of its checkpoints; empty if it is not private."""
+    status = read(folder)
+    return format_statement(status[PRIVACY]) if status else ""
 
 
 def describe(status: Mapping[str, Any]) -> str:

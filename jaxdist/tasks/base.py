@@ -194,6 +194,10 @@ class Task(NamedTuple):
         vocabulary comes from them. If it is not empty, `privacy=` is rejected with this text.
       for_stored_run: `for_stored_run(task)` -> the task with the files and the split that jaxdist 0.4 gave
         it, with which `jd.train` resumes a run of that time. None means that they are the same.
+      privacy_unit: what one example of the stream is, for the privacy statement of `jd.DPSGD`: `"patient"`.
+      clip_norm: the default of that option of `jd.DPSGD`. It must not be computed from the data.
+      intercept: the path of the bias of the last layer, such as `"Dense_1/bias"`. At its end, a private run
+        tells from its gradients whether clipping has biased the predictions, and warns.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -236,6 +240,9 @@ class Task(NamedTuple):
     worker_weights: Sequence[float] = ()
     not_private: str = ""
     for_stored_run: Callable[["Task"], "Task"] | None = None
+    privacy_unit: str = "example"
+    clip_norm: float | None = None
+    intercept: str = ""
 
     @property
     def untrained(self) -> Untrained:

@@ -30,7 +30,7 @@ def examples(axes: PyTree, batch: PyTree) -> list[bool]:
     [True, True, False, False]
     """
     if isinstance(batch, PoissonBatch):
-        axes = PoissonBatch(axes, None, None, None, None)
+        axes = PoissonBatch(axes, None, None, None, None, None)
     # One level of the batch, in the order of JAX: a dict by its sorted keys, an OrderedDict as it is.
     parts = jax.tree_util.tree_leaves_with_path(batch, is_leaf=lambda x: x is not batch)
     held = [(_name(path[0]), part) for path, part in parts if path]

@@ -41,8 +41,7 @@ def check_folder(folder: Path, *, is_adapter: bool) -> None:
 
 
 def write_model(folder: Path, tensors: Tensors, texts: Texts, *, shard_bytes: int) -> None:
-    """Writes the weights and the other files of a model."""
-    check_folder(folder, is_adapter=False)
+    """Writes the weights and the other files of a model, after `check_folder`."""
     paths.make(folder)
     present = {file.name for file in paths.children(folder)}
     differs = _differs(folder, texts, present)
@@ -73,8 +72,7 @@ def write_model(folder: Path, tensors: Tensors, texts: Texts, *, shard_bytes: in
 
 
 def write_adapter(folder: Path, tensors: Tensors, texts: Texts) -> None:
-    """Writes the matrices and the other files of an adapter."""
-    check_folder(folder, is_adapter=True)
+    """Writes the matrices and the other files of an adapter, after `check_folder`."""
     paths.make(folder)
     present = {file.name for file in paths.children(folder)}
     outdates = peft.CONFIG if _differs(folder, texts, present) else None

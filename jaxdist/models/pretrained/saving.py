@@ -38,7 +38,7 @@ from jaxdist.models.pretrained.tensor_files import checked_dtype
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
 from jaxdist.result_warnings import warn
-from jaxdist.storage import paths
+from jaxdist.storage import paths, privacy_statement
 from jaxdist.storage.tensor_writing import Tensor, of_array
 from jaxdist.type_aliases import Params
 
@@ -81,6 +81,7 @@ def save_pretrained(
         or the base model of the run.
     """
     dtype = checked_dtype(dtype)
+    statement = getattr(model, "privacy", "")
     if not shard_bytes >= 1:
         raise Refused(
             f"shard_bytes={shard_bytes}: expected a positive size; write shard_bytes={SHARD_BYTES}"
@@ -121,7 +122,10 @@ def save_pretrained(
         about_images = {"image_processor_type": "ViTImageProcessor", "size": size, **named}
         texts[PREPROCESSOR] = as_text(about_images)
     texts[CONFIG] = as_text(config)
-    folder_writing.write_model(paths.folder(_path(folder)), tensors, texts, shard_bytes=shard_bytes)
+    target = paths.folder(_path(folder))
+    folder_writing.check_folder(target, is_adapter=False)
+    with privacy_statement.replace_statement(target / privacy_statement.FILE, statement):
+        folder_writing.write_model(target, tensors, texts, shard_bytes=shard_bytes)
 
 
 def save_adapter(
@@ -160,6 +164,7 @@ def save_adapter(
       ['adapter_config.json', 'adapter_model.safetensors']
     """
     dtype = checked_dtype(dtype)
+    statement = getattr(model, "privacy", "")
     if not isinstance(model, nn.Module | Pretrained):
         if (merged := model.metadata.get("merged_adapter")) and not base_model:
             raise Refused(
@@ -187,7 +192,10 @@ def save_adapter(
         generation := model.generation_config or model.special_tokens
     ):
         texts[GENERATION] = as_text(generation.unfreeze())
-    folder_writing.write_adapter(paths.folder(_path(folder)), tensors, texts)
+    target = paths.folder(_path(folder))
+    folder_writing.check_folder(target, is_adapter=True)
+    with privacy_statement.replace_statement(target / privacy_statement.FILE, statement):
+        folder_writing.write_adapter(target, tensors, texts)
     if peft.TOKENS in config:
         warn(
             "PEFT loads this adapter, but vLLM and llama.cpp cannot, because it has trained rows of the "

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 
 from jaxdist import data
+from jaxdist.data.record_stream import RecordStream, as_records
 from jaxdist.dp_sgd import sampling
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
@@ -25,21 +26,35 @@ def check_privacy(experiment: Any) -> None:
     for conflicts in (_of_task, _of_training, _of_site):
         if conflict := next(conflicts(experiment), ""):
             raise Refused(f"differential privacy cannot be combined with {conflict}")
+    get_clip_norm(experiment)
     if experiment.joint is None or experiment.joint.workers is not None:
-        _check_records(records_of(experiment.task.stream), experiment.privacy.delta)
+        _check_records(records_of(experiment.task.stream).order, experiment.privacy.delta)
 
 
-def records_of(stream: Any) -> Any:
-    """The stream whose examples are sampled."""
+def get_clip_norm(experiment: Any) -> float:
+    """The clipping norm of a private experiment, or else that of its task."""
+    norm = experiment.privacy.clip_norm or experiment.task.clip_norm
+    if norm is None:
+        raise Refused("this task has no default clipping norm; write jd.DPSGD(..., clip_norm=1)")
+    return norm
+
+
+def records_of(stream: Any) -> RecordStream:
+    """The records that are sampled."""
+    return as_records(_unwrap(stream))
+
+
+def _unwrap(stream: Any) -> Any:
     return stream.stream if isinstance(stream, data.ProcessLocal) else stream
 
 
 def _of_task(experiment: Any) -> Iterator[str]:
     task, joint = experiment.task, experiment.joint
-    stream, is_whole = records_of(task.stream), joint is None or joint.workers is None
+    stream = _unwrap(task.stream)
+    is_whole = joint is None or joint.workers is None
     if task.not_private:
         yield f"this task: {task.not_private}"
-    if type(stream) is not data.Stream:
+    if type(stream) not in (data.Stream, RecordStream):
         yield (
             f"a {type(stream).__name__}, from which single records cannot be sampled; write "
             "jd.data.Stream(examples, shards, batch_size=..., seed=0) with one record in each example"
@@ -47,7 +62,9 @@ def _of_task(experiment: Any) -> Iterator[str]:
     sites = joint.sites if joint and is_whole else 1
     if stream is not task.stream and stream.workers * sites != experiment.workers:
         yield "processes that have data of their own; make each of them a site of jd.Joint"
-    if (is_whole and stream.visit is not None) or experiment.algorithm.bank is not None:
+    if (
+        is_whole and as_records(stream).order.visit is not None
+    ) or experiment.algorithm.bank is not None:
         yield "a pool of clients that take turns; give each worker one shard, and leave out clients and visit"
     if task.untrained.personal:
         yield "personal parameters; leave out personal"

@@ -19,10 +19,12 @@ from jaxdist.run.loop.preparing import prepare
 from jaxdist.run.loop.tracker import tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.metrics import throughput
+from jaxdist.run.privacy.planning import fill_in_clip_norm
 from jaxdist.run.record import compiled_programs, folder_lock, run_folder
 from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths, privacy_status
+from jaxdist.terminal import printable
 from jaxdist.type_aliases import Log, Resume
 
 
@@ -54,6 +56,7 @@ def train(
         Earlier checkpoints are kept.
       NoRoom: the disk is full, or the folder was removed.
     """
+    config = fill_in_clip_norm(config)
     warnings = RunWarnings(folder, config.warnings)
     with contextlib.ExitStack() as stack:
         stack.enter_context(result_warnings.report_to(warnings.add))
@@ -119,6 +122,9 @@ def train(
         store_programs()
     if loop.step > run.first_step:
         log(throughput.phase_summary(tracker.seconds(), seconds()))
+    if private:
+        for line in privacy_status.read_statement(folder).splitlines():
+            log(printable(line))
     for line in warnings.format_lines():
         log(line)
     return result

@@ -44,7 +44,7 @@ from jaxdist.run.export import expired_readout, readout_ir
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
-from jaxdist.storage import loaded_models, paths
+from jaxdist.storage import loaded_models, paths, privacy_status
 from jaxdist.storage.tensor_writing import TYPES
 from jaxdist.type_aliases import PyTree
 
@@ -80,6 +80,7 @@ class Model:
         none.
       head_of: `head_of(worker)` returns that worker's model, or None if the folder does not have it. The
         field is None if the caller has chosen a worker, or if there are no personal parameters.
+      privacy: the privacy statement of a model that was trained with `jd.DPSGD`; otherwise empty.
     """
 
     step: int
@@ -92,6 +93,7 @@ class Model:
     ties: Sequence[Any] = ()
     worker: int | str | None = None
     head_of: "Callable[[str], Model | None] | None" = None
+    privacy: str = ""
 
     def __repr__(self) -> str:
         count = sum(x.size for x in self.data)
@@ -356,8 +358,18 @@ def stored_model(
     names = [[*map(_restore_key, name)] for name in about["parameters"]]
     program = paths.read(program_in(source, PREDICT, about))
     whose = about.get("worker") if worker is None else worker
+    # The statement is read after the checkpoint, so that it covers the steps of a run that is still training.
+    privacy = about.get("privacy", "") if exported else privacy_status.read_statement(root)
     model = Model(
-        at, method, metadata, names, data, program, ties=about.get("ties", ()), worker=whose
+        at,
+        method,
+        metadata,
+        names,
+        data,
+        program,
+        ties=about.get("ties", ()),
+        worker=whose,
+        privacy=privacy,
     )
     # The export has only one worker's head, so rows of other workers must be marked.
     if exported and whose is not None:

@@ -15,7 +15,7 @@ from jaxdist.run.export.exported_model import (
     Model,
     read_about,
 )
-from jaxdist.storage import paths, tensor_writing, transfers
+from jaxdist.storage import paths, privacy_statement, tensor_writing, transfers
 
 PREFIXES = "", "new_"
 
@@ -61,10 +61,15 @@ def write_model(folder: Path, model: Model, *, is_served: bool = False) -> int:
         "ties": [*model.ties],
         "worker": model.worker if model.worker is None else str(model.worker),
     }
+    if model.privacy:
+        about["privacy"] = model.privacy
     text = json.dumps(about | ({"served": True, "prefix": prefix} if is_served else {}))
     params, predict = prefix + (SERVED_PARAMS if is_served else PARAMS), prefix + PREDICT
     tensors = {str(i): tensor_writing.of_array(x) for i, x in enumerate(model.data)}
-    with paths.explain_os_errors(folder.parent, folder.name):
+    with (
+        paths.explain_os_errors(folder.parent, folder.name),
+        privacy_statement.replace_statement(folder / privacy_statement.FILE, model.privacy),
+    ):
         paths.make(folder)
         with transfers.replacing(folder / params) as file:
             size = tensor_writing.write(file, tensors)

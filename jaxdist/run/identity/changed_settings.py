@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist import data_versions
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity import field_classes
@@ -87,6 +88,11 @@ def _find_changed_options(config: Config, record: Record) -> list[Change]:
 
     if not config.source:  # A field that was set and no longer exists is a change.
         new = {name: None for name in old if name.startswith("execution.")} | new
+
+    # Release 0.4 has recorded a clipping norm of 1 for the default, which its runs keep.
+    has_released_norm = config.data_version == data_versions.FIRST and old.get("clip_norm") == 1
+    if has_released_norm and "total_epsilon" in old and new.get("clip_norm") is None:
+        old = old | {"clip_norm": None}
 
     changes = []
     for name in sorted(old.keys() & new.keys()):

@@ -106,7 +106,8 @@ class Tracker:
         self._added: dict[int, Mapping[str, float]] = {}
         # The newest evaluation, by its step, which a checkpoint of that step stores.
         self._newest: dict[int, Mapping[str, float]] = {}
-        self._last_loss: float | None = None
+        # An empty sample has no loss, and needs a record even if no step has come before it.
+        self._last_loss: float | None = 0.0 if run.experiment.privacy else None
         self._warned: set[str] = set()
 
     def seconds(self) -> float:

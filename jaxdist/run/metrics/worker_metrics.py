@@ -11,6 +11,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.errors import NotFinite
+from jaxdist.execution.private_gradient import SAMPLE_SIZE
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.state.memory import is_large
 from jaxdist.storage.metric_records import ALWAYS, DISTANCE, MEASURED, SENT
@@ -21,6 +22,8 @@ from jaxdist.type_aliases import PyTree
 Metrics = Mapping[str, Any]
 # The metrics with one entry per worker.
 PER_WORKER = ("workers", "active", "finite")
+# These describe the update of a worker, and are no means over its examples.
+OF_UPDATE = ("gradient_norm", "learning_rate", "skipped_steps")
 # Integers are sent as two floats, because a float32 holds only 24 bits.
 HALF = 1 << 16
 # The names that the run itself writes into its records.
@@ -88,7 +91,8 @@ def _records_of_calls(
     packed = _fetch_packed(columns_of_calls, trainer.mesh)[: len(results) * each]
     sound = np.all(packed[..., -1] > 0, axis=1)
     reported = {name for name, x in scalars[0].items() if x.ndim == int(several)}
-    means = _means(packed, values)
+    is_private = trainer.spec.loss.is_private
+    means = _weigh_samples(packed, values) if is_private else _means(packed, values)
     called = [name_in_record(name, {*taken, *reported}) for name in means]
     rows = [*zip(*means.values(), strict=True)]
     for place, ((first, result), numbers) in enumerate(zip(calls, scalars, strict=True)):
@@ -99,6 +103,8 @@ def _records_of_calls(
                 all_finite = fetch_global(result["finite"], trainer)
                 check_finite(first + offset, all_finite[offset] if several else all_finite, params)
             line = dict(zip(called, rows[row], strict=True))
+            if is_private and not line[SAMPLE_SIZE]:
+                line = {name: x for name, x in line.items() if name in (*OF_UPDATE, SAMPLE_SIZE)}
             yield first + offset, line | {name: float(x[offset]) for name, x in shared.items()}
 
 
@@ -120,6 +126,19 @@ def _means(packed: np.ndarray, values: Mapping[str, Any]) -> dict[str, list[floa
         for part in (".real", ".imag") if jnp.iscomplexobj(values[name]) else ("",):
             means[f"{name}{part}"] = next(columns).astype(packed.dtype)
     return {name: mean.tolist() for name, mean in means.items()}
+
+
+def _weigh_samples(packed: np.ndarray, values: Mapping[str, Any]) -> dict[str, list[float]]:
+    """`_means` for DP-SGD, where each worker counts by the size of its sample."""
+    earlier = [np.zeros((), x.dtype) for name, x in values.items() if name < SAMPLE_SIZE]
+    sizes = packed[..., sum(len(_parts(x)) for x in earlier)]
+    totals = sizes.sum(1, keepdims=True)
+    active_workers = packed[..., -2].sum(1, keepdims=True)
+
+    weighted = packed.copy()
+    weighted[..., :-2] *= (sizes * active_workers / np.maximum(totals, 1))[..., None]
+    unweighted = {name: x for name, x in _means(packed, values).items() if name in OF_UPDATE}
+    return _means(weighted, values) | unweighted | {SAMPLE_SIZE: totals[:, 0].tolist()}
 
 
 def _holds_steps(result: Metrics) -> bool:

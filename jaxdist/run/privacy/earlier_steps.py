@@ -3,6 +3,7 @@
 import hashlib
 import os
 import secrets
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ from jaxdist.storage import home, manifest, paths
 from jaxdist.storage.privacy_status import PRIVACY
 
 
-def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path) -> Path | None:
+def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path | None) -> Path | None:
     """The file of the ledger; None for a run that counts only in its checkpoints."""
     if settings.ledger is not None:
         path = home.expanded(os.fspath(settings.ledger)).resolve()
@@ -35,7 +36,7 @@ def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path) -> Path | No
         raise Refused(
             'this budget needs a file that outlasts the run; write ledger="patients.ledger"'
         )
-    for other in (folder, *([joint.root] if joint else [])):
+    for other in filter(None, [folder, joint and joint.root]):
         if not paths.is_remote(other) and path.is_relative_to(other.resolve()):
             raise Refused(
                 f"the ledger {path} is inside {other}, and would be removed with it; keep it beside the data"
@@ -43,7 +44,7 @@ def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path) -> Path | No
     return path
 
 
-def _find_inherited_ledger(joint: Joint, folder: Path) -> str | None:
+def _find_inherited_ledger(joint: Joint, folder: Path | None) -> str | None:
     """The name of the ledger in which a continued training keeps counting."""
     if joint.continue_at is None:
         return None
@@ -65,10 +66,10 @@ def as_extra(budget: Budget, path: Path | None) -> dict[str, Any]:
     }
 
 
-def of_run(
-    run: PreparedRun, settings: DPSGD, path: Path | None, stored: Ledger | None
+def merge_checkpoint(
+    checkpoint_extra: Mapping[str, Any], settings: DPSGD, path: Path | None, stored: Ledger | None
 ) -> tuple[str, Ledger, Entries]:
-    """The name of the training, its ledger, and the steps that the run's state has seen.
+    """The name of the training, its ledger, and the steps that the state of a checkpoint has seen.
 
     Raises:
       Refused: the ledger has another delta, or lacks steps that are known to have been released.
@@ -76,7 +77,7 @@ def of_run(
     known = stored if stored and stored.entries else Ledger(settings.epsilon, settings.delta, {})
     known = known._replace(total_epsilon=settings.total_epsilon or known.total_epsilon)
     training, seen, then = secrets.token_hex(8), {}, known
-    if extra := run.extra.get(PRIVACY):
+    if extra := checkpoint_extra.get(PRIVACY):
         training, then = extra["training"], Ledger.from_json(extra["ledger"])
         seen = {name: Entry(**x) for name, x in extra["seen"].items()}
         both = merged(known.entries, then.entries)
@@ -91,9 +92,17 @@ def of_run(
             f"delta={settings.delta:g}, but the earlier steps were counted for {min(other):g}; write "
             f"delta={min(other):g}"
         )
+    return training, known, seen
+
+
+def of_run(
+    run: PreparedRun, settings: DPSGD, path: Path | None, stored: Ledger | None
+) -> tuple[str, Ledger, Entries]:
+    """`merge_checkpoint` for a run, whose ledger must also count all that its site has sent."""
+    training, known, seen = merge_checkpoint(run.extra, settings, path, stored)
     if (joint := run.experiment.joint) is not None:
         shared = agreement.opened(joint.root, read_keys(joint))[0]
-        training = training if extra else shared.training
+        training = training if PRIVACY in run.extra else shared.training
         rules = site_rules.rules_of(run.experiment, joint)
         sent = transport.Transport(shared, joint.site).run(retirement.steps_sent(rules))
         if sent > (counted := steps_in(known.entries, training).total()):

@@ -22,11 +22,13 @@ from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.loop import call_sizes, input_pipeline
 from jaxdist.run.loop.hooks import HookResult, StopRequested
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.privacy import earlier_steps, model_checks
+from jaxdist.run.privacy import clipping_bias, earlier_steps, model_checks, planning
 from jaxdist.run.state.warm_start import InitFrom
 from jaxdist.storage import paths
 from jaxdist.storage.privacy_status import PRIVACY, STATUS_FILE, describe
+from jaxdist.tasks.record_losses import is_marked_as_mean
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker import AXIS
 
 
 @contextlib.contextmanager
@@ -40,7 +42,7 @@ def keeping_budget(
             "the same records; load public weights in Task.init"
         )
     jax_privacy()
-    check_finite(records_of(experiment.task.stream))
+    check_finite(records_of(experiment.task.stream).order)
     with contextlib.ExitStack() as stack:
         hook = PrivacyHook(settings, experiment, context)
         on_first_process(context.heartbeat, partial(hook.open_ledger, stack))
@@ -62,10 +64,8 @@ class PrivacyHook:
 
     def __init__(self, settings: DPSGD, experiment: Experiment, context: RunContext) -> None:
         self._settings, self._experiment, self._context = settings, experiment, context
-        self._records, self._is_site = (
-            records_of(experiment.task.stream),
-            experiment.joint is not None,
-        )
+        self._records = records_of(experiment.task.stream)
+        self._is_site = experiment.joint is not None
         self._path = earlier_steps.ledger_path(settings, experiment.joint, context.folder)
         self._file: ledger.LedgerFile | None = None
         self._on_first = partial(on_first_process, context.heartbeat)
@@ -88,7 +88,14 @@ class PrivacyHook:
             )
         if run.is_complete:
             return
-        if run.origin == "init":
+        self._config = run.config
+        self._terms = planning.inherit_terms(run.config, run.extra)
+        self._trainer = run.trainer
+        task = self._experiment.task
+        self._has_intercept = bool(task.intercept) and clipping_bias.check_intercept(
+            shapes, task.intercept
+        )
+        if run.origin == "init" and not is_marked_as_mean(task.loss_fn):
             model_checks.check_examples_are_separate(run.trainer, run.state, self._records)
         self._steps_per_call = run.cadence.steps_per_call
         known, seen, start, steps = self._on_first(partial(self._plan, run))
@@ -97,27 +104,11 @@ class PrivacyHook:
         self._entry = seen[start]
 
     def _plan(self, run: PreparedRun) -> list[Any]:
-        settings, steps = self._settings, self._experiment.steps
         stored = self._file and self._file.ledger
-        training, known, seen = earlier_steps.of_run(run, settings, self._path, stored)
-        wanted = Entry(
-            training, 0, sampling.sampling_rate(self._records), 0.0, settings.epsilon, steps
+        training, known, seen = earlier_steps.of_run(run, self._settings, self._path, stored)
+        entry, covered = planning.plan_start(
+            run.config, planning.Start(training, known, seen, run.first_step, self._path)
         )
-        entry, covered = budget.plan(wanted, known, seen, remaining=steps - run.first_step)
-        if not (self._is_site or run.first_step) and covered < steps:
-            planned = steps_in({**known.entries, "": entry._replace(steps=steps)})
-            before, after = (
-                accounting.epsilon_of(x, known.delta) for x in (steps_in(known.entries), planned)
-            )
-            raise Refused(
-                f"the ledger {self._path} has spent epsilon {before:.3g} of {known.total_epsilon:g}, and the "
-                f"rest covers {max(covered, 0):,} of {steps:,} steps; write a smaller epsilon, or, if these "
-                f"data may reveal more, total_epsilon={math.ceil(10 * after) / 10:g}"
-            )
-        if (
-            not self._is_site and covered <= 0
-        ):  # The record must not take a length that cannot be trained.
-            raise Refused(f"step {run.first_step}: {self._describe_spent_budget()}")
         start = secrets.token_hex(8)
         return [known.to_json(), {**seen, start: entry}, start, covered]
 
@@ -126,7 +117,7 @@ class PrivacyHook:
         """Says what the run spends."""
         entry, log = self._entry, self._context.log
         log(
-            f"differential privacy: {sum(map(len, sampling.shards_of(self._records))):,} records, sampling "
+            f"differential privacy: {sampling.count_records(self._records.order):,} records, sampling "
             f"rate {entry.sampling_rate:.4g}, noise multiplier {entry.noise_multiplier:.4g}"
             + f", ledger {self._path}"
             * bool(self._path)
@@ -166,6 +157,7 @@ class PrivacyHook:
             noise_multiplier=math.nan if run.is_complete else self._entry.noise_multiplier,
             delta=self._settings.delta,
             shares_noise=is_exact_mean and run.trainer.algorithm.active is None,
+            in_lockstep=run.trainer.mesh.size > run.trainer.mesh.shape[AXIS],
         )
         with input_pipeline.batches_of_run(run, stream=stream, **options) as batches_from:
             yield counted
@@ -174,12 +166,8 @@ class PrivacyHook:
         """Ends a run that cannot afford its next call. A site has its protocol for that."""
         if self._is_site or self._covers_next_call(step):
             return HookResult(state, step)
-        return HookResult(state, step, is_stopped=True, error=self._describe_spent_budget())
-
-    def _describe_spent_budget(self) -> str:
-        return (
-            "the privacy budget is spent, and the model of this step is saved; if these data may reveal "
-            f"more, resume with a larger epsilon{' and total_epsilon' * bool(self._path)}"
+        return HookResult(
+            state, step, is_stopped=True, error=planning.describe_spent_budget(self._path)
         )
 
     def is_due(self, step: int) -> bool:
@@ -197,13 +185,15 @@ class PrivacyHook:
         epsilon = self._epsilon(entries, self._entry.training)
         if step < self._experiment.steps and step % self._experiment.evaluate_every == 0:
             self._context.log(f"step {step}: epsilon {epsilon:.3g} of {self._settings.epsilon:g}")
+        if step == self._experiment.steps and self._has_intercept:
+            clipping_bias.warn_of_bias(self._experiment, self._trainer, state)
         return self.on_start(state, step, stop)._replace(metrics={"epsilon": epsilon})
 
     def checkpoint_extra(self, step: int) -> dict[str, Any]:
         """The steps that this state has seen, and those that were in the ledger."""
         if not self._is_site:
             self._on_first(self.budget.spend)
-        return {PRIVACY: earlier_steps.as_extra(self.budget, self._path)}
+        return {PRIVACY: earlier_steps.as_extra(self.budget, self._path) | self._terms}
 
     def _is_called_back(self, step: int) -> bool:
         return any(step % x.every == 0 for x in self._experiment.callbacks)
@@ -219,15 +209,7 @@ class PrivacyHook:
     def _write(self, known: Ledger) -> None:
         if self._file:
             self._file.write(known)
-        steps = steps_in(known.entries, self._entry.training)
-        self._status = {
-            "epsilon": self._epsilon(known.entries, self._entry.training),
-            "planned_epsilon": self._settings.epsilon,
-            "ledger_epsilon": self._epsilon(known.entries),
-            "total_epsilon": known.total_epsilon,
-            "delta": known.delta,
-            "clip_norm": self._settings.clip_norm,
-            "steps": steps.total(),
-            "mechanisms": [{**x._asdict(), "steps": count} for x, count in steps.items() if count],
-        }
+        self._status = (
+            planning.compute_status(self._config, known, self._entry.training) | self._terms
+        )
         paths.replace(self._context.folder / STATUS_FILE, json.dumps(self._status, indent=1))

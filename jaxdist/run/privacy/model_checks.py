@@ -10,7 +10,7 @@ from jax import lax
 
 from jaxdist import keys
 from jaxdist.algorithms.base import Algorithm, updates, uses_last
-from jaxdist.data import Stream
+from jaxdist.data.record_stream import RecordStream
 from jaxdist.dp_sgd import sampling
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.model_calls import loss_arguments, loss_of
@@ -45,14 +45,17 @@ def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
     )
 
 
-def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream) -> None:
+def check_examples_are_separate(trainer: Trainer, state: Any, records: RecordStream) -> None:
     """Rejects a loss in which the examples of a batch affect each other, because it gets one at a time.
 
     If the loss is a sum or a weighted mean over examples, then its mean on the batches (a, b) and (b, a) lies
     between its values on (a, a) and (b, b), also with dropout.
     """
-    rows = sampling.shards_of(stream)[0]
-    a, b = np.random.default_rng(0).choice(rows, (2, PAIRS), replace=len(rows) < 2 * PAIRS)
+    rows = sampling.shards_of(records.order)[0]
+    generator = np.random.default_rng(0)
+    chosen = generator.choice(rows, 2 * PAIRS, replace=len(rows) < 2 * PAIRS)
+    examples = records.read(chosen, generator)
+    a, b = np.arange(2 * PAIRS).reshape(2, PAIRS)
     pairs = np.concatenate([np.stack(x, 1) for x in ((a, a), (b, b), (a, b), (b, a))])
     loss = loss_of(trainer.loss_fn, trainer.spec.axes)
 
@@ -73,7 +76,7 @@ def check_examples_are_separate(trainer: Trainer, state: Any, stream: Stream) ->
 
     inside = as_in_a_step(of_pairs, trainer.mesh, trainer.spec.axes)
     program = jax.jit(lambda state, batches: inside(trainer.programs.readout(state), batches))
-    losses = whole_array(program(state, jax.tree.map(lambda x: x[pairs], stream.examples)))
+    losses = whole_array(program(state, jax.tree.map(lambda x: x[pairs], examples)))
     _check_losses(losses)
 
 

@@ -1,0 +1,85 @@
+"""The privacy statement, which `jaxdist check`, the last lines of a run and every export show."""
+
+import contextlib
+import decimal
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.storage import paths
+
+FILE = "differential_privacy.txt"  # In an exported folder.
+TITLE = "Differential privacy (DP-SGD)"
+
+
+def format_statement(status: Mapping[str, Any]) -> str:
+    """The statement for a run's `privacy.json`. It has nothing of the data but their number."""
+    guarantee = f"epsilon {_round_up(status['epsilon'])} at delta {status['delta']:g}"
+    if status["ledger_epsilon"] > status["epsilon"]:
+        total = _round_up(status["ledger_epsilon"])
+        guarantee += f"; {total} for all trainings in the ledger, if they have the same unit"
+    unit = f"a record is one {status.get('unit', 'example or row')}"
+    if "records" in status:
+        unit += f", and there are {status['records']:,}"
+
+    rows = [
+        ("guarantee", guarantee),
+        ("unit", unit),
+        (
+            "adjacency",
+            "zero-out: one record contributes nothing, and the number of records stays the same",
+        ),
+        *[("mechanism", _describe_mechanism(x, status["clip_norm"])) for x in status["mechanisms"]],
+        (
+            "not protected",
+            "the number of records, and so who took part if all the others are known",
+        ),
+        ("", "a person with several records, beyond the weaker bound for a group"),
+        ("", "the run folder, logs, metrics, test data, and the time that the training takes"),
+        ("", "settings, encodings or initial weights that were chosen by looking at these data"),
+        ("", "attacks on the floating-point noise or its generator"),
+    ]
+    if status.get("is_site", True):
+        rows.append(("", "the records of any other site, which has its own statement or none"))
+    if status.get("has_short_tails", True):
+        rows.append(
+            (
+                "caveat",
+                "the noise of steps taken by jaxdist 0.4 has short tails, so delta may be much larger",
+            )
+        )
+    return "\n".join([TITLE, *(f"  {name:15}{text}" for name, text in rows)])
+
+
+def _describe_mechanism(mechanism: Mapping[str, Any], clip_norm: float) -> str:
+    return (
+        f"{mechanism['steps']:,} steps, Poisson sampling rate {mechanism['sampling_rate']:.5g}, "
+        f"noise multiplier {mechanism['noise_multiplier']:.5g}, clipping norm {clip_norm:g}"
+    )
+
+
+def _round_up(epsilon: float) -> str:
+    """Three digits that are still an upper bound.
+
+    >>> _round_up(2.9991), _round_up(1.2301)
+    ('3', '1.24')
+    """
+    context = decimal.Context(prec=3, rounding=decimal.ROUND_CEILING)
+    return f"{float(context.create_decimal(repr(epsilon))):g}"
+
+
+@contextlib.contextmanager
+def replace_statement(file: Path, statement: str) -> Iterator[None]:
+    """Surrounds the writing of a model, so that it never lies next to the statement of an earlier one.
+
+    An empty statement writes no file.
+    """
+    if paths.exists(file):
+        if paths.read(file).startswith(TITLE.encode()):
+            paths.unlink(file)
+        elif statement:
+            raise Refused(f"{file} is no statement of jaxdist, and would be replaced; move it away")
+    yield
+    if statement:
+        paths.write(file, f"{statement}\n")
