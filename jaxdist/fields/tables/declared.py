@@ -1,7 +1,10 @@
 """Encodes and splits a table by its schema, so that no row affects the example that another one becomes."""
 
+import hashlib
+import math
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -11,15 +14,24 @@ from jaxdist.fields.tables import schema as schemas
 from jaxdist.fields.tables.columns import Columns, Feature
 from jaxdist.fields.tables.dataset import Dataset, Options, sheets_of
 from jaxdist.fields.tables.label import Label
+from jaxdist.fields.tables.persons import Persons, group_rows, identify_persons
 from jaxdist.fields.tables.summary import shown
 from jaxdist.fields.tables.workers import MOST, Shares
 from jaxdist.readers.sheet import Sheet, finder
 from jaxdist.readers.type_inference import Locale, infer_types, value_of
 
 
+class DeclaredTable(NamedTuple):
+    """A table, its persons if the schema names their column, and its `Task.privacy_unit`."""
+
+    dataset: Dataset
+    persons: Persons | None
+    unit: str
+
+
 def load(
     source: Any, label: str, schema: Any, *, test: Any, workers: int, seed: int, options: Options
-) -> Dataset:
+) -> DeclaredTable:
     """As `dataset.load`. Only the `notes` depend on the values in the rows, and they stay at the site."""
     features = {x.name: x for x in schemas.features_of(schema)}
     if (name := finder(features)(label)) is None:
@@ -27,7 +39,11 @@ def load(
             f'the schema lacks the label {label}; add a line such as {label} = ["no", "yes"]'
         )
     target = _as_label(features.pop(name))
-    sheets, for_training = sheets_of(source, test, label, options, further_columns=[*features])
+    person = schemas.find_person_column(schema)
+    identifiers = [person.name] if person else []
+    sheets, for_training = sheets_of(
+        source, test, label, options, further_columns=[*features, *identifiers]
+    )
     columns = Columns(
         (*features.values(),), Locale(options.decimal, options.day_first), (*options.missing,)
     )
@@ -50,9 +66,27 @@ def load(
     notes = [
         *_outside(marked, blocks),
         *_multiline_cells(sheets),
-        *_left_out(sheets, marked, options.drop, int(np.count_nonzero(labels[:, -1]))),
+        *_left_out(
+            sheets, marked, [*options.drop, *identifiers], int(np.count_nonzero(labels[:, -1]))
+        ),
     ]
-    return Dataset(
+
+    persons = None
+    size = f"{len(files):,} rows"
+    if person is None:
+        unit = _describe_row(sheets[:for_training])
+        notes += _find_equal_tables(sheets[:for_training], every)
+    else:
+        unit = f"person (all rows with the same {person.name})"
+        owners = identify_persons(sheets, person.name, options.missing)
+        persons = group_rows(person, owners, np.sort(np.concatenate(mine.train)))
+        size += f"; {len(persons.counts):,} persons by {person.name} are trained on, with up to "
+        size += f"{person.rows} rows of each in a step"
+        shared = np.intersect1d(owners[files >= for_training], owners[persons.rows[persons.starts]])
+        if len(shared):
+            notes.append(f"persons with both training and test rows: {len(shared):,}")
+
+    dataset = Dataset(
         columns._replace(style=Locale(options.decimal or ".", options.day_first)),
         Label(name, target.texts, target.mean, target.deviation, target.unit),
         np.concatenate(
@@ -62,10 +96,52 @@ def load(
         mine,
         sites=[{"names": (), "train": [*map(len, mine.train)], "test": [*map(len, mine.test)]}],
         notes=notes,
-        lines=[f"{len(files):,} rows", f"{name}: predicted, {_declared(target)}"]
+        lines=[size, f"{name}: predicted, {_declared(target)}"]
         + [f"{x.name}: {_declared(x)}" for x in features.values()],
         label_values=schemas.list_declared_values(schema, target),
     )
+    return DeclaredTable(dataset, persons, unit)
+
+
+def derive_clip_norm(columns: Columns, label: Label, hidden: Sequence[int]) -> float:
+    """The length of the gradient of a typical row that is predicted wrongly, from the schema alone.
+
+    A smaller norm would shorten the gradients of a rare class, and not those of a frequent one. The gradient
+    of a layer is its error times its inputs. The intercept and each column have a mean square of 1, and a
+    hidden unit starts with about a half.
+    """
+    squared_inputs = 1 + len(columns.described) + sum(hidden) / 2
+    if not label.classes:
+        error = 2.0  # In deviations of the declared range.
+    elif len(label.classes) == 2:
+        error = 1.0
+    else:
+        error = math.sqrt(2)
+    return round(error * math.sqrt(squared_inputs), 1)
+
+
+def _describe_row(sheets: Sequence[Sheet]) -> str:
+    """The unit without persons. A run of release 0.4 still reads a file once for each matching pattern."""
+    readings = Counter(sheet.path for sheet in sheets if sheet.path)
+    most = max(readings.values(), default=1)
+    return "row" if most == 1 else f"copy of a row (this run reads a row up to {most} times)"
+
+
+def _find_equal_tables(sheets: Sequence[Sheet], encoded: np.ndarray) -> Iterator[str]:
+    names: dict[bytes, str] = {}
+    start = 0
+    for sheet in sheets if len(sheets) > 1 else ():
+        digest = hashlib.sha256(
+            np.ascontiguousarray(encoded[start : start + sheet.rows]).data
+        ).digest()
+        if digest in names and sheet.rows > 1:
+            yield (
+                f"{sheet.name} repeats the rows of {names[digest]}, and an epsilon would hold only for one "
+                "copy; leave it out, or name the person in the schema, as in patient = {person = true}"
+            )
+            return
+        names[digest] = sheet.name
+        start += sheet.rows
 
 
 def _shares(has_label: np.ndarray, is_test: np.ndarray, *, workers: int, seed: int) -> Shares:

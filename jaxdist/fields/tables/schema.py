@@ -7,11 +7,12 @@ import numbers
 import os
 import tomllib
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from jaxdist import limits
+from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.columns import Feature
 from jaxdist.readers.cells import MISSING, spelling
@@ -22,6 +23,15 @@ from jaxdist.storage import home
 # A range is scaled as if its values were spread evenly, so its ends are this many deviations from its middle.
 ENDS = math.sqrt(3)
 EXAMPLE = 'age = {min = 0, max = 100} or ward = ["north", "south"]'
+PERSON_ROWS = 16
+MOST_PERSON_ROWS = 4096
+
+
+class PersonColumn(NamedTuple):
+    """The column that identifies a person, and the most rows of one person in a step."""
+
+    name: str
+    rows: int
 
 
 def features_of(schema: Any) -> list[Feature]:
@@ -31,11 +41,37 @@ def features_of(schema: Any) -> list[Feature]:
     [['age', 'age is missing'], ['ward: a', 'ward: b']]
     """
     columns = _read(schema) if isinstance(schema, str | os.PathLike) else schema
+    if isinstance(columns, Mapping):
+        columns = {name: x for name, x in columns.items() if not _declares_person(x)}
     if not isinstance(columns, Mapping) or len(columns) < 2:
         raise Refused(
             f"schema={schema!r:.80}: expected the label and further columns, such as {EXAMPLE}"
         )
     return sorted(_feature(str(name), x) for name, x in columns.items())
+
+
+def find_person_column(schema: Any) -> PersonColumn | None:
+    """The column that a schema declares as `{person = true}`, if it has one."""
+    columns = _read(schema) if isinstance(schema, str | os.PathLike) else schema
+    names = [name for name, x in columns.items() if _declares_person(x)]
+    if not names:
+        return None
+    name = names[0]
+    if len(names) > 1:
+        raise Refused(f"the schema has both {name} and {names[1]} as the person: keep one of them")
+
+    fields = dict(columns[name])
+    rows = fields.pop("rows", PERSON_ROWS)
+    if fields != {"person": True} or not is_count(rows) or rows > MOST_PERSON_ROWS:
+        raise Refused(
+            f"the schema has {name} = {columns[name]!r:.80}: write {name} = {{person = true}}, or "
+            f"{{person = true, rows = 50}} with 1 to {MOST_PERSON_ROWS:,} rows in a step"
+        )
+    return PersonColumn(str(name), int(rows))
+
+
+def _declares_person(declared: Any) -> bool:
+    return isinstance(declared, Mapping) and "person" in declared
 
 
 def list_declared_values(schema: Any, feature: Feature) -> tuple[Any, ...]:

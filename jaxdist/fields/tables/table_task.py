@@ -1,6 +1,7 @@
 """Your own table: predicts a column from the others, with a worker for each branch that has rows."""
 
 import dataclasses
+import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ import optax
 
 from jaxdist import data
 from jaxdist.arguments import check_count
+from jaxdist.data.record_stream import RecordStream, shard_records
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import dataset, declared
 from jaxdist.fields.tables import sites as among_sites
@@ -20,6 +22,7 @@ from jaxdist.fields.tables.columns import Columns
 from jaxdist.fields.tables.dataset import Dataset, Options
 from jaxdist.fields.tables.goals import Goal, goal_of
 from jaxdist.fields.tables.label import Label
+from jaxdist.fields.tables.persons import Persons, make_person_loss, read_persons
 from jaxdist.fields.tables.report import report
 from jaxdist.processes import coordinator
 from jaxdist.result_warnings import warn
@@ -119,7 +122,9 @@ def table(
         `jd.DPSGD` requires. It is a file of TOML or JSON, or a dict: `{"ill": ["no", "yes"], "age": {"min":
         0, "max": 100}}`. A range may be of dates, or have a `"unit"`. With `"missing": True`, next to a range
         or to `"categories"`, a further input marks missing values. No rows are held out, so without `test`
-        the only evaluation is `train`. The model predicts its labels as the schema writes them.
+        the only evaluation is `train`. The model predicts its labels as the schema writes them. With
+        `"patient": {"person": True}`, the rows with the same value in that column are one example, which
+        `jd.DPSGD` protects as a whole. `batch_size` then counts persons, and batches have an axis of rows.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -195,8 +200,11 @@ def _check_declared(options: Mapping[str, Any]) -> None:
             )
 
 
-def _of_schema(loaded: Dataset, how: _Training, sites: int, *, has_test: bool) -> Task:
+def _of_schema(
+    table: declared.DeclaredTable, how: _Training, sites: int, *, has_test: bool
+) -> Task:
     """The task of a table with a schema. A site stands in for the workers of the others with its own rows."""
+    loaded = table.dataset
     task = _task(loaded, how, dataset.alone if sites == 1 else among_sites.before_exchange)
     if not has_test:
         read = [
@@ -210,11 +218,47 @@ def _of_schema(loaded: Dataset, how: _Training, sites: int, *, has_test: bool) -
     if isinstance(stream, data.Stream):
         examples = {**stream.examples, "weight": np.ones_like(stream.examples["weight"])}
         stream = dataclasses.replace(stream, examples=examples, shards=rows * sites, is_iid=True)
-    return task._replace(
+    task = task._replace(
         stream=stream,
         example=np.zeros_like(task.example),
         worker_weights=[*map(len, rows)] if sites > 1 else (),
         not_private="",
+        privacy_unit=table.unit,
+        clip_norm=declared.derive_clip_norm(loaded.columns, loaded.label, how.hidden),
+        intercept=f"Dense_{len(how.hidden)}/bias",
+    )
+    if table.persons is None:
+        return task
+    return _group_by_person(task, loaded, table.persons, how, sites)
+
+
+def _group_by_person(
+    task: Task, loaded: Dataset, persons: Persons, how: _Training, sites: int
+) -> Task:
+    """The task in which an example is a person. The number of rows then stays at the site."""
+    if how.batch_size is None:
+        raise Refused("a schema with a person needs batches, and so no L-BFGS; write batch_size=32")
+    workers = len(loaded.shares.train)
+    order = shard_records(
+        len(persons.counts),
+        workers=workers * sites,
+        sites=sites,
+        batch_size=how.batch_size,
+        seed=how.seed,
+    )
+    examples = {"features": loaded.features, "label": loaded.targets}
+
+    def digest_rows() -> str:
+        digest = hashlib.sha256()
+        for array in (*examples.values(), persons.rows, persons.counts):
+            digest.update(np.ascontiguousarray(array).data)
+        return digest.hexdigest()
+
+    return task._replace(
+        stream=RecordStream(order, partial(read_persons, persons, examples)),
+        loss_fn=make_person_loss(task.loss_fn),
+        worker_weights=[len(shard) for shard in order.shards[:workers]] if sites > 1 else (),
+        data_digest=digest_rows,
     )
 
 
