@@ -100,6 +100,11 @@ def experiment(
     key_file: str | None = None,
     decay_to: float = 0.1,
     skip_bad_records: int = 0,
+    epsilon: float | None = None,
+    delta: float = 1e-5,
+    clip_norm: float | None = None,
+    ledger: str | None = None,
+    total_epsilon: float | None = None,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -166,7 +171,15 @@ def experiment(
       key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
       decay_to: the last learning rate, as a share of the peak
       skip_bad_records: the most records that are skipped because they cannot be used
+      epsilon: protect each chat by differential privacy, and spend this much (docs/differential_privacy.md)
+      delta: of that guarantee; it has to be below one over the number of chats
+      clip_norm: the norm to which the gradient of each chat is clipped (default: 1)
+      ledger: the file that counts what all trainings have spent on these chats
+      total_epsilon: what all trainings in the ledger may spend together (default: the ledger's limit)
     """
+    privacy = jd.DPSGD.from_options(
+        epsilon, delta, clip_norm=clip_norm, ledger=ledger, total_epsilon=total_epsilon
+    )
     has_lora, is_random = bool(lora or adapter), model is None or from_scratch
     lora_options = {
         "--frozen-bfloat16": frozen_bfloat16,
@@ -258,6 +271,7 @@ def experiment(
         chat_template=chat_template,
         lora_tokens=lora_tokens or None,
         skip_bad_records=skip_bad_records,
+        private=privacy is not None,
     )
     if epochs is not None:
         multiple = max(1, period) if method.endswith("diloco") else 1
@@ -299,6 +313,7 @@ def experiment(
         execution=execution(fsdp, accumulate),
         joint=joint,
         peak_flops=peak_flops,
+        privacy=privacy,
     )
 
 

@@ -14,6 +14,10 @@ from jax.core import Tracer
 from jaxdist.fields.images.augment import Augmentation
 from jaxdist.type_aliases import Params
 
+IS_DECODED = (
+    "is_decoded"  # If a batch has this key, the examples for which it is false have no loss.
+)
+
 
 class Classifier(NamedTuple):
     """Functions of the parameters of a model that classifies.
@@ -99,6 +103,8 @@ def classifier(
         else:
             scores = predict(params, inputs)
         losses = optax.softmax_cross_entropy_with_integer_labels(scores, batch["label"])
+        if IS_DECODED in batch:
+            losses = jnp.where(batch[IS_DECODED], losses, 0)
         return losses.mean(), dict(updated)
 
     init = init if params is None else lambda key: params

@@ -52,7 +52,7 @@ class ImageFiles:
 
 
 def load(
-    folder: str | os.PathLike[str], *, classes: Sequence[str] | None = None
+    folder: str | os.PathLike[str], *, classes: Sequence[str] | None = None, hold_out: bool = True
 ) -> Mapping[str, ImageFiles]:
     """Lists the images of a folder: `cats/1.jpg`, `dogs/2.jpg`, or `train/cats/1.jpg`, `test/cats/3.jpg`.
 
@@ -63,6 +63,7 @@ def load(
         and `validation`, each of which has a subfolder for each class.
       classes: the class names in the order of the labels. None means those of the training images, sorted.
         Needed where several computers have folders of their own, in which a class may be missing.
+      hold_out: whether a folder without test images gets a test set from its training images.
 
     Returns:
       The sets `train` and `test`, and `validation` if it exists in addition to a test set. If there is
@@ -80,6 +81,8 @@ def load(
     parts = _parts(root)
     train = _listed(parts.pop("train", root), classes)
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
+    if not others and not hold_out:
+        return {"train": train}
     if not others:
         held_out = split.held_out(train.labels, one_in=5, seed=0)
         # Every class must keep at least one training image.

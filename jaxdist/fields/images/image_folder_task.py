@@ -10,14 +10,17 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from jaxdist import data, models
+from jaxdist.data.record_stream import RecordStream, count_site_workers, shard_records
 from jaxdist.errors import Refused
+from jaxdist.fields.images import private_images
 from jaxdist.fields.images.augment import Augmentation, flip
 from jaxdist.fields.images.classifier import classifier
 from jaxdist.fields.images.images_task import Split, shards_of
-from jaxdist.fields.images.pretrained_classifier import IMAGENET, pretrained_classifier
+from jaxdist.fields.images.pretrained_classifier import HEADS, IMAGENET, pretrained_classifier
 from jaxdist.fields.images.shared_images import warn_of_copies
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
+from jaxdist.tasks.record_losses import mark_as_mean
 from jaxdist.tasks.stored_runs import support_stored_runs
 
 Layers = Literal["all", "last"]
@@ -41,6 +44,8 @@ def image_folder(
     smallest_crop: float = 0.35,
     local: bool = False,
     layers: Layers = "all",
+    sites: int = 1,
+    private: bool = False,
 ) -> Task:
     """Classifies images by the folder that they are in: `cats/1.jpg`, `dogs/2.jpg`.
 
@@ -76,6 +81,10 @@ def image_folder(
       layers: `"last"` trains only the new last layer of a pretrained model: a step is then several times
         faster on CPU, and a worker sends a few kilobytes. `"all"` is more accurate for images unlike those
         that the model knows.
+      sites: the number of sites of `jd.Joint`, if each has its own folder. `workers` counts those of all
+        sites, and each site has the weight of its number of training images.
+      private: prepares the images for `jd.DPSGD`. It needs `classes`, because the names of the folders are
+        data. No image is held out, so without `test` the only evaluation is `train`.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32. Its
@@ -95,19 +104,34 @@ def image_folder(
         raise Refused(
             'local=True: expected the names of all classes; write classes=("cats", "dogs")'
         )
+    if local and (private or sites != 1):
+        raise Refused(
+            "local=True: expected neither sites nor differential privacy; leave it out, and "
+            "let each hospital be a site"
+        )
+    if private:
+        _check_private(classes, split)
+    mine = workers // jax.process_count() if local else count_site_workers(workers, sites)
     data.photographs.check_side(side)
-    parts = dict(data.image_files.load(folder, classes=classes))
+    parts = dict(data.image_files.load(folder, classes=classes, hold_out=not private))
     train = parts.pop("train")
     for part in parts.values():
         warn_of_copies(train.folder, train.files, part.folder, part.files)
-    mine = workers // jax.process_count() if local else workers
+    read = []
+    if not parts:
+        parts = {"train": private_images.select_evaluated(train)}
+        read = [
+            "all images are trained on, so the metrics are optimistic; add a folder test next to train"
+        ]
     params, (mean, std), body = None, IMAGENET, ()
     if pretrained is not None:
         model, params, mean, std, body = pretrained_classifier(
             pretrained, classes=len(train.classes), side=side
         )
+    elif model is None:
+        model = models.ResNet(classes=len(train.classes))
     functions = classifier(
-        models.ResNet(classes=len(train.classes)) if model is None else model,
+        model,
         (side, side, 3),
         field="image",
         white=255,
@@ -136,10 +160,10 @@ def image_folder(
         )
         return evaluation.accuracy(functions.logits, batches, weight="weight", per_worker=True)
 
-    return Task(
+    task = Task(
         init=functions.init,
         loss_fn=functions.loss_fn,
-        stream=data.ProcessLocal(stream, workers=workers) if local else stream,
+        stream=data.ProcessLocal(stream, workers=workers) if local or sites > 1 else stream,
         evaluations={name: accuracy(part) for name, part in parts.items()},
         check=partial(data.check_batch, classes=len(train.classes)),
         predict=functions.predict,
@@ -147,7 +171,41 @@ def image_folder(
         metadata={"classes": [*train.classes], "side": side, "mean": [*mean], "std": [*std]},
         mutable=functions.mutable,
         frozen=body if layers == "last" else (),
+        read=read,
+        worker_weights=[len(shard) for shard in shards] if sites > 1 else (),
+        not_private="its classes and its test set come from the images; write "
+        "jd.tasks.image_folder(..., private=True)",
     )
+    if not private:
+        return task
+
+    if pretrained is not None and all(change is flip for change in augment):
+        mark_as_mean(task.loss_fn)
+    order = shard_records(
+        len(train), workers=workers, sites=sites, batch_size=batch_size, seed=seed
+    )
+    read_crops = partial(private_images.read_crops, train, side=side, smallest_crop=smallest_crop)
+    return task._replace(
+        stream=RecordStream(order, read_crops),
+        data_digest=partial(private_images.digest_files, train),
+        not_private="",
+        privacy_unit="image",
+        clip_norm=1.0,
+        intercept="" if pretrained is None else f"{HEADS[type(model)]}/bias",
+    )
+
+
+def _check_private(classes: Sequence[str] | None, split: Split) -> None:
+    if classes is None:
+        raise Refused(
+            "with differential privacy, the names of the classes are not taken from the folders; write "
+            'classes=("healthy", "ill")'
+        )
+    if split != "iid":
+        raise Refused(
+            f"split={split!r}: with differential privacy, the labels may not decide which worker has an "
+            "image; leave it out"
+        )
 
 
 def of_sites(

@@ -118,13 +118,13 @@ class PhotographStream:
             generator(self.seed, step, w * self.batch_size + i, 0) for w in chosen for i in places
         ]
         boxes = [partial(random_box, draw=draw, smallest=self.smallest_crop) for draw in draws]
-        batch, missing = _decoded(self.source, rows.ravel(), boxes, self.side)
+        batch, missing = decode_or_warn(self.source, rows.ravel(), boxes, self.side)
         for _ in range(TRIES):
             if not len(missing):
                 return {k: x.reshape(*rows.shape, *x.shape[1:]) for k, x in batch.items()}
             others = [draws[i].choice(self._rows.shards[int(owners[i])]) for i in missing]
             again = [boxes[i] for i in missing]
-            more, still = _decoded(self.source, np.array(others), again, self.side)
+            more, still = decode_or_warn(self.source, np.array(others), again, self.side)
             for name, leaf in more.items():
                 batch[name][missing] = leaf
             missing = missing[still]
@@ -161,7 +161,7 @@ def central_batches(
         rest: dict[str, np.ndarray] = {}
         for start in range(0, len(source), batch_size):
             rows = np.arange(start, min(start + batch_size, len(source)))
-            batch, missing = _decoded(source, rows, [cut] * len(rows), side)
+            batch, missing = decode_or_warn(source, rows, [cut] * len(rows), side)
             if rest or len(missing):  # batches of another size would be compiled again
                 batch = {k: np.delete(x, missing, 0) for k, x in batch.items()}
                 batch = {k: np.concatenate([rest.get(k, x[:0]), x]) for k, x in batch.items()}
@@ -227,13 +227,13 @@ def decoded(
     Raises:
       Refused: one of them cannot be decoded.
     """
-    batch, missing = _decoded(source, rows, boxes, side)
+    batch, missing = decode_or_warn(source, rows, boxes, side)
     if len(missing):
         raise Refused(f"{len(missing)} of {len(rows)} photographs cannot be decoded")
     return batch
 
 
-def _decoded(
+def decode_or_warn(
     source: Any, rows: np.ndarray, boxes: Sequence[Callable[[int, int], Box]], side: int
 ) -> tuple[dict[str, np.ndarray], np.ndarray]:
     """Returns a batch as in `decoded`, and the indices of the undecodable images, of which it warns."""

@@ -218,14 +218,19 @@ def _rows(
     return Rows(size, read)
 
 
-def of_chats(source: Source, how: Reading, *, packs: bool, template: str) -> Corpus:
-    """The rows of chats; without `packs` each has one chat. `template` is its name for the log."""
+def of_chats(
+    source: Source, how: Reading, *, packs: bool, template: str, may_split: bool = True
+) -> Corpus:
+    """The rows of chats; without `packs` each has one chat. `template` is its name for the log.
+
+    Without `may_split`, no chat of the source is held out.
+    """
 
     def load(source: Source, **split: Any) -> chats.Chats:
         reader = examples.Reader(source, how.options)
         return chats.load(reader, how.tokenizer, context=how.context, packs=packs, **split)
 
-    mine = held = load(source, holds_out=how.held_out is None)
+    mine = held = load(source, holds_out=may_split and how.held_out is None)
     remarks = _chat_remarks(mine, how)
     if how.held_out is not None:
         held = load(_held_out_source(source, how), trained=mine)

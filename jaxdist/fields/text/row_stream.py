@@ -10,6 +10,7 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.arguments import check_count, check_seed
 from jaxdist.data.permutation import permuted
+from jaxdist.data.record_stream import count_site_workers
 from jaxdist.errors import Refused
 
 Arrays = dict[str, np.ndarray]
@@ -75,11 +76,7 @@ class RowStream:
             check_count(name, getattr(self, name))
         check_seed(self.seed)
         limits.check(limits.BATCH, self.workers * self.batch_size, "the batch of all workers")
-        if self.workers % self.sites:
-            raise Refused(
-                f"workers={self.workers} cannot be divided evenly among {self.sites} sites; write "
-                f"workers={-(-self.workers // self.sites) * self.sites}"
-            )
+        count_site_workers(self.workers, self.sites)
 
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None

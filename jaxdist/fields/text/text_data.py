@@ -6,8 +6,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist import data
+from jaxdist.data.record_stream import RecordStream, shard_records
 from jaxdist.errors import Refused
-from jaxdist.fields.text import corpus, text_windows
+from jaxdist.fields.text import chat_templates, corpus, text_windows
 from jaxdist.fields.text.corpus import Reading
 from jaxdist.fields.text.row_stream import Arrays, RowStream, digest_of
 from jaxdist.fields.text.sources import Source
@@ -83,6 +84,29 @@ def of_chats(source: Source, how: Reading, order: Order, *, separates: bool, tem
     """Rows of chats; see `LanguageModel.separates` and `corpus.of_chats`."""
     rows = corpus.of_chats(source, how, packs=separates, template=template)
     return _of_corpus(rows, how, order)._replace(ends=rows.closing)
+
+
+def read_private_chats(source: Source, how: Reading, order: Order, *, template: str) -> Data:
+    """Chats as records of DP-SGD: each has a row and a mean loss of its own, and none is held out."""
+    chats = corpus.of_chats(source, how, packs=False, template=template, may_split=False)
+    (rows,) = chats.train
+
+    def read(indices: np.ndarray, generator: np.random.Generator) -> Arrays:
+        batch = rows.read(indices)
+        counts = batch["weight"]
+        return batch | {"weight": (counts / counts.mean(1, keepdims=True)).astype(np.float32)}
+
+    shards = shard_records(
+        rows.size,
+        workers=order.workers,
+        sites=order.sites,
+        batch_size=order.batch_size,
+        seed=order.seed,
+    )
+    # The tokens at which generation stops are exported, so they come from the template alone.
+    closing = chat_templates.of_tokenizer(how.tokenizer).closing
+    ends = [plain(how.tokenizer).token_to_id(closing)] if closing else []
+    return _of_corpus(chats, how, order)._replace(stream=RecordStream(shards, read), ends=ends)
 
 
 def of_documents(

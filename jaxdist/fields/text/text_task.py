@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.arguments import is_count
+from jaxdist.data.record_stream import RecordStream
 from jaxdist.errors import Refused
 from jaxdist.fields.text import (
     chat_templates,
@@ -32,6 +33,7 @@ from jaxdist.result_warnings import warn
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.perplexity import perplexity
+from jaxdist.tasks.record_losses import mark_as_mean
 from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import StrPath
 
@@ -44,6 +46,9 @@ CONTEXT = 2048  # the default for a `Llama`, whose own context may be 131,072
 NO_EVALUATION = (
     "nothing is evaluated, because the held-out data repeat the training data; remove the copies, or write "
     "held_out='OTHER_FILE'"
+)
+NO_SPLIT = (
+    "all chats are trained on, and nothing is evaluated; write held_out='OTHER_FILE' for that"
 )
 
 
@@ -76,6 +81,7 @@ def text(
     chat_template: StrPath | None = None,
     lora_tokens: Sequence[str] | None = None,
     skip_bad_records: int = 0,
+    private: bool = False,
 ) -> Task:
     """Predicts the next token of texts, chats or token shards; by default the bytes of Python's reference.
 
@@ -157,6 +163,8 @@ def text(
         closes an answer in `chat_template=`, unless the model stops at it already.
       skip_bad_records: the most records of `file`, and of `held_out`, that are skipped with a warning because
         they cannot be used.
+      private: prepares chats for `jd.DPSGD`. Each chat has a row of its own, and the same weight in the loss.
+        None is held out, so an evaluation needs `held_out`.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [workers, batch_size, context + 1]; for a `GPT` on bytes their
@@ -202,6 +210,11 @@ def text(
         )
     elif chat_template is not None:
         raise Refused("chat_template is only for chats with a tokenizer: leave it out")
+    if private and not template:
+        raise Refused(
+            "differential privacy needs chats and a model with a tokenizer, because documents and token "
+            "shards are cut into rows that are not records; write file='chats.jsonl'"
+        )
     adapter = trained_tokens.added(
         adapter, lora_tokens, model, tokenizer, has_new_template=chat_template is not None
     )
@@ -220,16 +233,26 @@ def text(
     if paragraphs or (is_gpt and is_plain):  # GPT runs of earlier releases must keep their batches
         loaded = text_data.of_windows(source, how, order, paragraphs=paragraphs)
     elif source and template:
-        loaded = text_data.of_chats(
-            source, how, order, separates=network.separates, template=template
-        )
+        if private:
+            loaded = text_data.read_private_chats(source, how, order, template=template)
+        else:
+            loaded = text_data.of_chats(
+                source, how, order, separates=network.separates, template=template
+            )
         loaded.read.extend(trained_tokens.remarks(adapter, loaded.ends, model, params, tokenizer))
     else:
         loaded = text_data.of_documents(source, tokens, how, order, separates=network.separates)
     loaded.read.extend(source.remarks if source else ())
-    if not loaded.is_held_out:
+    if private and held_out is None:
+        loaded.read.append(NO_SPLIT)
+    elif not loaded.is_held_out:
+        loaded.read.append(NO_EVALUATION)
         warn(NO_EVALUATION, stacklevel=3)
     task = _task(model, network, loaded, batch_size, is_trained=params is not None)
+    if private:
+        task = task._replace(not_private="", privacy_unit="chat", clip_norm=1.0)
+        if isinstance(model, GPT | Llama) and forward is None:
+            mark_as_mean(task.loss_fn)
     if not adapter.rank:
         return task
     named: dict[str, Any] = pretrained.base_models.about(base_model, frozen_dtype)
@@ -276,7 +299,7 @@ def _task(
         test = perplexity(losses, loaded.test, batch_size=rows, before=before)
     is_known = isinstance(model, Llama) or (isinstance(model, GPT) and not loaded.is_bytes)
     metadata = pretrained.about(model, tokenizer) if is_known else {}
-    remarks = metadata.get("tokenizer_remark"), None if loaded.is_held_out else NO_EVALUATION
+    remarks = [metadata.get("tokenizer_remark")]
     test = test._replace(training_batch_size=batch_size)
     return Task(
         init=network.init,
@@ -289,12 +312,12 @@ def _task(
         metadata=metadata,
         read=[*loaded.read, *filter(None, remarks)],
         meaning=_meaning(loaded, network.vocabulary),
-        tokens_per_example=size if isinstance(loaded.stream, RowStream) else 0,
+        tokens_per_example=size if isinstance(loaded.stream, RowStream | RecordStream) else 0,
         epoch_steps=loaded.epoch_steps,
         preview=partial(preview, tokenizer=tokenizer, is_bytes=loaded.is_bytes),
         data_digest=loaded.digest,
-        not_private="it cuts and packs documents into rows, so a row is not one record; write a Task with "
-        "one padded document in each example",
+        not_private="it cuts and packs documents into rows, so a row is not one record; for chats write "
+        "jd.tasks.text(..., private=True), or else a Task with one padded document in each example",
     )
 
 
