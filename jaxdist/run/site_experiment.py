@@ -54,6 +54,7 @@ def share_of_site(experiment: Experiment) -> Experiment:
     task, outer = experiment.task, experiment.algorithm.outer_step
     assert outer is not None, "the experiment has checked it"
     evaluations = {name: _of_workers(each, mine) for name, each in task.evaluations.items()}
+    stream = task.stream if _continues_alone(experiment) else stream_of(task.stream, mine)
     return dataclasses.replace(
         experiment,
         algorithm=experiment.algorithm._replace(
@@ -62,7 +63,7 @@ def share_of_site(experiment: Experiment) -> Experiment:
             outer_step=outer,
             variants=None,
         ),
-        task=task._replace(stream=stream_of(task.stream, mine), evaluations=evaluations),
+        task=task._replace(stream=stream, evaluations=evaluations),
         workers=workers,
         joint=dataclasses.replace(joint, workers=experiment.workers),
     )
@@ -126,8 +127,14 @@ def _of_workers(evaluation: Evaluation, mine: range) -> Evaluation:
 def is_fitted(experiment: Experiment) -> bool:
     """Whether this is a site with data of its own, whose task fits its inputs to those of all sites."""
     task = experiment.task
-    has_own_data = isinstance(task.stream, data.ProcessLocal)
+    has_own_data = isinstance(task.stream, data.ProcessLocal) or _continues_alone(experiment)
     return experiment.joint is not None and has_own_data and task.for_site is not None
+
+
+def _continues_alone(experiment: Experiment) -> bool:
+    """Whether this is the only site, which may need the encoding on which several have agreed before."""
+    joint = experiment.joint
+    return joint is not None and joint.sites == 1 and joint.continue_at is not None
 
 
 def fitted_by(experiment: Experiment, exchange: Callable[[str, Any], dict[str, Any]]) -> Experiment:

@@ -182,7 +182,8 @@ def refitted(first: Task, make: Callable[[Site], Task], task: Task, site: Site) 
     stream: Any = task.stream
     rows = first.stream.stream if isinstance(first.stream, data.ProcessLocal) else first.stream
     changed = [name for name in FITTED if _is_another(getattr(task, name), getattr(first, name))]
-    changed += ["stream"] * (stream.stream is not rows)
+    own_rows = stream.stream if isinstance(stream, data.ProcessLocal) else stream
+    changed += ["stream"] * (own_rows is not rows)
     measures = {x.measure: name for name, x in first.evaluations.items()}
     changed += ["evaluations"] * any(x.measure not in measures for x in task.evaluations.values())
     if changed:

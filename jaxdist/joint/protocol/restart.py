@@ -55,8 +55,8 @@ def check_checkpoint(rules: Rules, checkpoint: LoopCheckpoint, log: Log) -> Proc
     is_finished = yield from polling.ends_training(rules, number, record)
     if is_finished and rules.site in record.members():
         raise Refused(
-            f"site {rules.site} has finished the training in {rules.folder}, and now joins it at step 0: "
-            f"to train again, {NEW_FOLDERS_ADVICE}; to get the final model, write "
+            f"site {rules.site} has finished the training in {rules.folder}, and now joins it at step "
+            f"{rules.first_step}: to train again, {NEW_FOLDERS_ADVICE}; to get the final model, write "
             f"site.join(model, step={rules.steps})"
         )
     has_counted = bool(record.totals) and record.totals[rules.site].rounds > 0
@@ -64,8 +64,8 @@ def check_checkpoint(rules: Rules, checkpoint: LoopCheckpoint, log: Log) -> Proc
     if has_counted or isinstance(waiting, Metadata):
         log(
             WarningMessage(
-                f"site {rules.site} joins at step 0, but {rules.folder} has updates from an earlier start of "
-                f"it, which stay in the model; if the data or the optimizer have changed, "
+                f"site {rules.site} joins at step {rules.first_step}, but {rules.folder} has updates from an "
+                "earlier start of it, which stay in the model; if the data or the optimizer have changed, "
                 f"{NEW_FOLDERS_ADVICE}"
             )
         )

@@ -2,19 +2,23 @@
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.local_updates.streaming_diloco import StreamingDilocoLocal
+from jaxdist.checkpoint import orbax_arrays
 from jaxdist.errors import Refused
 from jaxdist.execution.resize import resize
+from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.trainer import Trainer
+from jaxdist.features.partition import frozen_entries
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.run.batch_loading import STREAM
@@ -36,6 +40,8 @@ from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.privacy_status import PRIVACY
 
 SENT = re.compile(r"local(\.algorithm)*\.sent\b")  # The leaves of `StreamingDilocoLocal.sent`.
+# Counts in a plain chain of optax. Those inside a wrapper such as `MultiSteps` may not count every step.
+SCHEDULE_COUNT = re.compile(r"local(\.algorithm)*\.inner(\[\d+\])+\.count")
 
 
 def choose_checkpoint(joint: Joint, rules: Rules, earlier: Path) -> int:
@@ -51,7 +57,7 @@ def choose_checkpoint(joint: Joint, rules: Rules, earlier: Path) -> int:
         is_in_round = rules.keeps_outer and (rules.round_seconds or step <= next_round)
         if start and (step == start or is_in_round):
             by_outer_step.setdefault(start, step)
-    earlier_training.check_step(joint, by_outer_step)
+    earlier_training.check_step(joint, by_outer_step, "resume the earlier training until it saves")
     if rules.first_step in by_outer_step:
         return by_outer_step[rules.first_step]
 
@@ -80,6 +86,7 @@ def restore_earlier_state(
     facts = on_first(partial(joint_record.describe_site, experiment, joint, checked.trained))
     on_first(partial(earlier_training.check_facts, earlier, facts))
 
+    _warn_of_other_frozen(earlier, checked)
     state, old_extra = _read_checkpoint(experiment, earlier, step, context, checked)
     if PRIVACY in old_extra and experiment.privacy is None:
         raise Refused(
@@ -103,9 +110,28 @@ def restore_earlier_state(
         state = _drop_local_progress(checked.trainer, state, step)
         position = position._replace(rejoined=step)
 
+    if step > rules.first_step:
+        context.log(
+            f"the outer state of step {rules.first_step:,} is in the checkpoint of step {step:,}, so this "
+            "site keeps its own steps between them"
+        )
     extra = site_rules.as_extra(position, rules)
     extra |= {name: old_extra[name] for name in (STREAM, PRIVACY) if name in old_extra}
     return InitialState(state, step, Sums(began=step), "other run", extra)
+
+
+def _warn_of_other_frozen(earlier: Path, checked: Checked) -> None:
+    trainer = checked.trainer
+    if not jax.tree.leaves(frozen_entries(trainer.abstract_state(checked.initial))):
+        return
+    names = earlier_training.find_other_frozen(
+        earlier, trainer.init(checked.initial, share_frozen=True)
+    )
+    if names:
+        warn_in_first_process(
+            f"the frozen weights of this experiment, such as {names[0]}, differ from those of {earlier}; "
+            "the training keeps the earlier ones, which a new site needs too"
+        )
 
 
 def _translate_position(extra: Mapping[str, Any], step: int, rules: Rules) -> Position:
@@ -140,22 +166,46 @@ def _read_checkpoint(
         like = warm_start.split_further(old_trainer.abstract_state(checked.initial), mesh)
 
     had_delay = any(SENT.match(name) for name in local_shapes)
-    try:
-        restored = saved_state.read(
-            earlier, _fit_delay(like, had_delay), step=step, heartbeat=context.heartbeat
-        )
-    except Refused as error:
-        raise Refused(f"this experiment cannot continue {earlier}: {error}") from None
-    assert restored is not None, "a named step is read or rejected"
-
+    state, extra = _read_with_new_schedules(
+        earlier, step, _fit_delay(like, had_delay), local_shapes, context
+    )
     outer = trainer.algorithm.outer_step
-    state = _fit_delay(restored.state, bool(outer and outer.delay))
-    extra = dict(restored.extra)
+    state = _fit_delay(state, bool(outer and outer.delay))
     if old_trainer is not trainer:
         state, summary = resize(state, old_trainer, trainer, donate=True)
         context.log(f"this site had {old_workers} workers, and has {trainer.workers}: {summary}")
         extra.pop(STREAM, None)
     return state, extra
+
+
+def _read_with_new_schedules(
+    earlier: Path, step: int, like: State, stored_names: Collection[str], context: RunContext
+) -> tuple[State, dict[str, Any]]:
+    """Reads a state. A local schedule that replaces a constant learning rate counts from this step on."""
+    structure = jax.tree.structure(like)
+    leaves = orbax_arrays.leaves_with_paths(like)
+    new_counts = {
+        name for name, _ in leaves if SCHEDULE_COUNT.fullmatch(name) and name not in stored_names
+    }
+    stored_like = structure.unflatten(None if name in new_counts else x for name, x in leaves)
+    try:
+        restored = saved_state.read(earlier, stored_like, step=step, heartbeat=context.heartbeat)
+    except Refused as error:
+        cause = str(error).partition(": restore it")[0]
+        raise Refused(
+            f"this experiment cannot continue {earlier}, because {cause}: it needs an intact checkpoint and "
+            "the same kinds of optimizers; in place of an earlier schedule, write optax.constant_schedule"
+        ) from None
+    assert restored is not None, "a named step is read or rejected"
+
+    stored = iter(jax.tree.leaves(restored.state))
+    arrays = [
+        put_global(np.full(x.shape, step, x.dtype), x.sharding)
+        if name in new_counts
+        else next(stored)
+        for name, x in leaves
+    ]
+    return structure.unflatten(arrays), dict(restored.extra)
 
 
 def _fit_delay(state: State, has_delay: bool) -> State:

@@ -5,13 +5,22 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, rounds, transport
 from jaxdist.joint.protocol.rules import PATIENCE_SECONDS, Rules, poll_intervals
 from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.processes import coordinator
 from jaxdist.run.identity import sites
-from jaxdist.run.identity.policies import EARLIER_TRAINING, FIRST_STEP, MEANING
+from jaxdist.run.identity.policies import (
+    EARLIER_TRAINING,
+    FIRST_STEP,
+    FIXED,
+    MEANING,
+    other_sketches,
+)
+from jaxdist.run.joint import sketches
 from jaxdist.type_aliases import Log
 
 # The facts that say when a streaming site sends which fragment.
@@ -47,25 +56,33 @@ def check_folders(joint: Joint, earlier: Path, workdir: Path | None) -> None:
         )
 
 
-def check_step(joint: Joint, steps: Collection[int]) -> None:
+def check_step(joint: Joint, steps: Collection[int], advice: str) -> None:
     """Rejects a site that lacks the outer state of `continue_at`, unless another site has provided it.
 
     Args:
       steps: the steps of the outer states in the earlier folder.
+      advice: says how to get that of the newest round.
     """
     if joint.continue_at in steps or (joint.continue_at and rounds.decided(Shared(joint.root))):
         return
     if not steps:
-        raise Refused(
-            f"{joint.continue_from} has no outer state that this site can continue from: resume the earlier "
-            "training until it has saved one at the end of a round"
-        )
+        raise Refused(f"{joint.continue_from} has no outer state to continue from: {advice}")
     available = ", ".join(map(str, sorted(steps)[-20:]))
-    alternative = ", or first start a site that has this one" if joint.continue_at else ""
-    raise Refused(
-        f"continue_at={joint.continue_at}, and {joint.continue_from} has the outer states of the steps "
-        f"{available}: write the same one of them at all sites, such as continue_at={max(steps)}{alternative}"
+    problem = (
+        f"{joint.continue_from} has the outer state of step{'s' * (len(steps) > 1)} {available}"
     )
+    fixes = f"write such a step at all sites, as in continue_at={max(steps)}"
+    if joint.continue_at:
+        problem += f", and not of step {joint.continue_at}"
+        fixes += ", or first start a site that has this one"
+    raise Refused(f"{problem}: {fixes}; for a newer one, {advice}")
+
+
+def find_other_frozen(earlier: Path, state: State) -> list[str]:
+    """The frozen arrays that differ from those of the earlier training. All processes call this."""
+    facts = agreement.read_own_facts(earlier) if coordinator.is_first() else {}
+    recorded = coordinator.broadcast_json("earlier frozen", facts.get(FIXED, {}))
+    return other_sketches(recorded, sketches.sketches_of(state, is_initial=False))
 
 
 def check_facts(earlier: Path, facts: Mapping[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """Fits the inputs of a site to the summaries of all sites, before its run begins; see `Task.for_site`."""
 
 import contextlib
+import json
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -19,23 +20,28 @@ from jaxdist.run.record import run_folder
 from jaxdist.storage import paths
 
 
-def agree(joint: Joint, config: Config, context: RunContext) -> Config:
+def agree(joint: Joint, config: Config, context: RunContext) -> tuple[Config, summaries.Agreed]:
     """Applies the input encoding of all sites to the config, if its task has private data to fit.
+
+    Returns:
+      That config, and the summaries from which its encoding follows.
 
     Raises:
       Refused: the key is wrong, or the inputs of this site do not fit those of the others.
     """
     open_shared_folder(joint)  # A wrong key is reported first.
     if not site_experiment.is_fitted(config.experiment):
-        return config
+        return config, {}
     known = on_first_process(context.heartbeat, lambda: _agreed_summaries(joint, context.folder))
-    if known is None:
+    if known is None and joint.continue_from is not None:
+        known = _summarize_alone(config.experiment)
+    elif known is None:
         known = _exchanged(config.experiment, joint, context)
     if known and str(joint.site) not in next(iter(known.values())):
         context.log(
             "this site uses the encoding of the inputs on which the others have agreed before"
         )
-    return config._replace(experiment=site_experiment.fitted(config.experiment, known))
+    return config._replace(experiment=site_experiment.fitted(config.experiment, known)), known
 
 
 def _agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
@@ -45,9 +51,22 @@ def _agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
         return stored
     earlier = find_earlier_folder(joint)
     if earlier is not None:  # The weights fit only the encoding with which they were trained.
-        return site_experiment.stored(earlier)
+        gains_partners = agreement.read_own_facts(earlier).get("jobs") == 1 < joint.sites
+        return site_experiment.stored(earlier) or (None if gains_partners else {})
     shared, facts = agreement.opened(joint.root, read_keys(joint))
     return summaries.agreed(shared) or ({} if "jobs" in facts else None)
+
+
+def _summarize_alone(experiment: Experiment) -> summaries.Agreed:
+    """The summaries of a site that has trained alone so far, and so has fitted its encoding to itself."""
+    stages: summaries.Agreed = {}
+
+    def note_stage(name: str, value: Any) -> dict[str, Any]:
+        stages[name] = {"0": json.loads(json.dumps(value))}
+        return stages[name]
+
+    site_experiment.fitted_by(experiment, note_stage)
+    return stages
 
 
 def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> summaries.Agreed:

@@ -24,9 +24,11 @@ from jaxdist.run.identity import fingerprint, sites
 from jaxdist.run.identity.policies import (
     FORMULA,
     MEANING,
+    MODEL,
     NUMBERS,
     PROBE,
     STOP,
+    other_sketches,
 )
 from jaxdist.run.joint import earlier_training, model_probe, model_record, site_rules
 from jaxdist.run.joint.hyperparameter_fingerprint import OUTER, formula_digests, optimizer_constants
@@ -63,12 +65,15 @@ def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) ->
             agreement.check_training(root, folder, joint.site, is_new=is_new, keys=keys)
 
 
-def write(run: PreparedRun, params: Any, context: RunContext, position: Position) -> None:
+def write(
+    run: PreparedRun, params: Any, context: RunContext, position: Position, inputs: summaries.Agreed
+) -> None:
     """Records the experiment in the shared folder if this site is the first, and otherwise compares it again.
 
     Args:
       params: the shapes of the trained parameters.
       position: the round that the state is in.
+      inputs: the summaries to which the site has fitted its inputs.
 
     Raises:
       Refused: for the reasons of `check`, or a new site has other initial parameters than the first one had,
@@ -81,9 +86,12 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
     begins = run.origin != "checkpoint" and joint.continue_at is None
     programs = outer_programs(trainer, joint.compressor)
     jax.eval_shape(programs.message, state)
+    is_newcomer = run.origin == "init" and joint.continue_at is not None
     more = model_record.describe(trainer, state, is_initial=begins)
-    if begins and joint.sites > 1:
+    if (begins or is_newcomer) and joint.sites > 1:
         more[PROBE] = model_probe.probe(run)
+        if is_newcomer:
+            more[PROBE][MODEL] = model_record.describe(trainer, state, is_initial=True)[MODEL]
     with barriers.refusing_together("joint"):
         if not coordinator.is_first():
             return
@@ -95,6 +103,7 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
         facts |= {f"{NUMBERS} of {versions}": numbers}
         facts |= formula_facts(formula_digests(trainer, state))
         root, keys, tracing = joint.root, read_keys(joint), _tracing()
+        facts |= _inherit_probe(joint)
         more[STOP] = [tracing, digests.of_function(run.config.stop)]
         known = sites.record(
             root, facts | more, keys=keys, is_member=agreement.belongs(root, folder)
@@ -105,16 +114,22 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
             )
         if PROBE in more:
             _compare_functions(root, known.get(PROBE), more[PROBE], context.log)
-        elif run.origin == "init" and joint.continue_at:
-            context.log(
-                "what the model computes is not compared between the sites, because this one is new in a "
-                "continued training"
-            )
         if joint.sites > 1 and (line := _skipped_comparison(known, facts)):
             context.log(line)
         join(joint, folder, position)
-        earlier = find_earlier_folder(joint) if run.origin == "other run" else None
-        _keep_summaries(agreement.opened(root, keys)[0], folder, earlier)
+        if inputs and joint.continue_at:
+            site_experiment.store(folder, inputs)
+        _keep_summaries(agreement.opened(root, keys)[0], folder)
+
+
+def _inherit_probe(joint: Joint) -> dict[str, Any]:
+    """What the initial model of the earlier training computed, with which a new site compares its own."""
+    earlier = find_earlier_folder(joint)
+    if earlier is None:
+        return {}
+    facts = agreement.read_own_facts(earlier)
+    probe = facts.get(PROBE) or {"skipped": "the earlier training has not recorded it"}
+    return {PROBE: {MODEL: facts.get(MODEL, {}), **probe}}
 
 
 def common_facts(
@@ -176,6 +191,8 @@ def _compare_functions(root: Path, known: Any, mine: dict[str, Any], log: Log) -
     why = mine.get("skipped") or known.get("skipped")
     if not why and any(known[name] != mine[name] for name in ("function", "inputs")):
         why = "the first site has inputs of other shapes, or only one of the tasks has predict"
+    if not why and other_sketches(known.get(MODEL, {}), mine.get(MODEL, {})):
+        why = "the earlier training began with other parameters than this site"
     if why:
         return log(f"what the model computes is not compared between the sites, because {why}")
     tolerance = max(known["sketch"][0], mine["sketch"][0])
@@ -202,11 +219,8 @@ def _skipped_comparison(known: Mapping[str, Any], facts: dict[str, Any]) -> str:
     return ""
 
 
-def _keep_summaries(shared: Shared, folder: Path, earlier: Path | None) -> None:
+def _keep_summaries(shared: Shared, folder: Path) -> None:
     """Copies the summaries of the inputs to the run, or to a shared folder that lacks them."""
-    inherited = site_experiment.stored(earlier) if earlier else {}
-    if inherited:
-        site_experiment.store(folder, inherited)
     if stored := site_experiment.stored(folder):
         shared.create_json(summaries.AGREED, stored)
     elif agreed := summaries.agreed(shared):

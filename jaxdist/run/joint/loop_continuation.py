@@ -4,6 +4,7 @@ from functools import partial
 from pathlib import Path
 
 from jaxdist.algorithms.base import State
+from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.joint import agreement, rounds
 from jaxdist.joint.protocol.rules import Position
@@ -17,15 +18,23 @@ from jaxdist.run.joint.outer_programs import outer_programs
 
 
 def check_start(joint: Joint, checkpoint: loop_state.LoopState, workdir: Path | None) -> bool:
-    """Checks `continue_from`, and returns whether the loop has restored a checkpoint of that training."""
+    """Checks `continue_from`, and returns whether the loop has no checkpoint of the new training yet."""
     earlier = find_earlier_folder(joint)
     if earlier is None:
         return False
     has_joined = workdir is not None and agreement.belongs(joint.root, workdir)
     if agreement.read(earlier) or not has_joined:  # The earlier folder may be removed afterwards.
         earlier_training.check_folders(joint, earlier, workdir)
-        earlier_training.check_step(joint, loop_snapshots.list_steps(earlier))
-    return loop_state.is_of_earlier_training(checkpoint, joint)
+        advice = "join the earlier training once more with jd.Site(..., stop=lambda: True), which stores it"
+        earlier_training.check_step(joint, loop_snapshots.list_steps(earlier), advice)
+    if not checkpoint.step or loop_state.is_of_earlier_training(checkpoint, joint):
+        return True
+    if not agreement.read(joint.root):
+        raise Refused(
+            f"the checkpoint of step {checkpoint.step:,} does not belong to the training of {earlier}, and "
+            f"{joint.root} holds none: restore a checkpoint of the former, or bring the latter back"
+        )
+    return False
 
 
 def restore_earlier_state(record: LoopRecord, state: State) -> tuple[State, Position]:
@@ -38,6 +47,12 @@ def restore_earlier_state(record: LoopRecord, state: State) -> tuple[State, Posi
 
     facts = on_first(partial(record.describe, state))
     on_first(partial(earlier_training.check_facts, earlier, facts))
+    other_frozen = earlier_training.find_other_frozen(earlier, state)
+    if other_frozen:
+        raise Refused(
+            f"the frozen weights, such as {other_frozen[0]}, differ from those of {earlier}: keep them as "
+            "they were, or begin a new training at step 0"
+        )
     loses_progress = on_first(partial(earlier_training.loses_progress, earlier, facts, rules))
     frozen = frozen_entries(state)
     state, position = loop_snapshots.read(
@@ -58,7 +73,12 @@ def _is_usable(record: LoopRecord, earlier: Path) -> bool:
 
 def warn_of_other_step(checkpoint_step: int, step: int) -> None:
     """Warns if the loop's optimizer comes from another step of the earlier training than its model."""
-    if checkpoint_step != step:
+    if not checkpoint_step:
+        warn_in_first_process(
+            f"the loop has restored no checkpoint, so it continues with the common model of step {step:,} "
+            "and a new optimizer; to keep its moments, write site.join(..., state=...)"
+        )
+    elif checkpoint_step != step:
         warn_in_first_process(
             f"the loop has restored step {checkpoint_step:,} of the earlier training, and continues with the "
             f"common model of step {step:,}, but with the moments of its restored optimizer"

@@ -12,9 +12,10 @@ from jaxdist.errors import Refused
 from jaxdist.joint import agreement, checks
 from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.protocol.rules import Rules
-from jaxdist.joint.settings import RUN_FILES, Joint, find_earlier_folder, read_keys
+from jaxdist.joint.settings import RUN_FILES, Agreed, Joint, find_earlier_folder, read_keys
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext, warn_in_first_process
+from jaxdist.run.identity import sites
 from jaxdist.run.joint import (
     continued_run,
     earlier_training,
@@ -60,8 +61,8 @@ def joining(
         if overwrites:
             input_encoding.on_first_process(context.heartbeat, partial(_check_new_training, joint))
             folder = stack.enter_context(scratch.folder())
-        config = input_encoding.agree(joint, config, context._replace(folder=folder))
-        hook = SiteHook(joint, config, locked, budget, folder)
+        config, summaries = input_encoding.agree(joint, config, context._replace(folder=folder))
+        hook = SiteHook(joint, config, locked, budget, folder, summaries)
         earlier = find_earlier_folder(joint)
         if earlier is not None and earlier_step:
             restore = partial(
@@ -77,6 +78,8 @@ def joining(
 
 def _choose_earlier_step(joint: Joint, rules: Rules, folder: Path, *, overwrites: bool) -> int:
     """The step of the checkpoint in `continue_from` to start with; 0 if the run needs none."""
+    if joint.continue_at is None and not overwrites and agreement.belongs(joint.root, folder):
+        sites.check_first_step(joint.root, agreement.read_own_facts(folder), None)
     earlier = find_earlier_folder(joint)
     if earlier is None:
         return 0
@@ -110,7 +113,9 @@ class SiteHook:
         context: RunContext,
         budget: Callable[[], Budget | None],
         folder: Path,
+        summaries: Agreed,
     ) -> None:
+        self._summaries = summaries
         self._folder = folder  # It takes the files of this site until the run folder is ready.
         self.config, self._joint, self._context, self._budget = config, joint, context, budget
         self.earlier_run: EarlierRun | None = None
@@ -127,7 +132,13 @@ class SiteHook:
         """Records the experiment in the shared folder, or compares it with the record there."""
         self._rules = site_rules.rules_of(run.experiment, self._joint, run.meter.examples)
         self._position = site_rules.position_of(run, self._rules, self._folder)
-        joint_record.write(run, shapes, self._context._replace(folder=self._folder), self._position)
+        joint_record.write(
+            run,
+            shapes,
+            self._context._replace(folder=self._folder),
+            self._position,
+            self._summaries,
+        )
 
     def move_into_run_folder(self) -> None:
         """Moves what `register` has written for this site to a run folder whose old run is removed."""

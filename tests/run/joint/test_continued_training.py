@@ -174,7 +174,7 @@ def test_a_run_without_that_checkpoint_takes_over_the_model_of_the_others(tmp_pa
         train_run, tmp_path / "new", algorithm=algorithm, steps=12, earlier=old, continue_at=8
     )
     with pytest.raises(
-        jd.Refused, match=r"steps 4, 12: .* or first start a site that has this one"
+        jd.Refused, match=r"steps 4, 12, and not .* or first start a site that has this one"
     ):
         train(1)
 
@@ -195,7 +195,7 @@ def test_a_second_start_never_returns_the_model_of_another_origin(tmp_path):
     train(old)
     train(other)
     for options, message in [
-        ({"earlier": old}, "steps 4, 8, 12: write the same one"),
+        ({"earlier": old}, "steps 4, 8, 12: write such a step"),
         ({"earlier": old, "continue_at": 12}, "write more steps"),
         ({"earlier": old, "continue_at": 2}, "a later step"),
         ({"continue_from": old / "shared", "continue_at": 4}, "not the private folder"),
@@ -213,6 +213,8 @@ def test_a_second_start_never_returns_the_model_of_another_origin(tmp_path):
     model = train(new, earlier=old, continue_at=4)
     with pytest.raises(jd.Refused, match="continue_at was 4 and is 8"):
         train(new, earlier=old, continue_at=8)
+    with pytest.raises(jd.Refused, match="write continue_at=4"):
+        train(new)
     with pytest.raises(jd.Refused, match="continues another one"):
         train(new, earlier=other, continue_at=4)
     shutil.rmtree(old)
@@ -239,8 +241,11 @@ def test_a_loop_goes_back_and_resumes_there_without_the_earlier_folder(tmp_path)
     train = partial(train_loop, site=0, algorithm=diloco(optax.identity()), steps=20, sites=1)
     old = tmp_path / "old"
     bad = train(old, stop_at=12)
-    with pytest.raises(jd.Refused, match="steps 8, 12: write"):
+    with pytest.raises(jd.Refused, match=r"steps 8, 12, and not .* stop=lambda: True"):
         train(tmp_path / "new", earlier=old, continue_at=4)
+
+    with pytest.warns(jd.ResultWarning, match="has restored no checkpoint"):
+        train(tmp_path / "forgetful", earlier=old, continue_at=8)
 
     train = partial(train, tmp_path / "new", earlier=old, continue_at=8)
     with pytest.warns(jd.ResultWarning, match="restored step 12 of the earlier training"):
@@ -280,3 +285,66 @@ def test_a_signed_training_replaces_a_member_and_can_be_verified(tmp_path, capsy
     assert output.endswith("site2 2 of 2 rounds 33.3 % 8")
     (new / "2/joint_rounds/2").unlink()
     assert main(verify) != 0
+
+
+def test_a_schedule_that_replaces_a_constant_counts_all_steps(tmp_path):
+    old = tmp_path / "old"
+    train_run(old, 0, diloco(optax.sgd(0.1)), 4, sites=1)
+    inner = optax.sgd(optax.linear_schedule(0.2, 0.0, 20))
+    model = train_run(tmp_path / "new", 0, diloco(inner), 8, sites=1, earlier=old, continue_at=4)
+    rounds = (4, range(4)), (8, range(4))
+    assert_all_close(
+        [model], reference(*rounds, rate=lambda step: 0.1 if step < 4 else 0.2 - step / 100)
+    )
+
+
+def test_a_table_keeps_its_encoding_from_one_site_to_two_and_back(tmp_path):
+    def train(folder, site, sites, steps, **origin):
+        ages = np.random.default_rng(site).normal(50 + 10 * site, 10, 100)
+        task = jd.tasks.table({"age": ages, "ill": ages > 55}, label="ill", sites=sites)
+        joint = make_joint(tmp_path / folder, site, sites, **origin)
+        experiment = jd.Experiment(
+            algorithm=jd.federated(optax.sgd(1.0), local_steps=4),
+            task=task,
+            steps=steps,
+            workers=sites,
+            joint=joint,
+            writers=(),
+        )
+        jd.train(experiment, tmp_path / folder / str(site), verbose=False)
+        return jd.load_model(tmp_path / folder / str(site)).metadata["columns"]
+
+    encoding = train("one", 0, 1, 4)
+    assert [encoding] * 2 == together(
+        partial(train, "two", 0, 2, 8, earlier=tmp_path / "one", continue_at=4),
+        partial(train, "two", 1, 2, 8, continue_at=4),
+    )
+    for steps in (12, 16):
+        assert (
+            train("alone", 0, 1, steps, continue_from=tmp_path / "two/1", continue_at=8) == encoding
+        )
+
+
+def test_other_frozen_weights_and_a_new_site_with_another_model_are_noticed(tmp_path):
+    def train(folder, site, steps, *, base=1.0, sign=1.0, **origin):
+        def scaled_loss(model, batch, key):
+            return jnp.mean((sign * model["w"] * model["base"] - batch["b"].mean()) ** 2), {}
+
+        joint = make_joint(tmp_path / folder, site, **origin)
+        experiment = joint_jobs.experiment(diloco(), steps=steps, joint=joint, loss_fn=scaled_loss)
+        task = experiment.task._replace(
+            init=lambda key: {"w": jnp.ones(2), "base": jnp.full(2, base)}, frozen="base"
+        )
+        jd.train(
+            dataclasses.replace(experiment, task=task), tmp_path / folder / str(site), verbose=False
+        )
+
+    at_both(train, "old", 4)
+    with pytest.warns(jd.ResultWarning) as warnings:
+        together(
+            partial(train, "new", 0, 8, base=2.0, earlier=tmp_path / "old", continue_at=4),
+            partial(train, "new", 1, 8, sign=-1.0, continue_at=4),
+        )
+    text = " ".join(str(warning.message) for warning in warnings)
+    assert "such as base, differ from those of" in text
+    assert "computes another function" in text
