@@ -105,6 +105,8 @@ def experiment(
     clip_norm: float | None = None,
     ledger: str | None = None,
     total_epsilon: float | None = None,
+    continue_from: str | None = None,
+    continue_at: int | None = None,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -176,6 +178,8 @@ def experiment(
       clip_norm: the norm to which the gradient of each chat is clipped (default: 1)
       ledger: the file that counts what all trainings have spent on these chats
       total_epsilon: what all trainings in the ledger may spend together (default: the ledger's limit)
+      continue_from: the workdir of this site in an earlier training, which this one continues
+      continue_at: the step of that training with which all sites begin, also new ones
     """
     privacy = jd.DPSGD.from_options(
         epsilon, delta, clip_norm=clip_norm, ledger=ledger, total_epsilon=total_epsilon
@@ -197,7 +201,13 @@ def experiment(
         "--outer-momentum": outer_momentum != OUTER_MOMENTUM,
     }
     method, inner, period, compress = recipe(
-        method, inner, period, compress, is_new=is_new, has_sites=jobs > 1, workers=workers
+        method,
+        inner,
+        period,
+        compress,
+        is_new=is_new,
+        has_sites=jobs > 1 or bool(continue_from),
+        workers=workers,
     )
     streaming_options = {
         "--fragments": fragments != FRAGMENTS,
@@ -222,6 +232,8 @@ def experiment(
         quorum=quorum,
         min_sites=min_sites,
         key_file=key_file,
+        continue_from=continue_from,
+        continue_at=continue_at,
     )
     check_optimizers(warmup, decay_to, momentum, outer_momentum, outer_rate)
     if has_lora and inner == "muon":
@@ -510,7 +522,7 @@ def site(
             option = unused[0].replace("_", "-").replace("wait", "no-wait")
             raise jd.Refused(f"--{option} is for sites: write --site 0 --sites 2 --folder FOLDER")
         return None
-    if folder is None or jobs < 2:
+    if folder is None or (jobs < 2 and not options["continue_from"]):
         raise jd.Refused(
             "a site needs all three options: write --site 0 --sites 2 --folder FOLDER_OR_BUCKET"
         )
