@@ -22,8 +22,8 @@ MAPS = Path("/proc/self/maps")
 ANONYMOUS = re.compile(rb"\n(\w+)-(\w+) rw-p 0+ 00:00 0 *(?=\n)")
 LARGE_BYTES = 32 << 20  # glibc reuses smaller blocks.
 MADV_HUGEPAGE = 14  # Not every build of Python has it in `mmap`.
-POLL_SECONDS = 0.003
-BURST_FAULTS = 256
+POLL_SECONDS = 0.008
+BURST_FAULTS = 384
 # After so many steps without a large block, no step is watched. JAX dispatches up to 32 steps ahead.
 PATIENCE_STEPS = 40
 
@@ -80,7 +80,8 @@ class PageAdvisor:
                 continue
             # A block usually has the address that it had in the last step, and a search takes milliseconds.
             self._advise()
-            if not _sees_burst():
+            # The small buffers of XLA's kernels cause short bursts, which a search would not end.
+            if self._blocks and not (_sees_burst() and _sees_burst()):
                 continue
 
             began = time.thread_time()
