@@ -20,11 +20,12 @@ from jaxdist.run.config import command_line
 # of that function are the options of the command.
 SELF_CONTAINED = (
     *("hand_written", "train_loop", "checkpoints"),
-    *("memory", "sharded_memory", "start_up"),
+    *("memory", "sharded_memory", "start_up", "short_runs"),
 )
 # These install other frameworks, train for long, or need compilers, a GPU or root.
 BY_REQUEST = (
     *("compiled", "processes", "frameworks", "language_model", "lora", "gpu"),
+    *("language_model_ddp", "plain_gpt", "activation_memory", "gpt_profile"),
     *("less_communication", "site_tuning", "four_sites"),
     *("sites", "site_fine_tuning", "second_compression", "simulated_sites"),
     *("private_sites", "private_step", "torch_loader"),

@@ -230,7 +230,7 @@ def fairness(times: Mapping[str, Timed]) -> str:
 def measure(
     *,
     frameworks: tuple[str, ...] = FRAMEWORKS,
-    workloads: tuple[str, ...] = ("mlp-32", "convnet", "gpt", "fedavg"),
+    workloads: tuple[str, ...] = ("mlp-32", "convnet", "fedavg"),
     rounds: int = 5,
 ) -> str:
     """Steps per second of other frameworks and of jaxdist, on the same work.

@@ -1,79 +1,82 @@
-"""Where the time of a small GPT's gradient goes on a CPU, by XLA's own profile.
-
-    python -m benchmarks.gpt_profile
-
-The model is that of the workload `gpt` of `python -m benchmarks frameworks`, in plain JAX. Parameters in
-bfloat16 save a third of the time. A scan over the blocks, rematerialization, barriers between them,
-attention by hand, one-hot labels, and XLA's flags (fast math, vector width, oneDNN, XNNPACK, YNN, no
-thunks, no emitters) save nothing that one try can show."""
+"""Where the time of a transformer's step goes on a CPU, by XLA's own profile."""
 
 import os
 import re
-import sys
 import tempfile
-from collections import defaultdict
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 
 import jax
+import numpy as np
+import optax
 
-# The programs of the other frameworks run as scripts in this folder, and import each other so.
-sys.path.insert(0, str(Path(__file__).parent / "programs"))
-
-from jax_models import loss
-from workloads import WORKLOADS, batches, parameters
+import jaxdist as jd
+from benchmarks.frameworks import known
+from benchmarks.language_model import MODELS, NAME, draw_parameters, make_loss
+from benchmarks.programs.workloads import LEARNING_RATE, LLAMA_TOKENS, WORKLOADS
 
 CALLS = 5
-MANY = 20  # operands of a fusion
-PRODUCTS = "matrix products"
-AGAIN = f"fusions of more than {MANY} arrays, which add up the gradients of all later blocks again"
-OTHERS = "all else"
+# The first pattern that the line of an instruction matches gives its kind.
+KINDS = {
+    "attention": r'op_name="[^"]*/attention\.',
+    "products of dense layers and logits": r" dot\(|^ynn_fusion.*dot_general",
+    "transposes for these products": r"jit\(product\)",
+    "the scan's stacks, and other copies": r"^(\S*dynamic|wrapped_broadcast|copy\.)",
+    "norms, activations, loss and AdamW": "",
+}
 
 
-def kind(instruction: str) -> str:
-    """What an instruction of a compiled program does, from its line in the program's text."""
-    if " dot(" in instruction or re.search(r'op_name="[^"]*dot_general', instruction):
-        return PRODUCTS
-    operands = instruction.partition("fusion(")[2].partition("), kind=")[0]
-    return AGAIN if operands.count("%") > MANY else OTHERS
+def measure(*, models: tuple[str, ...] = ("llama-256", "llama-576", "gpt-576")) -> str:
+    """The share of each kind of instruction in a step of the benchmark language_model.
+
+    Args:
+      models: llama-256, llama-576, gpt-256, gpt-576, smollm2-4, smollm2
+    """
+    known("--models", models, MODELS)
+    profiles = [profile_step(MODELS[name]) for name in models]
+    lines = [f"| share of a step (%) | {' | '.join(models)} |", "|---" + "|--:" * len(models) + "|"]
+    for kind in KINDS:
+        cells = [f"{100 * x[kind] / sum(x.values()):.0f}" for x in profiles]
+        lines.append(f"| {kind} | {' | '.join(cells)} |")
+    return "\n".join(lines)
 
 
-def seconds_of(compiled: Any, *args: Any) -> dict[str, float]:
-    """Seconds of a call by kind of instruction; those that run at the same time are added up."""
-    compiled(*args)
-    lines = re.findall(r"^\s*(?:ROOT )?%([\w.\-]+) = (.*)$", compiled.as_text(), re.MULTILINE)
-    kinds = {name: kind(text) for name, text in lines}
+def profile_step(model: Any) -> dict[str, float]:
+    """The nanoseconds of some steps, by the kind of instruction."""
+    trainer = jd.execute(jd.all_reduce(optax.adamw(LEARNING_RATE)), make_loss(model), workers=1)
+    state = trainer.init(draw_parameters(model))
+    shape = 1, WORKLOADS[NAME].batch, LLAMA_TOKENS
+    tokens = trainer.put_batch(
+        np.random.default_rng(0).integers(0, model.vocabulary, shape, np.int32)
+    )
+    state, _ = trainer.step(state, tokens)
+    kinds = classify_instructions(trainer.compiled.lower(state, tokens).compile().as_text())
+    state, _ = jax.block_until_ready(trainer.step(state, tokens))
+
+    durations = dict.fromkeys(KINDS, 0.0)
     with tempfile.TemporaryDirectory() as folder:
         with jax.profiler.trace(folder):
             for _ in range(CALLS):
-                jax.block_until_ready(compiled(*args))
+                state, _ = jax.block_until_ready(trainer.step(state, tokens))
         (file,) = Path(folder).rglob("*.xplane.pb")
         planes = jax.profiler.ProfileData.from_file(str(file)).planes
-        seconds: defaultdict[str, float] = defaultdict(float)
-        for event in (e for plane in planes for line in plane.lines for e in line.events):
+        for event in (x for plane in planes for line in plane.lines for x in line.events):
             if event.name in kinds:
-                seconds[kinds[event.name]] += event.duration_ns / 1e9 / CALLS
-    return seconds
+                durations[kinds[event.name]] += event.duration_ns
+    return durations
 
 
-def main() -> None:
-    """Prints a table."""
-    work = WORKLOADS["gpt"]
-    batch = tuple(x[0] for x in batches(work))
-    gradient = jax.jit(jax.value_and_grad(partial(loss, work.model)))
-    compiled = gradient.lower(parameters(work.model), batch).compile()
-    seconds = seconds_of(compiled, parameters(work.model), batch)
-    print("| part of the gradient | ms | share |\n|---|---|---|")
-    for name in (PRODUCTS, AGAIN, OTHERS):
-        print(
-            f"| {name} | {1e3 * seconds[name]:.0f} | {seconds[name] / sum(seconds.values()):.0%} |"
-        )
-    rate = compiled.cost_analysis()["flops"] / seconds[PRODUCTS] / 1e9
-    print(f"\nThe products did {rate:.0f} billion operations a second.")
+def classify_instructions(program: str) -> dict[str, str]:
+    """The kind of each instruction by its name, without those that only contain others."""
+    lines = re.findall(r"^\s*(?:ROOT )?%([\w.\-]+ = .*)$", program, re.MULTILINE)
+    return {
+        line.split()[0]: next(kind for kind, pattern in KINDS.items() if re.search(pattern, line))
+        for line in lines
+        if not re.search(r" (while|conditional|call)\(", line)
+    }
 
 
 if __name__ == "__main__":
-    main()
+    print(measure())

@@ -1,7 +1,11 @@
 """Tokens per second and peak memory of LoRA on SmolLM2, compared with transformers and PEFT."""
 
-from benchmarks.frameworks import AGAIN, REFERENCE, Row
-from benchmarks.language_model import compared
+import numpy as np
+
+from benchmarks import alternating, environments
+from benchmarks.frameworks import AGAIN, REFERENCE, Row, rate
+from benchmarks.language_model import HUGE_PAGES, time_in_turns
+from benchmarks.programs.workloads import LLAMA_FOLDER, LLAMA_TOKENS, WORKLOADS
 
 NAME = "lora"
 ROWS = (
@@ -21,4 +25,13 @@ def measure(*, model: str = "HuggingFaceTB/SmolLM2-135M", rounds: int = 5) -> st
     Raises:
       Refused: a program did not start, or the programs reach different losses.
     """
-    return compared(ROWS, NAME, model, rounds=rounds)
+    variables = {LLAMA_FOLDER: model, **HUGE_PAGES}
+    seconds, peaks = time_in_turns(ROWS, NAME, variables=variables, rounds=rounds)
+    speed = rate(NAME, seconds["jaxdist"]) * WORKLOADS[NAME].batch * LLAMA_TOKENS
+    noise = alternating.noise([np.median(seconds["jaxdist"] / seconds.pop("again"))])
+    lines = ["| | tokens per second | peak memory of a process |", "|---|---|---|"]
+    for title, times in seconds.items():
+        figure = alternating.scaled(speed, seconds["jaxdist"] / times)
+        lines.append(f"| {title} | {figure} | {peaks[title] / 1e9:.2f} GB |")
+    versions = ", ".join(environments.PACKAGES["peft"])
+    return "\n".join([*lines, "", f"{noise} Versions: {versions}."])

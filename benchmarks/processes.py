@@ -23,7 +23,7 @@ HEADINGS = dict.fromkeys(row.title for row in ROWS if row.framework != AGAIN)
 
 def measure(
     *,
-    workloads: tuple[str, ...] = ("mlp-32", "convnet", "gpt", "gossip", "diloco"),
+    workloads: tuple[str, ...] = ("mlp-32", "convnet", "gossip", "diloco"),
     processes: tuple[int, ...] = (2, 4),
     rounds: int = 5,
     milliseconds: float = 0.0,

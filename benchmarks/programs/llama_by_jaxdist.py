@@ -1,4 +1,4 @@
-"""A Llama from a folder, trained by jaxdist with a process for each worker."""
+"""A Llama or a GPT from a folder, trained by jaxdist with a process for each worker."""
 
 import os
 
@@ -28,7 +28,11 @@ model, state = loaded.model, trainer.init(loaded.params)
 del loaded
 calls = [
     *zip(
-        *(x.reshape(work.steps, work.workers, -1, x.shape[-1]) for x in batches(work)), strict=True
+        *(
+            x.reshape(work.steps, work.workers, -1, x.shape[-1]) % model.vocabulary
+            for x in batches(work)
+        ),
+        strict=True,
     )
 ]
 

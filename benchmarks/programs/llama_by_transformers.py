@@ -1,4 +1,4 @@
-"""A Llama from a folder, trained by transformers and DistributedDataParallel over gloo."""
+"""A Llama or a GPT from a folder, trained by transformers; with several workers by DDP over gloo."""
 
 import os
 
@@ -6,7 +6,7 @@ import torch
 from protocol import asked
 from torch.nn.parallel import DistributedDataParallel
 from torch_ranks import run
-from transformers import AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM
 from workloads import LEARNING_RATE, LLAMA_FOLDER, WEIGHT_DECAY, batches
 
 
@@ -19,11 +19,18 @@ def loss(model, tokens, labels):
 def program(rank: int):
     """The steps of a round, and the loss of the first row."""
     work, _ = asked()
-    tokens, labels = (torch.tensor(x).long() for x in batches(work))
+    config = AutoConfig.from_pretrained(os.environ[LLAMA_FOLDER])
+    if config.model_type == "gpt2":
+        # The default computes the same GELU, but with a slow operation for each term.
+        config.activation_function = "gelu_pytorch_tanh"
+        config.attn_pdrop = config.embd_pdrop = config.resid_pdrop = 0.0
+    tokens, labels = (torch.tensor(x).long() % config.vocab_size for x in batches(work))
     size = work.batch // work.workers
     share = slice(rank * size, (rank + 1) * size)
-    module = AutoModelForCausalLM.from_pretrained(os.environ[LLAMA_FOLDER]).train()
-    model = DistributedDataParallel(module, gradient_as_bucket_view=True)
+    module = AutoModelForCausalLM.from_pretrained(os.environ[LLAMA_FOLDER], config=config).train()
+    model = module
+    if work.workers > 1:
+        model = DistributedDataParallel(module, gradient_as_bucket_view=True)
     optimizer = torch.optim.AdamW(
         model.parameters(), LEARNING_RATE, weight_decay=WEIGHT_DECAY, fused=True
     )

@@ -29,7 +29,7 @@ def run(program: Callable[[int], Turns], ranks: int) -> None:
 def rank_main(rank: int, program: Callable[[int], Turns], ranks: int, address: str) -> None:
     """A rank: the first leads, and the others wait for it in a broadcast, which needs no processor."""
     enter(rank)
-    torch.set_num_threads(max(1, (os.cpu_count() or 1) // ranks))
+    torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // ranks))
     dist.init_process_group(
         "gloo", init_method=address, rank=rank, world_size=ranks, timeout=timedelta(hours=2)
     )

@@ -15,6 +15,9 @@ LOCAL_LEARNING_RATE = 0.05
 # The tokens in a row of the workload llama, its vocabulary, and the variable that names its weights.
 LLAMA_TOKENS, LLAMA_VOCABULARY, LLAMA_FOLDER = 256, 49152, "BENCHMARK_MODEL"
 WEIGHT_DECAY, LORA_RANK = 0.01, 8
+# A round of plain matrix products has so many of square matrices.
+PRODUCTS = 8
+PRODUCT_SIDE = 1024
 
 Arrays = dict[str, np.ndarray]
 
@@ -45,7 +48,7 @@ WORKLOADS = {
     "mlp-4096": Workload("mlp", workers=2, batch=4096, steps=10, repeats=2),
     "convnet": Workload("convnet", workers=2, batch=64, steps=10, repeats=2),
     "gpt": Workload("gpt", workers=2, batch=8, steps=2, repeats=1),
-    "llama": Workload("llama", workers=2, batch=4, steps=2, repeats=1),
+    "llama": Workload("llama", workers=2, batch=4, steps=1, repeats=1),
     "lora": Workload("llama", workers=1, batch=4, steps=2, repeats=1),
     # The steps of these are the local steps of a round, and what lies between two means of the models.
     "fedavg": Workload("mlp", workers=64, batch=64 * 32, steps=10, repeats=1, rule="fedavg"),
