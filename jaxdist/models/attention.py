@@ -14,6 +14,7 @@ from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 from jaxdist.models import cpu_attention, cudnn_attention
+from jaxdist.models.fold_vmap import fold_forward
 
 Attention = Literal["xla", "cudnn"]
 
@@ -196,6 +197,30 @@ def _on_each_device(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
     mesh = jax.sharding.get_abstract_mesh()
     if not _is_per_device() or not mesh.auto_axes:
         return kernel
+    if given[0].shape[0] == 1 and "fsdp" in _spread():
+        return _on_mapped_shards(kernel)
+    return _on_shards(kernel, given)
+
+
+def _on_mapped_shards(kernel: Any) -> Any:
+    """Shards the examples over which DP-SGD maps a model. The gradient repeats the forward pass."""
+
+    def attend_rows(*rows: jax.Array) -> jax.Array:
+        return _on_shards(kernel, rows)(*rows)
+
+    def pull_back(rows: tuple[jax.Array, ...], cotangent: jax.Array) -> tuple[Any, ...]:
+        segments = rows[3:]
+        _, pullback = jax.vjp(lambda *arrays: attend_rows(*arrays, *segments), *rows[:3])
+        return (*pullback(cotangent), *[None] * len(segments))
+
+    forward = fold_forward(attend_rows)
+    folded = jax.custom_vjp(lambda *rows: forward(*rows))
+    folded.defvjp(lambda *rows: (forward(*rows), rows), fold_forward(pull_back))
+    return folded
+
+
+def _on_shards(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
+    mesh = jax.sharding.get_abstract_mesh()
     names = [
         axis if axis in _spread() and length % mesh.shape[axis] == 0 else None
         for axis, length in zip(AXES, given[1].shape, strict=True)

@@ -218,3 +218,20 @@ def test_a_run_says_why_it_has_no_kernel(tmp_path):
     lines = []
     jd.train(run, tmp_path / "run", log=lines.append)
     assert f"attention: {described('cpu')}" in lines
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("capability", [8.0, 9.0])
+def test_examples_that_are_mapped_one_by_one_are_shared_by_the_devices(capability):
+    def attend_rows(query, key, value, segments):
+        return attend(query, key, value, causal=True, segments=segments)
+
+    def attend_each(*arrays):
+        return jax.vmap(attend_rows)(*(x[:, None] for x in arrays))[:, 0]
+
+    arguments = ARRAYS, COTANGENT, DOCUMENTS
+    with emulated_cudnn.running(capability):
+        whole = in_workers(attend_each, {"worker": 4}).lower(*arguments)
+        shared = in_workers(attend_each, {"worker": 4, "fsdp": 2}).lower(*arguments).compile()
+    assert_like_float32(shared(*arguments), attend_rows, ARRAYS, DOCUMENTS)
+    assert jd.audit.inspect(shared).flops < 0.8 * jd.audit.inspect(whole).flops
