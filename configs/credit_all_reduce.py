@@ -19,7 +19,15 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the peak of the learning rate
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     return jd.Experiment(
         algorithm=jd.all_reduce(optax.sgd(optax.cosine_decay_schedule(learning_rate, steps))),
         task=jd.tasks.credit(workers, batch_size=batch_size, seed=seed),

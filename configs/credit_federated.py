@@ -22,7 +22,17 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the peak of the learning rate
+      local_steps: the local steps between two averages of the workers' models
+      batch_size: the examples per worker and step
+      concentration: smaller values make the data of the workers more different
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     return jd.Experiment(
         algorithm=jd.federated(
             optax.sgd(optax.cosine_decay_schedule(learning_rate, steps)), local_steps=local_steps

@@ -12,7 +12,13 @@ import jaxdist as jd
 
 
 def experiment(*, workers: int = 8, steps: int = 20, seed: int = 0) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     return jd.Experiment(
         algorithm=jd.lbfgs(),
         task=jd.tasks.credit(workers, batch_size=None, seed=seed),

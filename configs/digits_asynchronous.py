@@ -23,7 +23,17 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the learning rate of each worker's optimizer
+      local_steps: the local steps of the fastest worker between two updates; slower ones take fewer
+      slower: how many times longer a step of the slowest worker takes than one of the fastest
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     clock = jd.clock.speeds((1 / np.linspace(1, slower, workers)).tolist())
     return jd.Experiment(
         algorithm=jd.asynchronous_local(

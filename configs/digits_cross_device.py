@@ -23,7 +23,17 @@ def experiment(
     steps: int = 1000,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of clients that take part in a round
+      clients: the number of clients, which take turns on the workers
+      learning_rate: the learning rate of each worker's optimizer
+      local_steps: the local steps between two averages of the workers' models
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     cohort = jd.cohort(clients, workers, seed)
     return jd.Experiment(
         algorithm=jd.federated(

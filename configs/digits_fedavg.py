@@ -22,7 +22,16 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the learning rate of each worker's optimizer
+      local_steps: the local steps between two averages of the workers' models
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     return jd.Experiment(
         algorithm=jd.federated(optax.sgd(learning_rate), local_steps=local_steps),
         task=jd.tasks.digits(workers, batch_size=batch_size, split="dirichlet", seed=seed),

@@ -20,7 +20,16 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the learning rate of each worker's optimizer
+      sparsity: the share of the weights that is zero in the end
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     pruned = optax.polynomial_schedule(0.0, sparsity, power=3, transition_steps=2 * steps // 3)
     rule = jd.pruning.magnitude(optax.sgd(learning_rate, momentum=0.9), pruned, every=20)
     return jd.Experiment(

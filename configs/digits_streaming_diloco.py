@@ -23,7 +23,20 @@ def experiment(
     seed: int = 0,
     overlap: bool = False,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the learning rate of each worker's optimizer
+      period: the local steps between two exchanges
+      fragments: the number of parts in which the model is sent
+      delay: the steps for which a message travels while training continues
+      blend: the share of its own fragment that a worker keeps when the global one arrives
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+      overlap: ask XLA to overlap communication with computation
+    """
     return jd.Experiment(
         algorithm=jd.streaming_diloco(
             optax.sgd(learning_rate, momentum=0.9),

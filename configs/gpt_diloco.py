@@ -30,7 +30,20 @@ def experiment(
     outer_momentum: float = 0.9,
     evaluate_every: int = 200,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the peak of the learning rate
+      period: the local steps between two exchanges
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+      clip: the global norm to which gradients are clipped (default: no clipping)
+      outer_learning_rate: the learning rate of DiLoCo's outer optimizer
+      outer_momentum: the momentum of DiLoCo's outer optimizer
+      evaluate_every: the steps between two evaluations
+    """
     schedule = optax.warmup_cosine_decay_schedule(
         0.0,
         learning_rate,

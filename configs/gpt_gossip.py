@@ -25,7 +25,17 @@ def experiment(
     clip: float | None = None,
     evaluate_every: int = 200,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the peak of the learning rate
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+      clip: the global norm to which gradients are clipped (default: no clipping)
+      evaluate_every: the steps between two evaluations
+    """
     schedule = optax.warmup_cosine_decay_schedule(
         0.0,
         learning_rate,

@@ -50,7 +50,27 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Model options:
+      size: the size of the model
+
+    Training options:
+      steps: the number of steps
+      batch_size: the examples per worker and step
+      learning_rate: the learning rate of each worker's optimizer
+      seed: the seed of the initial model and of the batches
+
+    Algorithm options:
+      method: the distributed algorithm
+      workers: the number of workers, each with its own part of the data
+      period: the local steps between two exchanges
+
+    Memory options:
+      model: the devices for tensor parallelism; a worker has --fsdp times as many
+      fsdp: the devices over which FSDP spreads each worker
+      bfloat16: compute in bfloat16; the weights stay float32
+    """
     rule = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(learning_rate))
     algorithm = {
         "diloco": lambda: jd.diloco(

@@ -23,7 +23,16 @@ def experiment(
     steps: int = 300,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the peak of the learning rate
+      period: the local steps between two exchanges
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     schedule = optax.warmup_cosine_decay_schedule(
         0.0,
         learning_rate,

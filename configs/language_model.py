@@ -110,76 +110,90 @@ def experiment(
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
-    Args:
+    Data options:
       file: texts or chats, as plain text, JSON, Parquet or a folder (default: the Python language reference)
+      column: the field of the records with the text or the messages, or those of a question and its answer
+      encoding: of --file (default: UTF-8)
+      skip_bad_records: the most records that are skipped because they cannot be used
       tokens: patterns of token shards, instead of --file
       weights: one for each pattern of --tokens, to mix them (default: all shards are one data set)
       held_out: the files to evaluate on (default: a part of the training data)
-      encoding: of --file (default: UTF-8)
       end_token: the token after each document (default: that of the model)
+      context: the tokens of a row (default: 128, or 512 with --model)
+      chat_template: plain, chatml, concatenated, a Jinja file, or a model's folder (default: that of --model)
+
+    Model options:
       model: a name on Hugging Face, or a folder (default: a new model of --layers and --width)
-      from_scratch: take only the architecture and the tokenizer of --model, and not its weights
-      lora: train only LoRA matrices of this rank
       layers: of a new model (default: 2)
       width: of a new model, a multiple of 64 (default: 128)
       vocabulary: of a new model (default: 256 bytes, or 50,304 with --tokens)
-      context: the tokens of a row (default: 128, or 512 with --model)
-      method: the algorithm; zero is ZeRO-1 (default: diloco to pre-train or with --sites, else all_reduce)
-      workers: the workers of all sites; each has a copy of the model
-      fsdp: the devices over which each worker is spread
-      period: the local steps between two outer steps of DiLoCo (default: 4 to pre-train on one site, else 20)
-      fragments: the parts in which streaming DiLoCo sends the model
-      outer_momentum: of DiLoCo; its paper has 0.9, for runs of hundreds of outer steps
-      job: the number of this site, from 0
-      jobs: the number of sites, each of which trains on all of its own files
-      folder: the folder or bucket through which the sites exchange their updates
-      batch_size: rows per worker and step
-      accumulate: the microbatches of a step
-      bfloat16: compute in bfloat16; the weights stay float32
-      remat: activation checkpointing, which saves memory
-      learning_rate: the peak (default: 5e-5 to fine-tune, 1e-3 with --lora; to pre-train 1 / width with
-        Muon, and 0.4 / width with AdamW)
-      skip_spikes: skip the steps at which the loss or the gradient spikes
+      from_scratch: take only the architecture and the tokenizer of --model, and not its weights
+
+    LoRA options:
+      lora: train only LoRA matrices of this rank
+      lora_alpha: LoRA's update is scaled by alpha / rank (default: twice the rank)
+      lora_layers: the layers that get LoRA, such as q_proj v_proj (default: all dense layers of the blocks)
+      lora_tokens: tokens whose embeddings LoRA trains too (default: a new closing token of --chat-template)
+      adapter: the name or folder of a LoRA adapter for --model in PEFT's format, which is trained further
+      frozen_bfloat16: keep the frozen weights of LoRA in bfloat16, which halves their memory
+
+    Training options:
       steps: the number of steps
+      epochs: the passes over the training data, instead of --steps
+      batch_size: rows per worker and step
+      learning_rate: the peak (default: 5e-5 to fine-tune, 1e-3 with --lora; to pre-train 1 / width with Muon,
+        and 0.4 / width with AdamW)
+      seed: of the parameters and the order of the data
+      inner: the optimizer of a worker (default: muon to pre-train, except with zero; else adamw)
+      momentum: of the inner optimizer
+      warmup: the share of the steps in which the learning rate rises
+      decay_to: the last learning rate, as a share of the peak
+      skip_spikes: skip the steps at which the loss or the gradient spikes
       evaluate_every: the steps between two evaluations
       save_every: the steps between two checkpoints
       test_windows: the held-out rows to evaluate
       peak_flops: the FLOP/s of one device, for the MFU (default: known for TPUs and common GPUs)
-      seed: of the parameters and the order of the data
-      inner: the optimizer of a worker (default: muon to pre-train, except with zero; else adamw)
-      momentum: of the inner optimizer
-      outer_rate: the learning rate of DiLoCo's outer optimizer
-      compress: the messages of DiLoCo; int4, sign and sparse have error feedback (default: sign to pre-train
-        on one site, else none)
-      warmup: the share of the steps in which the learning rate rises
-      frozen_bfloat16: keep the frozen weights of LoRA in bfloat16, which halves their memory
-      remat_policy: what activation checkpointing keeps; dots keeps the matrix products, and implies --remat
-      lora_alpha: LoRA's update is scaled by alpha / rank (default: twice the rank)
-      lora_layers: the layers that get LoRA, such as q_proj v_proj (default: all dense layers of the blocks)
-      adapter: the name or folder of a LoRA adapter for --model in PEFT's format, which is trained further
-      epochs: the passes over the training data, instead of --steps
-      column: the field of the records with the text or the messages, or those of a question and its answer
-      chat_template: plain, chatml, concatenated, a Jinja file, or a model's folder (default: that of --model)
-      lora_tokens: tokens whose embeddings LoRA trains too (default: a new closing token of --chat-template)
+
+    Algorithm options:
+      method: the algorithm; zero is ZeRO-1 (default: diloco to pre-train or with --sites, else all_reduce)
+      workers: the workers of all sites; each has a copy of the model
+      period: the local steps between two outer steps of DiLoCo (default: 4 to pre-train on one site, else 20)
+      fragments: the parts in which streaming DiLoCo sends the model
       delay: the steps for which a fragment of streaming DiLoCo travels while training continues
       merge: progress keeps the steps taken during --delay; blend averages the local and the outer model
-      route: with gather a site reads all messages; with exchange it averages one slice of each (default:
-        exchange where it saves bytes, without --compress)
+      compress: the messages of DiLoCo; int4, sign and sparse have error feedback (default: sign to pre-train
+        on one site, else none)
+      outer_rate: the learning rate of DiLoCo's outer optimizer
+      outer_momentum: of DiLoCo; its paper has 0.9, for runs of hundreds of outer steps
+
+    Memory options:
+      fsdp: the devices over which each worker is spread
+      accumulate: the microbatches of a step
+      bfloat16: compute in bfloat16; the weights stay float32
+      remat: activation checkpointing, which saves memory
+      remat_policy: what activation checkpointing keeps; dots keeps the matrix products, and implies --remat
+
+    Site options:
+      job: the number of this site, from 0
+      jobs: the number of sites, each of which trains on all of its own files
+      folder: the folder or bucket through which the sites exchange their updates
+      key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
+      min_sites: no outer step has fewer sites (default: 1)
+      quorum: the number of sites that an outer step waits for (default: all)
+      deadline_seconds: how long a site waits for another at an outer step
       wait_for_restart: whether the sites wait for one that has died, up to --deadline-seconds
       initial_sites: the sites that begin the training; the others may join later (default: all)
-      deadline_seconds: how long a site waits for another at an outer step
-      quorum: the number of sites that an outer step waits for (default: all)
-      min_sites: no outer step has fewer sites (default: 1)
-      key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
-      decay_to: the last learning rate, as a share of the peak
-      skip_bad_records: the most records that are skipped because they cannot be used
+      route: with gather a site reads all messages; with exchange it averages one slice of each (default:
+        exchange where it saves bytes, without --compress)
+      continue_from: the workdir of this site in an earlier training, which this one continues
+      continue_at: the step of that training with which all sites begin, also new ones
+
+    Privacy options:
       epsilon: protect each chat by differential privacy, and spend this much (docs/differential_privacy.md)
       delta: of that guarantee; it has to be below one over the number of chats
       clip_norm: the norm to which the gradient of each chat is clipped (default: 1)
       ledger: the file that counts what all trainings have spent on these chats
       total_epsilon: what all trainings in the ledger may spend together (default: the ledger's limit)
-      continue_from: the workdir of this site in an earlier training, which this one continues
-      continue_at: the step of that training with which all sites begin, also new ones
     """
     privacy = jd.DPSGD.from_options(
         epsilon, delta, clip_norm=clip_norm, ledger=ledger, total_epsilon=total_epsilon

@@ -29,7 +29,18 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of hospitals
+      learning_rate: the learning rate of each worker's optimizer
+      norm: the norm to which the update of a hospital in a round is clipped
+      noise_multiplier: the standard deviation of the server's noise, relative to that norm
+      local_steps: the local steps between two averages of the workers' models
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     noise = jd.privacy.gaussian_noise(
         norm=norm, multiplier=noise_multiplier, clients=workers, seed=seed
     )

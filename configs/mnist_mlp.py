@@ -27,7 +27,18 @@ def experiment(
     resident: bool = False,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the learning rate of each worker's optimizer
+      batch_size: the examples per worker and step
+      epochs: the passes over the training data
+      train: the training split, in the syntax of TFDS
+      test: the test split, in the syntax of TFDS
+      resident: keep the training data on the devices
+      seed: the seed of the initial model and of the batches
+    """
     task = jd.tasks.mnist(workers, batch_size=batch_size, train=train, test=test, seed=seed)
     examples = len(task.stream.examples["label"])
     steps = epochs * examples // (workers * batch_size)

@@ -30,7 +30,18 @@ def experiment(
     seed: int = 0,
     epsilon: float = 1e-8,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the peak of the learning rate
+      ratio: the share of a gradient's entries that is sent
+      batch_size: the examples per worker and step
+      split: how the examples are divided among the workers; iid means at random
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+      epsilon: Adam's epsilon, which has nothing to do with privacy
+    """
     rule = optax.adam(optax.cosine_decay_schedule(learning_rate, steps), eps=epsilon)
     return jd.Experiment(
         algorithm=jd.all_reduce(rule, compressor=jd.compress.top_k(ratio)),

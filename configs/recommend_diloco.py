@@ -30,7 +30,20 @@ def experiment(
     outer_learning_rate: float = 0.7,
     outer_momentum: float = 0.9,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the peak of the learning rate
+      period: the local steps between two exchanges
+      batch_size: the examples per worker and step
+      split: how the examples are divided among the workers; iid means at random
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+      epsilon: Adam's epsilon, which has nothing to do with privacy
+      outer_learning_rate: the learning rate of DiLoCo's outer optimizer
+      outer_momentum: the momentum of DiLoCo's outer optimizer
+    """
     rule = optax.adam(optax.cosine_decay_schedule(learning_rate, steps), eps=epsilon)
     outer = optax.sgd(outer_learning_rate, momentum=outer_momentum, nesterov=True)
     return jd.Experiment(

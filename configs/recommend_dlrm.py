@@ -53,7 +53,28 @@ def experiment(
     steps: int = 390,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Model options:
+      size: the size of the model
+
+    Training options:
+      steps: the number of steps
+      batch_size: the examples per worker and step
+      learning_rate: the learning rate of each worker's optimizer
+      seed: the seed of the initial model and of the batches
+
+    Algorithm options:
+      method: the distributed algorithm
+      workers: the number of workers, each with its own part of the data
+      period: the local steps between two exchanges
+      ratio: the share of a gradient's entries that is sent
+
+    Memory options:
+      model: the size of the mesh axis "model"; a worker has --fsdp times as many devices
+      fsdp: the devices over which FSDP spreads each worker
+      bfloat16: compute in bfloat16; the weights stay float32
+    """
     rule = optax.adagrad(learning_rate, initial_accumulator_value=0.0)
     algorithm = {
         "all_reduce": lambda: jd.all_reduce(rule),

@@ -23,7 +23,17 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keywords are command-line options.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      model: the architecture
+      learning_rate: the learning rate of each worker's optimizer
+      period: the local steps between two exchanges
+      batch_size: the examples per worker and step
+      steps: the number of steps
+      seed: the seed of the initial model and of the batches
+    """
     return jd.Experiment(
         algorithm=jd.diloco(
             optax.sgd(learning_rate, momentum=0.9),

@@ -33,7 +33,18 @@ def experiment(
     test: str = "validation",
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options. The learning rate is that of 256 images."""
+    """The experiment; its keywords are command-line options. The learning rate is that of 256 images.
+
+    Args:
+      workers: the number of workers, each with its own part of the data
+      learning_rate: the peak of the learning rate for a global batch of 256; it grows with the batch
+      batch_size: the examples per worker and step
+      epochs: the passes over the training data
+      side: the side in pixels to which images are resized
+      train: the training split, in the syntax of TFDS
+      test: the test split, in the syntax of TFDS
+      seed: the seed of the initial model and of the batches
+    """
     task = jd.tasks.photographs(
         workers,
         name="tfds:imagenet2012",

@@ -31,7 +31,7 @@ from jaxdist.cli import (
     watch,
 )
 from jaxdist.lifecycle import protocol, tracebacks
-from jaxdist.run.config import command_line, config_module, flag_names
+from jaxdist.run.config import command_line, config_module, flag_names, grouped_help
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.storage import home
 
@@ -61,6 +61,13 @@ COMMANDS: Mapping[str, Callable[..., int | None]] = {
     "topology": topology.run,
     "data": data.run,
     "doctor": doctor.run,
+}
+GROUPS = {
+    "Prepare": ("new", "check", "data", "doctor"),
+    "Train": ("train", "launch", "sweep", "status", "watch"),
+    "Use the results": ("eval", "predict", "export", "compare"),
+    "Plan before you rent hardware": ("advise", "inspect", "plan", "topology"),
+    "Secure the sites": ("key", "verify"),
 }
 # These pass their options on to library functions, whose errors name them as Python arguments.
 FORWARDING = {"eval", "predict", "export", "advise", "plan"}
@@ -135,8 +142,11 @@ def _run(name: str, words: list[str]) -> int:
     if name == "--version":
         print(f"jaxdist {metadata.version('jaxdist')}")
         return 0
+    if name in command_line.HELP:
+        print(_format_help())
+        raise SystemExit(0)
     if name not in COMMANDS:
-        command_line.refuse_command(COMMANDS, name, program="jaxdist", about=ABOUT)
+        command_line.refuse_command(COMMANDS, name, program="jaxdist")
     if not command_line.HELP.intersection(words):
         home.check_current()
     if name == "launch" and "train" in words and "--" not in words:
@@ -156,6 +166,12 @@ def _run(name: str, words: list[str]) -> int:
         if name in TRAINING:
             stack.enter_context(terminal.outlive_reader())
         return command(*bound.args, **bound.kwargs) or 0
+
+
+def _format_help() -> str:
+    summaries = {name: (x.__doc__ or "").partition("\n")[0] for name, x in COMMANDS.items()}
+    groups = {title: {name: summaries[name] for name in names} for title, names in GROUPS.items()}
+    return grouped_help.format_groups("jaxdist COMMAND [--help] [OPTIONS]", ABOUT, groups)
 
 
 def _say(error: str, code: int) -> int:

@@ -6,7 +6,7 @@ import inspect
 import io
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from decimal import Decimal
 from types import NoneType, UnionType
 from typing import Annotated, Any, NoReturn, Union, get_type_hints
@@ -15,6 +15,7 @@ import tyro
 from tyro.constructors import ConstructorRegistry, PrimitiveConstructorSpec, PrimitiveTypeInfo
 
 from jaxdist.errors import Refused
+from jaxdist.run.config import grouped_help
 from jaxdist.run.config.repeated_flags import merge_flags
 
 HELP = {"-h", "--help"}
@@ -100,6 +101,9 @@ def read(
     jaxdist.Refused: Unrecognized options: --sise, 4; Perhaps you meant: --size INT (default: 8); ...
     """
     second_names = {} if is_recorded else aliases(inspect.signature(function).parameters)
+    if HELP.intersection(words) and grouped_help.read_groups(function):
+        print(grouped_help.format_options(function, program, second_names))
+        raise SystemExit(0)
     words = merge_flags(function, words, second_names)
     with _refused_in_one_line(words, program):
         return tyro.cli(_binding(function), args=words, prog=program, config=SHOWN, registry=TYPES)
@@ -149,38 +153,16 @@ def read_with_config(
     return bound
 
 
-def refuse_command(
-    commands: Mapping[str, Callable[..., Any]], word: str, *, program: str, about: str
-) -> NoReturn:
-    """Rejects an unknown command and lists the known ones; `--help` prints a line on each.
-
-    Args:
-      commands: by name; the help shows the first line of each docstring.
-      word: the unknown command; empty if there is none.
-      program: the program's name.
-      about: a line on the program.
-
-    Raises:
-      Refused: always, except for `--help`, which prints the help and exits.
-    """
+def refuse_command(commands: Collection[str], word: str, *, program: str) -> NoReturn:
+    """Rejects an unknown command, or an empty one, and lists the known ones."""
     words = [word] if word else []
     with _refused_in_one_line(words, program):
         tyro.extras.subcommand_cli_from_dict(
-            {name: _summarized(command) for name, command in commands.items()},
+            dict.fromkeys(commands, lambda: None),
             prog=program,
-            description=about,
             args=words,
         )
     raise Refused(f"{word!r} is not a command; {program} --help shows all options")
-
-
-def _summarized(command: Callable[..., Any]) -> Callable[[], None]:
-    """Returns a stub whose docstring is the summary line of a command."""
-
-    def listed() -> None: ...
-
-    listed.__doc__ = (command.__doc__ or "").partition("\n")[0]
-    return listed
 
 
 def aliases(keywords: Collection[str]) -> dict[str, str]:

@@ -1,0 +1,103 @@
+"""Formats `--help` in groups, which tyro has only for nested arguments.
+
+A docstring asks for groups with sections such as `Data options:`, which are written like `Args:`.
+"""
+
+import inspect
+import re
+import shutil
+import textwrap
+from collections.abc import Callable, Mapping
+from types import NoneType, UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+Groups = Mapping[str, Mapping[str, str]]  # The description of each name, by the title of its group.
+
+SECTION = re.compile(r"^(\w[\w -]* options):\n((?: .*\n?)+)", re.MULTILINE)
+ENTRY = re.compile(r"^(\w+): (.*(?:\n .*)*)", re.MULTILINE)
+WIDEST_NAME = 30
+WIDEST_LINE = 110
+
+
+def read_groups(function: Callable[..., Any]) -> Groups:
+    """The parameters of a function in the groups of its docstring; empty if it has none."""
+    groups = {
+        title: {name: " ".join(text.split()) for name, text in ENTRY.findall(textwrap.dedent(body))}
+        for title, body in SECTION.findall(inspect.getdoc(function) or "")
+    }
+    parameters = inspect.signature(function).parameters
+    groups = {
+        title: {name: text for name, text in entries.items() if name in parameters}
+        for title, entries in groups.items()
+    }
+    described = {name for entries in groups.values() for name in entries}
+    if not described:
+        return {}
+    others = {name: "" for name in parameters if name not in described}
+    groups["Other options"] = groups.get("Other options", {}) | others
+    return {title: entries for title, entries in groups.items() if entries}
+
+
+def format_options(function: Callable[..., Any], program: str, aliases: Mapping[str, str]) -> str:
+    """The help of a function with groups; `aliases` has today's names of some of its parameters."""
+    parameters = inspect.signature(function).parameters
+    hints = get_type_hints(function)
+    groups: dict[str, dict[str, str]] = {}
+    for title, entries in read_groups(function).items():
+        groups[title] = {}
+        for name, text in entries.items():
+            default = parameters[name].default
+            flag = aliases.get(name, name).replace("_", "-")
+            hint = hints.get(name, type(default))
+            usage = f"--{flag}, --no-{flag}" if hint is bool else f"--{flag} {_format_type(hint)}"
+            earlier_name = f"(also --{name})" if name in aliases else ""
+            groups[title][usage] = " ".join(
+                filter(None, [text, _format_default(default), earlier_name])
+            )
+    about = SECTION.sub("", inspect.getdoc(function) or "").strip()
+    return format_groups(f"{program} [OPTIONS]", about, groups)
+
+
+def format_groups(usage: str, about: str, groups: Groups) -> str:
+    """Lays the groups out in two columns that fit the terminal."""
+    width = min(max(shutil.get_terminal_size().columns, 60), WIDEST_LINE)
+    longest = max(len(name) for entries in groups.values() for name in entries)
+    indent = " " * (min(longest, WIDEST_NAME) + 4)
+    lines = [f"usage: {usage}", "", textwrap.fill(about, width)]
+    for title, entries in groups.items():
+        lines += ["", f"{title}:"]
+        for name, text in entries.items():
+            start = f"  {name}  ".ljust(len(indent))
+            if len(start) > len(indent) or not text:
+                lines.append(start.rstrip())
+                start = indent
+            lines += textwrap.wrap(
+                text, width, initial_indent=start, subsequent_indent=indent, break_on_hyphens=False
+            )
+    return "\n".join(lines)
+
+
+def _format_type(hint: Any) -> str:
+    """The placeholder for the values of a type.
+
+    >>> [_format_type(x) for x in (int | None, tuple[str, ...], Literal["a", "b"], bool | None)]
+    ['INT', '[STR ...]', '{a,b}', '{True,False}']
+    """
+    origin = get_origin(hint)
+    arguments = get_args(hint)
+    if origin in (Union, UnionType):
+        return "|".join(_format_type(x) for x in arguments if x is not NoneType)
+    if origin is Literal:
+        return "{" + ",".join(map(str, arguments)) + "}"
+    if arguments:
+        return f"[{_format_type(arguments[0])} ...]"
+    return "{True,False}" if hint is bool else getattr(hint, "__name__", "value").upper()
+
+
+def _format_default(default: Any) -> str:
+    if default is inspect.Parameter.empty:
+        return "(required)"
+    if default in (None, (), ""):  # The description says what applies then.
+        return ""
+    values = default if isinstance(default, tuple) else [default]
+    return f"(default: {' '.join(map(str, values))})"
