@@ -70,6 +70,16 @@ NETWORK, COMPUTE_SECONDS = "ethernet_1g", 0.01
 
 INTRODUCTION = f"""# Results of the configs
 
+Start from one of these five configs. `jaxdist train CONFIG --help` describes its options.
+
+| to | start from |
+|---|---|
+| see a first run, or write a config of your own | [digits_all_reduce.py](digits_all_reduce.py) |
+| try two sites on one machine | [digits_joint.py](digits_joint.py) |
+| predict a column of your table | [table.py](table.py) |
+| classify your images | [image_folder.py](image_folder.py) |
+| pre-train or fine-tune a language model | [language_model.py](language_model.py) |
+
 Each section compares algorithms on one task, and begins with its conclusion. Metrics are means over the
 seeds, with the standard deviation. In the plots, the bands reach from the lowest to the highest seed.
 The simulated time is that of a cluster where each step computes for {1000 * COMPUTE_SECONDS:.0f} ms and the

@@ -26,10 +26,11 @@ from jaxdist.run.config.command_line import ALIASES
 sys.path.append(str(ROOT / "docs" / "site"))
 import contents
 
-PARTS = ("Start", "Training", "Algorithms", "Scale")
+PARTS = ("Start", "Training", "Algorithms", "Scale", "Sites")
 # The first has a test of its own, and the others are indexes and tables that programs print.
 OTHERS = {"docs/tutorial", "examples/README", "docs/plan"}
 GUIDES = [page for part in PARTS for page in contents.HEADINGS[part] if page not in OTHERS]
+GUIDES += ["docs/migrating", "docs/combining", "docs/limits"]  # Reference pages with programs.
 # tests/processes/test_two_sites.py and tests/fields/tables/test_table_sites.py run the configs of these.
 OF_TWO_SITES = {"docs/two_sites", "docs/table_sites"}
 
@@ -47,7 +48,7 @@ RECIPES = {
     "tensor parallelism": ("sharding", '("worker", "model")'),
     "activation checkpointing": ("sharding", "jax.checkpoint("),
     "remat": ("sharding", "jax.checkpoint("),
-    "out of memory": ("troubleshooting", "temporary_bytes"),
+    "out of memory": ("debugging", "temporary_bytes"),
     "LoRA": ("fine_tuning", "lora.init("),
     "quantization": ("compression", "jd.compress.int8("),
     "error feedback": ("compression", "jd.compress.error_feedback("),

@@ -17,8 +17,16 @@ import jaxdist as jd
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.reports.compared_runs import Comparison
 
-# These lead the index and their page.
+# These lead their page.
 FIRST = ("train", "Experiment", "execute", "Trainer", "State", "load_model", "Joint", "Site")
+# The names that most programs need, with which the index begins.
+ESSENTIALS = {
+    "A run": "train Experiment tasks.Task data.Stream data.from_iterable load_model replay",
+    "Your own loop": "execute Trainer State make_mesh data.shard_batch checkpoint.save checkpoint.restore",
+    "The usual algorithms": "all_reduce diloco streaming_diloco federated gossip",
+    "Results": "sweep compare load_history",
+    "Sites and privacy": "Joint Site DPSGD",
+}
 # Names that only jaxdist itself calls, by module. Releases have offered them, so they keep working.
 INTERNAL = {
     "faults": "current happening masks refuse_any refuse_away",
@@ -103,7 +111,13 @@ def link(path: str) -> str:
 
 def index(modules: dict[str, ModuleType]) -> str:
     """The list of all public modules and of the names in them."""
-    names = [[link(f"jd.{x}"), prose(summary(value.__doc__))] for x, value in _on_jd().items()]
+    essentials = " ".join(ESSENTIALS.values()).split()
+    sections = "\n\n".join(_list_names(title, names.split()) for title, names in ESSENTIALS.items())
+    names = [
+        [link(f"jd.{x}"), prose(summary(value.__doc__))]
+        for x, value in _on_jd().items()
+        if x not in essentials
+    ]
     families = [
         [f"[{family.title}](api/{name}.md)", ", ".join(link(f"jd.{x}") for x in family.entries)]
         for name, family in FAMILIES.items()
@@ -123,11 +137,9 @@ All names are reached through `import jaxdist as jd`. These pages show the same 
 Start with {link("jd.execute")} to write your own training loop, or with {link("jd.Experiment")} and
 {link("jd.train")} for a complete run with checkpoints and metrics.
 
-## Training
+{sections}
 
-{table(["name", "purpose"], names[: len(FIRST)])}
-
-## Algorithms
+## All algorithms
 
 [Algorithms](algorithms.md) compares them and lists their papers.
 
@@ -139,8 +151,17 @@ Start with {link("jd.execute")} to write your own training loop, or with {link("
 
 ## Other names on `jd`
 
-{table(["name", "purpose"], names[len(FIRST) :])}
+{table(["name", "purpose"], names)}
 """
+
+
+def _list_names(title: str, names: list[str]) -> str:
+    values = [functools.reduce(getattr, name.split("."), jd) for name in names]
+    rows = [
+        [link(f"jd.{name}"), prose(summary(x.__doc__))]
+        for name, x in zip(names, values, strict=True)
+    ]
+    return f"## {title}\n\n{table(['name', 'purpose'], rows)}"
 
 
 def _on_jd() -> dict[str, Any]:

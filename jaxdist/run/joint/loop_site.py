@@ -51,7 +51,7 @@ from jaxdist.type_aliases import Log
 
 
 class Site:
-    """Makes your own training loop a site of a cross-site training; see `jd.Joint`.
+    """Makes the loop of an existing script a site of a cross-site training; see `jd.Joint`.
 
     The loop keeps its optimizer, its mesh and its checkpoints. It calls `join` once, iterates over the site
     to get its steps, and calls `sync` after each of them. The other sites may be such loops too, or runs of
