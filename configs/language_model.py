@@ -107,6 +107,7 @@ def experiment(
     total_epsilon: float | None = None,
     continue_from: str | None = None,
     continue_at: int | None = None,
+    keep_every: int | None = None,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -153,6 +154,7 @@ def experiment(
       save_every: the steps between two checkpoints
       test_windows: the held-out rows to evaluate
       peak_flops: the FLOP/s of one device, for the MFU (default: known for TPUs and common GPUs)
+      keep_every: also keep the checkpoints of the multiples of this step, to go back to
 
     Algorithm options:
       method: the algorithm; zero is ZeRO-1 (default: diloco to pre-train or with --sites, else all_reduce)
@@ -334,7 +336,7 @@ def experiment(
         seed=seed,
         evaluate_every=evaluate_every,
         save_every=save_every,
-        keep=jd.checkpoint.Keep(newest=1),
+        keep=jd.checkpoint.Keep(newest=1, every=keep_every),
         schedules={"learning_rate": schedule},
         execution=execution(fsdp, accumulate),
         joint=joint,

@@ -40,6 +40,7 @@ def run(
     from jaxdist.run.config import config_file, data_summary, flag_names
     from jaxdist.run.identity import changed_runs
     from jaxdist.run.identity.existing_run import read_matching_record
+    from jaxdist.run.joint.site import describe_start
     from jaxdist.run.loop.history import is_run_finished
     from jaxdist.run.loop.unused_steps import describe_unused_steps
     from jaxdist.run.privacy.planning import fill_in_clip_norm
@@ -50,6 +51,7 @@ def run(
     made = config_file.with_inputs_of(made, workdir) if workdir else made
     made = fill_in_clip_norm(made)
     planned = made.experiment
+    origin = describe_start(planned, workdir)
     if has_unused_accelerators:
         planned = experiment.fit_to_devices(planned)
     with printing.memory_explained(), config_file.naming_flags(made):
@@ -99,5 +101,7 @@ def run(
     for name, evaluation in planned.task.evaluations.items():
         steps = evaluation.every or planned.evaluate_every
         printing.row(f"evaluation {name}", f"every {steps} steps")
+    if origin:
+        printing.row("continues", origin)
     printing.print_text(statement)
     print(f"{config} is valid")

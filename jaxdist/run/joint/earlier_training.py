@@ -21,6 +21,7 @@ from jaxdist.run.identity.policies import (
     other_sketches,
 )
 from jaxdist.run.joint import sketches
+from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
 
 # The facts that say when a streaming site sends which fragment.
@@ -45,6 +46,10 @@ def check_folders(joint: Joint, earlier: Path, workdir: Path | None) -> None:
     """Rejects an earlier folder that belongs to no site, and new folders that are the old ones."""
     if workdir is not None and workdir.resolve() == earlier.resolve():
         raise Refused(f"continue_from={earlier} is also the new workdir: choose another workdir")
+    if not paths.children(earlier):
+        raise Refused(
+            f"continue_from={earlier} is missing or empty: name the earlier workdir of this site"
+        )
     if not agreement.read(earlier) or rounds.decided(Shared(earlier)):
         raise Refused(
             f"continue_from={earlier} is not the private folder of a site: name the workdir that this site "
@@ -75,6 +80,12 @@ def check_step(joint: Joint, steps: Collection[int], advice: str) -> None:
     if joint.continue_at:
         problem += f", and not of step {joint.continue_at}"
         fixes += ", or first start a site that has this one"
+    else:
+        problem = f"continue_at is missing, and {problem}"
+    if joint.continue_at and joint.continue_at < max(steps):
+        raise Refused(
+            f"{problem}: {fixes}; docs/changing_sites.md says how to keep more steps in future"
+        )
     raise Refused(f"{problem}: {fixes}; for a newer one, {advice}")
 
 

@@ -121,7 +121,8 @@ def check_folder(root: Path, step: int) -> None:
     if step and not agreement.read(root):
         raise Refused(
             f"step={step}, but {root} holds no training to resume: mount its disk, or bring it back; to "
-            "begin a new training from this model, write step=0"
+            "continue another training here, give jd.Joint continue_from= and continue_at=; to begin a new "
+            "one from this model alone, write step=0"
         )
 
 

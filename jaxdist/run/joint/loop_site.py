@@ -80,7 +80,7 @@ class Site:
       log: shows a message to the user, in the first process.
       verbose: False shows no messages. A `jd.ResultWarning` is shown in any case.
       stop: returns whether the loop has to save and end, for example after SIGTERM. The first process asks it
-        at each exchange and while it waits. The site then closes, and the iteration ends.
+        when it rejoins, at each exchange and while it waits. The site then closes, and the iteration ends.
       keep_outer_states: how many outer states the `workdir` keeps, from which another training can continue.
         One is stored every `snapshot_periods` periods, after a `stop`, and at the end.
 
@@ -133,6 +133,8 @@ class Site:
         self.is_done = False
         self.is_stopped = False
         self._stop = stop
+        self._stops_at_join = False
+        self._stored_step = 0  # That of the newest outer state in the workdir.
         self._loop_state = loop_state.LoopState()
         self.metrics: Mapping[str, float] = {}
         self._joint, self._meaning = joint, short_texts(meaning or {})
@@ -204,7 +206,10 @@ class Site:
         open_sites.close_predecessor(self._joint)
         with self._exchanging():
             model, step = self._resume(model, restart.LoopCheckpoint(self.step, rounds))
-        return self._continue_at(step, model, opt_state)
+        result = self._continue_at(step, model, opt_state)
+        if self._stops_at_join and self._state is not None:
+            self._close_after_stop()
+        return result
 
     def __iter__(self) -> Iterator[int]:
         """Yields `site.step` before each step, until the training is over or the site is stopped."""
@@ -302,7 +307,8 @@ class Site:
         if outcome.is_interrupted:
             self._interrupt(outcome)
             return model, checkpoint.step
-        if self._is_over(outcome) or self._agree_to_stop():
+        self._stops_at_join = outcome.position.taken > 0 and self._agree_to_stop()
+        if self._is_over(outcome) or self._stops_at_join:
             self._store_outer_state(outcome)
         arrays = self._conclude(state, outcome)
         if is_inherited:
@@ -392,12 +398,18 @@ class Site:
     def _store_outer_state(self, outcome: Outcome) -> None:
         if self._workdir is not None and self._keep_outer_states and outcome.position.taken:
             self._exchange.store_outer_state(self._keep_outer_states)
+            self._stored_step = outcome.position.start
 
     def _interrupt(self, outcome: Outcome) -> None:
         if outcome.error:
             raise Refused(outcome.error)
+        self._close_after_stop()
+
+    def _close_after_stop(self) -> None:
         self.is_stopped = True
         self._log(f"step {self.step}: this site stops, and can resume from a checkpoint")
+        if self._stored_step:
+            self._log(f"{self._workdir} has the outer state for continue_at={self._stored_step}")
         self.close()
 
     @contextlib.contextmanager

@@ -15,6 +15,7 @@ from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.settings import RUN_FILES, Agreed, Joint, find_earlier_folder, read_keys
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext, warn_in_first_process
+from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import sites
 from jaxdist.run.joint import (
     continued_run,
@@ -74,6 +75,17 @@ def joining(
             )
             hook.earlier_run = EarlierRun(earlier, restore)
         yield hook
+
+
+def describe_start(experiment: Experiment, folder: Path | None) -> str:
+    """Checks `continue_from` as a training would, and names its checkpoint; empty if none is needed."""
+    joint = experiment.joint
+    if joint is None or joint.continue_from is None:
+        return ""
+    with scratch.folder() as empty:
+        rules = site_rules.rules_of(experiment, joint)
+        step = _choose_earlier_step(joint, rules, folder or empty, overwrites=False)
+    return f"from step {step:,} of {joint.continue_from}" if step else ""
 
 
 def _choose_earlier_step(joint: Joint, rules: Rules, folder: Path, *, overwrites: bool) -> int:

@@ -91,7 +91,7 @@ NOTICED = {
     "joint.key_file": ("key", "key"),
     "joint.signing_key_file": ("key", "signing needs both"),
     "joint.members_file": ("key", "signing needs both"),
-    "joint.continue_from": ("earlier", "not the private folder of a site"),
+    "joint.continue_from": ("earlier", "is missing or empty"),
     "joint.continue_at": (2, "continue_at"),
     "privacy": (PRIVACY, "privacy was False and is True"),
     "privacy.epsilon": (7.9, "epsilon was 8.0 and is 7.9"),

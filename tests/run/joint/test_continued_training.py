@@ -11,6 +11,7 @@ import pytest
 import runs
 from support import joint_jobs
 from support.joint_jobs import PROBLEM, together
+from support.source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.cli.main import main
@@ -58,7 +59,7 @@ def train_run(folder, site, algorithm, steps, *, save_every=4, meaning=(), **opt
     return np.ravel(jd.train(experiment, folder / str(site), verbose=False).model)
 
 
-def train_loop(folder, site, algorithm, steps, *, checkpoint=None, stop_at=99, **options):
+def train_loop(folder, site, algorithm, steps, *, checkpoint=None, stop_at=99, keep=2, **options):
     """Takes the steps of worker `site`, and returns a checkpoint."""
     joint = make_joint(folder, site, **options)
     model, state = checkpoint or ([np.zeros(1, np.float32)] * 2, None)
@@ -68,6 +69,7 @@ def train_loop(folder, site, algorithm, steps, *, checkpoint=None, stop_at=99, *
         steps=steps,
         workdir=folder / str(site),
         snapshot_periods=1,
+        keep_outer_states=keep,
         verbose=False,
         stop=lambda: loop.step >= stop_at,
     ) as loop:
@@ -241,7 +243,7 @@ def test_a_loop_goes_back_and_resumes_there_without_the_earlier_folder(tmp_path)
     train = partial(train_loop, site=0, algorithm=diloco(optax.identity()), steps=20, sites=1)
     old = tmp_path / "old"
     bad = train(old, stop_at=12)
-    with pytest.raises(jd.Refused, match=r"steps 8, 12, and not .* stop=lambda: True"):
+    with pytest.raises(jd.Refused, match=r"steps 8, 12, and not .* keep more steps"):
         train(tmp_path / "new", earlier=old, continue_at=4)
 
     with pytest.warns(jd.ResultWarning, match="has restored no checkpoint"):
@@ -348,3 +350,30 @@ def test_other_frozen_weights_and_a_new_site_with_another_model_are_noticed(tmp_
     text = " ".join(str(warning.message) for warning in warnings)
     assert "such as base, differ from those of" in text
     assert "computes another function" in text
+
+
+def test_a_loop_stores_its_newest_round_as_the_error_advises(tmp_path):
+    train = partial(train_loop, site=0, algorithm=diloco(optax.identity()), steps=12, sites=1)
+    old = tmp_path / "old"
+    checkpoint = train(old, stop_at=8, keep=0)
+    continue_it = partial(
+        train, tmp_path / "new", checkpoint=checkpoint, earlier=old, continue_at=8
+    )
+    with pytest.raises(jd.Refused, match="stop=lambda: True"):
+        continue_it()
+    assert train(old, checkpoint=checkpoint, stop_at=0)[1] == checkpoint[1]
+    assert_all_close(continue_it()[:1], reference((4, [0]), (8, [0]), (12, [0])))
+
+
+def test_the_language_model_continues_at_one_of_two_sites(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    config = [str(ROOT / "configs/language_model.py"), "--layers=1", "--width=64", "--context=16"]
+    config += ["--inner=adamw", "--period=2", "--steps=6", "--save-every=2", "--test-windows=2"]
+    first = ["--sites=2", "--workers=2", "--initial-sites=1", "--folder=old", "--keep-every=2"]
+    assert main(["train", *config, *first, "--workdir=first"]) == 0
+
+    config += ["--workers=1", "--folder=new", "--continue-from=first"]
+    assert main(["check", *config, "--continue-at=3"]) == 2
+    assert "steps 2, 4, 6, and not of step 3" in capsys.readouterr().err
+    assert main(["train", *config, "--continue-at=2", "--workdir=second"]) == 0
+    assert "learned since step 2 from the data of site 0 (2 of 2" in capsys.readouterr().out

@@ -68,7 +68,8 @@ def test_the_state_ties_a_checkpoint_to_its_training(tmp_path):
 
 def test_an_older_checkpoint_is_not_mistaken_for_a_rollback(tmp_path):
     model, state = train_until(tmp_path, 2)
-    train(make_site(tmp_path, stop=lambda: True), model=model, state=state)
+    site = make_site(tmp_path, stop=lambda: site.step >= 4)
+    train(site, model=model, state=state)
     with pytest.warns(jd.ResultWarning, match="step 2 are replaced by the common model of step 4"):
         train(make_site(tmp_path), model=model, state=state)
 
