@@ -15,6 +15,7 @@ writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and tw
 
 import math
 from functools import partial
+from pathlib import Path
 from typing import Any, Literal
 
 import jax
@@ -200,6 +201,8 @@ def experiment(
     privacy = jd.DPSGD.from_options(
         epsilon, delta, clip_norm=clip_norm, ledger=ledger, total_epsilon=total_epsilon
     )
+    if privacy is not None and ledger is None:
+        check_public_weights(model, adapter)
     has_lora, is_random = bool(lora or adapter), model is None or from_scratch
     lora_options = {
         "--frozen-bfloat16": frozen_bfloat16,
@@ -383,6 +386,17 @@ def reject_unused(method: Method, diloco_options: list[str], streaming: list[str
         raise jd.Refused(
             f"{streaming[0]} is for streaming DiLoCo: use --algorithm streaming_diloco"
         )
+
+
+def check_public_weights(*folders: str | None) -> None:
+    """Rejects the export of a private run, whose epsilon a run without a ledger would leave out."""
+    for folder in filter(None, folders):
+        if Path(folder, "differential_privacy.txt").expanduser().exists():
+            raise jd.Refused(
+                f"{folder} has already spent privacy, which a new statement would leave out: resume that run "
+                "with more --steps and a larger --epsilon, or name its --ledger; if it was trained on other "
+                "people's chats, name a new --ledger"
+            )
 
 
 def check_lora(rank: int, adapter: str | None, options: list[str], *, is_random: bool) -> None:

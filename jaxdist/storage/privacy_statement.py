@@ -15,13 +15,17 @@ TITLE = "Differential privacy (DP-SGD)"
 
 def format_statement(status: Mapping[str, Any]) -> str:
     """The statement for a run's `privacy.json`. It has nothing of the data but their number."""
-    guarantee = f"epsilon {_round_up(status['epsilon'])} at delta {status['delta']:g}"
+    guarantee = f"epsilon {round_up(status['epsilon'])} at delta {status['delta']:g}"
     if status["ledger_epsilon"] > status["epsilon"]:
-        total = _round_up(status["ledger_epsilon"])
+        total = round_up(status["ledger_epsilon"])
         guarantee += f"; {total} for all trainings in the ledger, if they have the same unit"
     unit = f"a record is one {status.get('unit', 'example or row')}"
     if "records" in status:
         unit += f", and there are {status['records']:,}"
+
+    several = "with several records"
+    if status.get("unit", "").startswith("person"):
+        several = "who has several identifiers or is at several sites"
 
     rows = [
         ("guarantee", guarantee),
@@ -35,7 +39,8 @@ def format_statement(status: Mapping[str, Any]) -> str:
             "not protected",
             "the number of records, and so who took part if all the others are known",
         ),
-        ("", "a person with several records, beyond the weaker bound for a group"),
+        ("", f"a person {several}, beyond the weaker bound for a group"),
+        ("", "what other trainings on these data reveal, unless they are in the same ledger"),
         ("", "the run folder, logs, metrics, test data, and the time that the training takes"),
         ("", "settings, encodings or initial weights that were chosen by looking at these data"),
         ("", "attacks on the floating-point noise or its generator"),
@@ -59,10 +64,10 @@ def _describe_mechanism(mechanism: Mapping[str, Any], clip_norm: float) -> str:
     )
 
 
-def _round_up(epsilon: float) -> str:
+def round_up(epsilon: float) -> str:
     """Three digits that are still an upper bound.
 
-    >>> _round_up(2.9991), _round_up(1.2301)
+    >>> round_up(2.9991), round_up(1.2301)
     ('3', '1.24')
     """
     context = decimal.Context(prec=3, rounding=decimal.ROUND_CEILING)

@@ -7,7 +7,7 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
-from jaxdist.storage.privacy_statement import format_statement
+from jaxdist.storage.privacy_statement import format_statement, round_up
 
 STATUS_FILE = "privacy.json"  # In the run folder. It is only shown; the ledger decides.
 PRIVACY = "privacy"  # The key in a status, and in the `extra` of a checkpoint.
@@ -34,7 +34,7 @@ def read_statement(folder: Path) -> str:
 
 def describe(status: Mapping[str, Any]) -> str:
     """Says what this training has spent, and what its ledger has if that is something else."""
-    mine = f"{status['epsilon']:.3g} of {status['planned_epsilon']:g}"
-    total = f"{status['ledger_epsilon']:.3g} of {status['total_epsilon']:g}"
+    mine = f"{round_up(status['epsilon'])} of {status['planned_epsilon']:g}"
+    total = f"{round_up(status['ledger_epsilon'])} of {status['total_epsilon']:g}"
     more = f", and {total} in all trainings of the ledger" * (total != mine)
     return f"epsilon spent: {mine} at delta {status['delta']:g}{more}"

@@ -31,6 +31,9 @@ def test_the_default_norm_keeps_the_risk_without_a_warning(tmp_path):
 def test_the_default_norm_comes_from_the_schema_and_other_tasks_have_none():
     rows = {name: [0, 1] for name in private_risks.SCHEMA}
     assert jd.tasks.table(rows, label="ill", schema=private_risks.SCHEMA).clip_norm == 3.6
+    numeric = private_risks.SCHEMA | {"ill": {"min": 0, "max": 1}}
+    rows = {**rows, "ill": np.asarray(rows["ill"], float)}
+    assert jd.tasks.table(rows, label="ill", schema=numeric).clip_norm == 1.8
     with pytest.raises(jd.Refused, match="no default clipping norm"):
         experiment(privacy=privacy(clip_norm=None))
 

@@ -35,6 +35,8 @@ def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, 
         train("forgetful", privacy(ledger=tmp_path / "empty.ledger"), **origin)
     with pytest.raises(jd.Refused, match="budget of site 0 is spent"):
         train("spent", privacy(), **origin)
+    with pytest.raises(jd.Refused, match="includes the earlier training, which has spent 2"):
+        train("smaller", privacy(epsilon=1), **origin)
 
     status = train("new", privacy(epsilon=3, total_epsilon=3), **origin)
     assert status["steps"] == 8 + 4

@@ -102,3 +102,9 @@ def test_without_a_person_no_file_is_doubled_silently(tmp_path):
         read("*.csv")
     with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
         assert "up to 2 times" in read("a.csv", "a*.csv").privacy_unit
+
+
+def test_test_rows_need_no_person():
+    task = make_table(test={"age": [1, 2, 3], "ill": [0, 1, 0]}, sites=2)
+    assert task.worker_weights == [6]
+    assert "test" in task.evaluations

@@ -7,6 +7,7 @@ import optax
 import pytest
 from private_runs import TASK, experiment, privacy
 from safetensors import safe_open
+from support.source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.cli import check, export
@@ -127,3 +128,11 @@ def test_a_continued_training_states_all_its_steps_and_keeps_its_unit(tmp_path):
     of_persons = make_site("second", 3, TASK._replace(privacy_unit="person"), **origin)
     with pytest.raises(jd.Refused, match="protect one example, and this task one person"):
         jd.train(of_persons, tmp_path / "new", verbose=False)
+
+
+def test_a_private_export_is_not_trained_further_without_a_ledger(tmp_path):
+    (tmp_path / privacy_statement.FILE).write_text(privacy_statement.TITLE)
+    with pytest.raises(jd.Refused, match="has already spent privacy"):
+        config_file.read(
+            str(ROOT / "configs/language_model.py"), [f"--adapter={tmp_path}", "--epsilon=1"]
+        )

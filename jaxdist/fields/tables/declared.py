@@ -78,11 +78,15 @@ def load(
         notes += _find_equal_tables(sheets[:for_training], every)
     else:
         unit = f"person (all rows with the same {person.name})"
-        owners = identify_persons(sheets, person.name, options.missing)
+        # Test rows need no person. If they have one, it reveals an overlap with the training rows.
+        has_test_persons = all(finder(x.columns)(person.name) for x in sheets[for_training:])
+        identified = sheets if has_test_persons else sheets[:for_training]
+        owners = identify_persons(identified, person.name, options.missing)
+        test_owners = owners[np.count_nonzero(files < for_training) :]
         persons = group_rows(person, owners, np.sort(np.concatenate(mine.train)))
         size += f"; {len(persons.counts):,} persons by {person.name} are trained on, with up to "
         size += f"{person.rows} rows of each in a step"
-        shared = np.intersect1d(owners[files >= for_training], owners[persons.rows[persons.starts]])
+        shared = np.intersect1d(test_owners, owners[persons.rows[persons.starts]])
         if len(shared):
             notes.append(f"persons with both training and test rows: {len(shared):,}")
 
@@ -112,7 +116,9 @@ def derive_clip_norm(columns: Columns, label: Label, hidden: Sequence[int]) -> f
     """
     squared_inputs = 1 + len(columns.described) + sum(hidden) / 2
     if not label.classes:
-        error = 2.0  # In deviations of the declared range.
+        # In deviations of the declared range, of which real values fill only a part. Longer gradients are
+        # clipped on both sides, as by a Huber loss.
+        error = 0.5
     elif len(label.classes) == 2:
         error = 1.0
     else:

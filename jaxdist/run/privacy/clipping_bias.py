@@ -61,8 +61,9 @@ def warn_of_bias(experiment: Experiment, trainer: Trainer, state: State) -> None
         warn_in_first_process(
             f"clipping biases the model: {np.mean(lengths > norm):.0%} of the gradients are longer than "
             f"clip_norm={norm:g}, and errors in one direction count only {balance:.0%} as much as those in "
-            "the other, so a rare outcome is likely predicted too seldom. Calibrate the predictions, or "
-            "train with a larger clip_norm"
+            "the other, so the predicted probabilities or values are likely shifted, even if they rank the "
+            "records well. Compare their mean with that of test labels, and calibrate them, or train with a "
+            "larger clip_norm (--clip-norm)"
         )
 
 

@@ -122,10 +122,10 @@ class PrivacyHook:
             + f", ledger {self._path}"
             * bool(self._path)
         )
-        if self._is_site and run.trainer.workers > 1:
+        if run.trainer.workers > 1 and not isinstance(run.trainer.algorithm.update, MeanUpdate):
             log(
-                f"each of the {run.trainer.workers} workers of this site adds the whole noise; one worker "
-                "with all records learns more"
+                f"each of the {run.trainer.workers} workers here adds the whole noise; one worker with all "
+                "records learns more"
             )
         self._on_first(lambda: self._write(self.budget.ledger))
         if self._status.get("ledger_epsilon"):

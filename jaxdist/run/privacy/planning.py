@@ -60,6 +60,15 @@ def plan_start(config: Config, start: Start) -> tuple[Entry, int]:
             raise Refused(describe_shortfall(start, entry, covered))
         if covered <= 0:  # The record must not take a length that cannot be trained.
             raise Refused(f"step {start.step}: {describe_spent_budget(start.path)}")
+    elif start.step == experiment.joint.continue_at and covered <= 0:
+        spent = accounting.epsilon_of(
+            steps_in(start.ledger.entries, start.training), start.ledger.delta
+        )
+        if spent > experiment.privacy.epsilon:
+            raise Refused(
+                f"epsilon={experiment.privacy.epsilon:g} includes the earlier training, which has spent "
+                f"{spent:.3g}: write at least that, and for further steps more, within total_epsilon"
+            )
     return entry, covered
 
 
@@ -72,6 +81,8 @@ def describe_shortfall(start: Start, entry: Entry, covered: int) -> str:
     after = accounting.epsilon_of(steps_in(planned), ledger.delta)
     total = math.ceil(10 * after) / 10
     fix = f"write a smaller epsilon, or, if these data may reveal more, total_epsilon={total:g}"
+    if before > 0.99 * ledger.total_epsilon:
+        fix = f"if these data may reveal more, write total_epsilon={total:g}"
     if start.step:
         fix = _suggest_larger_budget(start.path)
     return (
