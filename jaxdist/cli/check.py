@@ -44,7 +44,7 @@ def run(
     from jaxdist.run.loop.history import is_run_finished
     from jaxdist.run.loop.unused_steps import describe_unused_steps
     from jaxdist.run.privacy.planning import fill_in_clip_norm
-    from jaxdist.run.privacy.preview import preview_statement
+    from jaxdist.run.privacy.preview import list_remarks, preview_statement
 
     data_version = config_file.read_data_version(workdir) if workdir else None
     made = config_file.read(config, arguments, data_version=data_version)
@@ -103,5 +103,7 @@ def run(
         printing.row(f"evaluation {name}", f"every {steps} steps")
     if origin:
         printing.row("continues", origin)
+    for remark in list_remarks(made, workdir):
+        printing.row("privacy", remark)
     printing.print_text(statement)
     print(f"{config} is valid")

@@ -18,7 +18,12 @@ def format_statement(status: Mapping[str, Any]) -> str:
     guarantee = f"epsilon {round_up(status['epsilon'])} at delta {status['delta']:g}"
     if status["ledger_epsilon"] > status["epsilon"]:
         total = round_up(status["ledger_epsilon"])
-        guarantee += f"; {total} for all trainings in the ledger, if they have the same unit"
+        if status.get("has_mixed_units"):
+            guarantee += (
+                "; the ledger has no total for persons, because another training protects only rows"
+            )
+        else:
+            guarantee += f"; {total} for all trainings in the ledger, if they have the same unit"
     unit = f"a record is one {status.get('unit', 'example or row')}"
     if "records" in status:
         unit += f", and there are {status['records']:,}"
@@ -40,7 +45,7 @@ def format_statement(status: Mapping[str, Any]) -> str:
             "the number of records, and so who took part if all the others are known",
         ),
         ("", f"a person {several}, beyond the weaker bound for a group"),
-        ("", "what other trainings on these data reveal, unless they are in the same ledger"),
+        ("", "what other trainings on these data reveal, unless one ledger counts them all"),
         ("", "the run folder, logs, metrics, test data, and the time that the training takes"),
         ("", "settings, encodings or initial weights that were chosen by looking at these data"),
         ("", "attacks on the floating-point noise or its generator"),

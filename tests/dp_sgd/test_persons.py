@@ -7,8 +7,12 @@ from private_runs import experiment, privacy
 
 import jaxdist as jd
 from jaxdist import data_versions
+from jaxdist.dp_sgd.ledger import Entry, Ledger
 from jaxdist.dp_sgd.sampling import PoissonStream
 from jaxdist.run.experiment import initializer, trainer_of
+from jaxdist.run.identity.options import as_config
+from jaxdist.run.privacy import planning
+from jaxdist.storage.privacy_statement import format_statement
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 COLUMNS = {"ill": [0, 1], "age": {"min": 0, "max": 100}}
@@ -108,3 +112,31 @@ def test_test_rows_need_no_person():
     task = make_table(test={"age": [1, 2, 3], "ill": [0, 1, 0]}, sites=2)
     assert task.worker_weights == [6]
     assert "test" in task.evaluations
+
+
+def test_identifiers_from_a_spreadsheet_are_one_person_or_are_rejected(tmp_path):
+    def read(*identifiers):
+        file = tmp_path / "rows.tsv"
+        file.write_text("patient\tage\till\n" + "".join(f"{x}\t5\t0\n" for x in identifiers))
+        return make_table(file, sites=2)
+
+    assert read("0010000", "10,000", "'0010000", '="0010000"', "7").worker_weights == [2]
+    with pytest.raises(jd.Refused, match="a spreadsheet has rounded"):
+        read("4.00371E+11", "7")
+    with pytest.raises(jd.Refused, match="belongs to no person"):
+        read("Unknown", "7")
+
+
+def test_a_ledger_with_rows_gives_no_total_for_persons():
+    private = experiment(make_table(workers=2))
+    entry = Entry("other", 1, 1.0, 5.0, 2.0, 1)
+    for name, has_total in [("0123", False), (planning.name_start(private), True)]:
+        status = planning.compute_status(as_config(private), Ledger(9, 1e-5, {name: entry}), "mine")
+        assert ("for all trainings" in format_statement(status)) == has_total
+
+
+def test_a_loose_range_of_the_label_gets_a_warning():
+    rows = {"age": np.arange(100), "cost": np.arange(100.0)}
+    schema = {"age": COLUMNS["age"], "cost": {"min": 0, "max": 1000}}
+    with pytest.warns(jd.ResultWarning, match="cost fills only 10% of its range"):
+        jd.tasks.table(rows, label="cost", schema=schema)

@@ -65,6 +65,7 @@ def load(
     mine = _shares(labels[:, -1] == 0, files >= for_training, workers=workers, seed=seed)
     notes = [
         *_outside(marked, blocks),
+        *_find_loose_range(target, labels),
         *_multiline_cells(sheets),
         *_left_out(
             sheets, marked, [*options.drop, *identifiers], int(np.count_nonzero(labels[:, -1]))
@@ -124,6 +125,19 @@ def derive_clip_norm(columns: Columns, label: Label, hidden: Sequence[int]) -> f
     else:
         error = math.sqrt(2)
     return round(error * math.sqrt(squared_inputs), 1)
+
+
+def _find_loose_range(target: Feature, labels: np.ndarray) -> Iterator[str]:
+    """The noise in a prediction grows with the declared range of a numeric label."""
+    values = labels[labels[:, -1] == 0, 0]
+    if target.texts or len(values) < 100:
+        return
+    share = np.ptp(values) / math.sqrt(12)  # That is the length of a range, in its deviations.
+    if share < 0.25:
+        yield (
+            f"{target.name} fills only {share:.0%} of its range in the schema, which makes private "
+            "predictions needlessly noisy; declare a tighter range if one is known without these data"
+        )
 
 
 def _describe_row(sheets: Sequence[Sheet]) -> str:

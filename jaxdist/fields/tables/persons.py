@@ -14,6 +14,9 @@ from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.type_aliases import Params
 
 NUMBER = re.compile(r"[+-]?\d+(\.\d*)?", re.ASCII)
+THOUSANDS = re.compile(r"\d{1,3}(,\d{3})+", re.ASCII)
+ROUNDED = re.compile(r"\d([.,]\d{1,5})?e\+\d\d", re.ASCII)  # How a spreadsheet saves a long number.
+PLACEHOLDERS = {"unknown", "anonymous"}
 EXACT = 2**53  # Tables are read as float64, which rounds larger whole numbers.
 
 
@@ -35,7 +38,7 @@ class Persons(NamedTuple):
 
 def identify_persons(sheets: Sequence[Sheet], name: str, missing: Sequence[str]) -> np.ndarray:
     """Numbers the person of each row. Case and leading zeros do not count, because files differ in them."""
-    marks = MISSING | {plain(text).casefold() for text in missing}
+    marks = MISSING | PLACEHOLDERS | {plain(text).casefold() for text in missing}
     missing_keys = {_normalize(text) for text in marks}
     numbers: dict[str | float, int] = {}
     persons = []
@@ -71,11 +74,21 @@ def _list_identifiers(sheet: Sheet, name: str) -> tuple[list[str | float], np.nd
             f"{sheet.name}: {name} has numbers of 16 or more digits, which are rounded when they are read; "
             "put a letter before each"
         )
+    for key in keys:
+        if isinstance(key, str) and ROUNDED.fullmatch(key):
+            raise Refused(
+                f"{sheet.name}: {name} has {key.upper()}, which a spreadsheet has rounded, so that persons "
+                "are mixed up; export the column again as text"
+            )
     return keys, np.where(cells.missing(), -1, codes)
 
 
 def _normalize(identifier: str) -> str | float:
     text = plain(identifier).casefold()
+    # Spreadsheets mark a text of digits as '007 or ="007".
+    text = text.removeprefix("=").strip("'\"")
+    if THOUSANDS.fullmatch(text):
+        text = text.replace(",", "")
     return float(text) if NUMBER.fullmatch(text) else text
 
 

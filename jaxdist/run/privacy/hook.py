@@ -3,7 +3,6 @@
 import contextlib
 import json
 import math
-import secrets
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -109,7 +108,7 @@ class PrivacyHook:
         entry, covered = planning.plan_start(
             run.config, planning.Start(training, known, seen, run.first_step, self._path)
         )
-        start = secrets.token_hex(8)
+        start = planning.name_start(self._experiment)
         return [known.to_json(), {**seen, start: entry}, start, covered]
 
     @contextlib.contextmanager
@@ -122,11 +121,8 @@ class PrivacyHook:
             + f", ledger {self._path}"
             * bool(self._path)
         )
-        if run.trainer.workers > 1 and not isinstance(run.trainer.algorithm.update, MeanUpdate):
-            log(
-                f"each of the {run.trainer.workers} workers here adds the whole noise; one worker with all "
-                "records learns more"
-            )
+        for line in planning.describe_repeated_noise(self._experiment):
+            log(line)
         self._on_first(lambda: self._write(self.budget.ledger))
         if self._status.get("ledger_epsilon"):
             log(

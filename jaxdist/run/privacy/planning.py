@@ -2,20 +2,24 @@
 
 import dataclasses
 import math
-from collections.abc import Mapping
+import secrets
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist import data_versions
+from jaxdist.algorithms.base import MeanUpdate
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.dp_sgd import accounting, budget, sampling
 from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, steps_in
 from jaxdist.errors import Refused
 from jaxdist.run.checks.privacy import get_clip_norm, records_of
 from jaxdist.run.config.config_file import Config
+from jaxdist.run.experiment import Experiment
 from jaxdist.storage.privacy_status import PRIVACY
 
 RELEASED_CLIP_NORM = 1.0  # The default of configs/table.py in release 0.4.
+PERSON = "person"  # A unit of persons begins with this word, and so do the names of its entries in a ledger.
 
 
 class Start(NamedTuple):
@@ -70,6 +74,23 @@ def plan_start(config: Config, start: Start) -> tuple[Entry, int]:
                 f"{spent:.3g}: write at least that, and for further steps more, within total_epsilon"
             )
     return entry, covered
+
+
+def name_start(experiment: Experiment) -> str:
+    """A new name for an entry of a ledger."""
+    name = secrets.token_hex(8)
+    return f"{PERSON}-{name}" if experiment.task.privacy_unit.startswith(PERSON) else name
+
+
+def describe_repeated_noise(experiment: Experiment) -> Iterator[str]:
+    """Yields a line if fewer workers would give the same guarantee with less noise."""
+    if experiment.workers > 1 and not isinstance(experiment.algorithm.update, MeanUpdate):
+        fix = (
+            "give each site one worker"
+            if experiment.joint
+            else "write --workers 1, or use all_reduce"
+        )
+        yield f"each of the {experiment.workers} workers here adds the whole noise; to learn more, {fix}"
 
 
 def describe_shortfall(start: Start, entry: Entry, covered: int) -> str:
@@ -128,7 +149,10 @@ def compute_status(config: Config, ledger: Ledger, training: str) -> dict[str, A
     experiment = config.experiment
     assert experiment.privacy is not None
     steps = steps_in(ledger.entries, training)
+    others = [name for name, x in ledger.entries.items() if x.steps and x.training != training]
+    has_rows = not all(name.startswith(PERSON) for name in others)
     return {
+        "has_mixed_units": has_rows and experiment.task.privacy_unit.startswith(PERSON),
         "epsilon": accounting.epsilon_of(steps, ledger.delta),
         "planned_epsilon": experiment.privacy.epsilon,
         "ledger_epsilon": accounting.epsilon_of(steps_in(ledger.entries), ledger.delta),

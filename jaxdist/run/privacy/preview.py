@@ -48,6 +48,22 @@ def preview_statement(config: Config, folder: Path | None) -> str:
     return format_statement(planning.compute_status(config, known, training) | terms)
 
 
+def list_remarks(config: Config, folder: Path | None) -> list[str]:
+    """What a user should know before any budget is spent."""
+    experiment = config.experiment
+    if experiment.privacy is None:
+        return []
+    remarks = list(planning.describe_repeated_noise(experiment))
+    path = earlier_steps.ledger_path(experiment.privacy, experiment.joint, folder)
+    if path is None:
+        remarks.append(
+            "there is no ledger, and none can be added afterwards; name one if these data may be used again"
+        )
+    elif not path.exists():
+        remarks.append(f"the ledger {path} is new, so it counts no earlier training")
+    return remarks
+
+
 def _read_start(folder: Path | None, joint: Joint | None) -> tuple[int, dict[str, Any]]:
     """The step at which a run would start, and the newest checkpoint's extra of it or its earlier run."""
     step, extra = _read_newest(folder)
