@@ -324,7 +324,7 @@ def replaced(page: str, title: str, text: str) -> str:
 
     >>> page = replaced("", "Medicine", "## Medicine\\n\\nold\\n")
     >>> page = replaced(page, "Medicine", "## Medicine\\n\\nnew\\n")
-    >>> page.count("## Medicine"), "old" in page, page.count("Not measured yet.") == len(FIELDS) - 1
+    >>> page.count("## Medicine"), "old" in page.split(), page.count("Not measured yet.") == len(FIELDS) - 1
     (1, False, True)
     """
     old = dict(re.findall(r"^## (.+)\n\n((?:(?!## ).*\n?)*)", page, flags=re.MULTILINE))

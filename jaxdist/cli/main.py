@@ -170,7 +170,9 @@ def _run(name: str, words: list[str]) -> int:
 
 def _format_help() -> str:
     summaries = {name: (x.__doc__ or "").partition("\n")[0] for name, x in COMMANDS.items()}
-    groups = {title: {name: summaries[name] for name in names} for title, names in GROUPS.items()}
+    groups = {
+        title: {f"• {name}": summaries[name] for name in names} for title, names in GROUPS.items()
+    }
     return grouped_help.format_groups("jaxdist COMMAND [--help] [OPTIONS]", ABOUT, groups)
 
 

@@ -22,7 +22,7 @@ def test_every_option_of_every_config_is_described_once():
 def test_every_command_is_in_one_group(capsys):
     with pytest.raises(SystemExit, match="0"):
         main.main(["--help"])
-    listed = re.findall(r"(?m)^  (\w+) +[A-Z]", capsys.readouterr().out)
+    listed = re.findall(r"(?m)^  • (\w+) +[A-Z]", capsys.readouterr().out)
     assert sorted(listed) == sorted(main.COMMANDS)
 
 

@@ -43,7 +43,8 @@ def agreed(root, job, table=None, *, jobs=2, deadline=60.0, change=lambda task: 
     given = {"steps": 1, "workers": task.stream.workers, "joint": joint}
     made = share_of_site(jd.Experiment(algorithm=algorithm, task=change(task), **given))
     config = config_file.Config(made, {}, "", None, {})
-    return input_encoding.agree(joint, config, RunContext(root / str(job))).experiment.task
+    config, _ = input_encoding.agree(joint, config, RunContext(root / str(job)))
+    return config.experiment.task
 
 
 def test_the_encoding_is_that_of_all_rows_and_a_later_site_adopts_it(tmp_path):
