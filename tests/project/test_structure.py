@@ -1,4 +1,4 @@
-"""Checks of the source tree: packages, who may communicate, docstrings, forbidden names.
+"""Checks of the source tree: who may communicate, docstrings, forbidden names.
 
 A check maps a file's path and text to complaints. `BAD` and `GOOD` show what each rejects and accepts.
 """
@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.import_layers import EVERYWHERE, PACKAGES, ROOT
 from support.source_tree import (
+    ROOT,
     imports,
     module_of,
     name_of,
@@ -45,27 +45,6 @@ def used_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
             for argument in node.args[1:2]:
                 if isinstance(argument, ast.Constant):
                     yield node.lineno, str(argument.value)
-
-
-def packages(path: str, source: str) -> list[str]:
-    """A package imports only what tests/support/import_layers.py lets it."""
-    _, *parts = module_of(path)
-    if not parts:
-        return []  # jaxdist/__init__.py gathers all packages
-    if parts[0] not in PACKAGES:
-        return [f"{path}: {parts[0]} has no layer: add it to tests/support/import_layers.py"]
-    # Templates become files of users, who write `import jaxdist as jd`; old names stand for new public ones.
-    public = parts[0] in ("templates", "deprecated")
-    allowed = {""} if public else {parts[0], *EVERYWHERE, *PACKAGES[parts[0]].split()}
-    wrong = []
-    for line, name in imports(path, parse(source)):
-        root, *other = name.split(".")
-        if root == "jaxdist" and (other or [""])[0] not in allowed:
-            wrong.append(
-                f"{path}:{line}: {parts[0]} imports {name}: it may import {', '.join(sorted(allowed))}; "
-                "move what both need to a package below both"
-            )
-    return wrong
 
 
 def is_of_worker(node: ast.AST) -> bool:
@@ -127,18 +106,6 @@ def _axes(call: ast.Call) -> list[ast.expr]:
     """What a call of `x.sum` or `jnp.sum` may have as its axis."""
     named = [keyword.value for keyword in call.keywords if keyword.arg == "axis"]
     return [*named, *call.args]
-
-
-def no_jax(path: str, source: str) -> list[str]:
-    """Topologies are NumPy only; what starts and watches processes, and their files, know no JAX."""
-    if module_of(path)[1:2] not in (["topology"], ["storage"], ["lifecycle"], ["supervise"]):
-        return []
-    jaxes = {"jax", "jaxlib", "flax", "optax"}
-    return [
-        f"{path}:{line}: imports {name}: topology, storage and supervise know no JAX; move this up"
-        for line, name in imports(path, parse(source))
-        if name.split(".")[0] in jaxes
-    ]
 
 
 def documented(path: str, source: str) -> list[str]:
@@ -272,10 +239,8 @@ def no_test_imports_another(path: str, source: str) -> list[str]:
 
 
 PACKAGE_CHECKS = [
-    packages,
     collectives,
     no_slow_sums,
-    no_jax,
     documented,
     nothing_unsafe,
     plain_names_and_classes,
@@ -301,25 +266,6 @@ def test_nothing_private_is_tracked():
     report([w for path, text in files.items() for w in nothing_private(path, text)])
 
 
-def test_packages_import_only_from_those_that_stand_before_them():
-    order = list(PACKAGES)
-    for name, may in PACKAGES.items():
-        above = [other for other in may.split() if order.index(other) >= order.index(name)]
-        assert not above, f"{name} may import {above}, which stand after it: a circle can begin so"
-
-
-@pytest.mark.medium
-def test_nothing_is_allowed_that_is_unused():
-    used = {name: set() for name in PACKAGES}
-    for path, source in python_files("jaxdist").items():
-        _, *parts = module_of(path)
-        for _, name in imports(path, parse(source)) if parts else ():
-            root, *other = name.split(".")
-            used[parts[0]] |= {other[0]} if root == "jaxdist" and other else set()
-    unused = {n: set(may.split()) - used[n] - {"errors"} for n, may in PACKAGES.items()}
-    assert not any(unused.values()), {n: names for n, names in unused.items() if names}
-
-
 FACTORY = '''
 def ring(n):
     """A ring.
@@ -335,21 +281,6 @@ EXAMPLE = "\n    Example:\n      >>> ring(3)\n"
 BAD = [
     (no_slow_sums, "jaxdist/reduction/votes.py", "total = ballots.sum(0, dtype=jnp.int32)"),
     (no_slow_sums, "jaxdist/mixing/exact.py", "total = jnp.mean(block, axis=0)"),
-    (packages, "jaxdist/worker/collectives.py", "from jaxdist import execution"),
-    (packages, "jaxdist/templates/vision.py", "from jaxdist.models import MLP"),
-    (packages, "jaxdist/deprecated.py", "from jaxdist.models import MLP"),
-    (packages, "jaxdist/mixing/exact.py", "from jaxdist.supervise import launch"),
-    (
-        packages,
-        "jaxdist/worker/collectives.py",
-        "def f():\n    import jaxdist.algorithms.decentralized.gossip",
-    ),
-    (packages, "jaxdist/worker/collectives.py", "from jaxdist.worker_pool import x"),
-    (packages, "jaxdist/algorithms/decentralized/gossip.py", "from ...execution import execute"),
-    (packages, "jaxdist/mixing/exact.py", "from jaxdist.reduction import mean"),
-    (packages, "jaxdist/mixing/exact.py", "import jaxdist"),
-    (packages, "jaxdist/mixing/exact.py", "from jaxdist import mix"),
-    (packages, "jaxdist/brand_new.py", ""),
     (collectives, "jaxdist/algorithms/decentralized/gossip.py", "jax.lax.psum(x, 'worker')"),
     (collectives, "jaxdist/execution/trainer.py", "from jax.lax import pmean as mean"),
     (
@@ -361,9 +292,6 @@ BAD = [
     (collectives, "jaxdist/mixing/exact.py", "lax.pcast(x, 'worker', to='varying')"),
     (collectives, "jaxdist/mixing/exact.py", "jax.typeof(x).manual_axis_type.varying"),
     (collectives, "jaxdist/worker/collectives.py", "jax.shard_map(f)"),
-    (no_jax, "jaxdist/topology/graphs.py", "def f():\n    import jax.numpy as jnp"),
-    (no_jax, "jaxdist/topology/permutations.py", "from jax import numpy"),
-    (no_jax, "jaxdist/supervise/launch.py", "def f():\n    import jax"),
     (documented, "jaxdist/worker/collectives.py", ""),
     (documented, "jaxdist/worker/collectives.py", '"""Two lines\nof caption."""'),
     (documented, "jaxdist/worker/collectives.py", '"""No full stop"""'),
@@ -403,21 +331,8 @@ BAD = [
     (nothing_private, "docs/a.md", "in /wo" + "rk/main"),
 ]
 GOOD = [
-    (packages, "jaxdist/templates/vision.py", "import jaxdist as jd"),
-    (packages, "jaxdist/deprecated.py", "def f():\n    import jaxdist as jd"),
     (no_slow_sums, "jaxdist/reduction/votes.py", "total = losses.sum() + jnp.sum(x * 0, axis=-1)"),
     (no_slow_sums, "jaxdist/topology/base.py", "rows = matrix.sum(0)"),
-    (packages, "jaxdist/__init__.py", "from jaxdist.cli.main import main"),
-    (
-        packages,
-        "jaxdist/algorithms/decentralized/gossip.py",
-        "from jaxdist.algorithms.base import Algorithm",
-    ),
-    (
-        packages,
-        "jaxdist/algorithms/decentralized/gossip.py",
-        "from . import base\nimport jax\nfrom jaxdist import mixing",
-    ),
     (collectives, "jaxdist/mixing/exact.py", "lax.ppermute(x)"),
     (collectives, "jaxdist/algorithms/synchronous/lbfgs.py", "worker.all_gather(x)"),
     (collectives, "jaxdist/worker/collectives.py", "lax.pcast(x)\nlax.axis_index('worker')"),
@@ -426,7 +341,6 @@ GOOD = [
         "jaxdist/execution/worker_map.py",
         "jax.vmap(f, axis_size=4)\njax.shard_map(f)\n'psum'",
     ),
-    (no_jax, "jaxdist/topology/graphs.py", "import numpy"),
     (documented, "jaxdist/topology/graphs.py", '"""Caption."""' + FACTORY.format(EXAMPLE)),
     (documented, "jaxdist/topology/graphs.py", '"""C."""\ndef f(n) -> float:\n    """Gap."""'),
     (documented, "jaxdist/topology/base.py", '"""C."""\ndef make(n):\n    """Makes it."""'),

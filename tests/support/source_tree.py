@@ -4,10 +4,9 @@ import ast
 import functools
 import subprocess
 from collections.abc import Iterator
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
-from support.import_layers import ROOT
-
+ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("jaxdist", "tests", "examples", "benchmarks", "configs")
 
 
