@@ -15,8 +15,8 @@ import optax
 
 import jaxdist as jd
 from benchmarks import environments
-from jaxdist.arguments import check_count
 from jaxdist.run.reports.comparison import spread
+from jaxdist.utils.arguments import check_count
 
 SITES, STEPS, PERIOD, BATCH, LEARNING_RATE = 3, 50, 10, 32, 0.5
 

@@ -11,7 +11,7 @@ import numpy as np
 from benchmarks import alternating, environments, program_process
 from benchmarks.language_model import HUGE_PAGES, peak_bytes
 from benchmarks.programs.private_workloads import WORKLOADS
-from jaxdist.arguments import check_choice
+from jaxdist.utils.arguments import check_choice
 
 PROGRAMS = Path(__file__).with_name("programs")
 

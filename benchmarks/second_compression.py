@@ -19,9 +19,9 @@ import optax
 import jaxdist as jd
 from benchmarks import environments
 from benchmarks.less_communication import ROOT, corpus
-from jaxdist.arguments import check_count
 from jaxdist.run.config import config_module
 from jaxdist.run.reports.comparison import spread
+from jaxdist.utils.arguments import check_count
 
 SITES, PERIOD, CONTEXT, SYMBOLS = 4, 20, 6, 128
 MODEL = jd.models.MLP((128, SYMBOLS))

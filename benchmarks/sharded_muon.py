@@ -25,7 +25,7 @@ from jaxdist.execution.program import with_shardings
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.plan import targets
 from jaxdist.reduction.shards import axis_of
-from jaxdist.text_tables import aligned
+from jaxdist.utils.text_tables import aligned
 
 CONFIGS = Path(__file__).resolve().parents[1] / "configs"
 TEXTS = 4

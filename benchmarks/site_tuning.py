@@ -21,8 +21,8 @@ from unittest import mock
 import jax
 
 import jaxdist as jd
-from jaxdist.arguments import check_count
 from jaxdist.run.config import config_module
+from jaxdist.utils.arguments import check_count
 
 CONFIG = Path(__file__).resolve().parents[1] / "configs" / "language_model.py"
 FOLDER, SITES, TRIALS = Path("runs/four_sites"), 4, 16

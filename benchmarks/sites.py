@@ -17,7 +17,7 @@ import numpy as np
 from benchmarks import environments
 from benchmarks.programs import site_workload as work
 from benchmarks.site_network import ROOT, Network, isolated
-from jaxdist.arguments import check_count
+from jaxdist.utils.arguments import check_count
 
 Program = Literal["torchft", "jaxdist"]
 Scenario = Literal["link", "traffic", "signing", "kill"]

@@ -37,7 +37,7 @@ from benchmarks import slow_link
 from benchmarks.programs import namespace
 from benchmarks.slow_process import Slow
 from jaxdist.joint import pieces, sealing
-from jaxdist.text_tables import aligned
+from jaxdist.utils.text_tables import aligned
 
 STEP_SECONDS, SLOWER, ROUNDS = 0.03, 3, 8
 MEGABITS, MILLISECONDS, PORT = 20.0, 10.0, 5000

@@ -4,7 +4,8 @@ import re
 import sys
 from importlib import metadata
 
-from jaxdist import deprecated, lazy_names
+from jaxdist import deprecated
+from jaxdist.utils import lazy_names
 
 __version__ = "0.5.0"
 # The oldest supported versions, as in pyproject.toml. pip checks them only at installation, so this module

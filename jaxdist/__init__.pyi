@@ -86,7 +86,6 @@ from .mixing import mix as mix
 from .plan import targets as targets
 from .reduction import mean as mean
 from .reduction import robust as robust
-from .result_warnings import ResultWarning as ResultWarning
 from .run import writers as writers
 from .run.callback import Callback as Callback
 from .run.early_stopping import early_stopping as early_stopping
@@ -108,3 +107,4 @@ from .simulation import waiting as waiting
 from .simulation.load_balance import Portions as Portions
 from .simulation.load_balance import balance as balance
 from .simulation.load_balance import portions as portions
+from .utils.result_warnings import ResultWarning as ResultWarning

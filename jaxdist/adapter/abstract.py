@@ -7,9 +7,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist import error_texts
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.structure import flatten
+from jaxdist.utils import error_texts
 
 
 def is_function(model: Any) -> bool:

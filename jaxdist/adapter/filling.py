@@ -9,13 +9,13 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding
 
-from jaxdist import keys
 from jaxdist.adapter import views
 from jaxdist.adapter.annotations import restricted
 from jaxdist.adapter.leaves import Name, name_of, text_of
 from jaxdist.adapter.split_model import SplitModel, entries_of
 from jaxdist.adapter.structure import Entry, Role, Structure, flatten
 from jaxdist.errors import Refused
+from jaxdist.utils import keys
 
 
 def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Name]] = ()) -> Any:

@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist import patches
+from jaxdist.utils import patches
 
 
 @contextlib.contextmanager

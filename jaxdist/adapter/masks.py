@@ -11,8 +11,8 @@ from jaxdist.adapter.leaves import Name, leaves_of, name_of, text_of
 from jaxdist.adapter.selectors import PARAMS, Selector
 from jaxdist.adapter.structure import Flat, flatten
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.result_warnings import warn
 
 
 def select(

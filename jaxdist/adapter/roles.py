@@ -10,7 +10,7 @@ from jaxdist.adapter.leaves import name_of, text_of
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.structure import Entry, Flat, Role
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 
 class Untrained(NamedTuple):

@@ -11,7 +11,7 @@ import numpy as np
 from jaxdist.adapter.leaves import Name, is_box, leaves_of, name_of, path_of, text_of
 from jaxdist.adapter.structure import Flat
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 # A path or a glob, a type, a predicate, a boolean tree, or a collection of these.
 Selector = Any

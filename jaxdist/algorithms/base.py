@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import keys, reduction, worker
+from jaxdist import reduction, worker
 from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.algorithms.optax_tools.optimizer_states import raw_keys
 from jaxdist.deprecated import keep_arguments, keep_names
@@ -17,6 +17,7 @@ from jaxdist.jaxprs.traversal import variables_read
 from jaxdist.reduction import shards
 from jaxdist.simulation.waiting import Synchronization
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import size_bytes as size_bytes
 

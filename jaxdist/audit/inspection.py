@@ -5,12 +5,12 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist import error_texts
 from jaxdist.audit import hlo
 from jaxdist.audit.flops import flops
 from jaxdist.audit.traffic import Transfer, transfers
 from jaxdist.errors import Refused
-from jaxdist.text_tables import aligned
+from jaxdist.utils import error_texts
+from jaxdist.utils.text_tables import aligned
 
 
 class Inspection(NamedTuple):

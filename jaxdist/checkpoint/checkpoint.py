@@ -13,8 +13,6 @@ that its devices need.
 import os
 from typing import Any
 
-from jaxdist.any_mesh import under_any_mesh
-from jaxdist.arguments import check_period
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.reading import Restored as Restored
 from jaxdist.checkpoint.reading import read as read
@@ -23,9 +21,11 @@ from jaxdist.checkpoint.writing import ready as ready
 from jaxdist.checkpoint.writing import write as write
 from jaxdist.errors import NothingIntact as NothingIntact
 from jaxdist.processes import coordinator
-from jaxdist.result_warnings import warn
 from jaxdist.storage import paths
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.arguments import check_period
+from jaxdist.utils.result_warnings import warn
 
 
 @under_any_mesh

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from jaxdist import compat, patches
+from jaxdist.utils import compat, patches
 
 Shape = tuple[int, ...]
 SMALL = 32  # Chunks that are this many times smaller than the wanted size are cut again.

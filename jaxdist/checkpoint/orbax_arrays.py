@@ -14,9 +14,9 @@ from jax.sharding import make_single_device_sharding
 
 from jaxdist.checkpoint import chunk_shapes, host_copies, orbax_errors, orbax_folders
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import is_key
 
 with orbax_errors.raised_only():  # The import would configure the root logger.
     import orbax.checkpoint as ocp

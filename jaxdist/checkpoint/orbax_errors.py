@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from jaxdist import error_texts, patches
+from jaxdist.utils import error_texts, patches
 
 # All arrays are written at the same time. If the disk is full, Orbax raises the first error and closes its
 # event loop. Its threads log that error, asyncio logs the errors of the other writes, and TensorStore prints

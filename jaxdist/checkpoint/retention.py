@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import check_count
 
 
 class Keep(NamedTuple):

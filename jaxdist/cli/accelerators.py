@@ -8,7 +8,7 @@ import pkgutil
 import sys
 from importlib import metadata, util
 
-from jaxdist import compat, patches, terminal
+from jaxdist.utils import compat, patches, terminal
 
 # The device files that JAX looks for (jax/_src/hardware_utils.py), and those of TPU VMs.
 GPUS = ("/dev/nvidia0", "/dev/nvidiactl", "/dev/dxg", "/dev/kfd")

@@ -8,7 +8,7 @@ from tyro.conf import Suppress
 
 from jaxdist.cli import accelerators, printing
 from jaxdist.cli.types import FOLDER_OR_URL
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 
 def run(

@@ -6,10 +6,10 @@ from typing import Annotated
 
 from tyro.conf import UseAppendAction, arg
 
-from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDERS_OR_URLS, LOCAL_FOLDER
 from jaxdist.storage import home
+from jaxdist.utils import terminal
 
 Several = UseAppendAction[tuple[str, ...]]
 

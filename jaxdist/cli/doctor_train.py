@@ -22,12 +22,12 @@ from jaxdist.execution.program import link_of
 from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.processes import coordinator
-from jaxdist.result_warnings import ResultWarning
 from jaxdist.run.entry.script import train
 from jaxdist.run.experiment import Experiment
 from jaxdist.storage import paths
 from jaxdist.tasks.base import Task
 from jaxdist.testing import references
+from jaxdist.utils.result_warnings import ResultWarning
 
 FAILED, NOT_TRIED = "FAILED", "not tried"
 LEAST_WORKERS, REPEATS = 4, 5

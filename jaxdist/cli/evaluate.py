@@ -3,11 +3,11 @@
 from pathlib import Path
 from typing import Annotated, Literal
 
-from jaxdist import terminal
 from jaxdist.cli import accelerators, predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.lifecycle import watchdog
 from jaxdist.supervise import status
+from jaxdist.utils import terminal
 
 
 def run(

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
 from jaxdist.storage import loaded_models, paths, privacy_statement, privacy_status
 from jaxdist.storage.metric_records import as_text
+from jaxdist.utils.result_warnings import warn
 
 if TYPE_CHECKING:
     import numpy as np

@@ -10,13 +10,14 @@ from typing import Annotated, Any
 
 from tyro.conf import UseAppendAction
 
-from jaxdist import limits, terminal
+from jaxdist import limits
 from jaxdist.cli import printing, status, train
 from jaxdist.cli.types import LOCAL_FOLDER, SITE
 from jaxdist.lifecycle import protocol
 from jaxdist.run.config import command_line
 from jaxdist.storage import paths, scratch
 from jaxdist.supervise import children, hooks, schedulers
+from jaxdist.utils import terminal
 
 
 def run(

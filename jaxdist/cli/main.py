@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import metadata
 
-from jaxdist import deprecated, result_warnings, terminal
+from jaxdist import deprecated
 from jaxdist.cli import (
     accelerators,
     advise,
@@ -34,6 +34,7 @@ from jaxdist.lifecycle import protocol, tracebacks
 from jaxdist.run.config import command_line, config_module, flag_names, grouped_help
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.storage import home
+from jaxdist.utils import result_warnings, terminal
 
 ABOUT = (
     "Distributed training for JAX: data parallelism, DiLoCo, federated learning and gossip. jaxdist "

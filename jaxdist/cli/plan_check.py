@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from jaxdist import audit, terminal
+from jaxdist import audit
 from jaxdist.audit import jaxpr_flops
 from jaxdist.cli.plan_job import RunShapes, contents_of, devices_per_worker, run_shapes
 from jaxdist.data import Stream
@@ -19,6 +19,7 @@ from jaxdist.plan.predict import predict
 from jaxdist.run.config import flag_names
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.metrics.throughput import traced_gradient
+from jaxdist.utils import terminal
 
 
 def run(

@@ -4,11 +4,11 @@ import sys
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from jaxdist import terminal
 from jaxdist.cli import accelerators, printing, table_writing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.errors import Refused
 from jaxdist.storage import default_files, paths
+from jaxdist.utils import terminal
 
 
 def run(

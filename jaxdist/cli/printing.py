@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NoReturn
 
-from jaxdist import error_texts, terminal
 from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused
 from jaxdist.lifecycle import exits, protocol, tracebacks
 from jaxdist.storage.metric_records import as_text, metric_names, worst_of
+from jaxdist.utils import error_texts, terminal
 
 
 def refuse(message: str) -> NoReturn:

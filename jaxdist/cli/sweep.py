@@ -11,11 +11,11 @@ from typing import Annotated
 import tyro
 from tyro.conf import Suppress
 
-from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import LOCAL_FOLDER
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
+from jaxdist.utils import terminal
 
 # Tracing makes many objects that stay alive. With Python's default, searching them takes a tenth of the time.
 OBJECTS_BETWEEN_COLLECTIONS = 50_000

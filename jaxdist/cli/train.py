@@ -10,13 +10,13 @@ from typing import Annotated
 
 from tyro.conf import Suppress
 
-from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.lifecycle import environment, exits, watchdog
 from jaxdist.storage import paths, retries
 from jaxdist.supervise.elastic import world_sizes
 from jaxdist.type_aliases import Resume
+from jaxdist.utils import terminal
 
 
 def run(

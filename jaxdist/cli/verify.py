@@ -5,10 +5,10 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Annotated
 
-from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
-from jaxdist.text_tables import aligned
+from jaxdist.utils import terminal
+from jaxdist.utils.text_tables import aligned
 
 
 def run(workdir: Annotated[Path, FOLDER_OR_URL], /, *, members_file: Annotated[Path, FILE]) -> None:

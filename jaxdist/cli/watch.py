@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated
 
-from jaxdist import terminal
 from jaxdist.cli.types import FILE, FOLDERS_OR_URLS
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import goodput
 from jaxdist.run.reports import progress, tail_metrics
 from jaxdist.supervise import server
+from jaxdist.utils import terminal
 
 LEAST_SECONDS = 1.0  # The shortest time between two redraws.
 SHARE = 0.1  # The fraction of a core that reading and drawing may take.

@@ -6,10 +6,10 @@ from typing import Any, Literal, NamedTuple, get_args
 import jax
 import jax.numpy as jnp
 
-from jaxdist import keys
-from jaxdist.arguments import is_share
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import keys
+from jaxdist.utils.arguments import is_share
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 

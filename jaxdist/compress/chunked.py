@@ -10,11 +10,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist.arguments import check_integer
 from jaxdist.compress.base import Compressor, normalized, require_floating
 from jaxdist.compress.bits import pack_wide, unpack_wide
 from jaxdist.compress.sparsify import scatter_rows
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import check_integer
 from jaxdist.worker.flat import flatten, from_rows, map_rows, to_rows, unflatten
 from jaxdist.worker.precision import widened
 

@@ -2,10 +2,10 @@
 
 from typing import Any, Literal, NamedTuple
 
-from jaxdist.arguments import check_integer, is_probability
 from jaxdist.compress.base import Compressor, check_compressor, contractive
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree, Schedule
+from jaxdist.utils.arguments import check_integer, is_probability
 
 
 class Feedback(NamedTuple):

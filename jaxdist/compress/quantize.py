@@ -6,11 +6,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.arguments import check_integer
 from jaxdist.compress import bits
 from jaxdist.compress.base import Compressor, normalized, require_floating
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import check_integer
 from jaxdist.worker.flat import flatten, from_rows, to_rows, unflatten
 from jaxdist.worker.precision import widened
 

@@ -14,9 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jaxdist.arguments import check_integer
 from jaxdist.compress.base import Compressor, check_ratio, require_floating
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import check_integer
 from jaxdist.worker import selection
 from jaxdist.worker.flat import flatten, from_rows, map_rows, to_rows, unflatten
 from jaxdist.worker.precision import widened

@@ -8,9 +8,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import check_count
 
 ARRAYS = (np.ndarray, jax.Array, jax.ShapeDtypeStruct)
 

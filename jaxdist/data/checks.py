@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
+from jaxdist.utils.keys import is_key
 
 LABELS = ("label", "labels")
 # Larger values than this come from columns that were not scaled, such as incomes or areas.

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from jaxdist import patches
-from jaxdist.arguments import log_of
 from jaxdist.data import tfds as prepared_sets
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
+from jaxdist.utils import patches
+from jaxdist.utils.arguments import log_of
 
 # All other builders of TFDS use TensorFlow, if only to open a file.
 WITHOUT_TENSORFLOW = ("digits", "german_credit_numeric")

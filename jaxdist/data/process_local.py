@@ -6,8 +6,8 @@ from typing import Any
 
 import jax
 
-from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import check_count
 
 
 @dataclass(frozen=True, eq=False)

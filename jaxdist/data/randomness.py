@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from jaxdist.arguments import check_seed
+from jaxdist.utils.arguments import check_seed
 
 
 def generator(seed: int, *counters: int) -> np.random.Generator:

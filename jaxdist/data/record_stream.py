@@ -6,12 +6,12 @@ from dataclasses import dataclass
 import jax
 import numpy as np
 
-from jaxdist.arguments import check_count
 from jaxdist.data import split
 from jaxdist.data.randomness import generator
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import check_count
 
 
 @dataclass(frozen=True, eq=False)

@@ -9,9 +9,9 @@ arXiv:1905.12022
 import numpy as np
 from numpy.typing import ArrayLike
 
-from jaxdist.arguments import is_count
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import is_count
 
 
 def iid(labels_or_n: ArrayLike, workers: int, *, seed: int) -> list[np.ndarray]:

@@ -7,11 +7,11 @@ import jax
 import numpy as np
 
 from jaxdist import limits
-from jaxdist.arguments import is_count
 from jaxdist.data import aligned_arrays
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import is_count
 
 
 @dataclass(frozen=True, eq=False)

@@ -11,12 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxdist import limits, result_warnings
+from jaxdist import limits
 from jaxdist.data.tfds_reading import arrays, split_checks
 from jaxdist.data.tfds_reading.folder import Folder
-from jaxdist.data_versions import keeps_fault
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
+from jaxdist.utils import result_warnings
+from jaxdist.utils.data_versions import keeps_fault
 
 PREFIX = "tfds:"
 ARRAYS = arrays.RELEASED_CACHE

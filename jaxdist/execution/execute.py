@@ -7,11 +7,10 @@ from typing import Any, Literal
 import jax
 from jax.sharding import Mesh
 
-from jaxdist import any_mesh, keys, worker
+from jaxdist import worker
 from jaxdist.adapter.roles import NOTHING, Untrained, checked
 from jaxdist.adapter.selectors import Selector, as_tuple
 from jaxdist.algorithms.base import Algorithm
-from jaxdist.arguments import check_count, check_function, is_count
 from jaxdist.execution import program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
@@ -29,6 +28,8 @@ from jaxdist.features.compose import compose
 from jaxdist.processes import script, threads
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
+from jaxdist.utils import any_mesh, keys
+from jaxdist.utils.arguments import check_count, check_function, is_count
 
 
 def execute(

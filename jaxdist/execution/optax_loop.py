@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.adapter.roles import NOTHING
 from jaxdist.algorithms.asynchronous.parameter_server import ServerState
 from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
@@ -19,8 +19,9 @@ from jaxdist.execution.gradient import where_active
 from jaxdist.features.changed_params import holds_params, with_common_start, with_params
 from jaxdist.features.compose import compose
 from jaxdist.jaxprs.editing import pruned
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
+from jaxdist.utils import keys
+from jaxdist.utils.result_warnings import warn
 from jaxdist.worker import devices, scope
 
 

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.dp_sgd.libraries import jax_privacy
 from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
@@ -19,6 +19,7 @@ from jaxdist.execution.private_noise import add_noise
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 from jaxdist.worker import layout
 from jaxdist.worker.precision import widened
 

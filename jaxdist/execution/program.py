@@ -26,8 +26,8 @@ from jaxdist.execution.step import (
     step_of_any_variant,
 )
 from jaxdist.processes import coordinator
-from jaxdist.result_warnings import ignore_warnings
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.result_warnings import ignore_warnings
 from jaxdist.worker.scope import Link
 from jaxdist.worker.sequential_vmap import isolated
 

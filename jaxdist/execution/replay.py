@@ -14,11 +14,9 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import Mesh
 
-from jaxdist import patches
 from jaxdist import worker as workers
 from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.execution import program, step
 from jaxdist.execution.loss import batch_axes
@@ -28,9 +26,11 @@ from jaxdist.execution.step import StepSpec
 from jaxdist.features import partition
 from jaxdist.jaxprs import non_finite
 from jaxdist.jaxprs.non_finite import Tracked
-from jaxdist.keys import is_key
-from jaxdist.result_warnings import ignore_warnings
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import patches
+from jaxdist.utils.arguments import is_count
+from jaxdist.utils.keys import is_key
+from jaxdist.utils.result_warnings import ignore_warnings
 
 
 @dataclass(frozen=True, eq=False, repr=False)

@@ -9,7 +9,6 @@ import numpy as np
 
 from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
-from jaxdist.any_mesh import under_any_mesh
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution import program
@@ -18,8 +17,9 @@ from jaxdist.execution.sharding.resize_in_place import resized_in_place, restart
 from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.resizing import without_outliers
-from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import on_host
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.keys import is_key
 from jaxdist.worker.layout import LARGE_BYTES
 from jaxdist.worker.shapes import size_bytes
 

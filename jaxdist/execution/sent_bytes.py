@@ -8,11 +8,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AbstractMesh, AxisType
 
-from jaxdist import audit, keys, worker
+from jaxdist import audit, worker
 from jaxdist.algorithms.base import Algorithm, State, bytes_at_steps, has_no_peer
 from jaxdist.execution import worker_map
 from jaxdist.features import compose, partition, statistics
 from jaxdist.type_aliases import Params
+from jaxdist.utils import keys
 
 Sent = Callable[[Sequence[int]], Sequence[int | None]]
 

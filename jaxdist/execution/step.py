@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist import keys, reduction, worker
+from jaxdist import reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
 from jaxdist.dp_sgd.sampling import PoissonBatch
@@ -25,6 +25,7 @@ from jaxdist.features import compose, partition, statistics
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 from jaxdist.worker import layout
 
 

@@ -14,8 +14,6 @@ from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.local_updates import privacy
-from jaxdist.any_mesh import under_any_mesh
-from jaxdist.arguments import check_function
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import debug_nans, frozen, interrupts, program
@@ -45,6 +43,8 @@ from jaxdist.execution.step import StepSpec
 from jaxdist.features.partition import with_frozen
 from jaxdist.processes import equal_values, huge_pages
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.arguments import check_function
 
 Metrics = dict[str, Any]
 

@@ -17,10 +17,10 @@ from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
 from jaxdist import worker
 from jaxdist.algorithms.base import State
-from jaxdist.any_mesh import tracing_without_mesh
 from jaxdist.errors import NotFinite
 from jaxdist.execution.rewrites import cpu_products, xla_rewrites
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.any_mesh import tracing_without_mesh
 from jaxdist.worker import scope
 
 # The worker axis of each field of a `State`; None: one copy for all workers.

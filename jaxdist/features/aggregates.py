@@ -9,10 +9,10 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import reduction, worker
-from jaxdist.keys import is_key
 from jaxdist.reduction import robust, shards
 from jaxdist.reduction.robust_sharded import aggregate_shards, robust_reducer
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import is_key
 from jaxdist.worker.precision import widened
 
 

@@ -9,11 +9,11 @@ import numpy as np
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.features.wrapping import wrapper
 from jaxdist.simulation.attacks import Attack, Known
 from jaxdist.type_aliases import Params
+from jaxdist.utils.arguments import is_count
 from jaxdist.worker.precision import widened
 
 ATTACK = np.uint32(

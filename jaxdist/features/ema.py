@@ -12,12 +12,12 @@ from jaxdist import reduction, worker
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, MeanReadout, OuterStep, State
 from jaxdist.algorithms.optax_tools.accumulation import accumulates_gradients
-from jaxdist.arguments import check_count, is_part
 from jaxdist.errors import Refused
 from jaxdist.features import lags
 from jaxdist.features.wrapping import wrapped, wrapper
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
+from jaxdist.utils.arguments import check_count, is_part
+from jaxdist.utils.result_warnings import warn
 from jaxdist.worker.precision import widened
 
 

@@ -17,8 +17,8 @@ from jaxdist.adapter.split_model import (
 )
 from jaxdist.algorithms.base import State
 from jaxdist.features.personal import WithPersonal
-from jaxdist.keys import folded, is_key
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.keys import folded, is_key
 
 
 class SharedEntries(NamedTuple):

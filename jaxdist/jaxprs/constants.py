@@ -18,7 +18,7 @@ from jax.extend.core import ClosedJaxpr
 from jaxdist.jaxprs.editing import scan_of
 from jaxdist.jaxprs.table import ANY_CALLS, CONTROL_FLOW, PLACEMENTS, name_of, scan_sizes
 from jaxdist.jaxprs.traversal import bodies, interpret
-from jaxdist.keys import as_numpy
+from jaxdist.utils.keys import as_numpy
 
 
 class Constant(NamedTuple):

@@ -10,9 +10,9 @@ import numpy as np
 from jax import lax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 
-from jaxdist import compat
 from jaxdist.jaxprs.table import CALLS, name_of, scan_sizes
 from jaxdist.jaxprs.traversal import interpret, nested
+from jaxdist.utils import compat
 
 
 class Cut(NamedTuple):

@@ -7,8 +7,8 @@ from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stocha
 from jaxdist.errors import Refused
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import WarningMessage
 
 
 def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, clock: Any) -> None:

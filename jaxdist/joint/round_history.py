@@ -12,8 +12,8 @@ from jaxdist.joint.protocol.requests import ROUNDS
 from jaxdist.joint.settings import SIGNED_ROUNDS
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.joint.signing import Signer
-from jaxdist.result_warnings import warn
 from jaxdist.storage import paths
+from jaxdist.utils.result_warnings import warn
 
 # Old records move to this folder, which no site lists, for sites that have missed them.
 HISTORY = "history"

@@ -5,13 +5,13 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Literal
 
-from jaxdist.arguments import check_count, check_number, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
 from jaxdist.joint import key_files, sealing
 from jaxdist.storage import paths
 from jaxdist.topology import Topology
+from jaxdist.utils.arguments import check_count, check_number, check_period, is_whole
 
 # The files that a site adds to its run folder: the record of the training, the path or URL of the shared
 # folder, the path of the key, the summaries of the inputs of all sites, and the facts of a sealed record.

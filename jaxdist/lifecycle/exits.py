@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NoReturn
 
-from jaxdist import error_texts
 from jaxdist.lifecycle import protocol, tracebacks
 from jaxdist.storage import paths
+from jaxdist.utils import error_texts
 
 # Compared by name, because this package does not import JAX.
 RUNTIME_ERRORS = ("JaxRuntimeError", "XlaRuntimeError")

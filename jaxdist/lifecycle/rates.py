@@ -12,7 +12,7 @@ from typing import Any
 
 import psutil
 
-from jaxdist import compat
+from jaxdist.utils import compat
 
 # Means over shorter windows are too noisy.
 MEAN_SECONDS, MEAN_STEPS = 2.0, 5

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from jaxdist import terminal
+from jaxdist.utils import terminal
 
 REPEAT_SECONDS = 1.0
 

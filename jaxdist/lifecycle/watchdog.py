@@ -20,10 +20,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import deprecated, terminal
+from jaxdist import deprecated
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import exits, fault_injection, goodput, heartbeats, protocol, rates
 from jaxdist.storage import atomic
+from jaxdist.utils import terminal
 
 QUIET_SECONDS = 10.0
 TICK_SECONDS, LOOK_SECONDS = 0.02, 0.5

@@ -12,8 +12,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist import compat
 from jaxdist.models.fold_vmap import fold_vmap
+from jaxdist.utils import compat
 
 # XLA declares each document slot of the packed layout as a whole row, and for each row cuDNN's gradient has a
 # float32 buffer like the queries. So the slots of a row are limited, and so are the buffers of one call.

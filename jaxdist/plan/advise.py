@@ -23,8 +23,8 @@ from jaxdist.errors import Refused
 from jaxdist.plan.costs import on_machines
 from jaxdist.plan.predict import METHODS, Prediction, exchange_seconds, over_a_period
 from jaxdist.simulation.network import Network
-from jaxdist.text_tables import aligned
 from jaxdist.type_aliases import Params
+from jaxdist.utils.text_tables import aligned
 
 Split = Literal["iid", "by_label"]
 TABLE = Path(__file__).with_name("steps_to_target.json")

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from scipy.special import lambertw
 
 from jaxdist.plan.job import LEAST_STEP_SECONDS, Job
-from jaxdist.text_tables import aligned
+from jaxdist.utils.text_tables import aligned
 
 HOUR = 3600.0
 # Llama 3 had 419 unexpected interruptions in 54 days on 16,384 H100, in hosts of 8: datacenterdynamics.com,

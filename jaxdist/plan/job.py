@@ -15,8 +15,8 @@ import jax
 
 from jaxdist.algorithms.base import State, size_bytes
 from jaxdist.plan.costs import Layout
-from jaxdist.text_tables import aligned
 from jaxdist.type_aliases import Params
+from jaxdist.utils.text_tables import aligned
 
 # The host memory of JAX, its compiler and the programs, as measured in tests/processes/test_large_models.py.
 PROCESS_BYTES = 0.5e9

@@ -38,8 +38,8 @@ from jaxdist.plan import roofline
 from jaxdist.plan.costs import Layout, all_gather_seconds, all_reduce_seconds, neighbors_seconds
 from jaxdist.plan.roofline import Operation
 from jaxdist.simulation.waiting import Exchange
-from jaxdist.text_tables import aligned
 from jaxdist.type_aliases import Params
+from jaxdist.utils.text_tables import aligned
 
 # The assumed fraction of the peak rate, between the values that are reported for small and large models.
 UTILISATION = 0.4

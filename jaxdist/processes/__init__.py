@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from jaxdist import lazy_names
+from jaxdist.utils import lazy_names
 
 if TYPE_CHECKING:
     from jaxdist.processes.script import initialize as initialize

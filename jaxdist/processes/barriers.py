@@ -8,10 +8,10 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from jaxdist import error_texts
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import heartbeats, watchdog
 from jaxdist.processes import coordinator
+from jaxdist.utils import error_texts
 
 
 def wait_for_all(phase: str, step: int, *, folder: Path) -> None:

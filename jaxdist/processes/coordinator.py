@@ -1,7 +1,7 @@
 """Connects the processes of a job, and exchanges values between them through JAX's coordinator.
 
 The coordinator's key-value store and barriers work on the host, before JAX has initialized its devices, and
-have time limits. The coordinator's client is private in JAX; `jaxdist.compat` finds it.
+have time limits. The coordinator's client is private in JAX; `jaxdist.utils.compat` finds it.
 """
 
 import contextlib
@@ -18,9 +18,9 @@ from typing import Any
 
 import jax
 
-from jaxdist import compat, error_texts
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import environment, exits, protocol, tcp_table
+from jaxdist.utils import compat, error_texts
 
 LOOPBACK = ("127.", "localhost", "[::1]")
 SECONDS = 600.0  # default time to wait for other processes

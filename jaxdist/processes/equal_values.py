@@ -8,9 +8,9 @@ import numpy as np
 from jax.core import Tracer
 
 from jaxdist.errors import Refused
-from jaxdist.keys import as_numpy
 from jaxdist.processes import barriers, coordinator
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import as_numpy
 
 SAMPLE = 32  # elements of each array that are compared
 # CPUs round differently: with the same seed, the last bits of `jax.random.normal` depend on whether the CPU

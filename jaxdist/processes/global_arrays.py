@@ -8,7 +8,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jax.sharding import Sharding
 
-from jaxdist.keys import is_key
+from jaxdist.utils.keys import is_key
 
 
 def whole_array(x: Any) -> np.ndarray:

@@ -11,11 +11,11 @@ from typing import Any, NoReturn
 
 import jax
 
-from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import environment, exits, protocol
 from jaxdist.processes import coordinator, signals, threads
-from jaxdist.result_warnings import warn
+from jaxdist.utils import terminal
+from jaxdist.utils.result_warnings import warn
 
 
 def initialize() -> None:

@@ -13,10 +13,10 @@ from typing import Any
 import jax
 from jax.experimental import multihost_utils
 
-from jaxdist import notebooks, terminal
 from jaxdist.lifecycle import protocol, stop_requests
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import Log
+from jaxdist.utils import notebooks, terminal
 
 # By signal, the handlers that `stop_requested` has replaced.
 _replaced: dict[int, Any] = {}

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist import data_versions
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
+from jaxdist.utils import data_versions
+from jaxdist.utils.result_warnings import warn
 
 # What archivers, file systems, Office and Spark put next to the data.
 SYSTEM_FOLDERS = frozenset(("__MACOSX", "@eaDir", "lost+found", "$RECYCLE.BIN", "_temporary"))

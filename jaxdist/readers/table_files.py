@@ -29,7 +29,7 @@ from jaxdist.readers.sheet import (
     same_name,
     without_empty_rows,
 )
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 # Arrow's errors are ValueErrors, and that of a zip file with a password is a RuntimeError.
 DAMAGED = (

@@ -5,11 +5,11 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
-from jaxdist import data_versions
 from jaxdist.errors import Refused
 from jaxdist.readers import data_folders
 from jaxdist.readers.file_search import SIDE_FILE, list_names
-from jaxdist.result_warnings import warn
+from jaxdist.utils import data_versions
+from jaxdist.utils.result_warnings import warn
 
 TABLE_SUFFIX = re.compile(
     r"\.([ct]sv|parquet|pq|feather|arrow|ipc|xls[xmb]?|ods)(\.(gz|zstd?|bz2|xz|zip))?$",

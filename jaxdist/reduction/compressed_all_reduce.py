@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.compress.base import (
     Compressor,
     decode_array,
@@ -27,6 +27,7 @@ from jaxdist.reduction.base import mean, mean_bytes, wide_shape
 from jaxdist.reduction.summable import warn_unless_summable
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import keys
 from jaxdist.worker import buckets, layout
 from jaxdist.worker.flat import to_parts, unflatten
 from jaxdist.worker.precision import widened

@@ -12,10 +12,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.compress.feedback import PowerSGD
 from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import keys
 from jaxdist.worker.flat import to_parts, unflatten
 from jaxdist.worker.layout import warn_of_whole
 from jaxdist.worker.shapes import size_bytes

@@ -19,8 +19,8 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
-from jaxdist.arguments import check_integer, check_number
 from jaxdist.reduction.robust_sharded import Messages, Robust
+from jaxdist.utils.arguments import check_integer, check_number
 from jaxdist.worker.sequential_vmap import isolated
 
 FEW = 32  # up to this many messages are sorted by a sorting network

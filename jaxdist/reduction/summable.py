@@ -5,13 +5,14 @@ from typing import Any
 
 import jax
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.compress.base import Compressor
 from jaxdist.errors import Refused
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import propagate
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import keys
+from jaxdist.utils.result_warnings import warn
 
 # How a value depends on the array of a worker. An operation passes on the largest.
 _EQUAL, _OWN, _NONLINEAR = range(3)

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from jaxdist.arguments import check_function, check_period
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import check_function, check_period
 
 
 class Callback(NamedTuple):

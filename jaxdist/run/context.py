@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.processes import coordinator
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import warn
 
 
 class RunContext(NamedTuple):

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Sequence
 
-from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.storage.metric_records import Target
 from jaxdist.type_aliases import MetricsRecord
+from jaxdist.utils.arguments import check_count
 
 # A stopping criterion is called as `stop(records, better)`, where `better(name)` returns "higher", "lower" or
 # "".

@@ -11,7 +11,6 @@ from jax.sharding import Mesh
 
 from jaxdist import data, limits
 from jaxdist.algorithms.base import Algorithm
-from jaxdist.arguments import check_count, check_period, check_seed
 from jaxdist.checkpoint.retention import Keep, check_keep
 from jaxdist.data import ProcessLocal
 from jaxdist.deprecated import keep_arguments
@@ -37,6 +36,7 @@ from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.storage import metric_records
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import Schedule
+from jaxdist.utils.arguments import check_count, check_period, check_seed
 
 DEFAULT_EXECUTION, DEFAULT_KEEP = Execution(), Keep()
 

@@ -7,11 +7,11 @@ from typing import NamedTuple
 import jax
 import optax
 
-from jaxdist.any_mesh import under_any_mesh
 from jaxdist.execution.loss.model_calls import of_trained
 from jaxdist.plan import costs, predict
 from jaxdist.plan.chips import Chip
 from jaxdist.run.experiment import Experiment, axes_of, model_shapes
+from jaxdist.utils.any_mesh import under_any_mesh
 
 
 class Scaling(NamedTuple):

@@ -7,15 +7,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from jaxdist import data_versions
 from jaxdist.algorithms.base import State
-from jaxdist.any_mesh import under_any_mesh
-from jaxdist.arguments import check_count
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.execution.replay import Replay, check_worker, silence_loss, without_nan_checks
 from jaxdist.execution.trainer import Trainer
-from jaxdist.result_warnings import warn
 from jaxdist.run import batch_loading
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trainer_of
@@ -24,6 +20,10 @@ from jaxdist.run.state import role_migration
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
+from jaxdist.utils import data_versions
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.arguments import check_count
+from jaxdist.utils.result_warnings import warn
 
 # The beginning of the error that the record of a diverged run keeps.
 DIVERGENCE = re.compile(r"step (\d+): (?:worker (\d+))?")

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import jax
 
-from jaxdist.arguments import check_number
+from jaxdist.utils.arguments import check_number
 
 
 class Known(NamedTuple):

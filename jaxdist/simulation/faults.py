@@ -9,9 +9,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import keys
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
+from jaxdist.utils import keys
 from jaxdist.worker import scope
 from jaxdist.worker.scope import Masks
 

@@ -10,9 +10,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
+from jaxdist.utils.arguments import is_count
 
 SAMPLED = 32  # gradients per worker from which `balance` estimates its speed
 

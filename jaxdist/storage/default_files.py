@@ -10,8 +10,8 @@ import os
 import sys
 from pathlib import Path
 
-from jaxdist import terminal
 from jaxdist.storage import paths
+from jaxdist.utils import terminal
 
 DIGESTS = ".jaxdist-written"
 

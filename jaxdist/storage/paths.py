@@ -19,9 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
-from jaxdist import compat, error_texts
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import atomic, home, retries, time_limits
+from jaxdist.utils import compat, error_texts
 
 Rest = ParamSpec("Rest")
 Result = TypeVar("Result")

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
-from jaxdist import error_texts, patches
 from jaxdist.errors import NoRoom
+from jaxdist.utils import error_texts, patches
 
 Rest = ParamSpec("Rest")
 Result = TypeVar("Result")

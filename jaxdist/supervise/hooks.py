@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import protocol
+from jaxdist.utils import terminal
 
 SECONDS = 60.0  # A hook is killed after this time.
 

@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import goodput, heartbeats, protocol, stop_requests, watchdog
 from jaxdist.storage import file_lock, manifest, paths, scratch
 from jaxdist.supervise import children, diagnosis, gpus, hooks, liveness
 from jaxdist.supervise.failures import Failures, pause_seconds
+from jaxdist.utils import terminal
 
 LOOK_SECONDS = 0.05
 # These signals stop the run at once, without saving, as a second Ctrl-C does. SIGQUIT is Ctrl-\\.

@@ -8,7 +8,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.arguments import is_count
 from jaxdist.data.adapters import evaluation_loader
 from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
@@ -16,6 +15,7 @@ from jaxdist.tasks import binary_metrics, evaluation_labels, pooling
 from jaxdist.tasks.base import Direction, Evaluation, Pooling
 from jaxdist.tasks.evaluation_labels import check_keys
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import is_count
 
 
 def mean(

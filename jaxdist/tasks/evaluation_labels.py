@@ -5,9 +5,9 @@ from functools import partial
 
 import numpy as np
 
-from jaxdist import result_warnings
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import result_warnings
 
 Key = str | int
 Batches = Callable[[], Iterable[PyTree]]

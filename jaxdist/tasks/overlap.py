@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 # Of a larger set, a random sample is compared.
 COMPARED_ROWS = 200_000

@@ -4,9 +4,9 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec
 
-from jaxdist import data_versions
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
+from jaxdist.utils import data_versions
 
 Arguments = ParamSpec("Arguments")
 

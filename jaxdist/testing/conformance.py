@@ -10,8 +10,6 @@ from jax.sharding import Mesh
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.any_mesh import under_any_mesh
-from jaxdist.arguments import check_period
 from jaxdist.checkpoint import checkpoint
 from jaxdist.errors import Refused
 from jaxdist.execution.execute import execute
@@ -21,6 +19,8 @@ from jaxdist.processes.global_arrays import host_device, on_host
 from jaxdist.testing import laws
 from jaxdist.testing.report import Held, LawBroken, Report
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.arguments import check_period
 
 ACCEPTED, FINITE = "accepted by jd.execute", "numbers stay finite"
 

@@ -6,13 +6,13 @@ from collections.abc import Callable, Mapping, Sequence
 import jax
 import numpy as np
 
-from jaxdist import compat
 from jaxdist.algorithms.base import State, bytes_sent
 from jaxdist.audit.stablehlo import Collective, collectives
 from jaxdist.execution.trainer import Trainer
-from jaxdist.keys import as_numpy
 from jaxdist.testing.report import Held, LawBroken
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import compat
+from jaxdist.utils.keys import as_numpy
 
 LAYOUT, COMPILE, TYPES = "same answer on any layout", "one compile", "stable state"
 BYTES, RESTORED = "declared bytes", "restored state continues identically"

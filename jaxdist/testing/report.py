@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from jaxdist.text_tables import aligned
+from jaxdist.utils.text_tables import aligned
 
 
 class LawBroken(AssertionError):

@@ -9,12 +9,12 @@ from typing import Any, Literal
 import numpy as np
 
 from jaxdist import limits
-from jaxdist.arguments import check_integer
 from jaxdist.errors import Refused
 from jaxdist.topology.connectivity import components, describe, strong_components
 from jaxdist.topology.drawing import svg
 from jaxdist.topology.rounds import Permutations, Round, metropolis, same_round
 from jaxdist.topology.spectrum import second_modulus
+from jaxdist.utils.arguments import check_integer
 
 # Tolerance for the sum of a row or column, large enough for matrices computed in float32.
 TOLERANCE = 1e-6

@@ -10,11 +10,11 @@ from itertools import pairwise
 import numpy as np
 
 from jaxdist import limits
-from jaxdist.arguments import is_share
 from jaxdist.errors import Refused
 from jaxdist.topology.base import Topology, check_count, check_graph
 from jaxdist.topology.connectivity import components
 from jaxdist.topology.rounds import metropolis
+from jaxdist.utils.arguments import is_share
 
 # Number of schedules to draw before the budget is rejected as too small.
 MOST_DRAWS = 1000

@@ -4,10 +4,10 @@ import math
 
 import numpy as np
 
-from jaxdist.arguments import is_probability
 from jaxdist.errors import Refused
 from jaxdist.topology.base import Topology, check_count, check_size, undirected
 from jaxdist.topology.connectivity import components
+from jaxdist.utils.arguments import is_probability
 
 # Number of draws before a probability is rejected as too small. Graphs that are connected once in fifty draws
 # still pass.

@@ -14,8 +14,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import PartitionSpec
 
-from jaxdist import error_texts
 from jaxdist.errors import Refused
+from jaxdist.utils import error_texts
 
 AXIS = "worker"
 Link = Literal["", "host", "network"]

@@ -10,9 +10,9 @@ from types import ModuleType
 import pytest
 from flax import nnx
 
-from jaxdist import patches
 from jaxdist.checkpoint import orbax_errors
 from jaxdist.execution.checks.batch_stats import written_statistics
+from jaxdist.utils import patches
 
 
 def test_an_inherited_method_is_inherited_again_after_an_error():

@@ -9,7 +9,7 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist import terminal
+from jaxdist.utils import terminal
 
 # The config prints too.
 TALKATIVE = runs.SMALL.replace("time.sleep(slow)", "print(step, flush=True)")

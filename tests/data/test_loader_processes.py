@@ -9,8 +9,8 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist import data_versions
 from jaxdist.tasks import evaluation
+from jaxdist.utils import data_versions
 
 pytestmark = [pytest.mark.interop, pytest.mark.medium]
 

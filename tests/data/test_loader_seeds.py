@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import jaxdist as jd
-from jaxdist import data_versions
+from jaxdist.utils import data_versions
 
 pytestmark = [pytest.mark.interop, pytest.mark.medium]
 

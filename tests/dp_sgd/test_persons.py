@@ -6,13 +6,13 @@ import pytest
 from private_runs import experiment, privacy
 
 import jaxdist as jd
-from jaxdist import data_versions
 from jaxdist.dp_sgd.ledger import Entry, Ledger
 from jaxdist.dp_sgd.sampling import PoissonStream
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.privacy import planning
 from jaxdist.storage.privacy_statement import format_statement
+from jaxdist.utils import data_versions
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 COLUMNS = {"ill": [0, 1], "age": {"min": 0, "max": 100}}

@@ -8,9 +8,9 @@ import pytest
 from cases import sample
 
 import jaxdist as jd
-from jaxdist import keys as keys_of
 from jaxdist.algorithms.base import MeanUpdate
 from jaxdist.execution.sharding.state_sharding import default_mesh
+from jaxdist.utils import keys as keys_of
 
 ROWS, COLUMNS, EXAMPLES = 6, 5, 4
 BY_MEAN = {

@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 from optax.contrib import MuonDimensionNumbers, _muon
 
 import jaxdist as jd
-from jaxdist import compat
+from jaxdist.utils import compat
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("standard_promotion")]
 

@@ -7,7 +7,7 @@ from flax import nnx
 
 import jaxdist as jd
 from jaxdist.features.partition import fold_in_all
-from jaxdist.keys import folded
+from jaxdist.utils.keys import folded
 
 
 def test_keys_of_any_shape_and_generator_get_the_bits_of_fold_in():

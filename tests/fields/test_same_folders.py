@@ -13,9 +13,9 @@ import pytest
 from pyarrow import feather, parquet
 
 import jaxdist as jd
-from jaxdist import data_versions
 from jaxdist.fields.sentiment import rated_texts
 from jaxdist.fields.translation import parallel_texts
+from jaxdist.utils import data_versions
 
 ROWS = 20
 

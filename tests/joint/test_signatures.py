@@ -25,7 +25,7 @@ from jaxdist.joint.key_files import Keys
 from jaxdist.joint.protocol.records import CountedUpdate, Metadata, Round
 from jaxdist.joint.settings import read_keys
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.result_warnings import WarningMessage
+from jaxdist.utils.result_warnings import WarningMessage
 
 
 @pytest.fixture(scope="module")

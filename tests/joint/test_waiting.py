@@ -8,7 +8,7 @@ from site_simulation import PERIOD, Site, World, change
 
 from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, SNAPSHOTS, ReduceSlice, Send
 from jaxdist.joint.protocol.rules import Rules
-from jaxdist.result_warnings import WarningMessage
+from jaxdist.utils.result_warnings import WarningMessage
 
 
 def started(sites=3, rounds=5, *, late=(), speeds=(), kind=Site, latency=0.001, **options):

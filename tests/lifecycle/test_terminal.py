@@ -11,7 +11,8 @@ import threading
 import pytest
 import runs
 
-from jaxdist import checkpoint, terminal
+from jaxdist import checkpoint
+from jaxdist.utils import terminal
 
 processes = pytest.mark.processes
 slow = pytest.mark.slow

@@ -14,9 +14,9 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist import compat
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.testing import laws
+from jaxdist.utils import compat
 
 # By the function of `compat` that finds it: a module or an object, and the name that it loses.
 PRIVATE = {

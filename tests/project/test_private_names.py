@@ -1,4 +1,4 @@
-"""Only the functions of `jaxdist/compat.py` use private names of other libraries."""
+"""Only the functions of `jaxdist/utils/compat.py` use private names of other libraries."""
 
 import ast
 import re
@@ -13,14 +13,14 @@ PRIVATE_MODULE = re.compile(r"(?!jaxdist)(.*\._[a-z]|jax\.interpreters|jaxlib)")
 
 def complaints(path, source):
     tree = ast.parse(source)
-    if path == "jaxdist/compat.py":
+    if path == "jaxdist/utils/compat.py":
         tree.body = [node for node in tree.body if not isinstance(node, ast.FunctionDef)]
     used = [(line, name) for line, name in imports(path, tree) if PRIVATE_MODULE.match(name)]
     attributes = [node for node in ast.walk(tree) if isinstance(node, ast.Attribute)]
     allowed = OF_PYTHON | {node.attr for node in attributes if name_of(node.value) == "self"}
     used += [(x.lineno, x.attr) for x in attributes if re.match("_[a-z]", x.attr)]
     return [
-        f"{path}:{line}: {name} is private: find it in a function of jaxdist/compat.py, with a fallback"
+        f"{path}:{line}: {name} is private: find it in a function of jaxdist/utils/compat.py, with a fallback"
         for line, name in used
         if name not in allowed
     ]
@@ -34,7 +34,7 @@ def test_no_other_module_uses_a_private_name():
     ("path", "source"),
     [
         ("jaxdist/checkpoint/writing.py", "def f():\n    from jax._src import distributed"),
-        ("jaxdist/compat.py", "from jax.interpreters import partial_eval"),
+        ("jaxdist/utils/compat.py", "from jax.interpreters import partial_eval"),
         ("jaxdist/data/stream.py", "dataset._batch_size"),
     ],
 )

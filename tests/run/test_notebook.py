@@ -12,10 +12,10 @@ from jupyter_client.kernelspec import KernelSpecManager
 from jupyter_client.manager import KernelManager
 from PIL import Image
 
-from jaxdist import notebooks
 from jaxdist.lifecycle.stop_requests import REPEAT_SECONDS
 from jaxdist.run.writers.base import Run
 from jaxdist.run.writers.notebook_bar import NotebookBar
+from jaxdist.utils import notebooks
 
 SECONDS = 200
 # The loader waits at one batch for as long as the file `hold` exists, so an interrupt cannot come too late.

@@ -17,9 +17,9 @@ from jaxdist.algorithms.base import (
     refuse_others,
 )
 from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.arguments import check_period
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_period
 
 
 class DelayedShared(NamedTuple):

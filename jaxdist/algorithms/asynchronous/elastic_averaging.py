@@ -31,11 +31,11 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged
-from jaxdist.arguments import check_period
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.simulation.clock import Clock
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_period
 from jaxdist.worker import buckets
 from jaxdist.worker.shapes import cached_eval_shape
 

@@ -19,10 +19,10 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.algorithms.base import apply, size_bytes
 from jaxdist.algorithms.optax_tools.elementwise import check_elementwise
-from jaxdist.arguments import check_choice
 from jaxdist.reduction.shards import join, own_row, split
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_choice
 from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape

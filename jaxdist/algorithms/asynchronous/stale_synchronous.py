@@ -7,8 +7,8 @@ import optax
 from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
 from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
-from jaxdist.arguments import check_period
 from jaxdist.simulation.clock import Clock
+from jaxdist.utils.arguments import check_period
 
 
 def stale_synchronous(

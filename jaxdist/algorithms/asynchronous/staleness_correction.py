@@ -13,9 +13,9 @@ import numpy as np
 import optax
 
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
-from jaxdist.arguments import check_fraction, check_number, check_period
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.load_balance import mean_seconds
+from jaxdist.utils.arguments import check_fraction, check_number, check_period
 
 # A tolerance for float32 durations, without which a third of 30 steps would be rounded down to 9.
 ROUNDING = 1e-6

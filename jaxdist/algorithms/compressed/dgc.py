@@ -9,10 +9,10 @@ import jax.numpy as jnp
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Algorithm, State, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.arguments import check_choice, check_learning_rate
 from jaxdist.compress import top_k
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params
+from jaxdist.utils.arguments import check_choice, check_learning_rate
 
 Velocity = Literal["masked", "kept"]
 

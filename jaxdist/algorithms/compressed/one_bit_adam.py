@@ -11,10 +11,10 @@ from jax import lax
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Algorithm, State, refuse_others
 from jaxdist.algorithms.resize_rules import REDUCED
-from jaxdist.arguments import check_learning_rate, check_period
 from jaxdist.compress import error_feedback, sign
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_learning_rate, check_period
 
 
 class OneBitAdamShared(NamedTuple):

@@ -14,10 +14,10 @@ from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.algorithms.optax_tools.lr_lookahead import can_divide_by_rate
-from jaxdist.arguments import check_learning_rate
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree, Schedule
+from jaxdist.utils.arguments import check_learning_rate
 from jaxdist.worker.precision import widened
 
 # The largest relative error that rounding, amplified by the momentum, may cause in a parameter update.

@@ -27,13 +27,13 @@ from jaxdist.algorithms.decentralized.push_sum_weights import (
 )
 from jaxdist.algorithms.decentralized.topology_checks import check_columns, round_variants
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
-from jaxdist.arguments import check_period
 from jaxdist.compress.base import Compressor, check_compressor, contractive
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
 from jaxdist.mixing.compensated import Sum, plus, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_period
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 

@@ -9,8 +9,8 @@ import optax
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, refuse_others
 from jaxdist.algorithms.local_updates.diloco import diloco
-from jaxdist.arguments import check_fraction, check_learning_rate, check_period
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import check_fraction, check_learning_rate, check_period
 
 
 def block_momentum(

@@ -11,8 +11,8 @@ from jaxdist.algorithms.optax_tools.optimizer_states import by_state, raw_keys
 from jaxdist.algorithms.optax_tools.pruning import PrunedState
 from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.keys import is_key
 from jaxdist.worker.shapes import cached_eval_shape
 
 # Whether a schedule inside the optimizer counts steps from the start of the run or of the round.

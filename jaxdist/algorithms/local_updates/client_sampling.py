@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.arguments import check_seed, is_count
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import check_seed, is_count
 
 # The purpose of a draw is hashed too, so that the two draws of a worker in one round are independent.
 CLIENT, WORKER = 1, 2

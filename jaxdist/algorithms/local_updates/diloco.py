@@ -26,10 +26,10 @@ from jaxdist.algorithms.optax_tools.skipped_steps import (
 )
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
-from jaxdist.arguments import check_period
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_period
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 

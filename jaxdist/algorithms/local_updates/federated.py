@@ -56,12 +56,12 @@ from jaxdist.algorithms.optax_tools.skipped_steps import (
 )
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import averaged, by_field
-from jaxdist.arguments import check_period, check_seed
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.errors import Refused
 from jaxdist.reduction import robust
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_period, check_seed
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 

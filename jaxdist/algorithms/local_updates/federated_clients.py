@@ -13,9 +13,9 @@ from jaxdist.algorithms.base import Bank
 from jaxdist.algorithms.local_updates.client_sampling import Cohort, cohort
 from jaxdist.algorithms.local_updates.privacy import shortened
 from jaxdist.algorithms.periodic import every
-from jaxdist.arguments import check_number, is_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
+from jaxdist.utils.arguments import check_number, is_count
 from jaxdist.worker.precision import widened
 
 

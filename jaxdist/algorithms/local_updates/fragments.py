@@ -15,9 +15,9 @@ from jaxdist.algorithms.base import apply
 from jaxdist.algorithms.local_updates.outer_step import model_delta
 from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.algorithms.periodic import when
-from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_count
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import cached_eval_shape
 

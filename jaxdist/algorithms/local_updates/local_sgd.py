@@ -18,10 +18,10 @@ from jaxdist.algorithms.base import (
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
 from jaxdist.algorithms.periodic import every, when
 from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.arguments import check_choice, check_count, check_period
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_choice, check_count, check_period
 from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape

@@ -13,11 +13,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import keys
 from jaxdist.algorithms.base import check_optimizer
-from jaxdist.arguments import check_period
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
+from jaxdist.utils.arguments import check_period
 from jaxdist.worker.precision import widened
 
 # Folded into the key of the noise, which then differs from all keys of a run with the same seed.

@@ -10,8 +10,8 @@ import optax
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.local_updates.client_optimizer_state import ACCUMULATING, INJECTED
 from jaxdist.algorithms.optax_tools.optimizer_states import by_state
-from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.keys import is_key
 
 COUNTS = "count", "step", "steps", "step_count", "t"
 

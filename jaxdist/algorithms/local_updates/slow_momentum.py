@@ -10,9 +10,9 @@ import optax
 from jaxdist.algorithms.base import Algorithm, refuse_others
 from jaxdist.algorithms.local_updates.diloco import diloco
 from jaxdist.algorithms.optax_tools.lr_lookahead import can_divide_by_rate
-from jaxdist.arguments import check_fraction, check_learning_rate, check_period
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
+from jaxdist.utils.arguments import check_fraction, check_learning_rate, check_period
 
 # If the learning rate at the end of a round is lower than soon after by more than this factor, the round adds
 # nothing to u: its earlier steps had larger learning rates, and its model delta has rounding errors.

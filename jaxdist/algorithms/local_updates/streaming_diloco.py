@@ -42,11 +42,11 @@ from jaxdist.algorithms.optax_tools.skipped_steps import (
     with_hidden_nan,
 )
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
-from jaxdist.arguments import check_fraction, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_fraction, check_period, is_whole
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 

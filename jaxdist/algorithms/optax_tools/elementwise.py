@@ -21,8 +21,8 @@ from jaxdist.errors import Refused
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.table import CALLS, MOVES, is_elementwise, name_of
 from jaxdist.jaxprs.traversal import interpret, nested
-from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import is_key
 
 Term = int
 # Interns an expression: returns its number, which is the same for equal expressions.

@@ -6,9 +6,9 @@ from typing import Any
 import jax
 import optax
 
-from jaxdist import error_texts
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import error_texts
 
 
 def update(

@@ -19,8 +19,8 @@ from jaxdist.jaxprs import ClosedJaxpr, Literal
 from jaxdist.jaxprs.editing import Cut, opened, rebuilt, slicer
 from jaxdist.jaxprs.table import BY_LAYER, MOVES, is_elementwise, is_known, name_of
 from jaxdist.jaxprs.traversal import equations, interpret, nested, variables_read
-from jaxdist.keys import as_numpy
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import as_numpy
 
 
 class Part(NamedTuple):

@@ -6,9 +6,9 @@ from typing import Any
 
 import jax.numpy as jnp
 
-from jaxdist.arguments import check_learning_rate, is_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Schedule
+from jaxdist.utils.arguments import check_learning_rate, is_count
 
 
 def linear(learning_rate: float | Schedule, workers: int, *, warmup_steps: int) -> Schedule:

@@ -12,8 +12,8 @@ from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.errors import Refused
 from jaxdist.jaxprs.table import PARTS, name_of
 from jaxdist.jaxprs.traversal import propagate
-from jaxdist.keys import may_be_raw_key
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import may_be_raw_key
 from jaxdist.worker.shapes import cached_eval_shape
 
 

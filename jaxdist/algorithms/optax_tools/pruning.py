@@ -13,9 +13,9 @@ import optax
 
 from jaxdist.algorithms.base import check_optimizer
 from jaxdist.algorithms.optax_tools import pruning_masks
-from jaxdist.arguments import check_period, is_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.arguments import check_period, is_count
 from jaxdist.worker.layout import LONGEST
 
 

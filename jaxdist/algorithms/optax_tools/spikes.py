@@ -8,9 +8,9 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist.algorithms.base import check_optimizer
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import is_count
 
 
 class SkipSpikesState(NamedTuple):

@@ -18,10 +18,10 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped, was_skipped
 from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.arguments import check_fraction
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree, Schedule
+from jaxdist.utils.arguments import check_fraction
 
 
 class NoiseScaleShared(NamedTuple):

@@ -8,11 +8,11 @@ from typing import Any
 
 import jax
 
-from jaxdist import result_warnings
 from jaxdist.data.adapters import loader_checks, loader_processes
 from jaxdist.data.adapters.source_stream import arrays
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import result_warnings
 
 NAME = "the loader of an evaluation"
 END = object()  # stands for the batch after the last

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from jaxdist import compat
 from jaxdist.data.adapters.reading import Reader
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, sources
 from jaxdist.errors import Refused
+from jaxdist.utils import compat
 
 NAME = "jd.data.from_grain"
 

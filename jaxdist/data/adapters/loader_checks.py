@@ -11,7 +11,7 @@ import numpy as np
 
 from jaxdist.data.adapters.loader_processes import is_data_loader
 from jaxdist.data.adapters.reading import fingerprint
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 RANDOM_TRAINING = (
     "the DataLoader draws random numbers for its examples, which are not seeded with num_workers=0, so its "

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxdist.arguments import is_count
 from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import is_count
 
 Read = Callable[[int], PyTree]
 

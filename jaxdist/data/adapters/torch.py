@@ -15,8 +15,8 @@ from jaxdist.data.adapters.parallel_loading import ParallelReader
 from jaxdist.data.adapters.reading import Reader, epochs
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, sources
 from jaxdist.data.randomness import generator
-from jaxdist.data_versions import keeps_fault
 from jaxdist.errors import Refused
+from jaxdist.utils.data_versions import keeps_fault
 
 NAME = "jd.data.from_torch"
 AUGMENTATION = 2**32 - 1  # no epoch has this number, so augmentations are independent of the order

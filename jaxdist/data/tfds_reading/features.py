@@ -16,7 +16,7 @@ import tensorflow_datasets as tfds
 from PIL import Image
 from tensorflow_datasets.proto import tf_example_pb2
 
-from jaxdist import patches
+from jaxdist.utils import patches
 
 Fields = Mapping[str, Any]  # the lists of values in a `tf.train.Example`, by name
 COLOR_MODES = {1: "L", 2: "LA", 3: "RGB", 4: "RGBA"}

@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
-from jaxdist import terminal
+from jaxdist.utils import terminal
 
 Item = TypeVar("Item")
 INTERVAL_SECONDS = 5.0

@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist import result_warnings
 from jaxdist.data.tfds_reading.arrays import HIDDEN_LABEL
 from jaxdist.data.tfds_reading.folder import Folder, make_key
 from jaxdist.errors import Refused
 from jaxdist.storage.array_cache import Arrays, cached
+from jaxdist.utils import result_warnings
 
 SAMPLED_EXAMPLES = 64
 USE_LABELED_SPLIT = 'use a split with labels, such as "validation" or a part of "train"'

@@ -8,14 +8,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from jaxdist import keys
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import SplitModel, split
 from jaxdist.algorithms.base import Algorithm, State, check_real
-from jaxdist.arguments import is_train_state
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
+from jaxdist.utils.arguments import is_train_state
+from jaxdist.utils.result_warnings import warn
 
 
 def check_metrics(metrics: Any) -> None:

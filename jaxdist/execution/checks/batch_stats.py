@@ -14,8 +14,8 @@ import jax.numpy as jnp
 
 from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.errors import Refused
-from jaxdist.patches import spy_on
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.patches import spy_on
 
 
 @contextlib.contextmanager

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import error_texts, keys, worker
+from jaxdist import worker
 from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.batch_stats import check_returned, written_statistics
@@ -19,8 +19,9 @@ from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import equations, variables_read
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import error_texts, keys
+from jaxdist.utils.result_warnings import warn
 
 
 class LossTrace(NamedTuple):

@@ -14,8 +14,8 @@ from jaxdist.adapter.linen_collections import STATISTICS, WEIGHTS
 from jaxdist.adapter.split_model import Layout
 from jaxdist.adapter.structure import Flat, Role, flatten
 from jaxdist.execution.loss.state_updates import by_path, is_update
-from jaxdist.patches import spy_on
-from jaxdist.result_warnings import warn
+from jaxdist.utils.patches import spy_on
+from jaxdist.utils.result_warnings import warn
 
 UNSEEN = "so the next step does not see it"
 

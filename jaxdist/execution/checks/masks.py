@@ -13,8 +13,8 @@ import optax
 
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel, other_views, trained_part
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.result_warnings import warn
 
 
 @jax.tree_util.register_pytree_with_keys_class

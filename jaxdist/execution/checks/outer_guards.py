@@ -13,8 +13,8 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
+from jaxdist.utils.result_warnings import warn
 from jaxdist.worker import scope
 
 FINITE, SPIKES = "apply_if_finite", "skip_spikes"

@@ -14,7 +14,7 @@ from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.jaxprs import Literal
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import bodies, interpret
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 # What is known of a value: it is the constant 1, or it is computed from 1 - 1 in half precision.
 _OTHER, _ONE, _SPOILED = range(3)

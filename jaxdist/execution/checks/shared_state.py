@@ -9,10 +9,11 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 
 # The worker axis has this name during the check, so that an algorithm cannot name it.
 HIDDEN_AXIS = "axis of workers, whose name is jaxdist's own"

@@ -23,9 +23,9 @@ from jaxdist.execution.loss.step_argument import at_step
 from jaxdist.features import partition
 from jaxdist.features.statistics import cast_like
 from jaxdist.jaxprs.traversal import propagate
-from jaxdist.keys import is_key, wrapped_like
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
+from jaxdist.utils.keys import is_key, wrapped_like
+from jaxdist.utils.result_warnings import warn
 from jaxdist.worker.sequential_vmap import isolated
 
 

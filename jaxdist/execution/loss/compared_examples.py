@@ -18,7 +18,7 @@ from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.table import ELEMENTWISE, OF_ANY_DTYPE, name_of, scan_sizes
 from jaxdist.jaxprs.traversal import bodies, interpret
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 # The axes of an array that count examples, each with its number of rows for one example. That number is
 # above 1 if the axis was merged with another one, as for the tokens of all sequences.

@@ -18,7 +18,7 @@ from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.editing import run_equation
 from jaxdist.jaxprs.table import OF_ANY_DTYPE, is_known
 from jaxdist.jaxprs.traversal import Sources, interpret, nested, uses_of
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 # An array with so many columns is a matrix of weights, whose rows are activations.
 EMBEDDING_WIDTH = 16

@@ -11,14 +11,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.adapter.leaves import text_of
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import Sources, equations, nested, uses_of
-from jaxdist.keys import is_key, may_be_raw_key
-from jaxdist.result_warnings import warn
+from jaxdist.utils import keys
+from jaxdist.utils.keys import is_key, may_be_raw_key
+from jaxdist.utils.result_warnings import warn
 
 
 def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[int, jax.Array]:

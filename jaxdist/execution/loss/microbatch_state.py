@@ -12,14 +12,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import keys
 from jaxdist.adapter.leaves import text_of
 from jaxdist.execution.checks.loss import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import Literal
 from jaxdist.jaxprs.table import EXTREMES, SUMS, WRITES, name_of
 from jaxdist.jaxprs.traversal import propagate
-from jaxdist.result_warnings import warn
+from jaxdist.utils import keys
+from jaxdist.utils.result_warnings import warn
 
 
 class Dependence(enum.IntEnum):

@@ -10,8 +10,8 @@ from jaxdist.adapter import nnx_modules
 from jaxdist.adapter.leaves import Leaf, is_instance, is_module, leaves_of, text_of
 from jaxdist.adapter.split_model import Layout
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
-from jaxdist.result_warnings import warn
+from jaxdist.utils.keys import is_key
+from jaxdist.utils.result_warnings import warn
 
 
 def by_path(aux: Mapping[Any, Any]) -> dict[str, Any]:

@@ -4,7 +4,7 @@ import inspect
 from functools import partial
 from typing import Any
 
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 
 def takes_step(function: Any, *, after: int = 3) -> bool:

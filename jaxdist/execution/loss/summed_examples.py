@@ -15,7 +15,7 @@ from jaxdist.execution.loss.compared_examples import ExampleAxes, follow_axes, m
 from jaxdist.execution.loss.model_calls import UPDATED, Weights
 from jaxdist.jaxprs.table import CALLS, name_of
 from jaxdist.jaxprs.traversal import bodies, interpret, is_literal
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 # These operations keep a sum a sum.
 LINEAR = ("add", "sub", "neg", "convert_element_type", "reshape", "squeeze", "reduce_sum")

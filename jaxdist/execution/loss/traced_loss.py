@@ -15,8 +15,8 @@ from jaxdist.execution.loss.model_calls import Inputs, Weights, loss_of
 from jaxdist.execution.loss.step_argument import takes_step
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.jaxprs.traversal import call_traced
-from jaxdist.keys import key as new_key
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import key as new_key
 
 # The options of JAX that change what a function is traced to.
 OPTIONS = (

@@ -6,7 +6,6 @@ from typing import Any
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jaxdist import keys
 from jaxdist.execution.checks.loss import LossTrace, check_loss
 from jaxdist.execution.checks.rounded_decay import warn_of_rounded_decay
 from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
@@ -18,6 +17,7 @@ from jaxdist.execution.sharding.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec, microbatch_shapes
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 
 
 def without_axes(tree: PyTree, count: int) -> PyTree:

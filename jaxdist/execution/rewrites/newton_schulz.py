@@ -19,9 +19,9 @@ import numpy as np
 from jax import lax
 from jax.sharding import AbstractMesh, PartitionSpec, get_abstract_mesh
 
-from jaxdist import compat, patches
 from jaxdist.jaxprs import Literal, primitives
 from jaxdist.jaxprs.editing import equation_of, pruned, shapes_of
+from jaxdist.utils import compat, patches
 from jaxdist.worker import layout, scope
 from jaxdist.worker.whole_matrices import Stack, map_matrices
 

@@ -11,8 +11,8 @@ from typing import Any
 import jax
 from jax.sharding import PartitionSpec
 
-from jaxdist import compat
 from jaxdist.jaxprs import Primitive
+from jaxdist.utils import compat
 from jaxdist.worker import layout
 
 

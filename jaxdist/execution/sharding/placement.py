@@ -13,9 +13,9 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import is_key
 from jaxdist.worker import AXIS
 
 

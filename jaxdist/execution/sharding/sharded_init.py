@@ -14,13 +14,10 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist import error_texts
 from jaxdist.adapter.abstract import build_model
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
-from jaxdist.any_mesh import explicit
-from jaxdist.arguments import check_function
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen
 from jaxdist.execution.checks import arguments as checks
@@ -29,8 +26,11 @@ from jaxdist.execution.sharding.state_sharding import largest_axis, model_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs import ClosedJaxpr, Literal
 from jaxdist.jaxprs.traversal import call_traced, equations
-from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import error_texts
+from jaxdist.utils.any_mesh import explicit
+from jaxdist.utils.arguments import check_function
+from jaxdist.utils.keys import is_key
 
 
 @dataclass(frozen=True, eq=False)

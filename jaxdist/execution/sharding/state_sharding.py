@@ -13,13 +13,13 @@ from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionS
 from jaxdist.adapter.annotations import axes_in
 from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
 from jaxdist.algorithms.base import State
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.annotations import SPARE, Annotation, Annotations, check_axes
 from jaxdist.execution.sharding.device_order import ordered_mesh
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import is_count
 from jaxdist.worker import AXIS, layout
 
 Rule = Callable[[str, tuple[int, ...]], PartitionSpec]

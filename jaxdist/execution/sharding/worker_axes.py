@@ -19,12 +19,12 @@ from jax.sharding import (
     get_abstract_mesh,
 )
 
-from jaxdist import any_mesh, error_texts
 from jaxdist.adapter.leaves import Name, leaves_of, name_of
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.annotations import Annotations
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import any_mesh, error_texts
 from jaxdist.worker import AXIS
 
 

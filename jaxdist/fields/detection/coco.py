@@ -15,8 +15,8 @@ from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.fields.detection import boxes
 from jaxdist.readers.byte_streams import read_content
-from jaxdist.result_warnings import warn
 from jaxdist.storage import home
+from jaxdist.utils.result_warnings import warn
 
 # The lists of a file, and what each entry needs.
 NEEDED = {

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import data, models
-from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.detection.average_precision import average_precision, check_installed
 from jaxdist.fields.detection.coco import BoxedFiles
@@ -24,6 +23,7 @@ from jaxdist.fields.images.pretrained_classifier import pretrained_classifier
 from jaxdist.fields.images.shared_images import warn_of_copies
 from jaxdist.tasks.base import Evaluation, Stream, Task
 from jaxdist.type_aliases import Params
+from jaxdist.utils.arguments import check_count
 
 Path = str | os.PathLike[str]
 # The default side in pixels of composed pages and of other images; the number of test pages and of images in

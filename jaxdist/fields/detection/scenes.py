@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from jaxdist.arguments import check_count
 from jaxdist.data.randomness import generator
+from jaxdist.utils.arguments import check_count
 
 Boxes = list[tuple[int, int, int, int]]
 # The ranges of the number of digits on a page, and of their height as a fraction of the page.

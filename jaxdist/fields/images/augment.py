@@ -9,8 +9,8 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import is_count
 
 Augmentation = Callable[[jax.Array, jax.Array], jax.Array]
 

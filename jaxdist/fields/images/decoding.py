@@ -11,7 +11,7 @@ from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 Box = tuple[float, float, float, float]
 BITS_PER_SAMPLE = 258  # a tag of TIFF

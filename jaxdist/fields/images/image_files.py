@@ -12,8 +12,8 @@ import numpy as np
 from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.readers.file_search import find_files, list_folder
-from jaxdist.result_warnings import warn
 from jaxdist.storage import home
+from jaxdist.utils.result_warnings import warn
 
 # The usual names of the folders of each split.
 PARTS = {

@@ -14,13 +14,13 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.arguments import is_count, is_share
 from jaxdist.data import split, tfds
 from jaxdist.data.randomness import generator
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.fields.images.decoding import Box
-from jaxdist.result_warnings import warn
+from jaxdist.utils.arguments import is_count, is_share
+from jaxdist.utils.result_warnings import warn
 
 # From Szegedy et al., section 6: the fraction of the area that a crop has, and its aspect ratio.
 AREA, RATIO = (0.08, 1.0), (3 / 4, 4 / 3)

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdist.arguments import is_count
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import is_count
 
 NUMBERS, FACTORS = 13, 4
 # As in real click logs, a few features have thousands of categories and many have few: 36,081 in all.

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdist.arguments import is_count
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import is_count
 
 FACTORS = 4
 NOISE = 0.4  # the standard deviation of a rating that no model can predict, before it is rounded

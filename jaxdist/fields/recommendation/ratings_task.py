@@ -7,10 +7,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import data
-from jaxdist.arguments import check_choice
 from jaxdist.models import TwoTower
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
+from jaxdist.utils.arguments import check_choice
 
 Split = Literal["iid", "by_user"]
 RANKED = 10

@@ -26,7 +26,7 @@ from jaxdist.readers import table_files as files
 from jaxdist.readers.cells import Cells, plain
 from jaxdist.readers.sheet import Sheet, finder
 from jaxdist.readers.type_inference import Locale, as_text, infer_types
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 DOWNLOAD = "pip download --no-deps --no-binary :all: vaderSentiment"
 # The paper's file for each source, in an archive inside the package's archive.

@@ -11,7 +11,6 @@ import numpy as np
 import optax
 
 from jaxdist import data, limits
-from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.sentiment import rated_texts
 from jaxdist.fields.sentiment.rated_texts import RatedTexts
@@ -22,6 +21,7 @@ from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Direction, Evaluation, Task
 from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params
+from jaxdist.utils.arguments import check_count
 
 SHOWN = 12  # held-out texts in the samples
 

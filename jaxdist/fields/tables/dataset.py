@@ -28,8 +28,8 @@ from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.totals import without_totals
 from jaxdist.readers.type_inference import MANY, Column, Locale, common_style, infer_types
-from jaxdist.result_warnings import ignore_warnings
 from jaxdist.tasks.overlap import warn_of_overlap
+from jaxdist.utils.result_warnings import ignore_warnings
 
 # `exchange(name, value)` all-gathers a JSON value from the processes that read files of their own.
 Exchange = Callable[[str, Any], list[Any]]

@@ -13,7 +13,7 @@ from jaxdist.fields.tables.label import Label, probabilities
 from jaxdist.fields.tables.label_values import has_integer_classes
 from jaxdist.fields.tables.predicting import Model
 from jaxdist.readers import table_files
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 
 def list_classes(model: Model) -> np.ndarray:

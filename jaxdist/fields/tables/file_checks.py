@@ -11,8 +11,8 @@ from jaxdist.readers import data_folders, table_folders
 from jaxdist.readers.cells import Cells
 from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, finder
-from jaxdist.result_warnings import warn
 from jaxdist.tasks import overlap
+from jaxdist.utils.result_warnings import warn
 
 FEWEST_FOR_COPY = 10  # Tables with fewer distinct rows may be equal by chance.
 

@@ -9,8 +9,8 @@ from jaxdist.fields.tables.joined import Joined
 from jaxdist.fields.tables.label import Label
 from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, same_name
-from jaxdist.result_warnings import warn
 from jaxdist.tasks import overlap
+from jaxdist.utils.result_warnings import warn
 
 USE_LABELS = "give test rows with their labels, or none, so that training rows are held out"
 FEWEST_FOR_CONSTANT = 10  # Fewer test rows may have one label by chance.

@@ -15,7 +15,7 @@ from jaxdist.readers import table_files
 from jaxdist.readers.cells import Cells, plain, spelling
 from jaxdist.readers.sheet import Sheet, finder
 from jaxdist.readers.type_inference import Locale, as_names, without_marks
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 BATCH = 256
 FRACTION = re.compile(r"-?\d+e-\d+")

@@ -7,7 +7,7 @@ import numpy as np
 
 from jaxdist.fields.tables.label import Label
 from jaxdist.tasks import binary_metrics
-from jaxdist.text_tables import aligned
+from jaxdist.utils.text_tables import aligned
 
 MODEL = "this model"
 # The size of the bootstrap that estimates the noise of a difference.

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist import limits
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.columns import Feature
 from jaxdist.readers.cells import MISSING, spelling
 from jaxdist.readers.numerals import PERCENT
 from jaxdist.readers.text_files import as_text
 from jaxdist.storage import home
+from jaxdist.utils.arguments import is_count
 
 # A range is scaled as if its values were spread evenly, so its ends are this many deviations from its middle.
 ENDS = math.sqrt(3)

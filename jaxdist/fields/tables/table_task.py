@@ -12,7 +12,6 @@ import numpy as np
 import optax
 
 from jaxdist import data
-from jaxdist.arguments import check_count
 from jaxdist.data.record_stream import RecordStream, shard_records
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import dataset, declared
@@ -25,10 +24,11 @@ from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.persons import Persons, make_person_loss, read_persons
 from jaxdist.fields.tables.report import report
 from jaxdist.processes import coordinator
-from jaxdist.result_warnings import warn
 from jaxdist.tasks.base import Site, Task
 from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params
+from jaxdist.utils.arguments import check_count
+from jaxdist.utils.result_warnings import warn
 
 
 @support_stored_runs

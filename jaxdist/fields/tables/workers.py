@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdist import data_versions, limits
+from jaxdist import limits
 from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.readers.cells import Cells, from_texts
@@ -14,7 +14,8 @@ from jaxdist.readers.data_folders import TEST, VALIDATION
 from jaxdist.readers.file_search import list_names
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import MANY, as_names
-from jaxdist.result_warnings import warn
+from jaxdist.utils import data_versions
+from jaxdist.utils.result_warnings import warn
 
 FILE = "file"  # with this value of `by` each file is a worker, if no column has the name
 # One row in ONE_IN is held out for testing, but at most about MOST rows per worker.

@@ -1,7 +1,7 @@
 """Counts the records that cannot be used, up to the number that the user allows to be skipped."""
 
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import is_count
 
 SHOWN = 5
 # Reading continues for this many bad records past the allowed number, so that one error counts them all.

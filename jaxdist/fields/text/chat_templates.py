@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, NoReturn
 
-from jaxdist import data_versions, limits
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.fields.text.chat_records import REASONING, Chat, Message
 from jaxdist.fields.text.special_tokens import Special
@@ -16,6 +16,7 @@ from jaxdist.models.pretrained import tokenizer_settings
 from jaxdist.readers.text_files import as_text
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
+from jaxdist.utils import data_versions
 
 # The template for a model that has none. It is exported with the trained model.
 PLAIN = (

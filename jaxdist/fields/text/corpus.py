@@ -23,8 +23,8 @@ from jaxdist.fields.text.row_stream import Arrays, Rows, digest_of
 from jaxdist.fields.text.sources import Files, Source
 from jaxdist.fields.text.special_tokens import Special
 from jaxdist.readers.file_search import list_names
-from jaxdist.result_warnings import warn
 from jaxdist.tasks import overlap
+from jaxdist.utils.result_warnings import warn
 
 
 class Reading(NamedTuple):

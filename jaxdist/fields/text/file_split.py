@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdist import data_versions
 from jaxdist.readers.file_search import list_names
-from jaxdist.result_warnings import warn
+from jaxdist.utils import data_versions
+from jaxdist.utils.result_warnings import warn
 
 TEST_ROWS = 1024  # the most windows that are held out of a source, and evaluated by default
 

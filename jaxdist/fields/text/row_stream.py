@@ -8,10 +8,10 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxdist import limits
-from jaxdist.arguments import check_count, check_seed
 from jaxdist.data.permutation import permuted
 from jaxdist.data.record_stream import count_site_workers
 from jaxdist.errors import Refused
+from jaxdist.utils.arguments import check_count, check_seed
 
 Arrays = dict[str, np.ndarray]
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import data_versions, terminal
 from jaxdist.errors import Refused
 from jaxdist.fields.text.tfds_texts import TfdsSplit
 from jaxdist.readers import data_folders, records
@@ -16,9 +15,10 @@ from jaxdist.readers.byte_streams import CHUNK_BYTES, open_file
 from jaxdist.readers.file_search import SIDE_FILE, find_files, list_names
 from jaxdist.readers.records import Record
 from jaxdist.readers.table_folders import is_held_out
-from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
+from jaxdist.utils import data_versions, terminal
+from jaxdist.utils.result_warnings import warn
 
 Files = StrPath | Sequence[StrPath]
 Given = Files | Sequence[Mapping[str, Any]]

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from flax.core import FrozenDict
 
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.models import GPT, Llama
 from jaxdist.models.pretrained import gpt2, tokenizer_settings
+from jaxdist.utils.arguments import is_count
 
 # A bare `tokenizers.Tokenizer` and a new model have no settings. Only then do these names count.
 USUAL_ENDS = ("<|endoftext|>", "</s>", "<|end_of_text|>", "<eos>", "<|im_end|>", "[SEP]")

@@ -8,7 +8,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.arguments import is_count
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.errors import Refused
 from jaxdist.fields.text import (
@@ -29,13 +28,14 @@ from jaxdist.fields.text.special_tokens import plain_copy
 from jaxdist.fields.text.text_data import Data
 from jaxdist.fields.text.text_samples import BYTES, continued, preview, written
 from jaxdist.models import GPT, Llama, pretrained
-from jaxdist.result_warnings import warn
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.perplexity import perplexity
 from jaxdist.tasks.record_losses import mark_as_mean
 from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import StrPath
+from jaxdist.utils.arguments import is_count
+from jaxdist.utils.result_warnings import warn
 
 SMALL = GPT(vocabulary=BYTES, context=64, layers=2, heads=4, width=128)
 # The most logits in an evaluation batch, 256 MB. GPT-2's vocabulary has 50,257 for each token.

@@ -16,7 +16,7 @@ from jaxdist.fields.text.examples import Document, Reader
 from jaxdist.fields.text.file_split import FileSpans
 from jaxdist.fields.text.row_stream import Arrays
 from jaxdist.fields.text.special_tokens import Special, plain_copy
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 # A tokenizer needs about 100 bytes for each character, so it gets a long text in pieces of this length.
 CHARACTERS = 1 << 16

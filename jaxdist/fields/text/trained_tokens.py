@@ -11,8 +11,8 @@ from jaxdist.fields.text.language_models import Lora, has_adapter
 from jaxdist.models import GPT, Llama, lora
 from jaxdist.models.pretrained.tokenizer_settings import plain
 from jaxdist.readers.file_search import list_names
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
+from jaxdist.utils.result_warnings import warn
 
 
 def added(

@@ -8,11 +8,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from jaxdist import data_versions, limits
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.readers.encodings import as_utf8
 from jaxdist.readers.file_search import walk_folder
 from jaxdist.storage import home
+from jaxdist.utils import data_versions
 
 KINDS = (".mo", ".po", ".json")
 ARCHIVES = (".whl", ".zip")

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from jaxdist.data import tfds
-from jaxdist.data_versions import keeps_fault
 from jaxdist.errors import Refused
 from jaxdist.fields.translation import catalogues
 from jaxdist.fields.translation.catalogues import Catalogue
@@ -18,9 +17,10 @@ from jaxdist.readers.encodings import as_utf8
 from jaxdist.readers.file_search import find_files, list_names, walk_folder
 from jaxdist.readers.table_folders import TABLE_SUFFIX
 from jaxdist.readers.texts import texts_of
-from jaxdist.result_warnings import warn
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
+from jaxdist.utils.data_versions import keeps_fault
+from jaxdist.utils.result_warnings import warn
 
 PACKAGES = "django django-oscar wagtail indico"
 FOLDER = "catalogues"

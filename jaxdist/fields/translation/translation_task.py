@@ -11,7 +11,6 @@ import numpy as np
 import optax
 
 from jaxdist import data, limits
-from jaxdist.arguments import check_count
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.predicting import Model
@@ -25,6 +24,7 @@ from jaxdist.fields.translation.parallel_texts import words
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params, StrPath
+from jaxdist.utils.arguments import check_count
 
 
 @support_stored_runs

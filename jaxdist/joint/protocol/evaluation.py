@@ -6,8 +6,8 @@ from jaxdist.joint.protocol.narration import listed
 from jaxdist.joint.protocol.records import Report, Round, Verdict
 from jaxdist.joint.protocol.requests import REPORTS, VERDICTS, Procedure
 from jaxdist.joint.protocol.rules import Rules, poll_intervals
-from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import WarningMessage
 
 # A running site has at least this long for its evaluation, whatever the deadline.
 LEAST_SECONDS = 60.0

@@ -14,8 +14,8 @@ from jaxdist.joint.protocol.records import (
 )
 from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, Numbers, Procedure, Read, Summed
 from jaxdist.joint.protocol.rules import Rules
-from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import WarningMessage
 
 
 class Inbox:

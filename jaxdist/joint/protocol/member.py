@@ -36,8 +36,8 @@ from jaxdist.joint.protocol.records import (
 )
 from jaxdist.joint.protocol.requests import LEFT, MESSAGES, RETIRED, ROUNDS, Interrupted, Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
-from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import WarningMessage
 
 # A site that has missed its return so often in a row asks the others to wait for it after all.
 RETURNS = 3

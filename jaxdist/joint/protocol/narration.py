@@ -6,8 +6,8 @@ from jaxdist.joint.protocol.records import Round, Totals
 from jaxdist.joint.protocol.requests import LEFT, RETIRED, Announced, Procedure
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.protocol.weights import shares
-from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import WarningMessage
 
 # The warning of an unfair weight needs this many updates of the site, or fewer at the end of a training.
 UPDATES, FEWEST_UPDATES = 8, 3

@@ -18,8 +18,8 @@ from jaxdist.joint.protocol.requests import (
     Summed,
 )
 from jaxdist.joint.protocol.rules import Position, Rules, poll_intervals
-from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import WarningMessage
 
 # After waiting this long for a snapshot, a site tries the damaged files again, and says what else helps.
 RETRY_SECONDS = 120.0

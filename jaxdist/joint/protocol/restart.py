@@ -11,8 +11,8 @@ from jaxdist.joint.protocol import polling, requests
 from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.protocol.requests import MESSAGES, Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
-from jaxdist.result_warnings import WarningMessage
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import WarningMessage
 
 NEW_TRAINING_ADVICE = (
     "give all sites a copy of the newest model of one, and join with it "

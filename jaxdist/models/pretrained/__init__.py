@@ -36,9 +36,9 @@ from jaxdist.models.pretrained import (
 )
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, read_json
 from jaxdist.models.pretrained.tensor_files import checked_dtype, files_in, read, tensors
-from jaxdist.result_warnings import warn
 from jaxdist.storage import loaded_models
 from jaxdist.type_aliases import Params
+from jaxdist.utils.result_warnings import warn
 
 Pixels = tuple[Sequence[float], Sequence[float]]
 PREPROCESSOR = "preprocessor_config.json"

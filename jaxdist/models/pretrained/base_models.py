@@ -9,8 +9,8 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.models.pretrained import hub, peft
-from jaxdist.result_warnings import warn
 from jaxdist.storage import paths
+from jaxdist.utils.result_warnings import warn
 
 
 def about(name: str | None, frozen_dtype: Any) -> dict[str, str]:

@@ -18,9 +18,9 @@ from jaxdist.models.pretrained import hub, peft, tokenizer_settings
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, TOKENIZER
 from jaxdist.models.pretrained.source_files import VOCABULARY_FILES
 from jaxdist.models.pretrained.tensor_files import INDEX, WEIGHTS
-from jaxdist.result_warnings import warn
 from jaxdist.storage import paths, tensor_writing, transfers
 from jaxdist.storage.tensor_writing import Tensor
+from jaxdist.utils.result_warnings import warn
 
 Tensors = Mapping[str, Tensor]
 Texts = Mapping[str, str | bytes]  # the content of the other files, by name

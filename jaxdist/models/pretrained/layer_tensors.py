@@ -9,11 +9,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist.any_mesh import under_any_mesh
 from jaxdist.models import lora
 from jaxdist.models.pretrained.tensor_files import Stacked, read
 from jaxdist.storage.tensor_writing import Tensor
 from jaxdist.type_aliases import Params
+from jaxdist.utils.any_mesh import under_any_mesh
 
 Leaves = Mapping[tuple[str, ...], Any]
 

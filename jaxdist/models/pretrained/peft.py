@@ -20,8 +20,8 @@ from jaxdist.models.llama import Llama
 from jaxdist.models.lora import Factors
 from jaxdist.models.pretrained import gpt2, hub, llama
 from jaxdist.models.pretrained.tensor_files import Tensors, tensors_of
-from jaxdist.result_warnings import warn
 from jaxdist.type_aliases import Params
+from jaxdist.utils.result_warnings import warn
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 BASE = "base_model_name_or_path"

@@ -37,10 +37,10 @@ from jaxdist.models.pretrained.hub import CONFIG, GENERATION, SENTENCEPIECE, TOK
 from jaxdist.models.pretrained.tensor_files import checked_dtype
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
-from jaxdist.result_warnings import warn
 from jaxdist.storage import paths, privacy_statement
 from jaxdist.storage.tensor_writing import Tensor, of_array
 from jaxdist.type_aliases import Params
+from jaxdist.utils.result_warnings import warn
 
 MODELS: dict[type[nn.Module], ModuleType] = {GPT: gpt2, Llama: llama, ViT: vit, ResNet: resnet}
 

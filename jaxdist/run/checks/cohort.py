@@ -7,8 +7,8 @@ import numpy as np
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.data import Stream
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
 from jaxdist.tasks.base import Task
+from jaxdist.utils.result_warnings import warn
 
 
 def check_cohort(algorithm: Algorithm, task: Task, *, is_new: bool = True) -> None:

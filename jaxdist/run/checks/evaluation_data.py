@@ -14,14 +14,14 @@ from jaxdist.data.adapters import loader_overlap
 from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.data.checks import LABELS
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
 from jaxdist.readers.data_folders import name_split
-from jaxdist.result_warnings import warn
 from jaxdist.run.checks.task import Checked
 from jaxdist.tasks import overlap
 from jaxdist.tasks.base import Evaluation, Task
 from jaxdist.tasks.evaluation import batched
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import is_key
+from jaxdist.utils.result_warnings import warn
 
 Arrays = dict[str, np.ndarray]
 WEIGHT = re.compile("weight|mask|valid")

@@ -6,7 +6,6 @@ from typing import Any, NamedTuple, get_args
 import jax
 import numpy as np
 
-from jaxdist.arguments import check_function, check_period
 from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import check_numbers
@@ -15,6 +14,7 @@ from jaxdist.run.evaluation.eval_step import traced_measure
 from jaxdist.storage.metric_records import WORST
 from jaxdist.tasks.base import Direction, Evaluation
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import check_function, check_period
 
 DIRECTIONS = get_args(Direction)
 

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdist.adapter.split_model import trained_part
-from jaxdist.arguments import check_function
 from jaxdist.data import check_batch
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import arguments as checks
@@ -24,6 +23,7 @@ from jaxdist.run.checks.cohort import check_cohort
 from jaxdist.run.checks.evaluations import Traced, check_first_batches
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import check_function
 
 OF_TASK = "of the task"
 

@@ -2,7 +2,7 @@
 
 import builtins
 
-from jaxdist import patches
+from jaxdist.utils import patches
 
 # On import, tyro hashes all builtins. At Python's prompt `_` is the last result, such as a tuple of arrays.
 if hasattr(builtins, "_"):

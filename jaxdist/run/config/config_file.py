@@ -8,7 +8,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from jaxdist import data_versions, limits, result_warnings
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.run import site_experiment
 from jaxdist.run.config import command_line, flag_names
@@ -24,6 +24,7 @@ from jaxdist.run.record import (
 from jaxdist.run.record.as_json import as_json
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Log, Resume
+from jaxdist.utils import data_versions, result_warnings
 
 
 class Config(NamedTuple):
@@ -38,7 +39,7 @@ class Config(NamedTuple):
       arguments: the command line of the options, from which they can be parsed again with their types.
       function: the function of the file, whose parameters are the flags; None if there is no file.
       stop: the stopping criterion as the user wrote it. A sweep may add another one to `experiment.stop`.
-      data_version: the version with which its data were read; see `jaxdist/data_versions.py`.
+      data_version: the version with which its data were read; see `jaxdist/utils/data_versions.py`.
       warnings: the result warnings that were issued while the experiment was made.
       defaults: the other parameters of a `jd.sweep`'s function, as JSON. They only label the run.
     """

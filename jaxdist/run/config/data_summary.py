@@ -2,9 +2,9 @@
 
 from collections.abc import Collection
 
-from jaxdist import terminal
 from jaxdist.run.config.flag_names import as_flags
 from jaxdist.tasks.base import Task
+from jaxdist.utils import terminal
 
 MOST = 20
 

@@ -8,9 +8,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from jaxdist import data_versions, terminal
-from jaxdist.any_mesh import under_any_mesh
-from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
 from jaxdist.run.config.config_file import read_data_version
@@ -23,6 +20,9 @@ from jaxdist.run.loop.overwrite import choose_resume
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Resume
+from jaxdist.utils import data_versions, terminal
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.arguments import log_of
 
 
 @under_any_mesh

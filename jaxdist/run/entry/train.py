@@ -4,7 +4,6 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
-from jaxdist import result_warnings
 from jaxdist.errors import Refused
 from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.processes import signals
@@ -24,8 +23,9 @@ from jaxdist.run.record import compiled_programs, folder_lock, run_folder
 from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths, privacy_status
-from jaxdist.terminal import printable
 from jaxdist.type_aliases import Log, Resume
+from jaxdist.utils import result_warnings
+from jaxdist.utils.terminal import printable
 
 
 def train(

@@ -6,13 +6,13 @@ from functools import partial
 import jax
 import numpy as np
 
-from jaxdist.arguments import is_count
 from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.tasks.base import Evaluation
 from jaxdist.tasks.evaluation import batched
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.arguments import is_count
 
 
 def in_microbatches(evaluation: Evaluation, trainer: Trainer) -> Evaluation:

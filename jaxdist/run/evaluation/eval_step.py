@@ -9,7 +9,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_sharding
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.execution import frozen, worker_map
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.one_model import as_in_a_step
@@ -17,6 +17,7 @@ from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.placement import local_workers, put_batch, rows_in
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 
 # The random keys of evaluations are folded with this number first. No run has so many steps, so no training
 # step uses the same key.

@@ -28,16 +28,14 @@ from jax.sharding import make_single_device_sharding
 from jax.tree_util import GetAttrKey
 from safetensors import deserialize
 
-from jaxdist import error_texts, limits
+from jaxdist import limits
 from jaxdist.adapter.abstract import abstract_model
 from jaxdist.adapter.filling import filled, with_frozen_key_data
 from jaxdist.adapter.leaves import name_of, path_of
 from jaxdist.adapter.views import nested_dicts
-from jaxdist.any_mesh import under_any_mesh
 from jaxdist.checkpoint.reading import Reader, read_arrays
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.keys import dtype_named, is_key
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import expired_readout, readout_ir
@@ -47,6 +45,9 @@ from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import loaded_models, paths, privacy_status
 from jaxdist.storage.tensor_writing import TYPES
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import error_texts
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.keys import dtype_named, is_key
 
 Name = list[str | int]
 

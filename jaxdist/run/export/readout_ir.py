@@ -16,7 +16,7 @@ from jax import lax
 from jaxdist.jaxprs.editing import scan_of
 from jaxdist.jaxprs.table import ANY_CALLS, name_of, scan_sizes
 from jaxdist.jaxprs.traversal import closed, interpret, is_jaxpr, nested
-from jaxdist.keys import is_key
+from jaxdist.utils.keys import is_key
 
 # These primitives change only the type of an array, on a mesh of one device.
 UNCHANGED = "pvary", "copy", "optimization_barrier", "stop_gradient", "random_wrap", "random_unwrap"

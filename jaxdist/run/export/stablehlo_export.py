@@ -25,7 +25,6 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.features.personal import with_one_client
 from jaxdist.jaxprs import jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned
-from jaxdist.keys import is_key, wrapped_like
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import readout_ir
 from jaxdist.run.export.exported_model import (
@@ -46,6 +45,7 @@ from jaxdist.run.export.exported_model import (
 from jaxdist.storage import manifest, paths
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import Log, PyTree
+from jaxdist.utils.keys import is_key, wrapped_like
 
 # The folders to which each trainer's model has been written. Each start of a run has its own trainer, which
 # the runs of a sweep may share.

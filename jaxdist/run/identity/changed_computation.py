@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxdist.result_warnings import ignore_warnings
 from jaxdist.run.checks.task import Checked, check_start
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
@@ -31,6 +30,7 @@ from jaxdist.run.identity.fingerprint import (
 from jaxdist.run.identity.policies import LONGER, UNSEEDED, UPGRADED, allows, differences
 from jaxdist.run.record.run_folder import FINGERPRINT, Record
 from jaxdist.storage.metric_records import stream_metrics
+from jaxdist.utils.result_warnings import ignore_warnings
 
 REPEATED_STEPS, MOST_REPEATED_STEPS = 20, 500
 

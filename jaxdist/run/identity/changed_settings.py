@@ -5,7 +5,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import data_versions
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity import field_classes
@@ -14,6 +13,7 @@ from jaxdist.run.identity.options import upgrade_signature
 from jaxdist.run.record.as_json import with_defaults
 from jaxdist.run.record.run_folder import FIELDS, FINGERPRINT, Record
 from jaxdist.storage import privacy_status
+from jaxdist.utils import data_versions
 
 
 class Change(NamedTuple):

@@ -16,7 +16,6 @@ import jax
 import numpy as np
 from jax import lax
 
-from jaxdist import compat
 from jaxdist.adapter.split_model import entries_of, split
 from jaxdist.adapter.structure import Role
 from jaxdist.data import ProcessLocal, Stream
@@ -30,8 +29,6 @@ from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import equations, propagate
-from jaxdist.keys import is_key
-from jaxdist.result_warnings import ignore_warnings
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
@@ -41,6 +38,9 @@ from jaxdist.run.identity.policies import policy_of
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.record.as_json import as_json
 from jaxdist.tasks import evaluation as evaluations_of
+from jaxdist.utils import compat
+from jaxdist.utils.keys import is_key
+from jaxdist.utils.result_warnings import ignore_warnings
 
 Fingerprint = dict[str, Any]
 

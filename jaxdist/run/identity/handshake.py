@@ -18,7 +18,7 @@ from jaxdist.run.batch_loading import accepts_keyword
 from jaxdist.run.experiment import intervals
 from jaxdist.run.identity.policies import differences
 from jaxdist.run.record import config_dependencies, digests, run_folder
-from jaxdist.text_tables import aligned
+from jaxdist.utils.text_tables import aligned
 
 Facts = dict[str, Any]
 

@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import keys
 from jaxdist.adapter.leaves import is_instance, text_of
 from jaxdist.adapter.nnx_modules import is_kind
 from jaxdist.adapter.roles import Untrained
@@ -29,6 +28,7 @@ from jaxdist.run.joint import sketches
 from jaxdist.run.record import digests
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
+from jaxdist.utils import keys
 
 EXAMPLE = "jd.diloco(optax.identity(), optax.sgd(0.7, momentum=0.5), period=100)"
 # The names of running statistics in Flax, Haiku, Keras and PyTorch.

@@ -11,7 +11,7 @@ import optax
 from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist import keys, worker
+from jaxdist import worker
 from jaxdist.adapter.leaves import is_module, name_of, text_of
 from jaxdist.adapter.roles import Untrained
 from jaxdist.adapter.split_model import SplitModel
@@ -26,6 +26,7 @@ from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features import partition
 from jaxdist.processes.global_arrays import whole_array
+from jaxdist.utils import keys
 from jaxdist.worker.layout import names_of, spec_for
 
 Arrays = dict[int, Any]  # Some arrays of a model, by their index in it.

@@ -9,13 +9,11 @@ from typing import Any, Self
 
 import jax
 
-from jaxdist import terminal
 from jaxdist.adapter import roles
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
 from jaxdist.adapter.structure import Flat
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.arguments import check_count, check_period, log_nothing, log_of
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.features.partition import with_frozen
@@ -26,7 +24,6 @@ from jaxdist.joint.protocol.rules import Position
 from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.joint.transport import Transport
 from jaxdist.processes import barriers, coordinator
-from jaxdist.result_warnings import route_warnings
 from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.joint import (
     joint_record,
@@ -48,6 +45,9 @@ from jaxdist.run.joint.site_exchange import SiteExchange, await_earlier_training
 from jaxdist.run.joint.task_signature import short_texts
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
+from jaxdist.utils import terminal
+from jaxdist.utils.arguments import check_count, check_period, log_nothing, log_of
+from jaxdist.utils.result_warnings import route_warnings
 
 
 class Site:

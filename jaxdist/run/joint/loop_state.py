@@ -4,11 +4,11 @@ import zlib
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from jaxdist.arguments import check_period
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement
 from jaxdist.joint.settings import Joint, find_earlier_folder
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.utils.arguments import check_period
 
 
 class LoopState(NamedTuple):

@@ -10,7 +10,7 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
-from jaxdist import keys, reduction, worker
+from jaxdist import reduction, worker
 from jaxdist.algorithms.base import UPDATE, OuterStep, State
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_leaves
@@ -22,6 +22,7 @@ from jaxdist.features.partitioned_algorithm import WithStatistics
 from jaxdist.run.joint import slicing
 from jaxdist.run.joint.encoding import encode_delta
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import keys
 
 # The keys of values that travel with the model delta but are not differences themselves, such as batch
 # statistics.

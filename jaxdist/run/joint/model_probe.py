@@ -6,7 +6,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import keys
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.processes.global_arrays import whole_array
@@ -15,6 +14,7 @@ from jaxdist.run.joint import sketches
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.record.as_json import shapes_text
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 
 PREDICT, LOSS = "predict", "loss_fn"
 ROWS = 4

@@ -7,8 +7,8 @@ import sys
 import threading
 from collections.abc import Callable
 
-from jaxdist import compat
 from jaxdist.joint.settings import Joint
+from jaxdist.utils import compat
 
 # It closes a site without waiting for other processes. Its argument says whether the loop has failed.
 Abandon = Callable[[bool], None]

@@ -6,12 +6,12 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist import keys
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.optimizer_states import may_be_raw_key, raw_keys
 from jaxdist.execution.loss.worker_traces import without_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
+from jaxdist.utils import keys
 
 INNER = jax.tree_util.GetAttrKey("inner")
 

@@ -23,7 +23,6 @@ from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint, read_keys
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator, keepalive
-from jaxdist.result_warnings import route_warnings
 from jaxdist.run.context import RunContext
 from jaxdist.run.joint import (
     earlier_training,
@@ -39,6 +38,7 @@ from jaxdist.run.joint.round_timer import RoundTimer
 from jaxdist.run.joint.site_arrays import SiteArrays
 from jaxdist.run.loop.hooks import StopRequested
 from jaxdist.run.record import folder_lock
+from jaxdist.utils.result_warnings import route_warnings
 from jaxdist.worker.shapes import size_bytes
 
 

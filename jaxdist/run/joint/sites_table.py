@@ -13,8 +13,8 @@ from jaxdist.joint import overview
 from jaxdist.joint.overview import SiteStatus
 from jaxdist.run.reports.tail_metrics import STORE_SECONDS
 from jaxdist.storage import manifest
-from jaxdist.terminal import printable
-from jaxdist.text_tables import aligned
+from jaxdist.utils.terminal import printable
+from jaxdist.utils.text_tables import aligned
 
 HEADS = (
     *("site", "included in", "weight", "work", "steps", "late", "ignored"),

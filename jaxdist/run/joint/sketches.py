@@ -12,9 +12,9 @@ import jax.numpy as jnp
 from jaxdist.adapter.leaves import text_of
 from jaxdist.algorithms.base import State
 from jaxdist.features.partition import SharedEntries
-from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import is_key
 
 
 def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:

@@ -14,12 +14,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist import keys
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_array
 from jaxdist.joint import host_arrays
 from jaxdist.joint.host_arrays import HostArray, HostArrays
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import keys
 from jaxdist.worker import flat, layout
 from jaxdist.worker.scope import AXIS
 

@@ -15,7 +15,6 @@ from jaxdist.errors import Refused
 from jaxdist.execution.loss.model_calls import on_split_model, to_evaluate
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import on_host
-from jaxdist.result_warnings import warn
 from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
@@ -29,7 +28,8 @@ from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
-from jaxdist.terminal import printable
+from jaxdist.utils.result_warnings import warn
+from jaxdist.utils.terminal import printable
 
 if TYPE_CHECKING:
     from pandas import DataFrame

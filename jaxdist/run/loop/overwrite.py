@@ -14,7 +14,6 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.joint.settings import RESIDUALS, RUN_FILES, SIGNED_ROUNDS
 from jaxdist.processes import barriers, coordinator
-from jaxdist.result_warnings import warn
 from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.outcome import PLOT
@@ -24,6 +23,7 @@ from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN, MODEL
 from jaxdist.run.writers.base import MEMORY
 from jaxdist.storage import manifest, paths, privacy_status, retries
 from jaxdist.type_aliases import Log, Resume
+from jaxdist.utils.result_warnings import warn
 
 _STEP = r"\d+(\.refused-\d+|\.orbax-checkpoint-tmp.*)?|saving"
 _FILES = (

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist import result_warnings
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen
@@ -51,6 +50,7 @@ from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import Sums, metric_names
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Resume
+from jaxdist.utils import result_warnings
 
 
 class Compiled(NamedTuple):

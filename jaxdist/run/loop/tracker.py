@@ -5,7 +5,6 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from jaxdist.algorithms.base import State
-from jaxdist.arguments import log_nothing
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.errors import NotFinite
@@ -34,6 +33,7 @@ from jaxdist.run.state import saved_state
 from jaxdist.run.state.memory import is_large
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE
+from jaxdist.utils.arguments import log_nothing
 
 # A step, its metrics, and the bytes that a worker sent in it.
 StepRecord = tuple[int, dict[str, float], int | None]

@@ -5,7 +5,6 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 
-from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import tracebacks
 from jaxdist.processes import coordinator
@@ -16,6 +15,7 @@ from jaxdist.run.writers.progress_bar import ProgressLines, shown
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import NOTHING, SENT, Sums, is_evaluated
 from jaxdist.type_aliases import MetricsRecord
+from jaxdist.utils import terminal
 
 
 class Recorder:

@@ -14,7 +14,6 @@ import numpy as np
 import optax
 from jax import lax
 
-from jaxdist import keys
 from jaxdist.adapter.leaves import leaves_of, text_of
 from jaxdist.algorithms.base import State
 from jaxdist.dp_sgd import sampling
@@ -26,6 +25,7 @@ from jaxdist.run.checks.privacy import get_clip_norm, records_of
 from jaxdist.run.context import warn_in_first_process
 from jaxdist.run.experiment import Experiment
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 from jaxdist.worker.precision import widened
 
 CHUNK_RECORDS = 128

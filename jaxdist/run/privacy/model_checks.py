@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jaxdist import keys
 from jaxdist.algorithms.base import Algorithm, updates, uses_last
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.dp_sgd import sampling
@@ -20,6 +19,7 @@ from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.context import warn_in_first_process
 from jaxdist.run.joint.model_probe import filled
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
 
 PAIRS, TOLERANCE = 32, 1e-3
 

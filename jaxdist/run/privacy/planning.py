@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import data_versions
 from jaxdist.algorithms.base import MeanUpdate
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.dp_sgd import accounting, budget, sampling
@@ -17,6 +16,7 @@ from jaxdist.run.checks.privacy import get_clip_norm, records_of
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.storage.privacy_status import PRIVACY
+from jaxdist.utils import data_versions
 
 RELEASED_CLIP_NORM = 1.0  # The default of configs/table.py in release 0.4.
 PERSON = "person"  # A unit of persons begins with this word, and so do the names of its entries in a ledger.

@@ -24,10 +24,10 @@ from types import SimpleNamespace
 import jax
 from jax.experimental.compilation_cache import compilation_cache
 
-from jaxdist import compat, patches
 from jaxdist.processes import coordinator
 from jaxdist.run.record import provenance
 from jaxdist.storage import atomic, paths, scratch
+from jaxdist.utils import compat, patches
 
 FOLDER = "compiled"
 CACHE, ENABLED = "jax_compilation_cache_dir", "jax_enable_compilation_cache"

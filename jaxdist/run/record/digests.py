@@ -24,7 +24,7 @@ import numpy as np
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.table import ANY_CALLS, name_of
 from jaxdist.jaxprs.traversal import closed, interpret, is_jaxpr, nested
-from jaxdist.keys import as_numpy
+from jaxdist.utils.keys import as_numpy
 
 # Stored digests depend on the following sets, so they are not taken from `jaxprs/table.py`.
 # Primitives that return their operands unchanged, and casts, which do so if the type stays the same.

@@ -4,11 +4,11 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from jaxdist import result_warnings
 from jaxdist.processes import coordinator
 from jaxdist.run.record import run_folder
 from jaxdist.run.record.run_folder import WARNINGS, Record
-from jaxdist.terminal import printable
+from jaxdist.utils import result_warnings
+from jaxdist.utils.terminal import printable
 
 # A warning for each of a million damaged files must not make the record unreadable.
 MAX_WARNINGS = 100

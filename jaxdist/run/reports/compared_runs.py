@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from jaxdist import notebooks
 from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.reports import (
     code_versions,
@@ -24,6 +23,7 @@ from jaxdist.run.reports.request import MOST_METRICS, Request, make_designs
 from jaxdist.storage import default_files, home, paths
 from jaxdist.storage.metric_records import metric_names
 from jaxdist.type_aliases import Log
+from jaxdist.utils import notebooks
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

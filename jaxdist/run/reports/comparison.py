@@ -9,8 +9,8 @@ import numpy as np
 from jaxdist.lifecycle.goodput import Goodput
 from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.storage.metric_records import as_text, better_of, metric_names, worst_of
-from jaxdist.terminal import printable
-from jaxdist.text_tables import aligned
+from jaxdist.utils.terminal import printable
+from jaxdist.utils.text_tables import aligned
 
 
 class Run(NamedTuple):

@@ -25,7 +25,7 @@ from jaxdist.run.reports.figure_layout import Layout, Line, Plot, XAxis
 from jaxdist.run.reports.plots import literal
 from jaxdist.run.reports.short_names import FORMULA, Names
 from jaxdist.storage.metric_records import DISTANCE, SENT
-from jaxdist.terminal import printable
+from jaxdist.utils.terminal import printable
 
 COLUMN_INCHES, PAGE_INCHES = 3.25, 6.75  # The widths in a two-column paper.
 LOG_RATIO = 10  # Costs that differ by more than this factor get a logarithmic axis.

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
 from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.reports import ranking, run_reading
 from jaxdist.run.reports.comparison import Run, deviation, final_values
@@ -15,6 +14,7 @@ from jaxdist.run.reports.run_options import SEED, Options, list_options
 from jaxdist.run.reports.seeds import Group, list_shared_options, shorten_paths
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import ALWAYS, SENT, stream_metrics
+from jaxdist.utils.result_warnings import warn
 
 if TYPE_CHECKING:
     from pandas import DataFrame

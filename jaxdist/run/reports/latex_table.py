@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from jaxdist.run.reports.comparison import best_of, deviation
 from jaxdist.run.reports.ranking import Form, Table, mean
 from jaxdist.run.reports.short_names import FORMULA, Names
-from jaxdist.terminal import printable
+from jaxdist.utils.terminal import printable
 
 ARROWS = {"higher": r" $\uparrow$", "lower": r" $\downarrow$", "": ""}
 SIGNS = {sign: f"\\{sign}" for sign in "&%$#_{}"} | {

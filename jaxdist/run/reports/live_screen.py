@@ -13,8 +13,8 @@ from rich.text import Text
 
 from jaxdist.run.reports.progress import Progress
 from jaxdist.storage.metric_records import as_text, metric_names
-from jaxdist.terminal import printable
-from jaxdist.text_tables import aligned
+from jaxdist.utils.terminal import printable
+from jaxdist.utils.text_tables import aligned
 
 BLOCKS = "▁▂▃▄▅▆▇█"
 CURVE = 16  # The width of a sparkline, in characters.

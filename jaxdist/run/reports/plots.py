@@ -11,8 +11,8 @@ from matplotlib.figure import Figure
 
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import better_of, metric_names, worst_of
-from jaxdist.terminal import printable
 from jaxdist.topology import Round, Topology
+from jaxdist.utils.terminal import printable
 
 PANELS = 8  # The most metrics in the plot of a run.
 MOST_LINKS = 20_000  # More edges in a round would merge into one surface, and take minutes to draw.

@@ -20,8 +20,8 @@ from jaxdist.run.reports.comparison import (
 )
 from jaxdist.run.reports.seeds import Group
 from jaxdist.storage.metric_records import Target, as_text, metric_names, read_target
-from jaxdist.terminal import printable
-from jaxdist.text_tables import aligned
+from jaxdist.utils.terminal import printable
+from jaxdist.utils.text_tables import aligned
 
 Form = Callable[[float], str]
 # A spreadsheet treats text as a formula if it begins with one of these characters.

@@ -5,7 +5,6 @@ from typing import Any
 
 import jax
 
-from jaxdist import error_texts
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
 from jaxdist.execution import frozen
@@ -16,6 +15,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import with_frozen
 from jaxdist.plan.job import size
 from jaxdist.run.export.export_memory import export_bytes
+from jaxdist.utils import error_texts
 from jaxdist.worker.shapes import size_bytes
 
 

@@ -25,12 +25,12 @@ from jaxdist.checkpoint.reading import Restored, read_arrays
 from jaxdist.checkpoint.role_changes import Leaf, roles_in
 from jaxdist.errors import NothingIntact, Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.keys import is_key
 from jaxdist.processes import coordinator
 from jaxdist.run.export.exported_model import ONCE, read_state, stored_model
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import manifest
+from jaxdist.utils.keys import is_key
 
 
 def read(

@@ -21,7 +21,6 @@ from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
-from jaxdist.result_warnings import warn
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
@@ -32,6 +31,7 @@ from jaxdist.run.state import role_migration
 from jaxdist.run.state.reshuffled_examples import describe_reshuffling
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import warn
 from jaxdist.worker import AXIS
 
 # The config options that may differ if the new run is to continue at the step of the old one.

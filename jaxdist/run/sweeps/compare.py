@@ -6,9 +6,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxdist import terminal
-from jaxdist.any_mesh import under_any_mesh
-from jaxdist.arguments import log_nothing, log_of
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
 from jaxdist.run.record.run_folder import read_record
@@ -19,6 +16,9 @@ from jaxdist.run.reports.request import Request, check_request
 from jaxdist.run.reports.tail_metrics import distinct
 from jaxdist.storage import home
 from jaxdist.type_aliases import Log
+from jaxdist.utils import terminal
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.arguments import log_nothing, log_of
 
 FilePath = str | os.PathLike[str]
 Limits = tuple[float | None, float | None]

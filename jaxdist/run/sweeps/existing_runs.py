@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
 from jaxdist.run.checks.task import check_next_step
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
@@ -27,6 +26,7 @@ from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import manifest, paths
 from jaxdist.type_aliases import Log, SweepResume
+from jaxdist.utils.result_warnings import warn
 
 
 class KeptRun(NamedTuple):

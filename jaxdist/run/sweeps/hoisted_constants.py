@@ -14,9 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.jaxprs.constants import Program, split_constants
-from jaxdist.keys import as_numpy
 from jaxdist.run.sweeps import run_axis
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import as_numpy
 
 
 class Traced(NamedTuple):

@@ -12,8 +12,8 @@ from jaxdist.run.reports.comparison import Run, best_of, direction, final_values
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_records import Target, metric_names
-from jaxdist.terminal import printable
-from jaxdist.text_tables import aligned
+from jaxdist.utils.terminal import printable
+from jaxdist.utils.text_tables import aligned
 
 NO_COLUMNS: Mapping[str, Mapping[str, str]] = {}
 

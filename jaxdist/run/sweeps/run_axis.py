@@ -10,8 +10,8 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.algorithms.base import State
-from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.keys import is_key
 
 # The axis of runs in a state; all runs are at the same step.
 AXES = State._make((None, 0, 0))

@@ -5,9 +5,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from jaxdist import data_versions, notebooks, result_warnings, terminal
-from jaxdist.any_mesh import under_any_mesh
-from jaxdist.arguments import log_of
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, signals
 from jaxdist.run.config.config_file import Config
@@ -23,6 +20,9 @@ from jaxdist.run.sweeps.nested_values import list_defaults, nest_values
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
+from jaxdist.utils import data_versions, notebooks, result_warnings, terminal
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.arguments import log_of
 
 if TYPE_CHECKING:
     from pandas import DataFrame

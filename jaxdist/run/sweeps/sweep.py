@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist import limits
-from jaxdist.arguments import is_count
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.lifecycle import protocol
 from jaxdist.run.config import config_file
@@ -33,6 +32,7 @@ from jaxdist.run.sweeps.train_together import train_together
 from jaxdist.storage import file_lock, manifest, paths
 from jaxdist.storage.metric_records import Target
 from jaxdist.type_aliases import Log, SweepResume
+from jaxdist.utils.arguments import is_count
 
 
 class Member(NamedTuple):

@@ -14,7 +14,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from jaxdist import data, result_warnings
+from jaxdist import data
 from jaxdist.processes import signals
 from jaxdist.run import batch_loading
 from jaxdist.run.config.config_file import Config
@@ -30,6 +30,7 @@ from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.sweeps import run_axis
 from jaxdist.run.sweeps.groups import Group
 from jaxdist.type_aliases import Log, PyTree
+from jaxdist.utils import result_warnings
 
 
 def train_together(

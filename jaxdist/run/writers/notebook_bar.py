@@ -5,9 +5,9 @@ import secrets
 import time
 from collections.abc import Callable
 
-from jaxdist import notebooks
 from jaxdist.run.writers.base import Run
-from jaxdist.terminal import printable
+from jaxdist.utils import notebooks
+from jaxdist.utils.terminal import printable
 
 UPDATE_SECONDS = 0.25  # Jupyter drops the outputs of a kernel that sends too many.
 

@@ -10,13 +10,13 @@ from rich.console import Console
 from rich.filesize import decimal
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from jaxdist import notebooks, terminal
-from jaxdist.arguments import log_nothing
 from jaxdist.lifecycle.rates import Rates
 from jaxdist.run.writers.base import Run
 from jaxdist.run.writers.notebook_bar import NotebookBar
 from jaxdist.storage.metric_records import DISTANCE, as_text, is_evaluated, metric_names
 from jaxdist.type_aliases import Log, MetricsRecord
+from jaxdist.utils import notebooks, terminal
+from jaxdist.utils.arguments import log_nothing
 
 SHOWN = 2  # metrics shown after the loss
 LINE_SECONDS = 9.5  # maximum time between two lines, unless a step takes longer

@@ -9,7 +9,6 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.run.writers.base import (
     Open,
@@ -22,6 +21,7 @@ from jaxdist.run.writers.base import (
 )
 from jaxdist.storage import paths
 from jaxdist.type_aliases import MetricsRecord
+from jaxdist.utils import terminal
 
 NAME = "wandb"
 # The first release whose `wandb sync` joins the offline folders of a run; pyproject.toml requires it.

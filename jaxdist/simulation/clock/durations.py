@@ -7,10 +7,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import keys
-from jaxdist.arguments import check_count, is_count
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock.base import Clock, check_seconds
+from jaxdist.utils import keys
+from jaxdist.utils.arguments import check_count, is_count
 
 
 def constant(workers: int, *, seconds: float = 1.0) -> Clock:

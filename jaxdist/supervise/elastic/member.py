@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from jaxdist import terminal
 from jaxdist.lifecycle import protocol, watchdog
 from jaxdist.storage import file_lock
 from jaxdist.supervise import children, diagnosis, gpus, liveness
 from jaxdist.supervise.elastic import attempts, launchers
+from jaxdist.utils import terminal
 
 WRITE_SECONDS = 0.25
 LEAVING = "saving, then stopping; repeat the signal to stop at once"

@@ -8,9 +8,9 @@ import pytest
 from pyarrow import csv, parquet
 
 import jaxdist as jd
-from jaxdist import data_versions
 from jaxdist.fields.sentiment import rated_texts
 from jaxdist.fields.tables import dataset
+from jaxdist.utils import data_versions
 
 
 @pytest.fixture(autouse=True)

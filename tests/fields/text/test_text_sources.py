@@ -3,8 +3,8 @@
 import pytest
 
 import jaxdist as jd
-from jaxdist import data_versions
 from jaxdist.fields.text import sources
+from jaxdist.utils import data_versions
 
 
 def test_documents_that_a_folder_leaves_out_get_a_warning(tmp_path):

@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 
 from jaxdist.data import tfds
-from jaxdist.data_versions import keeps_fault
 from jaxdist.errors import Refused
 from jaxdist.fields.speech.sounds.prepared import unpacked
 from jaxdist.fields.speech.sounds.recordings import Recordings
@@ -15,8 +14,9 @@ from jaxdist.fields.speech.sounds.texts import normalized
 from jaxdist.fields.speech.sounds.transcript_table import Transcript, names_of, read_table, text_of
 from jaxdist.readers.byte_streams import strip_compression
 from jaxdist.readers.file_search import find_files
-from jaxdist.result_warnings import warn
 from jaxdist.storage import home
+from jaxdist.utils.data_versions import keeps_fault
+from jaxdist.utils.result_warnings import warn
 
 SOUNDS = (
     *(".aif", ".aifc", ".aiff", ".au", ".caf", ".flac", ".gsm", ".mp3"),

@@ -13,7 +13,7 @@ from jaxdist.fields.speech.sounds import reading
 from jaxdist.fields.speech.sounds.recordings import Recordings
 from jaxdist.fields.speech.sounds.texts import encoded
 from jaxdist.fields.speech.sounds.windows import Window, assembled, packed
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 THREADS = 8
 

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.speech.sounds.texts import END
+from jaxdist.utils.arguments import check_count
 
 FRAMES = 25  # The frames per second of a model's output.
 

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator
 
 from jaxdist.errors import Refused
-from jaxdist.result_warnings import warn
+from jaxdist.utils.result_warnings import warn
 
 FIRST = 1
 NEWEST = 2

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import arguments
+from jaxdist.utils import arguments
 
 # The only JAX generator whose draws are the same under vmap, shard_map and the partitioner. "rbg" and
 # "unsafe_rbg" draw different numbers under vmap than on separate devices.

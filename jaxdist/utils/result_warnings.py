@@ -8,8 +8,8 @@ import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from jaxdist.terminal import printable
 from jaxdist.type_aliases import Log
+from jaxdist.utils.terminal import printable
 
 Listener = Callable[[str], None]
 

@@ -1,0 +1,1 @@
+"""Small modules that several packages share, and that import none of them."""
