@@ -45,6 +45,11 @@ from .algorithms.decentralized.neighbor_momentum import (
 )
 from .algorithms.decentralized.push_sum import push_sum as push_sum
 from .algorithms.decentralized.relay import relay as relay
+from .algorithms.features.byzantine import byzantine as byzantine
+from .algorithms.features.ema import averaged as averaged
+from .algorithms.features.eval_params import with_eval_params as with_eval_params
+from .algorithms.features.faulty import faulty as faulty
+from .algorithms.features.timed import timed as timed
 from .algorithms.local_updates import privacy as privacy
 from .algorithms.local_updates.block_momentum import block_momentum as block_momentum
 from .algorithms.local_updates.client_sampling import cohort as cohort
@@ -76,11 +81,6 @@ from .execution.sharding.device_order import make_mesh as make_mesh
 from .execution.step import Execution as Execution
 from .execution.trainer import EvaluationResult as EvaluationResult
 from .execution.trainer import Trainer as Trainer
-from .features.byzantine import byzantine as byzantine
-from .features.ema import averaged as averaged
-from .features.eval_params import with_eval_params as with_eval_params
-from .features.faulty import faulty as faulty
-from .features.timed import timed as timed
 from .joint.settings import Joint as Joint
 from .mixing import mix as mix
 from .plan import targets as targets

@@ -11,7 +11,7 @@ from jaxdist.cli.types import FILE
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
 
-TEMPLATES = resources.files("jaxdist") / "templates"
+TEMPLATES = resources.files("jaxdist.cli") / "templates"
 FIELDS = tuple(
     sorted(
         file.name.removesuffix(".py")

@@ -13,10 +13,10 @@ from jax.core import Tracer
 from jax.sharding import Mesh
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
 from jaxdist.errors import NotFinite
 from jaxdist.execution import replay
 from jaxdist.execution.step import StepSpec
-from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.type_aliases import PyTree
 
 Step = Callable[[State, PyTree], tuple[State, dict[str, Any]]]

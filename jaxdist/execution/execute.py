@@ -11,6 +11,7 @@ from jaxdist import worker
 from jaxdist.adapter.roles import NOTHING, Untrained, checked
 from jaxdist.adapter.selectors import Selector, as_tuple
 from jaxdist.algorithms.base import Algorithm
+from jaxdist.algorithms.features.compose import compose
 from jaxdist.execution import program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
@@ -24,7 +25,6 @@ from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution, StepSpec
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.compose import compose
 from jaxdist.processes import script, threads
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network

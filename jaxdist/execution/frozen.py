@@ -15,7 +15,7 @@ import numpy as np
 
 from jaxdist.adapter.split_model import Layout, SplitModel
 from jaxdist.algorithms.base import State
-from jaxdist.features.partition import frozen_entries, with_frozen
+from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.keys import is_key

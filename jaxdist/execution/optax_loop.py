@@ -12,12 +12,12 @@ from jaxdist import worker
 from jaxdist.adapter.roles import NOTHING
 from jaxdist.algorithms.asynchronous.parameter_server import ServerState
 from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
+from jaxdist.algorithms.features.changed_params import holds_params, with_common_start, with_params
+from jaxdist.algorithms.features.compose import compose
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.outer_guards import skipped_by_another, warn_if_chained
 from jaxdist.execution.gradient import where_active
-from jaxdist.features.changed_params import holds_params, with_common_start, with_params
-from jaxdist.features.compose import compose
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.type_aliases import Params
 from jaxdist.utils import keys

@@ -17,13 +17,13 @@ from jax.sharding import Mesh
 from jaxdist import worker as workers
 from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features import partition
 from jaxdist.errors import Refused
 from jaxdist.execution import program, step
 from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.step import StepSpec
-from jaxdist.features import partition
 from jaxdist.jaxprs import non_finite
 from jaxdist.jaxprs.non_finite import Tracked
 from jaxdist.type_aliases import Params, PyTree

@@ -9,6 +9,7 @@ import numpy as np
 
 from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.resizing import without_outliers
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution import program
@@ -16,7 +17,6 @@ from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.resize_in_place import resized_in_place, restart_params
 from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.resizing import without_outliers
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.keys import is_key

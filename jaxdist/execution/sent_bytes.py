@@ -10,8 +10,8 @@ from jax.sharding import AbstractMesh, AxisType
 
 from jaxdist import audit, worker
 from jaxdist.algorithms.base import Algorithm, State, bytes_at_steps, has_no_peer
+from jaxdist.algorithms.features import compose, partition, statistics
 from jaxdist.execution import worker_map
-from jaxdist.features import compose, partition, statistics
 from jaxdist.type_aliases import Params
 from jaxdist.utils import keys
 

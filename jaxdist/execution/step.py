@@ -11,6 +11,7 @@ from jax import lax
 from jaxdist import reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
+from jaxdist.algorithms.features import compose, partition, statistics
 from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.errors import Refused
 from jaxdist.execution import gradient_report
@@ -21,7 +22,6 @@ from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.loss.traced_loss import TracedLoss
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.features import compose, partition, statistics
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.type_aliases import Params, PyTree

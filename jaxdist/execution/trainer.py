@@ -13,6 +13,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
 from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.deprecated import keep_arguments
@@ -40,7 +41,6 @@ from jaxdist.execution.sharding.placement import (
 )
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.step import StepSpec
-from jaxdist.features.partition import with_frozen
 from jaxdist.processes import equal_values, huge_pages
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh

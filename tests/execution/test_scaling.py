@@ -93,7 +93,9 @@ def test_a_feature_scales_or_warns(name, layout):
 
 
 def test_every_feature_has_a_case():
-    features = runpy.run_path(str(runs.ROOT / "tests/features/feature_pairs.py"))["FEATURES"]
+    features = runpy.run_path(str(runs.ROOT / "tests/algorithms/features/feature_pairs.py"))[
+        "FEATURES"
+    ]
     covered = {name.split(":")[0] for name in scaling_cases.CASES}
     # Compressors are named after themselves, every case is resized, and sites have programs of their own.
     assert features.keys() - covered == {"compressor", "resize", "joint"}

@@ -13,7 +13,7 @@ from PIL import Image
 # All other tests rasterize, among them those of the commands, the configs, the loop and the reports.
 TESTS = (
     "tests/adapter/",
-    "tests/features/",
+    "tests/algorithms/features/",
     "tests/joint/",
     "tests/processes/",
     "tests/releases/stored/",

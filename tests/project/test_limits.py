@@ -16,8 +16,8 @@ from pyarrow import parquet
 import jaxdist as jd
 from jaxdist import limits
 from jaxdist.cli import main
+from jaxdist.data.readers import table_files
 from jaxdist.fields.detection import coco
-from jaxdist.readers import table_files
 
 DEEP = "[" * 100_000 + "]" * 100_000
 

@@ -137,7 +137,7 @@ def sections(path: str, function: ast.FunctionDef) -> list[str]:
     made = {"algorithms": "Algorithm", "topology": "Topology"}.get(package)
     made = None if package == "algorithms" and len(rest) < 3 else made  # beside the families: tools
     # What says that it returns something else is a tool; these modules have what factories are made of.
-    is_tool = {"base", "on_graph", "optax_tools"} & {*rest}
+    is_tool = {"base", "on_graph", "optax_tools", "features"} & {*rest}
     if made is None or is_tool or (function.returns and name_of(function.returns) != made):
         return []
     arguments = function.args
@@ -176,7 +176,7 @@ def plain_names_and_classes(path: str, source: str) -> list[str]:
         f"{path}: '{part}' says nothing: name it by its idea" for part in module if part in VAGUE
     ]
     allowed = {*PLAIN_BASES, ASKED_FOR.get(module[-1])}  # the latter by a library
-    allowed |= {"Module"} if {*module[1:2]} & {"models", "fields", "templates"} else set()
+    allowed |= {"Module"} if {*module[1:3]} & {"models", "fields", "templates"} else set()
     allowed |= {"GeneratorBasedBuilder"} if module[1:2] == ["data"] else set()
     for node in walk(parse(source)):
         if isinstance(node, ast.ClassDef):

@@ -106,7 +106,7 @@ AGGREGATORS = {
 TABLE = ["token_embedding"]
 
 
-# Each name begins with a row of `features/feature_pairs.py`.
+# Each name begins with a row of `algorithms/features/feature_pairs.py`.
 def halve_table(model):
     return {name: x / 2 if name in TABLE else x for name, x in model.items()}
 

@@ -15,13 +15,13 @@ from jaxdist.adapter.leaves import text_of
 from jaxdist.adapter.split_model import SplitModel, merge
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.features import partition
+from jaxdist.algorithms.features.statistics import cast_like
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.lost_updates import attributes_of
 from jaxdist.execution.loss import state_updates
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.execution.loss.step_argument import at_step
-from jaxdist.features import partition
-from jaxdist.features.statistics import cast_like
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.type_aliases import Params
 from jaxdist.utils.keys import is_key, wrapped_like

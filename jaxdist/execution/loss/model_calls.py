@@ -11,10 +11,10 @@ from jaxdist.adapter import annotations, manual_axes, nnx_modules, selectors
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import Layout, SplitModel, merge
 from jaxdist.adapter.structure import flatten
+from jaxdist.algorithms.features.partition import fold_in_all
 from jaxdist.execution.loss import state_updates
 from jaxdist.execution.loss.step_argument import at_step
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
-from jaxdist.features.partition import fold_in_all
 from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.any_mesh import tracing_without_mesh

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 
 from jaxdist import limits
+from jaxdist.data.readers.byte_streams import read_content
 from jaxdist.errors import Refused
 from jaxdist.fields.detection import boxes
-from jaxdist.readers.byte_streams import read_content
 from jaxdist.storage import home
 from jaxdist.utils.result_warnings import warn
 

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from jaxdist.data import split
+from jaxdist.data.readers.file_search import find_files, list_folder
 from jaxdist.errors import Refused
-from jaxdist.readers.file_search import find_files, list_folder
 from jaxdist.storage import home
 from jaxdist.utils.result_warnings import warn
 

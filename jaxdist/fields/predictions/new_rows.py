@@ -6,12 +6,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from jaxdist.errors import Refused
-from jaxdist.readers import table_files
-from jaxdist.readers.byte_streams import read_content
-from jaxdist.readers.cells import Cells, from_objects, is_cell, plain
-from jaxdist.readers.encodings import as_utf8
-from jaxdist.readers.sheet import (
+from jaxdist.data.readers import table_files
+from jaxdist.data.readers.byte_streams import read_content
+from jaxdist.data.readers.cells import Cells, from_objects, is_cell, plain
+from jaxdist.data.readers.encodings import as_utf8
+from jaxdist.data.readers.sheet import (
     Rows,
     Sheet,
     column_names,
@@ -20,7 +19,8 @@ from jaxdist.readers.sheet import (
     no_column,
     titles,
 )
-from jaxdist.readers.totals import without_totals
+from jaxdist.data.readers.totals import without_totals
+from jaxdist.errors import Refused
 
 FIRST = 100  # The number of rows in which the header is searched.
 NAMELESS = re.compile(r"column \d+")

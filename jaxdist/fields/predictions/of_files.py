@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data.readers.cells import spelling
 from jaxdist.errors import Refused
 from jaxdist.fields.predictions.results import Results, spread
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.predicting import outputs_of
-from jaxdist.readers.cells import spelling
 
 BATCH = 64  # files in memory at a time
 Progress = Callable[[int, int], None]

@@ -7,6 +7,18 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers.cells import Cells
+from jaxdist.data.readers.dates import day
+from jaxdist.data.readers.numerals import numeral
+from jaxdist.data.readers.sheet import finder
+from jaxdist.data.readers.type_inference import (
+    CODE,
+    TRUTH,
+    Locale,
+    infer_types,
+    value_of,
+    without_marks,
+)
 from jaxdist.errors import Refused
 from jaxdist.fields.predictions import new_rows
 from jaxdist.fields.predictions.new_rows import NewRows
@@ -18,11 +30,6 @@ from jaxdist.fields.tables.joined import WORDS, same_unit
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.predicting import BATCH, outputs_of
 from jaxdist.fields.text import text_models
-from jaxdist.readers.cells import Cells
-from jaxdist.readers.dates import day
-from jaxdist.readers.numerals import numeral
-from jaxdist.readers.sheet import finder
-from jaxdist.readers.type_inference import CODE, TRUTH, Locale, infer_types, value_of, without_marks
 
 
 class Options(NamedTuple):

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers.sheet import titles
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import quality
 from jaxdist.fields.tables.label import Label, probabilities
-from jaxdist.readers.sheet import titles
 
 SHOWN = 8  # The most kinds of problems, and unknown labels, that are listed.
 QUOTED = re.compile(r""" ('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")

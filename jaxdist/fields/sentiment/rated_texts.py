@@ -15,6 +15,10 @@ import numpy as np
 
 from jaxdist import limits
 from jaxdist.data import tfds
+from jaxdist.data.readers import table_files as files
+from jaxdist.data.readers.cells import Cells, plain
+from jaxdist.data.readers.sheet import Sheet, finder
+from jaxdist.data.readers.type_inference import Locale, as_text, infer_types
 from jaxdist.data.tfds_reading.folder import Folder
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import file_checks, label, summary
@@ -22,10 +26,6 @@ from jaxdist.fields.tables.joined import Joined, common_kinds, join, possible_ki
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.workers import without_branches
 from jaxdist.fields.text import text_hashes
-from jaxdist.readers import table_files as files
-from jaxdist.readers.cells import Cells, plain
-from jaxdist.readers.sheet import Sheet, finder
-from jaxdist.readers.type_inference import Locale, as_text, infer_types
 from jaxdist.utils.result_warnings import warn
 
 DOWNLOAD = "pip download --no-deps --no-binary :all: vaderSentiment"

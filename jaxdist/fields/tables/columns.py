@@ -5,14 +5,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.errors import Refused
-from jaxdist.fields.tables.joined import WORDS, cells_as, same_unit
-from jaxdist.readers import table_files as files
-from jaxdist.readers.cells import Cells, Kind, spelling
-from jaxdist.readers.dates import day
-from jaxdist.readers.numerals import numeral
-from jaxdist.readers.sheet import Sheet, finder, no_column
-from jaxdist.readers.type_inference import (
+from jaxdist.data.readers import table_files as files
+from jaxdist.data.readers.cells import Cells, Kind, spelling
+from jaxdist.data.readers.dates import day
+from jaxdist.data.readers.numerals import numeral
+from jaxdist.data.readers.sheet import Sheet, finder, no_column
+from jaxdist.data.readers.type_inference import (
     CODE,
     EXPONENT,
     TRUTH,
@@ -24,6 +22,8 @@ from jaxdist.readers.type_inference import (
     value_of,
     yes_or_no,
 )
+from jaxdist.errors import Refused
+from jaxdist.fields.tables.joined import WORDS, cells_as, same_unit
 
 # Inputs are clipped to this many standard deviations, so that a typo in one cell decides nothing.
 FARTHEST = 10.0

@@ -6,6 +6,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers import table_files as files
+from jaxdist.data.readers.cells import Cells, Kind, from_texts
+from jaxdist.data.readers.file_search import list_names
+from jaxdist.data.readers.sheet import Sheet, finder, no_column
+from jaxdist.data.readers.totals import without_totals
+from jaxdist.data.readers.type_inference import MANY, Column, Locale, common_style, infer_types
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import file_checks, fitting, held_out_checks, summary
 from jaxdist.fields.tables import label as labels
@@ -22,12 +28,6 @@ from jaxdist.fields.tables.joined import (
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.label_values import LabelValue, find_label_values
 from jaxdist.fields.tables.workers import Shares, shares, strata_of, without_branches
-from jaxdist.readers import table_files as files
-from jaxdist.readers.cells import Cells, Kind, from_texts
-from jaxdist.readers.file_search import list_names
-from jaxdist.readers.sheet import Sheet, finder, no_column
-from jaxdist.readers.totals import without_totals
-from jaxdist.readers.type_inference import MANY, Column, Locale, common_style, infer_types
 from jaxdist.tasks.overlap import warn_of_overlap
 from jaxdist.utils.result_warnings import ignore_warnings
 

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.data import split
+from jaxdist.data.readers.sheet import Sheet, finder
+from jaxdist.data.readers.type_inference import Locale, infer_types, value_of
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import schema as schemas
 from jaxdist.fields.tables.columns import Columns, Feature
@@ -17,8 +19,6 @@ from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.persons import Persons, group_rows, identify_persons
 from jaxdist.fields.tables.summary import shown
 from jaxdist.fields.tables.workers import MOST, Shares
-from jaxdist.readers.sheet import Sheet, finder
-from jaxdist.readers.type_inference import Locale, infer_types, value_of
 
 
 class DeclaredTable(NamedTuple):

@@ -6,13 +6,13 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxdist.data.readers import table_files
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import predicting
 from jaxdist.fields.tables.columns import FARTHEST
 from jaxdist.fields.tables.label import Label, probabilities
 from jaxdist.fields.tables.label_values import has_integer_classes
 from jaxdist.fields.tables.predicting import Model
-from jaxdist.readers import table_files
 from jaxdist.utils.result_warnings import warn
 
 

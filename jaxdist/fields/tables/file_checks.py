@@ -7,10 +7,10 @@ from collections.abc import Collection, Sequence
 
 import numpy as np
 
-from jaxdist.readers import data_folders, table_folders
-from jaxdist.readers.cells import Cells
-from jaxdist.readers.file_search import list_names
-from jaxdist.readers.sheet import Sheet, finder
+from jaxdist.data.readers import data_folders, table_folders
+from jaxdist.data.readers.cells import Cells
+from jaxdist.data.readers.file_search import list_names
+from jaxdist.data.readers.sheet import Sheet, finder
 from jaxdist.tasks import overlap
 from jaxdist.utils.result_warnings import warn
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data.readers.cells import Cells, merged
 from jaxdist.fields.tables.columns import Feature
-from jaxdist.readers.cells import Cells, merged
 
 # A site shares no statistic of fewer training rows than this, because a mean could reveal a single row, and a
 # string could be a person's name.

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import numpy as np
 
+from jaxdist.data.readers import table_files as files
+from jaxdist.data.readers.texts import texts_of
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.tabular import Table, table
-from jaxdist.readers import table_files as files
-from jaxdist.readers.texts import texts_of
 
 LABEL = "creditability"
 # Lenders may not use these columns in many countries. In this copy of the data the first column also differs

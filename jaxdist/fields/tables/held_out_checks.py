@@ -4,11 +4,11 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from jaxdist.data.readers.file_search import list_names
+from jaxdist.data.readers.sheet import Sheet, same_name
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.joined import Joined
 from jaxdist.fields.tables.label import Label
-from jaxdist.readers.file_search import list_names
-from jaxdist.readers.sheet import Sheet, same_name
 from jaxdist.tasks import overlap
 from jaxdist.utils.result_warnings import warn
 

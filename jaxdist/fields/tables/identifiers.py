@@ -4,8 +4,8 @@ import re
 
 import numpy as np
 
-from jaxdist.readers.cells import Cells
-from jaxdist.readers.type_inference import MANY
+from jaxdist.data.readers.cells import Cells
+from jaxdist.data.readers.type_inference import MANY
 
 # These words end names such as "PassengerId", "customer_no" and "RowNumber", and begin "id_client".
 LAST_WORDS = {"id", "uuid", "guid", "key", "no", "nr", "number"}

@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers.cells import Cells, Kind, from_texts
+from jaxdist.data.readers.file_search import list_names
+from jaxdist.data.readers.sheet import Sheet, finder, no_column
+from jaxdist.data.readers.type_inference import MANY, Column, Place, as_text
 from jaxdist.errors import Refused
-from jaxdist.readers.cells import Cells, Kind, from_texts
-from jaxdist.readers.file_search import list_names
-from jaxdist.readers.sheet import Sheet, finder, no_column
-from jaxdist.readers.type_inference import MANY, Column, Place, as_text
 
 # The preferred type of a column that could have several.
 ORDER: tuple[Kind, ...] = ("yes_no", "date", "number", "text")

@@ -5,10 +5,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers.cells import Cells, merged, spelling
+from jaxdist.data.readers.type_inference import MANY
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import fitting
-from jaxdist.readers.cells import Cells, merged, spelling
-from jaxdist.readers.type_inference import MANY
 
 
 class Label(NamedTuple):

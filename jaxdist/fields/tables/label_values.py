@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from jaxdist.data.readers.sheet import Sheet, finder
 from jaxdist.fields.tables.label import Label
-from jaxdist.readers.sheet import Sheet, finder
 
 LabelValue = bool | int | float | str
 INTEGER = re.compile(r"-?(0|[1-9]\d*)")

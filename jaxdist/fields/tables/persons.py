@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxdist.data.readers.cells import MISSING, plain
+from jaxdist.data.readers.sheet import Sheet, finder, no_column
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.schema import PersonColumn
-from jaxdist.readers.cells import MISSING, plain
-from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.type_aliases import Params
 
 NUMBER = re.compile(r"[+-]?\d+(\.\d*)?", re.ASCII)

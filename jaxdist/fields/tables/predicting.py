@@ -8,13 +8,13 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from jaxdist.data.readers import table_files
+from jaxdist.data.readers.cells import Cells, plain, spelling
+from jaxdist.data.readers.sheet import Sheet, finder
+from jaxdist.data.readers.type_inference import Locale, as_names, without_marks
 from jaxdist.fields.tables.columns import FARTHEST, Columns
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.workers import FILE
-from jaxdist.readers import table_files
-from jaxdist.readers.cells import Cells, plain, spelling
-from jaxdist.readers.sheet import Sheet, finder
-from jaxdist.readers.type_inference import Locale, as_names, without_marks
 from jaxdist.utils.result_warnings import warn
 
 BATCH = 256

@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist import limits
+from jaxdist.data.readers.cells import MISSING, spelling
+from jaxdist.data.readers.numerals import PERCENT
+from jaxdist.data.readers.text_files import as_text
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.columns import Feature
-from jaxdist.readers.cells import MISSING, spelling
-from jaxdist.readers.numerals import PERCENT
-from jaxdist.readers.text_files import as_text
 from jaxdist.storage import home
 from jaxdist.utils.arguments import is_count
 

@@ -5,12 +5,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from jaxdist import data
+from jaxdist.data.readers.cells import spelling
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import dataset
 from jaxdist.fields.tables.dataset import COLUMNS, KINDS, Dataset
 from jaxdist.fields.tables.joined import WORDS
 from jaxdist.fields.tables.summary import shown
-from jaxdist.readers.cells import spelling
 from jaxdist.tasks.base import Site, Task
 
 # The fields of a task that follow from the encoding, besides its stream and its evaluations.

@@ -5,10 +5,10 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data.readers.sheet import Sheet
 from jaxdist.fields.tables.columns import Feature
 from jaxdist.fields.tables.joined import Joined
 from jaxdist.fields.tables.label import Label
-from jaxdist.readers.sheet import Sheet
 
 SHOWN = 5  # The most names in a line.
 

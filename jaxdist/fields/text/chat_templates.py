@@ -9,11 +9,11 @@ from functools import cached_property
 from typing import Any, NoReturn
 
 from jaxdist import limits
+from jaxdist.data.readers.text_files import as_text
 from jaxdist.errors import Refused
 from jaxdist.fields.text.chat_records import REASONING, Chat, Message
 from jaxdist.fields.text.special_tokens import Special
 from jaxdist.models.pretrained import tokenizer_settings
-from jaxdist.readers.text_files import as_text
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils import data_versions

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers.file_search import list_names
 from jaxdist.fields.text import chat_omissions, chat_templates, chat_turns, token_cache, tokens
 from jaxdist.fields.text.chat_records import Chat
 from jaxdist.fields.text.examples import Reader, check_characters
 from jaxdist.fields.text.row_stream import Arrays, Rows, digest_of
 from jaxdist.fields.text.special_tokens import plain_copy
-from jaxdist.readers.file_search import list_names
 from jaxdist.utils import data_versions
 
 # The flags of a token: it counts for the loss; it begins a chat or the padding.

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist import data
+from jaxdist.data.readers.file_search import list_names
 from jaxdist.errors import Refused
 from jaxdist.fields.text import (
     chat_templates,
@@ -22,7 +23,6 @@ from jaxdist.fields.text.file_split import TEST_ROWS, Split, split_files
 from jaxdist.fields.text.row_stream import Arrays, Rows, digest_of
 from jaxdist.fields.text.sources import Files, Source
 from jaxdist.fields.text.special_tokens import Special
-from jaxdist.readers.file_search import list_names
 from jaxdist.tasks import overlap
 from jaxdist.utils.result_warnings import warn
 

@@ -5,13 +5,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
+from jaxdist.data.readers.file_search import list_names
+from jaxdist.data.readers.records import PLAIN, Record
 from jaxdist.errors import Refused
 from jaxdist.fields.text import chat_records, preferences, shards, sources
 from jaxdist.fields.text.bad_records import BadRecords
 from jaxdist.fields.text.chat_records import Chat
 from jaxdist.fields.text.sources import Source
-from jaxdist.readers.file_search import list_names
-from jaxdist.readers.records import PLAIN, Record
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils import data_versions
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdist.readers.file_search import list_names
+from jaxdist.data.readers.file_search import list_names
 from jaxdist.utils import data_versions
 from jaxdist.utils.result_warnings import warn
 

@@ -9,12 +9,12 @@ from typing import BinaryIO, NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers.byte_streams import format_of
+from jaxdist.data.readers.text_files import MARKS
 from jaxdist.errors import Refused
 from jaxdist.fields.text.file_split import FileSpans
 from jaxdist.fields.text.row_stream import Arrays, digest_of
 from jaxdist.fields.text.sources import find
-from jaxdist.readers.byte_streams import format_of
-from jaxdist.readers.text_files import MARKS
 from jaxdist.type_aliases import StrPath
 
 # llm.c writes 256 int32 first: a magic number, a version and the number of tokens.

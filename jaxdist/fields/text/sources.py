@@ -8,13 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist.data.readers import data_folders, records
+from jaxdist.data.readers.byte_streams import CHUNK_BYTES, open_file
+from jaxdist.data.readers.file_search import SIDE_FILE, find_files, list_names
+from jaxdist.data.readers.records import Record
+from jaxdist.data.readers.table_folders import is_held_out
 from jaxdist.errors import Refused
 from jaxdist.fields.text.tfds_texts import TfdsSplit
-from jaxdist.readers import data_folders, records
-from jaxdist.readers.byte_streams import CHUNK_BYTES, open_file
-from jaxdist.readers.file_search import SIDE_FILE, find_files, list_names
-from jaxdist.readers.records import Record
-from jaxdist.readers.table_folders import is_held_out
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils import data_versions, terminal

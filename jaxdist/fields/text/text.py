@@ -4,10 +4,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers.file_search import list_names
 from jaxdist.errors import Refused
 from jaxdist.fields.text import examples, sources, special_tokens, text_windows
 from jaxdist.fields.text.tokens import Documents
-from jaxdist.readers.file_search import list_names
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils.arguments import is_count
 from jaxdist.utils.result_warnings import warn

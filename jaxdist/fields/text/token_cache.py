@@ -12,10 +12,10 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data.readers.byte_streams import open_file
 from jaxdist.errors import Refused
 from jaxdist.fields.text.examples import Reader
 from jaxdist.fields.text.row_stream import Arrays
-from jaxdist.readers.byte_streams import open_file
 from jaxdist.storage import home, paths
 from jaxdist.storage.array_cache import cached
 from jaxdist.type_aliases import StrPath

@@ -5,12 +5,12 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data.readers.file_search import list_names
 from jaxdist.errors import Refused
 from jaxdist.fields.text import chat_templates, special_tokens
 from jaxdist.fields.text.language_models import Lora, has_adapter
 from jaxdist.models import GPT, Llama, lora
 from jaxdist.models.pretrained.tokenizer_settings import plain
-from jaxdist.readers.file_search import list_names
 from jaxdist.type_aliases import Params
 from jaxdist.utils.result_warnings import warn
 

@@ -9,9 +9,9 @@ from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
 from jaxdist import limits
+from jaxdist.data.readers.encodings import as_utf8
+from jaxdist.data.readers.file_search import walk_folder
 from jaxdist.errors import Refused
-from jaxdist.readers.encodings import as_utf8
-from jaxdist.readers.file_search import walk_folder
 from jaxdist.storage import home
 from jaxdist.utils import data_versions
 

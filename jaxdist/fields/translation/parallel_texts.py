@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from jaxdist.data import tfds
+from jaxdist.data.readers import table_files as files
+from jaxdist.data.readers.byte_streams import read_content, strip_compression
+from jaxdist.data.readers.encodings import as_utf8
+from jaxdist.data.readers.file_search import find_files, list_names, walk_folder
+from jaxdist.data.readers.table_folders import TABLE_SUFFIX
+from jaxdist.data.readers.texts import texts_of
 from jaxdist.errors import Refused
 from jaxdist.fields.translation import catalogues
 from jaxdist.fields.translation.catalogues import Catalogue
-from jaxdist.readers import table_files as files
-from jaxdist.readers.byte_streams import read_content, strip_compression
-from jaxdist.readers.encodings import as_utf8
-from jaxdist.readers.file_search import find_files, list_names, walk_folder
-from jaxdist.readers.table_folders import TABLE_SUFFIX
-from jaxdist.readers.texts import texts_of
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils.data_versions import keeps_fault

@@ -13,8 +13,8 @@ from jaxdist.data import Stream, check_batch
 from jaxdist.data.adapters import loader_overlap
 from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.data.checks import LABELS
+from jaxdist.data.readers.data_folders import name_split
 from jaxdist.errors import Refused
-from jaxdist.readers.data_folders import name_split
 from jaxdist.run.checks.task import Checked
 from jaxdist.tasks import overlap
 from jaxdist.tasks.base import Evaluation, Task

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxdist.algorithms.features.partition import frozen_entries
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen, program
 from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.partition import frozen_entries
 from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows

@@ -15,6 +15,7 @@ from jax.sharding import Mesh
 
 from jaxdist.adapter.filling import new_key, ties_of, with_frozen_key_data
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.personal import with_one_client
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
 from jaxdist.execution.loss.model_calls import on_split_model
@@ -22,7 +23,6 @@ from jaxdist.execution.sharding.state_sharding import default_mesh
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import StepSpec
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.personal import with_one_client
 from jaxdist.jaxprs import jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.processes.global_arrays import host_device

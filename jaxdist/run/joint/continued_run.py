@@ -12,13 +12,13 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import frozen_entries
 from jaxdist.algorithms.local_updates.streaming_diloco import StreamingDilocoLocal
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.errors import Refused
 from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.partition import frozen_entries
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.run.batch_loading import STREAM

@@ -3,10 +3,10 @@
 import jax
 
 from jaxdist.adapter.leaves import text_of
+from jaxdist.algorithms.features.partition import layout_of
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.microbatch_state import find_counts
 from jaxdist.execution.loss.model_calls import loss_arguments
-from jaxdist.features.partition import layout_of
 from jaxdist.run.context import warn_in_first_process
 from jaxdist.run.loop.prepared_run import PreparedRun
 

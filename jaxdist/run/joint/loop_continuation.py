@@ -4,8 +4,8 @@ from functools import partial
 from pathlib import Path
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
 from jaxdist.errors import Refused
-from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.joint import agreement, rounds
 from jaxdist.joint.protocol.rules import Position
 from jaxdist.joint.settings import Joint, find_earlier_folder

@@ -18,13 +18,13 @@ from jaxdist.adapter.split_model import SplitModel
 from jaxdist.adapter.structure import Flat, Role, flatten
 from jaxdist.adapter.views import view_of
 from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.features import partition
 from jaxdist.errors import Refused
 from jaxdist.execution import program
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features import partition
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.utils import keys
 from jaxdist.worker.layout import names_of, spec_for

@@ -14,9 +14,9 @@ from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
 from jaxdist.adapter.structure import Flat
 from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.sharded_init import param_shapes
-from jaxdist.features.partition import with_frozen
 from jaxdist.joint import agreement, checks, presence, traffic
 from jaxdist.joint.protocol import restart
 from jaxdist.joint.protocol.member import Outcome

@@ -8,8 +8,8 @@ from pathlib import Path
 import jax
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features import partition
 from jaxdist.errors import Refused
-from jaxdist.features import partition
 from jaxdist.joint import messages
 from jaxdist.joint.message_metadata import read_metadata, snapshot_folder
 from jaxdist.joint.protocol.records import Metadata

@@ -12,13 +12,13 @@ from jax.sharding import NamedSharding
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import UPDATE, OuterStep, State
+from jaxdist.algorithms.features.ema import WithAverages
+from jaxdist.algorithms.features.partitioned_algorithm import WithStatistics
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_leaves
 from jaxdist.execution import program
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.ema import WithAverages
-from jaxdist.features.partitioned_algorithm import WithStatistics
 from jaxdist.run.joint import slicing
 from jaxdist.run.joint.encoding import encode_delta
 from jaxdist.type_aliases import PyTree

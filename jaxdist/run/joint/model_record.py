@@ -9,9 +9,9 @@ import optax
 
 from jaxdist.adapter.leaves import path_of, text_of
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features import partition
 from jaxdist.execution.loss.worker_traces import without_axes
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features import partition
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.identity.policies import FIXED, INITIAL, MODEL, NORM, SHAPES
 from jaxdist.run.joint import sketches

@@ -9,12 +9,12 @@ import numpy as np
 import optax
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.ema import Averaged
+from jaxdist.algorithms.features.partitioned_algorithm import WithStatistics
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen, program
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.ema import Averaged
-from jaxdist.features.partitioned_algorithm import WithStatistics
 from jaxdist.run.joint import slicing
 from jaxdist.run.joint.message_programs import (
     WITH_VALUES,

@@ -15,8 +15,8 @@ import numpy as np
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import State
-from jaxdist.features.ema import Averaged, WithAverages
-from jaxdist.features.partitioned_algorithm import WithStatistics
+from jaxdist.algorithms.features.ema import Averaged, WithAverages
+from jaxdist.algorithms.features.partitioned_algorithm import WithStatistics
 from jaxdist.reduction import robust, shards
 from jaxdist.reduction.robust_sharded import Messages, as_matrix
 from jaxdist.run.joint.spooled_rows import SpooledRows

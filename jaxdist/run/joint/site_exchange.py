@@ -10,10 +10,10 @@ import jax
 import numpy as np
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partitioned_algorithm import WithStatistics
 from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.partitioned_algorithm import WithStatistics
 from jaxdist.joint import agreement, checks, presence, round_history, traffic, transport
 from jaxdist.joint.protocol import guests, snapshots
 from jaxdist.joint.protocol.member import Member, Outcome

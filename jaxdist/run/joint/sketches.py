@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 from jaxdist.adapter.leaves import text_of
 from jaxdist.algorithms.base import State
-from jaxdist.features.partition import SharedEntries
+from jaxdist.algorithms.features.partition import SharedEntries
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdist.algorithms.features.partition import trained_shapes, with_frozen
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen
 from jaxdist.execution.sent_bytes import Sent, sent_bytes
 from jaxdist.execution.sharding.sharded_init import existing_arrays
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run.batch_loading import resumed_batch
 from jaxdist.run.checks.evaluation_data import check_evaluation_data

@@ -5,11 +5,11 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.errors import NotFinite
 from jaxdist.execution.private_gradient import NON_FINITE
-from jaxdist.features.partition import with_frozen
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.context import RunContext, warn_in_first_process

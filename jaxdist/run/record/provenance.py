@@ -32,7 +32,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from jaxdist.readers import text_files
+from jaxdist.data.readers import text_files
 from jaxdist.run.record import config_diff
 from jaxdist.storage import home
 

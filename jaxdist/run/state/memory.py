@@ -6,13 +6,13 @@ from typing import Any
 import jax
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
 from jaxdist.execution import frozen
 from jaxdist.execution.program import param_shardings, with_shardings
 from jaxdist.execution.sharding.sharded_init import TracedParams, existing_arrays
 from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features.partition import with_frozen
 from jaxdist.plan.job import size
 from jaxdist.run.export.export_memory import export_bytes
 from jaxdist.utils import error_texts

@@ -9,10 +9,10 @@ from pathlib import Path
 import jax
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
 from jaxdist.checkpoint import async_save, checkpoint, orbax_arrays, step_folders, stored_chunks
 from jaxdist.checkpoint.reading import Restored, read_arrays
 from jaxdist.errors import Refused
-from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext
 from jaxdist.run.record.run_folder import CHECKPOINTS as CHECKPOINTS

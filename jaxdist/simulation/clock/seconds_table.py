@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
+from jaxdist.data.readers import table_files
+from jaxdist.data.readers.numerals import Numeral, numeral
+from jaxdist.data.readers.sheet import Rows
 from jaxdist.errors import Refused
-from jaxdist.readers import table_files
-from jaxdist.readers.numerals import Numeral, numeral
-from jaxdist.readers.sheet import Rows
 
 
 def read_seconds(path: Path, *, encoding: str | None, sheet: str | None) -> list[list[float]]:

@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 import jaxdist as jd
-from jaxdist.readers import table_files as files
+from jaxdist.data.readers import table_files as files
 
 TABLE = pd.DataFrame(
     {"shop": ["north", "south", "west"], "rating": [5, 3, 4], "text": ["a", "b", "c"]}

@@ -18,9 +18,9 @@ from stand_ins.small_llama import END, MODEL, chat, tokenizer
 
 import jaxdist as jd
 from jaxdist import limits
+from jaxdist.data.readers import byte_streams
+from jaxdist.data.readers.sheet import no_column
 from jaxdist.fields.text import sources
-from jaxdist.readers import byte_streams
-from jaxdist.readers.sheet import no_column
 
 
 def as_lines(records):

@@ -20,7 +20,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 LOANS = "--file loans.csv --label defaulted --by branch --learning-rate 1 --local-steps 4"
 NOVEL = "--file novel.txt --model gpt --lora 2 --context 16 --method all_reduce"
-# By the release whose `features.py` has them.
+# By the release whose `algorithms/features.py` has them.
 FEATURES = {
     "031aeef": "progress after_update",
     "b35e487": "spikes one_bit spread_fragments frozen_by_glob ema_of_all sharded_and_clipped",

@@ -14,9 +14,9 @@ from stored_runs import HERE, RELEASES
 
 from jaxdist import checkpoint
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import LocalEntries, SharedEntries
 from jaxdist.checkpoint import migrations
 from jaxdist.checkpoint.migrations import Migration
-from jaxdist.features.partition import LocalEntries, SharedEntries
 from jaxdist.storage import manifest
 
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import numpy as np
 
 from jaxdist.data import tfds
+from jaxdist.data.readers.byte_streams import strip_compression
+from jaxdist.data.readers.file_search import find_files
 from jaxdist.errors import Refused
 from jaxdist.fields.speech.sounds.prepared import unpacked
 from jaxdist.fields.speech.sounds.recordings import Recordings
 from jaxdist.fields.speech.sounds.texts import normalized
 from jaxdist.fields.speech.sounds.transcript_table import Transcript, names_of, read_table, text_of
-from jaxdist.readers.byte_streams import strip_compression
-from jaxdist.readers.file_search import find_files
 from jaxdist.storage import home
 from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn

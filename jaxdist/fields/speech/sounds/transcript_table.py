@@ -7,11 +7,11 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from jaxdist import limits
+from jaxdist.data.readers import table_files
+from jaxdist.data.readers.byte_streams import read_content
+from jaxdist.data.readers.encodings import as_utf8
+from jaxdist.data.readers.sheet import Rows, header_row, no_column, same_name
 from jaxdist.errors import Refused
-from jaxdist.readers import table_files
-from jaxdist.readers.byte_streams import read_content
-from jaxdist.readers.encodings import as_utf8
-from jaxdist.readers.sheet import Rows, header_row, no_column, same_name
 
 # The usual names of the transcript column, most specific first.
 HEADERS = ("normalized_text", "sentence", "transcript", "transcription", "text", "utterance")

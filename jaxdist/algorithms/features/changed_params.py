@@ -1,0 +1,208 @@
+"""Puts parameters that the caller has changed between two steps into the state of an algorithm."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist import reduction, worker
+from jaxdist.algorithms.asynchronous.delayed import DelayedShared
+from jaxdist.algorithms.asynchronous.pairwise import PairwiseLocal
+from jaxdist.algorithms.asynchronous.parameter_server import ServerState
+from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.decentralized.gradient_tracking import GradientTrackingLocal
+from jaxdist.algorithms.decentralized.push_sum import CompressedPushSumLocal, PushSumLocal
+from jaxdist.algorithms.features.ema import Averaged, sends_nothing
+from jaxdist.algorithms.local_updates import privacy
+from jaxdist.algorithms.periodic import when
+from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal
+from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker import devices
+from jaxdist.worker.precision import widened
+
+# These states hold the parameters in another form than `gradient_at` returns, or a second time.
+_INDIRECT = (
+    PushSumLocal,
+    CompressedPushSumLocal,
+    GradientTrackingLocal,
+    DelayedShared,
+    PairwiseLocal,
+    ServerState,
+    MatricesLocal,
+)
+
+
+def with_params(algorithm: Algorithm, state: State, params: Params) -> State:
+    """The state in which this worker has these parameters.
+
+    Before the first step, the mean over the workers replaces the initial model. Directly after an outer
+    step, it replaces the global model. Otherwise a change counts as local progress of this worker, which the
+    algorithm exchanges like any other.
+    """
+    point = algorithm.gradient_at(state)
+    # The caller may hold a rounded copy of the parameters.
+    params = jax.tree.map(
+        lambda x, old: jnp.where(x == old.astype(x.dtype), old, x.astype(old.dtype)), params, point
+    )
+
+    def start_again(state: State) -> State:
+        before, after = map(algorithm.init, reduction.mean((point, params)))
+        return _typed_like(jax.tree.map(_where_changed, state, before, after), state)
+
+    # The step stays outside of the loop, whose results `jax.vmap` may batch.
+    state = when(state.step == 0, start_again, state)._replace(step=state.step)
+    new = _moved(algorithm, _with_global_model(algorithm, state, params), params)
+    return _typed_like(_with_last_term(algorithm, state, new), state)
+
+
+def with_common_start(
+    algorithm: Algorithm, state: State, params: Params, *, is_shared: bool
+) -> tuple[State, Params]:
+    """The state and the parameters of the first worker, if the workers begin with different models.
+
+    Their mean would be a poor start, because the mean of random weights is much smaller than each of them.
+
+    Args:
+      algorithm: one whose workers have a global model in common.
+      state: this worker's state, which is changed only before the first step.
+      params: the parameters that this worker's caller holds.
+      is_shared: whether these are the global model itself, so that they have to be equal too.
+    """
+
+    def start_from_first(own: tuple[State, Params]) -> tuple[State, Params]:
+        state, params = own
+        point = algorithm.gradient_at(state)
+        first_params = _broadcast_first(params)
+        before = algorithm.init(point)
+        after = algorithm.init(optax.tree.cast_like(first_params, point))
+        return _typed_like((jax.tree.map(_where_changed, state, before, after), first_params), own)
+
+    def unify(own: tuple[State, Params]) -> tuple[State, Params]:
+        state, params = own
+        arrays = jax.tree.leaves((algorithm.gradient_at(state), params if is_shared else ()))
+        is_equal = jnp.array([*map(jnp.array_equal, arrays, _broadcast_first(arrays))]).all()
+        return when(worker.sum((~is_equal).astype(jnp.int32)) > 0, start_from_first, own)
+
+    new_state, params = when(state.step == 0, unify, (state, params))
+    return new_state._replace(step=state.step), params
+
+
+def _broadcast_first(tree: PyTree) -> PyTree:
+    is_first = worker.index() == 0
+    return worker.sum(jax.tree.map(lambda x: jnp.where(is_first, x, jnp.zeros_like(x)), tree))
+
+
+def holds_params(algorithm: Algorithm, state: State) -> bool:
+    """Whether `with_params` finds the parameters. A custom algorithm may compute them from its state."""
+    leaves = jax.tree.leaves(state, _is_indirect)
+    point = jax.tree.leaves(algorithm.gradient_at(state))
+    return any(map(_is_indirect, leaves)) or {*map(id, point)} <= {*map(id, leaves)}
+
+
+def _is_indirect(x: Any) -> bool:
+    return isinstance(x, _INDIRECT)
+
+
+def _where_changed(x: jax.Array, before: jax.Array, after: jax.Array) -> jax.Array:
+    if not jnp.issubdtype(x.dtype, jnp.floating):
+        return x
+    return jnp.where(before == after, x, jnp.asarray(after, x.dtype))
+
+
+def _with_global_model(algorithm: Algorithm, state: State, params: Params) -> State:
+    """Moves the global model by the mean change, if all workers have just started a round from it.
+
+    This sends two numbers in each round, and the mean only if there is a change.
+    """
+    read, rounds = algorithm.restart_at or algorithm.readout, algorithm.synchronization
+    # A plain mean would bypass the aggregator or the noise, or include workers that have dropped out.
+    if algorithm.features.is_robust or algorithm.alive or privacy.bounds(state.shared, state.local):
+        return state
+    if rounds is None or not sends_nothing(read, state):
+        return state
+    model, point, given = map(jax.tree.leaves, (read(state), algorithm.gradient_at(state), params))
+    shared, local = ({*map(id, jax.tree.leaves(x, _is_indirect))} for x in state[1:])
+    if not ({*map(id, model)} <= shared and {*map(id, point)} <= local):
+        return state
+
+    def moved(model: Params) -> Params:
+        return optax.apply_updates(model, reduction.mean(optax.tree.sub(given, point)))
+
+    def if_changed(model: Params) -> Params:
+        flags = [[*map(jnp.array_equal, point, model)], [*map(_is_rounded, given, point)]]
+        apart, changed = worker.sum((~jnp.array(flags).all(1)).astype(jnp.int32))
+        return when((apart == 0) & (changed > 0), moved, model)
+
+    arrays = when(state.step % rounds.period == 0, if_changed, model)
+    new = dict(zip(map(id, model), arrays, strict=True))
+    return state._replace(shared=jax.tree.map(lambda x: new.get(id(x), x), state.shared))
+
+
+def _is_rounded(x: jax.Array, exact: jax.Array) -> jax.Array:
+    """Whether two arrays differ only as much as `optax.apply_updates` rounds."""
+    return (abs(x - exact) <= 4 * float(jnp.finfo(x.dtype).eps) * abs(exact).max(initial=0)).all()
+
+
+def _with_last_term(algorithm: Algorithm, old: State, new: State) -> State:
+    """Corrects an EMA, whose last term was the model before the caller changed it."""
+    if (decay := algorithm.features.decay) is None:
+        return new
+
+    def corrected(part: Any, read: Any) -> Any:
+        def of(node: Any) -> Any:
+            if not isinstance(node, Averaged) or node.average is None:
+                return node
+            change = optax.tree.sub(*widened((read(new), read(old))))
+            return node._replace(average=optax.tree.add_scale(node.average, 1 - decay, change))
+
+        return jax.tree.map(of, part, is_leaf=lambda x: isinstance(x, Averaged))
+
+    shared = corrected(new.shared, algorithm.restart_at)
+    return State(new.step, shared, corrected(new.local, algorithm.gradient_at))
+
+
+def _moved(algorithm: Algorithm, state: State, params: Params) -> State:
+    """Replaces the arrays that `gradient_at` returns, and moves the states of `_INDIRECT` alike."""
+    point = algorithm.gradient_at(state)
+    change = optax.tree.sub(params, point)
+    new = dict(zip(map(id, jax.tree.leaves(point)), jax.tree.leaves(params), strict=True))
+
+    def weighted(tree: PyTree, weight: jax.Array) -> PyTree:
+        return jax.tree.map(lambda x, d: x + weight.astype(x.dtype) * d, tree, change)
+
+    def as_stored_in(node: Any, tree: Params) -> PyTree:
+        nodes = jax.tree.leaves(algorithm.init(tree), _is_indirect)
+        return next(x.params for x in nodes if type(x) is type(node))
+
+    def moved(node: Any) -> Any:
+        match node:
+            case PushSumLocal() | CompressedPushSumLocal():
+                return node._replace(numerator=weighted(node.numerator, node.weight))
+            case GradientTrackingLocal() if not isinstance(node.weight, tuple):
+                return node._replace(params=weighted(node.params, node.weight))
+            case DelayedShared():
+                return node._replace(
+                    history=jax.tree.map(lambda x, d: x + d[None], node.history, change)
+                )
+            case PairwiseLocal():
+                return node._replace(params=optax.tree.add(node.params, change), copy=params)
+            case ServerState():
+                mean = as_stored_in(node, reduction.mean(change))
+                return node._replace(params=optax.tree.add(node.params, mean))
+            case MatricesLocal():
+                return node._replace(params=as_stored_in(node, params))
+        return jax.tree.map(lambda x: new.get(id(x), x), node)
+
+    return jax.tree.map(moved, state, is_leaf=_is_indirect)
+
+
+def _typed_like(new: PyTree, old: PyTree) -> PyTree:
+    """Gives each array the type of the old one in a `shard_map`: varying over workers, or not."""
+
+    def like(x: jax.Array, old: jax.Array) -> jax.Array:
+        if devices.is_varying(old):
+            return devices.vary(x)
+        return devices.as_invariant([x])[0] if devices.is_varying(x) else x
+
+    return jax.tree.map(like, new, old) if devices.is_typed() else new

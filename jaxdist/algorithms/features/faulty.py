@@ -1,0 +1,138 @@
+"""Any algorithm under simulated faults: lost messages and workers that drop out."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+import jax
+import optax
+
+from jaxdist import worker
+from jaxdist.algorithms.base import Algorithm, MeanReadout, State
+from jaxdist.algorithms.features.wrapping import wrapper
+from jaxdist.simulation import faults
+from jaxdist.type_aliases import Params
+
+
+@wrapper("jd.faulty simulates faults within one launch, and sites fail by themselves; leave it out")
+def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
+    """Runs an algorithm on a simulated network in which messages are lost and workers drop out.
+
+    `happens` decides at every step which messages are lost and which workers drop out. With weights whose
+    rows sum to one, the receiver gives the weight of a lost message to its own value; under push-sum the
+    sender keeps the message (see `jd.mix`). On undirected graphs, where a link fails in both directions, the
+    mean of the workers is preserved. On directed graphs only push-sum preserves it.
+
+    A worker that has dropped out takes no step: it computes and receives nothing, and its local state does
+    not change. Its clock stops, and no worker waits for it. Means, votes, draws of clients and worker counts
+    include only the workers that are present, and so do the mutable and personal arrays of the readout.
+    If some workers never come back, the algorithm runs as it would with the others alone. The exceptions are
+    `gradient_tracking` and `exact_diffusion`: the last gradient of such a worker stays in the corrections of
+    the others until a `jd.resize`. If all workers drop out, the state does not change. `jd.faulty` can be
+    nested: all faults apply.
+
+    Some algorithms let one worker store state for all others, and are rejected if workers can drop out:
+    sharded_all_reduce, lbfgs, sharded servers, compressors whose second compression is split over the workers
+    (all but `random_k` and the kinds of `top_k`), `ef21`, one_bit_adam and relay. Compressed exchanges with
+    neighbors and a delayed push_sum also reject lost messages.
+
+    Args:
+      algorithm: any algorithm, for example `jd.gossip(optax.sgd(0.1), jd.topology.ring(8))`.
+      happens: the faults, for example `jd.faults.link_loss(0.01, seed=0)`.
+
+    Returns:
+      An `Algorithm` with the same `shared` and `local` as the given one.
+
+    Raises:
+      Refused: while tracing: the workers that never come back leave the others disconnected, or are all of
+        the workers; a named worker does not exist in the run; the algorithm is one of those above.
+
+    Communication:
+      The same as the algorithm's: a lost message is sent and then ignored. Both ends know of the loss, as on
+      a network with acknowledgements.
+
+    Example:
+      >>> import jax.numpy as jnp, jaxdist as jd
+      >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
+      >>> gossip = jd.gossip(optax.sgd(0.05), jd.topology.ring(4))
+      >>> algorithm = jd.faulty(gossip, jd.faults.link_loss(0.1, seed=0))
+      >>> trainer = jd.execute(algorithm, loss, workers=4)
+      >>> state = trainer.init(jnp.zeros(()))
+      >>> for _ in range(100):
+      ...     state, metrics = trainer.step(state, jnp.arange(4.0))
+      >>> print(f"mean {trainer.readout(state):.3f}")
+      mean 1.500
+
+    References:
+      Xiao, Boyd, Lall, A Scheme for Robust Distributed Sensor Fusion Based on Average Consensus,
+      IPSN 2005 (weights on links that come and go).
+      Vogels et al., RelaySum, NeurIPS 2021, section 5.4 (training on unreliable networks). arXiv:2110.04175
+    """
+
+    def faults_of_step(state: State) -> AbstractContextManager[None]:
+        """The faults of this step, together with those of a nested `jd.faulty`."""
+        masks = faults.masks(happens, state.step, worker.count())
+        inside = None if algorithm.alive is None else algorithm.alive(state)
+        return faults.happening(masks, faults.Masks(inside, method=algorithm.name))
+
+    def alive(state: State) -> jax.Array:
+        with faults_of_step(state):
+            return worker.present()
+
+    def active(state: State) -> jax.Array:
+        with faults_of_step(state):
+            present = worker.present()
+            # If all workers are absent, all report their loss, so that its mean is defined; no state changes.
+            delivers = (present | ~present.any())[worker.index()]
+            return delivers if algorithm.active is None else delivers & algorithm.active(state)
+
+    def update(grads, state: State, **given: Any) -> State:
+        with faults_of_step(state):
+            step = partial(algorithm.update, grads, state, **given)
+            return unless_absent(step, state) if can_drop_out else step()
+
+    def of_present(read: Callable[[State], Params]) -> Callable[[State], Params]:
+        if isinstance(read, MeanReadout):
+            return read._replace(read=of_present(read.read))
+
+        def readout(state: State) -> Params:
+            with among_present(alive(state) if can_drop_out else None):
+                return read(state)
+
+        return readout
+
+    can_drop_out = happens.alive is not None
+    return algorithm._replace(
+        update=update,
+        readout=of_present(algorithm.readout),
+        restart_at=algorithm.restart_at and of_present(algorithm.restart_at),
+        active=active if can_drop_out or algorithm.active is not None else None,
+        alive=alive if can_drop_out else algorithm.alive,
+    )
+
+
+def unless_absent(step: Callable[[], State], old: State, *masks: faults.Masks) -> State:
+    """Takes a step in which absent workers count in no mean and keep their state.
+
+    `jd.faulty` calls it for its algorithm, which may run in a loop of the user. `compose` calls it for the
+    state that other features add around that.
+    """
+    with faults.happening(*masks):
+        new, present = step(), worker.present()
+
+    def chosen(takes: jax.Array, new: Any, old: Any) -> Any:
+        # Frozen arrays are the same objects, and are not copied.
+        return jax.tree.map(lambda a, b: a if a is b else optax.tree.where(takes, a, b), new, old)
+
+    shared = chosen(present.any(), new.shared, old.shared)
+    return State(
+        new.step, shared, worker.vary(chosen(present[worker.index()], new.local, old.local))
+    )
+
+
+def among_present(present: jax.Array | None) -> AbstractContextManager[None]:
+    """A context whose means count only the present workers, or all workers if none is present."""
+    if present is None:
+        return nullcontext()
+    return faults.happening(faults.Masks(present | ~present.any()))

@@ -1,0 +1,93 @@
+"""What the names in the folder of a data set say: which files are data, their split and their partition."""
+
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Literal
+from urllib.parse import unquote
+
+from jaxdist.data.readers.file_search import list_names
+from jaxdist.errors import Refused
+
+# The files in the folder of a data set that describe it, or that a program has left there.
+NOT_DATA = re.compile(
+    r"(readme|licen[sc]e|citation)(\.\w+)?|(dataset_(infos?|dict)|state)\.json|cache-\w+\.arrow|_[^.]*"
+    r"|.*\.(py|ya?ml|lock|bak|orig|tmp)|.*~|thumbs\.db|desktop\.ini",
+    re.IGNORECASE,
+)
+VALIDATION = {"validation", "valid", "val", "dev", "eval", "evaluation", "heldout", "holdout"}
+TEST = {"test", "testset", "testing"}
+# A title such as the_girl_on_the_train.txt, or a place such as Val-de-Marne or Val d'Oise. This is narrow,
+# because dev-clean and val-de-en are splits, and training on one does more harm than leaving out a file.
+ORDINARY_NAME = re.compile(
+    r"(?i:[ _-]the[ _-](train|test)(?=\.(txt|md)$))|\bVal[ _-](d[eiu][ _-]|d['’_-])[A-Z][^\W\d_]{3}"
+)
+Split = Literal["train", "validation", "test", "other"]
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
+
+
+def name_split(name: str) -> Split:
+    """The split that the words in a path name.
+
+    >>> name_split("data/dev-00001.parquet"), name_split("The Night Train to Oslo.txt")
+    ('validation', 'other')
+    """
+    return name_split_by_words(ORDINARY_NAME.sub(" ", name))
+
+
+def name_split_by_words(name: str) -> Split:
+    """Like `name_split`, but an `ORDINARY_NAME` counts too, as in the first data version."""
+    words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)}
+    is_title = name.endswith(".txt") and not re.search(r"(?i)(^|/)train|train[\W\d_]*txt$", name)
+    if "train" in words and not is_title:
+        return "train"
+    if words & VALIDATION:
+        return "validation"
+    return "test" if words & TEST else "other"
+
+
+def parse_partition(name: str) -> dict[str, str]:
+    """The columns that Hive, Spark and Arrow store in the names of folders; a missing value is empty.
+
+    >>> parse_partition("year=2024/city=New%20York/part-0.parquet")
+    {'year': '2024', 'city': 'New York'}
+    """
+    columns = {}
+    for folder in Path(name).parent.parts:
+        column, equals, value = folder.partition("=")
+        if column and equals:
+            columns[unquote(column)] = "" if value == HIVE_NULL else unquote(value)
+    return columns
+
+
+def find_partition_columns(paths: Sequence[str]) -> list[str]:
+    """The columns in the names of folders that all files have, and in which they differ.
+
+    >>> find_partition_columns(["year=2024/city=Oslo/a.csv", "year=2024/city=Rome/a.csv"])
+    ['city']
+    """
+    partitions = [parse_partition(path) for path in paths]
+    shared = [name for name in next(iter(partitions), ()) if all(name in x for x in partitions)]
+    return [name for name in shared if len({x[name] for x in partitions}) > 1]
+
+
+def drop_earlier_saves(folder: Path, names: list[str]) -> list[str]:
+    """Keeps the Arrow files that `Dataset.save_to_disk` has listed, which leaves those of earlier saves."""
+    for part in sorted({Path(name).parent for name in names if name.endswith(".arrow")}):
+        state = folder / part / "state.json"
+        if not state.exists():
+            continue
+        try:
+            entries = json.loads(state.read_bytes())["_data_files"]
+            saved = {str(part / entry["filename"]) for entry in entries}
+        except (ValueError, KeyError, TypeError):
+            raise Refused(f"{state} is damaged: save the data set again") from None
+
+        lost = sorted(saved - set(names))
+        if lost:
+            raise Refused(
+                f"{state} lists {list_names(lost, 3)}, which the folder lacks: copy it again"
+            )
+        names = [name for name in names if name in saved or Path(name).parent != part]
+    return names
