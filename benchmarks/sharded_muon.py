@@ -21,10 +21,10 @@ import tyro
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import jaxdist as jd
+from jaxdist.communication.reduction.shards import axis_of
 from jaxdist.execution.program import with_shardings
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.plan import targets
-from jaxdist.reduction.shards import axis_of
 from jaxdist.utils.text_tables import aligned
 
 CONFIGS = Path(__file__).resolve().parents[1] / "configs"

@@ -70,6 +70,9 @@ from .algorithms.synchronous.gradient_noise import adascale as adascale
 from .algorithms.synchronous.gradient_noise import noise_scale as noise_scale
 from .algorithms.synchronous.lbfgs import lbfgs as lbfgs
 from .algorithms.synchronous.sharded_all_reduce import sharded_all_reduce as sharded_all_reduce
+from .communication.mixing import mix as mix
+from .communication.reduction import mean as mean
+from .communication.reduction import robust as robust
 from .dp_sgd.settings import DPSGD as DPSGD
 from .errors import Refused as Refused
 from .execution.execute import execute as execute
@@ -82,10 +85,7 @@ from .execution.step import Execution as Execution
 from .execution.trainer import EvaluationResult as EvaluationResult
 from .execution.trainer import Trainer as Trainer
 from .joint.settings import Joint as Joint
-from .mixing import mix as mix
 from .plan import targets as targets
-from .reduction import mean as mean
-from .reduction import robust as robust
 from .run import writers as writers
 from .run.callback import Callback as Callback
 from .run.early_stopping import early_stopping as early_stopping

@@ -8,13 +8,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.algorithms.optax_tools.optimizer_states import raw_keys
+from jaxdist.communication import reduction
+from jaxdist.communication.reduction import shards
 from jaxdist.deprecated import keep_arguments, keep_names
 from jaxdist.errors import Refused
 from jaxdist.jaxprs.traversal import variables_read
-from jaxdist.reduction import shards
 from jaxdist.simulation.waiting import Synchronization
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys

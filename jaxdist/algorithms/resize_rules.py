@@ -12,8 +12,8 @@ from jax.core import Tracer
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Resize, State
+from jaxdist.communication.reduction import FeedbackResidual, shards
 from jaxdist.errors import Refused
-from jaxdist.reduction import FeedbackResidual, shards
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key, may_be_raw_key
 from jaxdist.worker import layout, segments

@@ -8,10 +8,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
 from jaxdist.algorithms.features import compose, partition, statistics
+from jaxdist.communication import reduction
 from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.errors import Refused
 from jaxdist.execution import gradient_report

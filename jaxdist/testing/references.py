@@ -21,9 +21,9 @@ from jaxdist.algorithms.local_updates.diloco import diloco
 from jaxdist.algorithms.local_updates.federated import federated
 from jaxdist.algorithms.synchronous.all_reduce import all_reduce
 from jaxdist.algorithms.synchronous.sharded_all_reduce import sharded_all_reduce
+from jaxdist.communication.reduction.robust import median
 from jaxdist.execution.execute import execute
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.reduction.robust import median
 
 Batch = dict[str, np.ndarray]
 # From the step and the parameters of all workers, `[workers, SIZE]`, to their gradients.

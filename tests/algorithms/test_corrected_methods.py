@@ -11,9 +11,9 @@ import references
 from cases import loss, sample
 
 import jaxdist as jd
-from jaxdist import mixing
+from jaxdist.communication import mixing
+from jaxdist.communication.mixing import compensated
 from jaxdist.execution import worker_map
-from jaxdist.mixing import compensated
 
 W, N = 5, 3
 QUIET = references.quadratic(W, N, seed=1)

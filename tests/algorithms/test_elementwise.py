@@ -10,7 +10,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.algorithms.optax_tools.elementwise import check_elementwise
-from jaxdist.reduction import shards
+from jaxdist.communication.reduction import shards
 
 W = 4
 LR = 0.05

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.mixing.compensated import Sum
+from jaxdist.communication.mixing.compensated import Sum
 
 C = jd.compress
 STEPS, W, N = 100_000, 5, 3

@@ -11,9 +11,10 @@ from jax import lax
 from support.compressed_methods import METHODS, mesh_of
 
 import jaxdist as jd
-from jaxdist import mixing, reduction, worker
+from jaxdist import worker
+from jaxdist.communication import mixing, reduction
+from jaxdist.communication.mixing import compensated
 from jaxdist.compress import CATALOGUE
-from jaxdist.mixing import compensated
 
 W, SICK = 4, 1
 C = jd.compress

@@ -15,7 +15,7 @@ from trajectories import mesh_of
 import jaxdist as jd
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import bytes_sent
-from jaxdist.reduction import shards
+from jaxdist.communication.reduction import shards
 
 SHAPES = {"w": (33, 5), "deep": {"w": (3, 5), "b": (5,)}}
 

@@ -89,7 +89,7 @@ def test_the_example_code_passes_every_check(check):
     report([wrong for path, text in today.items() for wrong in check(path, text)])
 
 
-HERE = "jaxdist/mixing/exact.py"
+HERE = "jaxdist/communication/mixing/exact.py"
 BAD = [
     (one_numbering, "jaxdist/run/entry/train.py", "first = jax.process_index() == 0"),
     (rooms_by_name, HERE, "x = state" + ".local[0]"),

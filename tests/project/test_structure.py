@@ -53,7 +53,7 @@ def is_of_worker(node: ast.AST) -> bool:
 
 
 def collectives(path: str, source: str) -> list[str]:
-    """Collectives live in worker, mixing and reduction; shard_map in worker_map.
+    """Collectives live in worker and communication; shard_map in worker_map.
 
     A kernel for TPUs needs one too, over the devices of one worker.
     """
@@ -64,8 +64,8 @@ def collectives(path: str, source: str) -> list[str]:
     for line, name in used_names(tree):
         if (line, name) in ours:
             continue
-        if name in COLLECTIVES and module not in (["worker"], ["mixing"], ["reduction"]):
-            cure = "use jaxdist.worker, jaxdist.mixing or jaxdist.reduction"
+        if name in COLLECTIVES and module not in (["worker"], ["communication"]):
+            cure = "use jaxdist.worker or jaxdist.communication"
         elif name in VARYING and module != ["worker"]:
             cure = "only worker/ knows what varies: use worker.vary, or add what is missing there"
         elif name == "shard_map" and module_of(path)[1:] not in (
@@ -85,7 +85,7 @@ def collectives(path: str, source: str) -> list[str]:
 
 def no_slow_sums(path: str, source: str) -> list[str]:
     """What is traced sums no leading axis: XLA on CPU needs fifty times as long for it as for halves."""
-    traced = {"worker", "mixing", "reduction", "algorithms", "compress", "execution"}
+    traced = {"worker", "communication", "algorithms", "compress", "execution"}
     if not traced & {*module_of(path)[1:2]}:
         return []
     return [
@@ -279,8 +279,12 @@ def ring(n):
 '''
 EXAMPLE = "\n    Example:\n      >>> ring(3)\n"
 BAD = [
-    (no_slow_sums, "jaxdist/reduction/votes.py", "total = ballots.sum(0, dtype=jnp.int32)"),
-    (no_slow_sums, "jaxdist/mixing/exact.py", "total = jnp.mean(block, axis=0)"),
+    (
+        no_slow_sums,
+        "jaxdist/communication/reduction/votes.py",
+        "total = ballots.sum(0, dtype=jnp.int32)",
+    ),
+    (no_slow_sums, "jaxdist/communication/mixing/exact.py", "total = jnp.mean(block, axis=0)"),
     (collectives, "jaxdist/algorithms/decentralized/gossip.py", "jax.lax.psum(x, 'worker')"),
     (collectives, "jaxdist/execution/trainer.py", "from jax.lax import pmean as mean"),
     (
@@ -289,8 +293,12 @@ BAD = [
         "lax.all_gather(worker.all_gather)\nlax.all_gather(x)",
     ),
     (collectives, "jaxdist/execution/trainer.py", "getattr(lax, 'ppermute')(x)"),
-    (collectives, "jaxdist/mixing/exact.py", "lax.pcast(x, 'worker', to='varying')"),
-    (collectives, "jaxdist/mixing/exact.py", "jax.typeof(x).manual_axis_type.varying"),
+    (collectives, "jaxdist/communication/mixing/exact.py", "lax.pcast(x, 'worker', to='varying')"),
+    (
+        collectives,
+        "jaxdist/communication/mixing/exact.py",
+        "jax.typeof(x).manual_axis_type.varying",
+    ),
     (collectives, "jaxdist/worker/collectives.py", "jax.shard_map(f)"),
     (documented, "jaxdist/worker/collectives.py", ""),
     (documented, "jaxdist/worker/collectives.py", '"""Two lines\nof caption."""'),
@@ -331,9 +339,13 @@ BAD = [
     (nothing_private, "docs/a.md", "in /wo" + "rk/main"),
 ]
 GOOD = [
-    (no_slow_sums, "jaxdist/reduction/votes.py", "total = losses.sum() + jnp.sum(x * 0, axis=-1)"),
+    (
+        no_slow_sums,
+        "jaxdist/communication/reduction/votes.py",
+        "total = losses.sum() + jnp.sum(x * 0, axis=-1)",
+    ),
     (no_slow_sums, "jaxdist/topology/base.py", "rows = matrix.sum(0)"),
-    (collectives, "jaxdist/mixing/exact.py", "lax.ppermute(x)"),
+    (collectives, "jaxdist/communication/mixing/exact.py", "lax.ppermute(x)"),
     (collectives, "jaxdist/algorithms/synchronous/lbfgs.py", "worker.all_gather(x)"),
     (collectives, "jaxdist/worker/collectives.py", "lax.pcast(x)\nlax.axis_index('worker')"),
     (

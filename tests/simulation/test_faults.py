@@ -11,9 +11,9 @@ from references.gossip import struck
 from trajectories import batch, mesh_of, problem
 
 import jaxdist as jd
-from jaxdist import mixing
+from jaxdist.communication import mixing
+from jaxdist.communication.mixing import rounds
 from jaxdist.execution import worker_map
-from jaxdist.mixing import rounds
 from jaxdist.simulation import faults
 
 

@@ -27,8 +27,8 @@ from jaxdist.algorithms.base import (
 from jaxdist.algorithms.local_updates.outer_step import model_delta
 from jaxdist.algorithms.periodic import when
 from jaxdist.algorithms.resize_rules import averaged
+from jaxdist.communication.reduction import mean_bytes
 from jaxdist.errors import Refused
-from jaxdist.reduction import mean_bytes
 from jaxdist.simulation.clock import Clock
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice, check_function, check_number, check_period

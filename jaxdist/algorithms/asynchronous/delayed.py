@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
     MeanUpdate,
@@ -17,6 +17,7 @@ from jaxdist.algorithms.base import (
     refuse_others,
 )
 from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.communication import reduction
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_period

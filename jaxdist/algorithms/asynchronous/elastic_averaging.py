@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.asynchronous.arrivals import (
     Book,
     Turn,
@@ -31,6 +31,7 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.simulation.clock import Clock

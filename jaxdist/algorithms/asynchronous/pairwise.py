@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import mixing, reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.asynchronous.arrivals import arrives, check_size
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
@@ -25,6 +25,7 @@ from jaxdist.algorithms.decentralized.topology_checks import (
     messages_per_step,
 )
 from jaxdist.algorithms.resize_rules import averaged
+from jaxdist.communication import mixing, reduction
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock, Times
 from jaxdist.topology import Topology

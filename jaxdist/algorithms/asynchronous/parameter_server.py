@@ -19,7 +19,7 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.algorithms.base import apply, size_bytes
 from jaxdist.algorithms.optax_tools.elementwise import check_elementwise
-from jaxdist.reduction.shards import join, own_row, split
+from jaxdist.communication.reduction.shards import join, own_row, split
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice

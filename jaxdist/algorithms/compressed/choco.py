@@ -6,15 +6,16 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import mixing, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
+from jaxdist.communication import mixing
+from jaxdist.communication.mixing import compensated
+from jaxdist.communication.mixing.compensated import Sum, plus, scaled, zero_sum
 from jaxdist.compress import Compressor, contractive
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
-from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import Sum, plus, scaled, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened

@@ -6,9 +6,10 @@ from typing import Any, Literal, NamedTuple, Never
 import jax
 import jax.numpy as jnp
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.communication import reduction
 from jaxdist.compress import top_k
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params

@@ -8,9 +8,10 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, refuse_others
 from jaxdist.algorithms.resize_rules import REDUCED
+from jaxdist.communication import reduction
 from jaxdist.compress import error_feedback, sign
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params, PyTree

@@ -6,10 +6,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
 from jaxdist.algorithms.optax_tools.skipped_steps import with_hidden_nan
 from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.communication import reduction
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice

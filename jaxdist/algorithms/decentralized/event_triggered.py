@@ -7,16 +7,17 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import mixing, reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.topology_checks import (
     check_doubly_stochastic,
     messages_per_step,
 )
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
+from jaxdist.communication import mixing, reduction
+from jaxdist.communication.mixing import compensated
+from jaxdist.communication.mixing.compensated import zero_sum
 from jaxdist.errors import Refused
-from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import zero_sum
 from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree

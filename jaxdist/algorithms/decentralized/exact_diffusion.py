@@ -13,13 +13,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import mixing
 from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, updates
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_symmetric, least_eigenvalue
+from jaxdist.communication import mixing
+from jaxdist.communication.mixing import compensated
+from jaxdist.communication.mixing.compensated import Sum, plus, scaled, zero_sum
 from jaxdist.errors import Refused
-from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import Sum, plus, scaled, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 

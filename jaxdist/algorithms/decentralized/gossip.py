@@ -5,12 +5,13 @@ from typing import Literal, NamedTuple
 import jax
 import optax
 
-from jaxdist import mixing, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, round_variants
+from jaxdist.communication import mixing
+from jaxdist.communication.mixing import compensated
 from jaxdist.compress.base import Compressor, check_compressor
-from jaxdist.mixing import compensated
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice

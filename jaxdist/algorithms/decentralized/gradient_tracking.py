@@ -6,13 +6,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import mixing
 from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, size_bytes, updates
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
 from jaxdist.algorithms.decentralized.topology_checks import check_columns, messages_per_step
 from jaxdist.algorithms.optax_tools.skipped_steps import may_skip, unless_skipped, was_skipped
-from jaxdist.mixing.compensated import Sum, plus, zero_sum
+from jaxdist.communication import mixing
+from jaxdist.communication.mixing.compensated import Sum, plus, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist import mixing
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.algorithms.optax_tools.lr_lookahead import can_divide_by_rate
+from jaxdist.communication import mixing
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree, Schedule

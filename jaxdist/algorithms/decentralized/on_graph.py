@@ -7,11 +7,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction
 from jaxdist.algorithms.base import Algorithm, MeanReadout, Resize, State, size_bytes
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient
 from jaxdist.algorithms.decentralized.topology_checks import messages_per_step
 from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.communication import reduction
 from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import mixing, reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
     MeanReadout,
@@ -27,10 +27,11 @@ from jaxdist.algorithms.decentralized.push_sum_weights import (
 )
 from jaxdist.algorithms.decentralized.topology_checks import check_columns, round_variants
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
+from jaxdist.communication import mixing, reduction
+from jaxdist.communication.mixing import compensated
+from jaxdist.communication.mixing.compensated import Sum, plus, zero_sum
 from jaxdist.compress.base import Compressor, check_compressor, contractive
 from jaxdist.errors import Refused
-from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import Sum, plus, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_period

@@ -8,11 +8,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import mixing, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_topology
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
+from jaxdist.communication import mixing
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree

@@ -5,8 +5,8 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import mixing
 from jaxdist.algorithms.base import Variants
+from jaxdist.communication import mixing
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 

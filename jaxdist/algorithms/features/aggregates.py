@@ -8,9 +8,10 @@ suits values as well as changes.
 import jax
 import jax.numpy as jnp
 
-from jaxdist import reduction, worker
-from jaxdist.reduction import robust, shards
-from jaxdist.reduction.robust_sharded import aggregate_shards, robust_reducer
+from jaxdist import worker
+from jaxdist.communication import reduction
+from jaxdist.communication.reduction import robust, shards
+from jaxdist.communication.reduction.robust_sharded import aggregate_shards, robust_reducer
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
 from jaxdist.worker.precision import widened

@@ -7,9 +7,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.wrapping import wrapper
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.simulation.attacks import Attack, Known
 from jaxdist.type_aliases import Params

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.asynchronous.delayed import DelayedShared
 from jaxdist.algorithms.asynchronous.pairwise import PairwiseLocal
 from jaxdist.algorithms.asynchronous.parameter_server import ServerState
@@ -17,6 +17,7 @@ from jaxdist.algorithms.features.ema import Averaged, sends_nothing
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.periodic import when
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal
+from jaxdist.communication import reduction
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import devices
 from jaxdist.worker.precision import widened

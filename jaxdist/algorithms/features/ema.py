@@ -8,12 +8,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, MeanReadout, OuterStep, State
 from jaxdist.algorithms.features import lags
 from jaxdist.algorithms.features.wrapping import wrapped, wrapper
 from jaxdist.algorithms.optax_tools.accumulation import accumulates_gradients
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import check_count, is_part

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from functools import partial
 
-from jaxdist import reduction
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.wrapping import innermost
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 

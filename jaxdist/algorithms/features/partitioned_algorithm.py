@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.adapter.roles import Untrained
 from jaxdist.adapter.split_model import (
     SplitModel,
@@ -32,6 +32,7 @@ from jaxdist.algorithms.features.partition import (
     with_inner_state,
 )
 from jaxdist.algorithms.features.wrapping import wrapped
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened

@@ -7,7 +7,6 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction
 from jaxdist.algorithms.base import (
     Algorithm,
     Features,
@@ -26,6 +25,7 @@ from jaxdist.algorithms.optax_tools.skipped_steps import (
 )
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
+from jaxdist.communication import reduction
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree

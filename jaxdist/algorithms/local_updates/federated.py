@@ -10,7 +10,7 @@ import numpy as np
 import optax
 from numpy.typing import ArrayLike
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
     Features,
@@ -56,9 +56,10 @@ from jaxdist.algorithms.optax_tools.skipped_steps import (
 )
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import averaged, by_field
+from jaxdist.communication import reduction
+from jaxdist.communication.reduction import robust
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.errors import Refused
-from jaxdist.reduction import robust
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_period, check_seed

@@ -8,11 +8,12 @@ import numpy as np
 from jax import lax
 from numpy.typing import ArrayLike
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import Bank
 from jaxdist.algorithms.local_updates.client_sampling import Cohort, cohort
 from jaxdist.algorithms.local_updates.privacy import shortened
 from jaxdist.algorithms.periodic import every
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import check_number, is_count

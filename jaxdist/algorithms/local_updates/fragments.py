@@ -10,11 +10,12 @@ import numpy as np
 import optax
 from jax import lax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import apply
 from jaxdist.algorithms.local_updates.outer_step import model_delta
 from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.algorithms.periodic import when
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_count

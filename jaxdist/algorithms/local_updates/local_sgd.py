@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
     OuterStep,
@@ -18,6 +18,7 @@ from jaxdist.algorithms.base import (
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
 from jaxdist.algorithms.periodic import every, when
 from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree

@@ -16,7 +16,7 @@ from jaxdist.algorithms.local_updates.schedule_state import (
     schedule_numbers,
     with_schedule_numbers,
 )
-from jaxdist.reduction import Robust
+from jaxdist.communication.reduction import Robust
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 

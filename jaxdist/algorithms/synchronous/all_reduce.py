@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
     Features,
@@ -24,6 +24,7 @@ from jaxdist.algorithms.optax_tools.skipped_steps import (
     with_hidden_nan,
 )
 from jaxdist.algorithms.resize_rules import REDUCED
+from jaxdist.communication import reduction
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting

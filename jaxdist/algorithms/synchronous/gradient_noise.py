@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
     State,
@@ -18,6 +18,7 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped, was_skipped
 from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree, Schedule

@@ -11,8 +11,8 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, refuse_others, widest
 from jaxdist.algorithms.resize_rules import keep_shared, reshard
+from jaxdist.communication.reduction import shards
 from jaxdist.errors import Refused
-from jaxdist.reduction import shards
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import check_choice, check_period

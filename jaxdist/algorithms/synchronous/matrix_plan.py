@@ -10,8 +10,8 @@ import numpy as np
 import optax
 
 from jaxdist.algorithms.optax_tools import leafwise, sharded_totals
-from jaxdist.reduction import leaf_assignment
-from jaxdist.reduction.leaf_assignment import Layout
+from jaxdist.communication.reduction import leaf_assignment
+from jaxdist.communication.reduction.leaf_assignment import Layout
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import X64
 

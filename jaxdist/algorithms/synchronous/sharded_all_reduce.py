@@ -21,9 +21,9 @@ from jaxdist.algorithms.optax_tools import sharded_totals
 from jaxdist.algorithms.resize_rules import recut
 from jaxdist.algorithms.synchronous import sharded_elements, sharded_matrices
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, by_matrices
+from jaxdist.communication.reduction.shards import from_rows, gathered, rows, scattered_mean, share
 from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
-from jaxdist.reduction.shards import from_rows, gathered, rows, scattered_mean, share
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice

@@ -16,8 +16,8 @@ from jaxdist.algorithms.optax_tools.elementwise import (
     is_same_on_shards,
     traced,
 )
+from jaxdist.communication.reduction import shards
 from jaxdist.jaxprs.editing import slicer
-from jaxdist.reduction import shards
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import cached_eval_shape

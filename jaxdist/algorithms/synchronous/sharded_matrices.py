@@ -14,8 +14,8 @@ from jaxdist import worker
 from jaxdist.algorithms.base import MeanUpdate, Resize, State
 from jaxdist.algorithms.optax_tools import leafwise, sharded_totals, skipped_steps
 from jaxdist.algorithms.synchronous.matrix_plan import Plan, plan_of
-from jaxdist.reduction import shards
-from jaxdist.reduction.leaf_assignment import Assignment, Buffers
+from jaxdist.communication.reduction import shards
+from jaxdist.communication.reduction.leaf_assignment import Assignment, Buffers
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.precision import widened

@@ -10,10 +10,11 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import UPDATE, OuterStep, State
 from jaxdist.algorithms.features.ema import WithAverages
 from jaxdist.algorithms.features.partitioned_algorithm import WithStatistics
+from jaxdist.communication import reduction
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_leaves
 from jaxdist.execution import program

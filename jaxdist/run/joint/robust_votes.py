@@ -13,12 +13,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.ema import Averaged, WithAverages
 from jaxdist.algorithms.features.partitioned_algorithm import WithStatistics
-from jaxdist.reduction import robust, shards
-from jaxdist.reduction.robust_sharded import Messages, as_matrix
+from jaxdist.communication import reduction
+from jaxdist.communication.reduction import robust, shards
+from jaxdist.communication.reduction.robust_sharded import Messages, as_matrix
 from jaxdist.run.joint.spooled_rows import SpooledRows
 from jaxdist.type_aliases import PyTree
 

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
-from jaxdist.reduction.robust_sharded import Messages, Robust
+from jaxdist.communication.reduction.robust_sharded import Messages, Robust
 from jaxdist.utils.arguments import check_integer, check_number
 from jaxdist.worker.sequential_vmap import isolated
 

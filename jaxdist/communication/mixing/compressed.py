@@ -8,10 +8,10 @@ import numpy as np
 from jax import lax
 
 from jaxdist import worker
+from jaxdist.communication.mixing.compensated import Sum, round_product, split, zero_sum
+from jaxdist.communication.mixing.exact import flow
+from jaxdist.communication.mixing.rounds import check_size, given_weights
 from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves
-from jaxdist.mixing.compensated import Sum, round_product, split, zero_sum
-from jaxdist.mixing.exact import flow
-from jaxdist.mixing.rounds import check_size, given_weights
 from jaxdist.simulation import faults
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import PyTree

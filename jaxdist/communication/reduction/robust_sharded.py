@@ -9,9 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import worker
+from jaxdist.communication.reduction import shards
+from jaxdist.communication.reduction.base import Reducer, Residual, wide_shape
 from jaxdist.errors import Refused
-from jaxdist.reduction import shards
-from jaxdist.reduction.base import Reducer, Residual, wide_shape
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets, segments
 from jaxdist.worker.precision import widened

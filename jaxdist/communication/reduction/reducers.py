@@ -7,13 +7,17 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
+from jaxdist.communication.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
+from jaxdist.communication.reduction.compressed_all_reduce import (
+    average,
+    average_bytes,
+    second_residual,
+)
+from jaxdist.communication.reduction.low_rank import low_rank, rescaled
+from jaxdist.communication.reduction.robust_sharded import Robust, robust_reducer
 from jaxdist.compress.base import Compressor, check_compressor
 from jaxdist.compress.feedback import Feedback, PowerSGD
 from jaxdist.errors import Refused
-from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
-from jaxdist.reduction.compressed_all_reduce import average, average_bytes, second_residual
-from jaxdist.reduction.low_rank import low_rank, rescaled
-from jaxdist.reduction.robust_sharded import Robust, robust_reducer
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 

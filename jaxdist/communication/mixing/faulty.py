@@ -8,8 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import worker
+from jaxdist.communication.mixing.rounds import Links
 from jaxdist.errors import Refused
-from jaxdist.mixing.rounds import Links
 from jaxdist.simulation import faults
 from jaxdist.topology import Topology
 from jaxdist.topology.connectivity import components

@@ -13,9 +13,17 @@ import numpy as np
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.mixing.compensated import Sum, of_terms, times
-from jaxdist.mixing.faulty import Keeps, check_survivors, without_lost
-from jaxdist.mixing.rounds import Factor, Links, check_size, distinct_rounds, gathers, links, tables
+from jaxdist.communication.mixing.compensated import Sum, of_terms, times
+from jaxdist.communication.mixing.faulty import Keeps, check_survivors, without_lost
+from jaxdist.communication.mixing.rounds import (
+    Factor,
+    Links,
+    check_size,
+    distinct_rounds,
+    gathers,
+    links,
+    tables,
+)
 from jaxdist.simulation import faults
 from jaxdist.topology import Round, Topology
 from jaxdist.type_aliases import PyTree

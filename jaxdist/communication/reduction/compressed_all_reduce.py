@@ -15,6 +15,8 @@ import numpy as np
 from jax import lax
 
 from jaxdist import worker
+from jaxdist.communication.reduction.base import mean, mean_bytes, wide_shape
+from jaxdist.communication.reduction.summable import warn_unless_summable
 from jaxdist.compress.base import (
     Compressor,
     decode_array,
@@ -23,8 +25,6 @@ from jaxdist.compress.base import (
     size_bytes,
     warn_unless_sharded,
 )
-from jaxdist.reduction.base import mean, mean_bytes, wide_shape
-from jaxdist.reduction.summable import warn_unless_summable
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys

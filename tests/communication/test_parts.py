@@ -8,10 +8,10 @@ import pytest
 from trajectories import mesh_of
 
 import jaxdist as jd
+from jaxdist.communication.reduction import average
+from jaxdist.communication.reduction.compressed_all_reduce import SECOND
 from jaxdist.compress import CATALOGUE, Compressor, contractive
 from jaxdist.execution import worker_map
-from jaxdist.reduction import average
-from jaxdist.reduction.compressed_all_reduce import SECOND
 
 W = 4
 SIZES = (1, 5, 8, 11)  # parts that are short, empty, and all full

@@ -13,8 +13,8 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import worker
+from jaxdist.communication.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
 from jaxdist.compress.feedback import PowerSGD
-from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys
 from jaxdist.worker.flat import to_parts, unflatten

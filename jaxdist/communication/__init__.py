@@ -1,0 +1,1 @@
+"""How workers average: over all of them in `reduction`, and over neighbors in `mixing`."""
