@@ -4,7 +4,7 @@
     python -m benchmarks.elastic --kills 2 --processes 3
 
 Each launcher offers one process, as one host would. Afterwards every step must have been recorded once. The
-config is `benchmarks/soak.py`; `tests/supervise/test_elastic_launch.py` compares the losses.
+config is `benchmarks/soak.py`; `tests/processes/supervise/test_elastic_launch.py` compares the losses.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import jaxdist as jd
 from benchmarks import soak
-from jaxdist.lifecycle import goodput, heartbeats
+from jaxdist.processes.lifecycle import goodput, heartbeats
 from jaxdist.storage import metric_records
 
 WORKERS, SAVE_EVERY = 12, 1000

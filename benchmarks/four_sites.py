@@ -33,7 +33,7 @@ from benchmarks.site_tuning import (
     train,
 )
 from jaxdist.errors import Refused
-from jaxdist.lifecycle.goodput import KINDS, Goodput, read_goodput
+from jaxdist.processes.lifecycle.goodput import KINDS, Goodput, read_goodput
 from jaxdist.run.reports.comparison import spread
 
 # 5,100 steps of 2,048 bytes are 10.3 tokens for each of the 1,017,216 parameters.

@@ -30,7 +30,7 @@ from typing import Any
 import optax
 
 import jaxdist as jd
-from jaxdist.lifecycle import heartbeats
+from jaxdist.processes.lifecycle import heartbeats
 
 PERIOD = 50
 METHODS: Mapping[str, Callable[[int], jd.Algorithm]] = {

@@ -32,8 +32,8 @@ import optax
 import psutil
 
 import jaxdist as jd
-from jaxdist.lifecycle import goodput, heartbeats
-from jaxdist.supervise import status
+from jaxdist.processes.lifecycle import goodput, heartbeats
+from jaxdist.processes.supervise import status
 
 METHODS = ("all_reduce", "local_sgd", "gossip", "diloco")
 STARTING = ("import", "start", "read", "init", "restore", "compile")

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-# These are in the home folder of each host. jaxdist/supervise/detached_job.py uses the same names.
+# These are in the home folder of each host. jaxdist/processes/supervise/detached_job.py uses the same names.
 CHECKOUT = "jaxdist-checkout"
 ARCHIVE = "jaxdist-checkout.tar.gz"
 JOB_PROGRAM = "jaxdist-job.py"
@@ -118,7 +118,7 @@ class Tpu:
         return [*command, *self._all_hosts, keep_alive, f"--command={shell_command}"]
 
     def call_job_program(self, *arguments: str) -> Iterator[dict[str, Any]]:
-        """Yields the records with which jaxdist/supervise/detached_job.py answers on all hosts."""
+        """Yields the records with which jaxdist/processes/supervise/detached_job.py answers on all hosts."""
         command = self.make_ssh_command(shlex.join(["python3", JOB_PROGRAM, *arguments]))
         for line in self.read_lines(command):
             # The records of two hosts may share a line.
@@ -405,7 +405,7 @@ class Pipeline:
 
     def _ask_hosts(self) -> None:
         if not self._has_asked_hosts:
-            self.tpu.upload(ROOT / "jaxdist" / "supervise" / "detached_job.py", JOB_PROGRAM)
+            self.tpu.upload(ROOT / "jaxdist/processes/supervise/detached_job.py", JOB_PROGRAM)
             self._update_jobs("status")
             self._has_asked_hosts = True
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import jax
 
 from jaxdist.cli import status as status_command
+from jaxdist.processes.supervise import status
 from jaxdist.storage.metric_records import MEASURED
-from jaxdist.supervise import status
 
 ROOT = Path(__file__).resolve().parents[1]
 CONFIGS = ROOT / "configs"

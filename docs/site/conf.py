@@ -25,7 +25,11 @@ extensions = ["myst_nb", "sphinx_copybutton"]
 include_patterns = [
     *("README.md", "CONTRIBUTING.md", "CHANGELOG.md"),
     *("docs/**.md", "examples/**", "configs/**"),
-    *("jaxdist/lifecycle/protocol.py", "jaxdist/plan/chips.py", "jaxdist/utils/compat.py"),
+    *(
+        "jaxdist/processes/lifecycle/protocol.py",
+        "jaxdist/plan/chips.py",
+        "jaxdist/utils/compat.py",
+    ),
 ]
 exclude_patterns = [
     *("**/__pycache__", "**/__init__.py"),

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from jaxdist.checkpoint import checks, orbax_arrays, step_folders, step_parts
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.lifecycle import exits
 from jaxdist.processes import coordinator, keepalive
+from jaxdist.processes.lifecycle import exits
 from jaxdist.storage import manifest, paths
 from jaxdist.type_aliases import PyTree
 

@@ -5,8 +5,8 @@ from typing import Annotated, Literal
 
 from jaxdist.cli import accelerators, predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
-from jaxdist.lifecycle import watchdog
-from jaxdist.supervise import status
+from jaxdist.processes.lifecycle import watchdog
+from jaxdist.processes.supervise import status
 from jaxdist.utils import terminal
 
 

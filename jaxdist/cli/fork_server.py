@@ -19,8 +19,8 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
-from jaxdist.lifecycle import protocol
-from jaxdist.supervise import children
+from jaxdist.processes.lifecycle import protocol
+from jaxdist.processes.supervise import children
 
 
 def serve() -> None:

@@ -13,10 +13,10 @@ from tyro.conf import UseAppendAction
 from jaxdist import limits
 from jaxdist.cli import printing, status, train
 from jaxdist.cli.types import LOCAL_FOLDER, SITE
-from jaxdist.lifecycle import protocol
+from jaxdist.processes.lifecycle import protocol
+from jaxdist.processes.supervise import children, hooks, schedulers
 from jaxdist.run.config import command_line
 from jaxdist.storage import paths, scratch
-from jaxdist.supervise import children, hooks, schedulers
 from jaxdist.utils import terminal
 
 
@@ -98,7 +98,7 @@ def run(
     script = children.is_script(command)
     if script and (min is not None or max is not None):
         printing.refuse("--min and --max need train CONFIG; for a script write --processes 2")
-    # Only the options that the user has written. `supervise/schedulers` checks which of them a scheduler
+    # Only the options that the user has written. `processes/supervise/schedulers` checks which of them a scheduler
     # uses.
     options = {
         "processes": processes,
@@ -144,8 +144,8 @@ def run(
 
 def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -> int:
     """Runs the job on this host."""
-    from jaxdist.supervise import launch
-    from jaxdist.supervise.elastic import elastic_launch, world_sizes
+    from jaxdist.processes.supervise import launch
+    from jaxdist.processes.supervise.elastic import elastic_launch, world_sizes
 
     limits.check(limits.PROCESSES, written.get("processes") or written.get("max", 0), "this host")
     limits.check(

@@ -30,7 +30,7 @@ from jaxdist.cli import (
     verify,
     watch,
 )
-from jaxdist.lifecycle import protocol, tracebacks
+from jaxdist.processes.lifecycle import protocol, tracebacks
 from jaxdist.run.config import command_line, config_module, flag_names, grouped_help
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.storage import home

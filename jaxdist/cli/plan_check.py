@@ -11,11 +11,11 @@ from jaxdist.data import Stream
 from jaxdist.errors import Refused
 from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.sharding import state_sharding
-from jaxdist.lifecycle import protocol
 from jaxdist.plan import fit, targets
 from jaxdist.plan.costs import Layout, lay_out, planned_target
 from jaxdist.plan.job import CompiledStep, Job, job, table
 from jaxdist.plan.predict import predict
+from jaxdist.processes.lifecycle import protocol
 from jaxdist.run.config import flag_names
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.metrics.throughput import traced_gradient

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused
-from jaxdist.lifecycle import exits, protocol, tracebacks
+from jaxdist.processes.lifecycle import exits, protocol, tracebacks
 from jaxdist.storage.metric_records import as_text, metric_names, worst_of
 from jaxdist.utils import error_texts, terminal
 

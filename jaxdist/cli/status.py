@@ -11,10 +11,10 @@ from typing import Annotated, Any
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
-from jaxdist.lifecycle import goodput, heartbeats, protocol
+from jaxdist.processes.lifecycle import goodput, heartbeats, protocol
+from jaxdist.processes.supervise import health, server, status, trace_request
 from jaxdist.run.reports import progress
 from jaxdist.storage import paths, privacy_status
-from jaxdist.supervise import health, server, status, trace_request
 from jaxdist.utils import terminal
 
 

@@ -12,9 +12,9 @@ from tyro.conf import Suppress
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
-from jaxdist.lifecycle import environment, exits, watchdog
+from jaxdist.processes.lifecycle import environment, exits, watchdog
+from jaxdist.processes.supervise.elastic import world_sizes
 from jaxdist.storage import paths, retries
-from jaxdist.supervise.elastic import world_sizes
 from jaxdist.type_aliases import Resume
 from jaxdist.utils import terminal
 

@@ -10,8 +10,8 @@ from tyro.constructors import PrimitiveConstructorSpec
 
 from jaxdist import limits
 from jaxdist.errors import Refused
+from jaxdist.processes.supervise import schedulers
 from jaxdist.storage import home, paths
-from jaxdist.supervise import schedulers
 
 
 def _local_folder(text: str) -> Path:

@@ -1,4 +1,4 @@
-"""Initialization, barriers and signals of several JAX processes."""
+"""Starts, connects, watches and restarts the JAX processes of a run."""
 
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import heartbeats, watchdog
 from jaxdist.processes import coordinator
+from jaxdist.processes.lifecycle import heartbeats, watchdog
 from jaxdist.utils import error_texts
 
 

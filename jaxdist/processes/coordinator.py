@@ -19,7 +19,7 @@ from typing import Any
 import jax
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import environment, exits, protocol, tcp_table
+from jaxdist.processes.lifecycle import environment, exits, protocol, tcp_table
 from jaxdist.utils import compat, error_texts
 
 LOOPBACK = ("127.", "localhost", "[::1]")

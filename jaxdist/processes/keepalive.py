@@ -2,7 +2,7 @@
 
 Every process reports its progress to process 0, which reports to all. So the watchdog of a process that waits
 does not end it while any other process makes progress. If all reports stop, the stall timeout of
-`jaxdist/lifecycle/watchdog.py` expires.
+`jaxdist/processes/lifecycle/watchdog.py` expires.
 """
 
 import json

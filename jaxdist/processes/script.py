@@ -12,8 +12,8 @@ from typing import Any, NoReturn
 import jax
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import environment, exits, protocol
 from jaxdist.processes import coordinator, signals, threads
+from jaxdist.processes.lifecycle import environment, exits, protocol
 from jaxdist.utils import terminal
 from jaxdist.utils.result_warnings import warn
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.processes import coordinator
+from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.type_aliases import Log
 from jaxdist.utils.result_warnings import warn
 

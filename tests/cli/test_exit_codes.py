@@ -14,9 +14,9 @@ from jaxdist import checkpoint, errors
 from jaxdist.algorithms.local_updates.client_sampling import cohort
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.cli import main, printing
-from jaxdist.lifecycle import protocol, tracebacks
+from jaxdist.processes.lifecycle import protocol, tracebacks
+from jaxdist.processes.supervise import schedulers
 from jaxdist.storage import metric_records
-from jaxdist.supervise import schedulers
 
 CLOSED = "UNKNOWN: Gloo AllReduce failed: Connection closed by peer [127.0.0.1]:9"
 CALLBACK = "INTERNAL: CpuCallback error calling callback: Traceback (most recent call last): ..."

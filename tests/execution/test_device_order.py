@@ -8,7 +8,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.execution.sharding import device_order, state_sharding
-from jaxdist.supervise import gpus
+from jaxdist.processes.supervise import gpus
 
 
 @dataclasses.dataclass(frozen=True)

@@ -22,7 +22,6 @@ TESTS = (
     "tests/run/sweeps/",
     "tests/run/test_",
     "tests/storage/",
-    "tests/supervise/",
     "tests/fields/tables/",
 )
 

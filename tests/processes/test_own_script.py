@@ -12,7 +12,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.supervise import liveness
+from jaxdist.processes.supervise import liveness
 
 LINE = "jd.processes.initialize()\n"
 # Worker i pulls the model to i + 1, and each process knows the numbers of its own workers only.

@@ -15,7 +15,7 @@ from stand_ins import small_llama
 from support.pages import blocks
 
 import jaxdist as jd
-from jaxdist.supervise.schedulers.job import option
+from jaxdist.processes.supervise.schedulers.job import option
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 PAGES = [runs.ROOT / "README.md", *sorted((runs.ROOT / "docs").glob("*.md"))]

@@ -11,7 +11,7 @@ from support.source_tree import ROOT, python_files
 
 import jaxdist as jd
 from jaxdist.cli.main import COMMANDS, main
-from jaxdist.lifecycle import protocol
+from jaxdist.processes.lifecycle import protocol
 from jaxdist.run.record import run_folder as run_folder_source
 from jaxdist.storage import metric_records
 

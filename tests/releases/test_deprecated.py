@@ -13,7 +13,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist import deprecated
-from jaxdist.lifecycle import watchdog
+from jaxdist.processes.lifecycle import watchdog
 
 FUNCTIONS = (len, min, max, sum)
 

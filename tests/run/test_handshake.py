@@ -6,7 +6,7 @@ import socket
 import pytest
 import runs
 
-from jaxdist.lifecycle import tcp_table
+from jaxdist.processes.lifecycle import tcp_table
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -75,7 +75,7 @@ def test_a_process_that_is_missing_under_a_supervisor_may_come_in_the_next_attem
     code, _, err = runs.ended(
         runs.join(0, runs.free_port(), config, tmp_path / "run", **more), seconds=120
     )
-    # Not 2, after which a supervisor starts nobody again (tests/supervise/test_launch.py).
+    # Not 2, after which a supervisor starts nobody again (tests/processes/supervise/test_launch.py).
     assert code == 75, err
     assert "[process 0] 1 of 2 processes connected (127.0.0.1) in 5 s: start the same" in err
 

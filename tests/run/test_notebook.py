@@ -12,7 +12,7 @@ from jupyter_client.kernelspec import KernelSpecManager
 from jupyter_client.manager import KernelManager
 from PIL import Image
 
-from jaxdist.lifecycle.stop_requests import REPEAT_SECONDS
+from jaxdist.processes.lifecycle.stop_requests import REPEAT_SECONDS
 from jaxdist.run.writers.base import Run
 from jaxdist.run.writers.notebook_bar import NotebookBar
 from jaxdist.utils import notebooks

@@ -13,7 +13,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.lifecycle import heartbeats
+from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.run.record import provenance
 from jaxdist.storage import home, paths, scratch
 

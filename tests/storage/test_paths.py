@@ -19,7 +19,7 @@ from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.checkpoint.async_save import saving
 from jaxdist.cli import main
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import protocol
+from jaxdist.processes.lifecycle import protocol
 from jaxdist.run.record import run_folder
 from jaxdist.storage import lease, manifest, metric_records, paths, retries
 

@@ -10,7 +10,7 @@ from docstrings import items, paragraphs, prose, sections, summary, table
 
 from jaxdist.cli import new, train
 from jaxdist.cli.main import COMMANDS
-from jaxdist.supervise import schedulers
+from jaxdist.processes.supervise import schedulers
 
 # The choices that a command computes, by command and parameter.
 LISTED = {

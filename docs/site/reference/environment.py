@@ -3,8 +3,8 @@
 from docstrings import table
 
 from jaxdist import deprecated
-from jaxdist.lifecycle.watchdog import STALL_SECONDS
 from jaxdist.processes.coordinator import START_SECONDS
+from jaxdist.processes.lifecycle.watchdog import STALL_SECONDS
 
 # By heading: the meaning of each variable. Names that share a meaning are separated by spaces.
 VARIABLES: dict[str, dict[str, str]] = {

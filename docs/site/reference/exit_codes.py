@@ -2,7 +2,7 @@
 
 from docstrings import table
 
-from jaxdist.lifecycle import protocol
+from jaxdist.processes.lifecycle import protocol
 
 # By code: its meaning, and whether a supervisor restarts the run after it.
 CODES: dict[int, tuple[str, str]] = {

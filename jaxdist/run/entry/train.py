@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.processes import signals
+from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
 from jaxdist.run.identity.existing_run import suggest_fixes

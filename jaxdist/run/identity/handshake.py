@@ -12,8 +12,8 @@ import numpy as np
 
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import protocol
 from jaxdist.processes import coordinator
+from jaxdist.processes.lifecycle import protocol
 from jaxdist.run.batch_loading import accepts_keyword
 from jaxdist.run.experiment import intervals
 from jaxdist.run.identity.policies import differences

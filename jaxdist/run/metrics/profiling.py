@@ -12,10 +12,10 @@ from typing import Any
 import jax
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import heartbeats
 from jaxdist.processes import coordinator
+from jaxdist.processes.lifecycle import heartbeats
+from jaxdist.processes.supervise import trace_request
 from jaxdist.storage import paths
-from jaxdist.supervise import trace_request
 
 Steps = tuple[int, int]
 POLL_SECONDS = 0.5  # How often to check for a request.

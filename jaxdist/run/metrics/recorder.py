@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterator, Sequence
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import tracebacks
 from jaxdist.processes import coordinator
+from jaxdist.processes.lifecycle import tracebacks
 from jaxdist.run.metrics.throughput import NO_METER, Meter
 from jaxdist.run.writers.base import Open, Run, Writer
 from jaxdist.run.writers.jsonl import jsonl

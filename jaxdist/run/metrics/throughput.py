@@ -13,9 +13,9 @@ from jaxdist.audit import attention
 from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.execution.loss import batch_axes, worker_traces
 from jaxdist.execution.trainer import Trainer
-from jaxdist.lifecycle.rates import MEAN_SECONDS
-from jaxdist.lifecycle.watchdog import Watch
 from jaxdist.plan.chips import peak_of
+from jaxdist.processes.lifecycle.rates import MEAN_SECONDS
+from jaxdist.processes.lifecycle.watchdog import Watch
 from jaxdist.type_aliases import PyTree
 
 # The phases of the loop, with their names for the user. While metrics are recorded, the devices execute the
@@ -156,7 +156,7 @@ def phase_seconds(
     """Wraps a watch so that it times the phases. Also returns a function that gives the seconds of each.
 
     Example:
-      >>> from jaxdist.lifecycle.watchdog import NO_WATCHDOG
+      >>> from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG
       >>> watch, seconds = phase_seconds(NO_WATCHDOG, clock=iter([0.0, 0.0, 1.0, 4.0]).__next__)
       >>> watch.enter("data", 0)
       >>> watch.enter("step", 0)

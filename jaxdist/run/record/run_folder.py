@@ -39,12 +39,12 @@ import jax
 from jaxdist import limits
 from jaxdist.errors import NoRoom, NotFinite, Refused
 from jaxdist.joint.settings import RUN_FILES
-from jaxdist.lifecycle import exits, goodput, protocol, tracebacks
 from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.lifecycle import exits, goodput, protocol, tracebacks
+from jaxdist.processes.supervise.elastic.identity import versions as versions
 from jaxdist.run.record import config_diff, provenance, redact_paths
 from jaxdist.storage import atomic, lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
-from jaxdist.supervise.elastic.identity import versions as versions
 from jaxdist.worker.shapes import size_bytes
 
 RECORD = "experiment.json"

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.lifecycle.goodput import Goodput
+from jaxdist.processes.lifecycle.goodput import Goodput
 from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.storage.metric_records import as_text, better_of, metric_names, worst_of
 from jaxdist.utils.terminal import printable

@@ -6,9 +6,9 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 
+from jaxdist.processes.supervise.server import Response
 from jaxdist.run.reports import page
 from jaxdist.run.reports.comparison import Run
-from jaxdist.supervise.server import Response
 
 LEAST_SECONDS = 3.0  # The page is rebuilt at most this often,
 SHARE = 0.1  # and takes at most this fraction of a core.

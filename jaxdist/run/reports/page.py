@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.lifecycle.goodput import TRAINING, duration, label
+from jaxdist.processes.lifecycle.goodput import TRAINING, duration, label
 from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves

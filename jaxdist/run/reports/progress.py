@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import heartbeats, protocol
+from jaxdist.processes.lifecycle import heartbeats, protocol
+from jaxdist.processes.supervise import status
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.storage import file_lock, lease, paths
-from jaxdist.supervise import status
 
 LEAST_SECONDS = 1.0  # A shorter time gives no reliable speed.
 RATE_SECONDS = 10.0  # The speed is averaged over at least this time, if the run has lasted as long.

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle.goodput import TRAINING
+from jaxdist.processes.lifecycle.goodput import TRAINING
 from jaxdist.run.reports.comparison import (
     Run,
     deviation,

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import goodput
+from jaxdist.processes.lifecycle import goodput
 from jaxdist.run.record.run_folder import (
     CHECKPOINTS,
     DIVERGED,

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.lifecycle import protocol
+from jaxdist.processes.lifecycle import protocol
+from jaxdist.processes.supervise import status
 from jaxdist.run.reports.sample import Sample
 from jaxdist.storage import metric_records, paths
-from jaxdist.supervise import status
 
 STORE_SECONDS = 30.0  # The time between two polls of an object store, whose requests cost money.
 

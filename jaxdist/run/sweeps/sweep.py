@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import NotFinite, Refused
-from jaxdist.lifecycle import protocol
+from jaxdist.processes.lifecycle import protocol
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.filesize import decimal
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from jaxdist.lifecycle.rates import Rates
+from jaxdist.processes.lifecycle.rates import Rates
 from jaxdist.run.writers.base import Run
 from jaxdist.run.writers.notebook_bar import NotebookBar
 from jaxdist.storage.metric_records import DISTANCE, as_text, is_evaluated, metric_names

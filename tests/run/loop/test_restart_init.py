@@ -4,7 +4,7 @@ import pytest
 from support.second_runs import killed_at_first_save
 
 from jaxdist.cli import main
-from jaxdist.lifecycle import protocol
+from jaxdist.processes.lifecycle import protocol
 from jaxdist.storage.metric_records import read_metrics
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]

@@ -14,7 +14,7 @@ import jaxdist
 from jaxdist import checkpoint
 from jaxdist.cli import main
 from jaxdist.errors import NoRoom
-from jaxdist.lifecycle import watchdog
+from jaxdist.processes.lifecycle import watchdog
 from jaxdist.run import experiment
 from jaxdist.run.config import config_file
 from jaxdist.storage import paths

@@ -19,7 +19,7 @@ from support.recorded_runs import run, save
 
 from jaxdist.cli import main
 from jaxdist.errors import Refused
-from jaxdist.lifecycle.goodput import Goodput
+from jaxdist.processes.lifecycle.goodput import Goodput
 from jaxdist.run.reports import network_time, page, plots, svg_curves
 from jaxdist.run.reports.comparison import Run
 from jaxdist.run.reports.sample import sampled

@@ -1,0 +1,212 @@
+"""Ends a process after an error: reports the error, then exits with a code that says whether to restart.
+
+The process exits at once, by `os._exit`. After an ordinary exception it would wait for the other processes
+in JAX's shutdown, while they wait for it in their next collective, for minutes.
+"""
+
+import contextlib
+import json
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NoReturn
+
+from jaxdist.processes.lifecycle import protocol, tracebacks
+from jaxdist.storage import paths
+from jaxdist.utils import error_texts
+
+# Compared by name, because this package does not import JAX.
+RUNTIME_ERRORS = ("JaxRuntimeError", "XlaRuntimeError")
+COMMAND_LINES = ("tyro", "argparse")
+
+
+@contextlib.contextmanager
+def leaving(
+    code: Callable[[BaseException], int],
+    *,
+    process: Callable[[], tuple[int, int]],
+    now: Callable[[], tuple[str, int]],
+    folder: Path,
+) -> Iterator[None]:
+    """A context in which an exception is reported and ends the process.
+
+    `sys.exit` in a config counts as an error even with code 0, because the other processes would wait for
+    this one. `sys.exit` of a command line, as after `--help`, is passed on.
+
+    Args:
+      code: `code(error)` returns the exit code of an expected error; 0 for other errors, which exit with 70.
+      process: `process()` returns the number of this process and the number of processes.
+      now: `now()` returns the current phase and step.
+      folder: the run folder, which gets the traceback and, for the first error of a job, error.json.
+    """
+    try:
+        yield
+    except SystemExit as end:
+        if _of_help(end):
+            raise
+        # A non-zero number is the exit code, as in Python. Text, 0 and None count as a refusal.
+        number = end.code if end.code and isinstance(end.code, int) else protocol.REFUSAL
+        _leave(_exited(end), code=number, process=process()[0], at=now(), folder=folder)
+    except BaseException as error:
+        stopped = protocol.INTERRUPTED if isinstance(error, KeyboardInterrupt) else protocol.FAILED
+        _leave(error, code=code(error) or stopped, process=process()[0], at=now(), folder=folder)
+
+
+def _of_help(end: SystemExit) -> bool:
+    """Whether a command-line parser raised the exit, as after `--help`; it does so in every process."""
+    frames = [frame for frame, _ in traceback.walk_tb(end.__traceback__)]
+    module = frames[-1].f_globals.get("__name__", "") if frames else ""
+    return end.code in (None, 0) and module.partition(".")[0] in COMMAND_LINES
+
+
+def _exited(end: SystemExit) -> SystemExit:
+    """Gives an exit a message: the text passed to `sys.exit`, or else the line that called it."""
+    if not isinstance(end.code, int | None):
+        return end
+    frames = traceback.extract_tb(end.__traceback__)
+    where = f"{frames[-1].filename}:{frames[-1].lineno}"
+    text = f"{where} ended with exit code {end.code or 0}"
+    if not end.code:
+        text += " before the run was done: raise an error instead, or return"
+    return SystemExit(text).with_traceback(end.__traceback__)
+
+
+def _leave(
+    error: BaseException, *, code: int, process: int, at: tuple[str, int], folder: Path
+) -> NoReturn:
+    text = tracebacks.format_redacted(error)
+    phase, step = at
+    record = {
+        "process": process,
+        "time": time.time(),
+        "phase": phase,
+        "step": step,
+        "code": code,
+        "type": type(error).__name__,
+        "message": tracebacks.redacted(str(error)),
+        "traceback": text,
+    }
+    reported = supervised() and _keep(
+        Path(os.environ[protocol.ERRORS_FOLDER], protocol.file_of(process)), record
+    )
+    if code not in protocol.REFUSED:
+        if (shared := _shared(folder)) and shared.is_dir():
+            _keep(shared / protocol.ERROR, record)
+        tracebacks.keep(folder, text, process=process, at=at)
+        if not supervised():
+            print(tagged(record), file=sys.stderr)
+    elif not reported:
+        # The supervisor did not get the report, so it cannot print it.
+        print(refusal(record), file=sys.stderr)
+    sys.stdout.flush()  # os._exit does not flush
+    sys.stderr.flush()
+    if code in protocol.REFUSED and process == 0:
+        # Process 0 runs the coordinator, whose end also ends the others. Give them time to report first.
+        time.sleep(1.0)
+    os._exit(code)
+
+
+@contextlib.contextmanager
+def marking_refusal(code: Callable[[BaseException], int], folder: Path) -> Iterator[None]:
+    """A context that records a refusal in the run folder (`protocol.REFUSED_FILE`) and re-raises it.
+
+    Args:
+      code: see `leaving`.
+      folder: the run folder.
+    """
+    try:
+        yield
+    except Exception as error:
+        number = code(error)
+        shared = _shared(folder) if number in protocol.REFUSED else None
+        # After the failure of another process, a refusal may be its consequence.
+        if shared and not (shared / protocol.ERROR).exists():
+            mark_final(folder, number)
+        raise
+
+
+def mark_final(folder: Path, code: int) -> None:
+    """Tells the scheduler that a restart would not help after this exit code (`protocol.REFUSED_FILE`)."""
+    if restarted() and (shared := _shared(folder)):
+        with contextlib.suppress(OSError):
+            (shared / protocol.STATUS / f"{protocol.REFUSED_FILE}{code}").touch()
+
+
+def _shared(folder: Path) -> Path | None:
+    """The folder that all hosts share: the run folder or, for object storage, the SLURM job's, if any."""
+    if not paths.is_remote(folder):
+        return folder
+    made = os.environ.get(protocol.JOB_FOLDER)
+    return Path(made) if made else None
+
+
+def runtime_failed(error: BaseException) -> bool:
+    """Whether an error comes from JAX's runtime, so that a restart may help.
+
+    Examples are a lost process, a timeout in a collective and an exception in a host callback. JAX raises
+    some of them as ValueError and removes its own frames from the traceback, so they are recognized by the
+    error class at the start of their message.
+
+    >>> runtime_failed(ValueError("INTERNAL: CpuCallback error calling callback: ..."))
+    True
+    >>> runtime_failed(ValueError("UNKNOWN: Gloo AllReduce failed: Connection closed by peer"))
+    True
+    >>> runtime_failed(ValueError("math domain error")), runtime_failed(KeyError("INTERNAL: x"))
+    (False, False)
+    """
+    runtimes = type(error) is ValueError or type(error).__name__ in RUNTIME_ERRORS
+    return runtimes and bool(error_texts.search(error_texts.RUNTIME_FAILURE, error))
+
+
+def supervised() -> bool:
+    """Whether `jaxdist launch` started this process; it then prints the error."""
+    return bool(os.environ.get(protocol.ERRORS_FOLDER))
+
+
+def restarted() -> bool:
+    """Whether a scheduler, not `jaxdist launch`, restarts this job by its exit code."""
+    return bool(os.environ.get(protocol.RESTARTER)) and not supervised()
+
+
+def stopped(step: int) -> int:
+    """Records that the run stopped on request after saving `step`, and returns the exit code to use.
+
+    `jaxdist launch` learns from a file that the run was stopped, and does not restart it.
+    """
+    if supervised():
+        with contextlib.suppress(OSError):
+            Path(os.environ[protocol.ERRORS_FOLDER], protocol.STOPPED).write_text(str(step))
+    return protocol.RESTART if restarted() else 0
+
+
+def tagged(record: dict) -> str:
+    """Formats an error; each line starts with the process that raised it.
+
+    >>> print(tagged({"process": 1, "phase": "data", "step": 7, "traceback": "KeyError: 'x'"}))
+    [process 1] failed in phase data of step 7
+    [process 1] KeyError: 'x'
+    """
+    head = f"failed in phase {record['phase']} of step {record['step']}"
+    lines = [head, *record["traceback"].rstrip().split("\n")]
+    return "\n".join(f"[process {record['process']}] {line}" for line in lines)
+
+
+def refusal(record: dict) -> str:
+    """Formats a refusal as one line.
+
+    >>> refusal({"process": 1, "message": "no data\\non this host"})
+    '[process 1] no data on this host'
+    """
+    name = f"[process {record['process']}]" if record["process"] else "jaxdist:"
+    return f"{name} {' '.join(record['message'].split())}"
+
+
+def _keep(file: Path, record: dict) -> bool:
+    """Writes the record unless the file exists, so that the first error is kept; returns whether it did."""
+    with contextlib.suppress(OSError), file.open("x", encoding="utf-8") as handle:
+        json.dump(record, handle, indent=1)
+        return True
+    return False

@@ -1,0 +1,181 @@
+"""Starts a job's processes from a fork server. The kernel kills them all when the supervisor ends."""
+
+import contextlib
+import ctypes
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from jaxdist.processes.lifecycle import protocol
+
+PR_SET_PDEATHSIG = 1
+LOOK_SECONDS, MESSAGE_BYTES = 0.05, 2**16
+
+
+class Server(NamedTuple):
+    """A process that has imported JAX, and forks the processes of a job (`jaxdist/cli/fork_server.py`).
+
+    Attributes:
+      process: the server process.
+      channel: a socket for requests and reports.
+      codes: the exit codes of the server and its processes by process id, None while they run. The server is
+        added when it has imported JAX.
+    """
+
+    process: subprocess.Popen[bytes]
+    channel: socket.socket
+    codes: dict[int, int | None]
+
+
+class Child(NamedTuple):
+    """A process of the job.
+
+    Attributes:
+      pid: its id.
+      server: the server that has forked it.
+    """
+
+    pid: int
+    server: Server
+
+    def poll(self) -> int | None:
+        """The exit code, which is -n after signal n, or None while the process runs."""
+        _listen(self.server, 0.0)
+        return self.server.codes[self.pid]
+
+    def send_signal(self, number: int) -> None:
+        """Sends a signal, unless the process has ended."""
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        """Kills the process and its process group, and waits for it to exit."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        while self.poll() is None:
+            _listen(self.server, LOOK_SECONDS)
+
+
+def is_script(command: Sequence[str]) -> bool:
+    """Whether a command is a user's script, of which a supervisor knows only the exit code.
+
+    >>> is_script(["python", "my.py"]), is_script(["train", "config.py"])
+    (True, False)
+    """
+    return command[0] != "train"
+
+
+@contextlib.contextmanager
+def servers(command: Sequence[str], devices: int) -> Iterator[Callable[[], Server]]:
+    """Yields a function that returns the fork server, and starts a new one if that has ended.
+
+    Args:
+      command: what the forked processes run: `jaxdist COMMAND`, or a script.
+      devices: simulated CPU devices of each process.
+    """
+    started: list[Server] = []
+
+    def server() -> Server:
+        if not started or started[-1].process.poll() is not None:
+            started.append(_serve(command, devices))
+        return started[-1]
+
+    try:
+        yield server
+    finally:
+        for each in started:
+            each.channel.close()
+            each.process.kill()
+            each.process.wait()
+
+
+def _serve(command: Sequence[str], devices: int) -> Server:
+    given = {protocol.CPU_DEVICES: str(devices), protocol.FORK_SERVER: str(os.getpid())}
+    channel, stdin = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with stdin:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "jaxdist", *command],
+            env={"JAX_PLATFORMS": "cpu", **os.environ, **given},
+            stdin=stdin.fileno(),
+            # In a new session the processes do not get Ctrl-C; the supervisor gets it and forwards it once.
+            start_new_session=True,
+        )
+    return Server(process, channel, {})
+
+
+def ready(server: Server) -> bool:
+    """Waits a moment, and returns whether the server has imported JAX or has ended."""
+    _listen(server, LOOK_SECONDS)
+    return server.process.pid in server.codes
+
+
+def start(server: Server, environment: dict[str, str]) -> Child:
+    """Starts a process, with these environment variables besides those of the supervisor."""
+    known = set(server.codes)
+    # if the server has died, the child reports the server's exit code
+    with contextlib.suppress(OSError):
+        server.channel.send(json.dumps(environment).encode())
+    while not (new := server.codes.keys() - known) and server.codes[server.process.pid] is None:
+        _listen(server, LOOK_SECONDS)
+    return Child(next(iter(new), server.process.pid), server)
+
+
+def _listen(server: Server, seconds: float) -> None:
+    """Reads all pending reports of the server, waiting up to `seconds` for the first one."""
+    while select.select([server.channel], [], [], seconds)[0]:
+        try:
+            report = server.channel.recv(MESSAGE_BYTES)
+        except OSError:
+            report = b""
+        if not report:
+            # The server has exited, so the kernel has killed its children.
+            running = [pid for pid, code in server.codes.items() if code is None]
+            server.codes.update(dict.fromkeys(running, -signal.SIGKILL))
+            server.codes[server.process.pid] = server.process.wait()
+            return
+        pid, code = json.loads(report)
+        server.codes[pid] = code
+        seconds = 0.0
+
+
+def die_with(parent: int) -> None:
+    """Makes the kernel kill this process when its parent ends, even by SIGKILL."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    if os.getppid() != parent:
+        os._exit(protocol.FAILED)
+
+
+def environment(
+    process: int, processes: int, restarts: int, port: int, errors: str
+) -> dict[str, str]:
+    """The environment variables by which the processes of a job differ from each other."""
+    return {
+        protocol.COORDINATOR_ADDRESS: f"127.0.0.1:{port}",
+        protocol.PROCESS_COUNT: str(processes),
+        protocol.PROCESS_ID: str(process),
+        protocol.RESTARTS: str(restarts),
+        protocol.ERRORS_FOLDER: errors,
+    }
+
+
+@contextlib.contextmanager
+def port(address: str = "127.0.0.1") -> Iterator[int]:
+    """Reserves a port for the coordinator.
+
+    The port is bound here without listening. The kernel then gives it to no program that asks for any free
+    port, but the coordinator can still bind it, because gRPC uses SO_REUSEPORT.
+
+    Args:
+      address: the local address; empty: all of this host.
+    """
+    with socket.socket() as held:
+        for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
+            held.setsockopt(socket.SOL_SOCKET, option, 1)
+        held.bind((address, 0))
+        yield held.getsockname()[1]

@@ -1,0 +1,136 @@
+"""SLURM: a batch script with one task per node, which requeues itself."""
+
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from jaxdist.errors import Refused
+from jaxdist.processes.lifecycle import protocol
+from jaxdist.processes.supervise import children
+from jaxdist.processes.supervise.schedulers.job import (
+    FINAL,
+    JobSpec,
+    checked_name,
+    flag,
+    folder,
+    program,
+)
+
+SCRIPT = Path(__file__).with_suffix(".sh")
+USES = ("name", "processes", "max_restarts", "min", "max")
+USES += ("gpus_per_node", "cpus_per_task", "mem", "time", "partition", "account")
+SUBMIT = "sbatch"
+LEAST_MINUTES = 5  # SLURM stops a run two to three minutes before its time limit
+
+
+def text(command: Sequence[str], job: JobSpec) -> str:
+    """A batch script for `sbatch`, with one task per node.
+
+    SLURM itself requeues the job if a node fails. If a task fails, `srun --kill-on-bad-exit` ends all tasks,
+    and the script requeues the job. Like `jaxdist launch`, it limits only the failures in a row without a new
+    checkpoint, so that a long run can be requeued after any number of time limits. It keeps the count in a
+    file next to the job's output. The checkpoints of a user's script are unknown: each requeue counts.
+
+    `srun` returns the highest exit code of all tasks. If a task refused to continue, for example because the
+    disk is full, its code is in the run folder, and the script ends the job with that code. A run in object
+    storage uses a folder next to the job's output instead.
+
+    With `job.max` each node runs a launcher of an elastic job (`processes/supervise/elastic`). If a node fails, SLURM
+    lets the others continue. The run continues with them, and with those of another job that runs the same
+    command. SLURM requeues the job itself if the node of this script fails, on as many nodes as are free
+    then.
+
+    Raises:
+      Refused: the launchers of an elastic job have no folder on a disk to meet in, or the time is too short.
+    """
+    script = children.is_script(command)
+    if job.time and _minutes(job.time) < LEAST_MINUTES:
+        raise Refused(
+            f"--time {job.time} is {_minutes(job.time)} minutes: expected {LEAST_MINUTES} or more, because "
+            "a run stops two minutes before the limit; write --time 4:00:00 for four hours"
+        )
+    if job.max and "://" in folder(command):
+        raise Refused(
+            f"--workdir {folder(command)}: with --min the nodes meet in the run folder; write one on a disk "
+            "that they share"
+        )
+    afar = not script and "://" in folder(command)
+    shared = f'"${protocol.JOB_FOLDER}"' if afar else shlex.quote(folder(command))
+    make = f'export {protocol.JOB_FOLDER}="$PWD/slurm-$SLURM_JOB_ID.run"\nmkdir -p {shared}/'
+    parts = {
+        "name": checked_name(job.name),
+        "nodes": "\n".join(f"#SBATCH {option}" for option in (*_nodes(job), *_resources(job))),
+        "variables": "\n".join(_variables(job)),
+        "of_run": "",
+        "restarter": protocol.RESTARTER,
+        "status": shlex.join(["jaxdist", "status", folder(command), "--json"]),
+        "make_folder": make + protocol.STATUS if afar else "",
+        "refused": f"{shared}/{protocol.STATUS}/{protocol.REFUSED_FILE}",
+        "error": f"{shared}/{protocol.ERROR}",
+        "task": _task(command, job),
+        "final": "|".join(map(str, (0, *FINAL))),
+        "remove_folder": f"rm -r {shared}" if afar else "",
+        "max_restarts": str(job.max_restarts),
+    }
+    # The template is filled in one pass, so that a user's text is never taken for a placeholder.
+    lines = (
+        re.sub(r"@(\w+)@", lambda x: parts[x[1]], line)
+        for line in SCRIPT.read_text("utf-8").splitlines()
+        if not (script and line.startswith("@of_run@"))
+    )
+    return "\n".join(filter(None, lines))
+
+
+def _nodes(job: JobSpec) -> list[str]:
+    """The options for the nodes of a job."""
+    if not job.max:
+        return [f"--nodes={job.processes}", "--ntasks-per-node=1"]
+    # Given a task count, SLURM 22.05 would allocate the minimum number of nodes. srun starts one task on
+    # each.
+    return [f"--nodes={job.min}-{job.max}", "--no-kill"]
+
+
+def _resources(job: JobSpec) -> list[str]:
+    """The options for what a job needs. Without any, SLURM gives a task one core and no GPU."""
+    whole = not job.cpus_per_task
+    values = {
+        "gpus_per_node": job.gpus and job.gpus_per_node,
+        "cpus_per_task": job.cpus_per_task,
+        "mem": job.mem or (whole and "0"),  # 0 asks for all the memory of a node.
+        "time": job.time,
+        "partition": job.partition,
+        "account": job.account,
+    }
+    options = [f"{flag(name)}={value}" for name, value in values.items() if value]
+    return ["--exclusive", *options] if whole else options
+
+
+def _variables(job: JobSpec) -> Iterator[str]:
+    if job.cpus_per_task:
+        yield "# The srun of SLURM 22.05 does not inherit this option."
+        yield 'export SRUN_CPUS_PER_TASK="$SLURM_CPUS_PER_TASK"'
+    if job.max:
+        yield "# Empty: JAX takes the GPUs of a node. Without the variable jaxdist launch trains on CPUs."
+        yield 'export JAX_PLATFORMS="${JAX_PLATFORMS-}"'
+
+
+def _minutes(time: str) -> int:
+    """The whole minutes of a time limit.
+
+    >>> [_minutes(time) for time in ("90", "4:30", "4:00:00", "1-2", "1-2:30")]
+    [90, 4, 240, 1560, 1590]
+    """
+    days, _, rest = time.rpartition("-")
+    numbers = [*map(int, rest.split(":"))]
+    hours, minutes, *_ = [*numbers, 0] if days or len(numbers) == 3 else [0, *numbers]
+    return (int(days or 0) * 24 + hours) * 60 + minutes
+
+
+def _task(command: Sequence[str], job: JobSpec) -> str:
+    """The options of srun, and what it runs on each node."""
+    if not job.max:
+        return f"--kill-on-bad-exit=1 {shlex.join(program(command))}"
+    numbers = f"--min {job.min} --max {job.max} --processes 1 --max-restarts {job.max_restarts}"
+    # With --cpus-per-task on whole nodes srun would start as many tasks as there are cores for.
+    return f"--no-kill --ntasks-per-node=1 jaxdist launch {numbers} -- {shlex.join(command)}"
