@@ -121,7 +121,7 @@ def _inherit_no_ignored_signal():
 
 def pytest_itemcollected(item):
     """Marks the doctests that make models or train runs, because a doctest has no decorator."""
-    if item.nodeid.startswith(("jaxdist/fields/", "jaxdist/models/", "jaxdist/run/")):
+    if item.nodeid.startswith(("jaxdist/tasks/", "jaxdist/models/", "jaxdist/run/")):
         item.add_marker(pytest.mark.medium)
 
 

@@ -17,10 +17,10 @@ import tyro
 import jaxdist as jd
 from benchmarks.sharded_memory import MODELS
 from configs.language_model import execution
-from jaxdist.fields.text import language_models
 from jaxdist.plan import targets
 from jaxdist.run.experiment import model_shapes, trainer_of
 from jaxdist.run.privacy.step_costs import inspect_private_step
+from jaxdist.tasks.language_modeling import language_models
 
 RECORDS = 10_000
 

@@ -20,20 +20,20 @@ if TYPE_CHECKING:
     from jaxdist.data.stream import Stream as Stream
     from jaxdist.data.uneven import deal as deal
     from jaxdist.data.uneven import mask_weights as mask_weights
-    from jaxdist.fields import tables as tables
-    from jaxdist.fields.detection import coco as coco
-    from jaxdist.fields.detection import prepared_boxes as prepared_boxes
-    from jaxdist.fields.detection import scenes as scenes
-    from jaxdist.fields.images import image_files as image_files
-    from jaxdist.fields.images import photographs as photographs
-    from jaxdist.fields.recommendation import clicks as clicks
-    from jaxdist.fields.recommendation import ratings as ratings
-    from jaxdist.fields.sentiment import rated_texts as rated_texts
-    from jaxdist.fields.signals import mnist1d as mnist1d
-    from jaxdist.fields.speech import sounds as sounds
-    from jaxdist.fields.tables import breast_cancer as breast_cancer
-    from jaxdist.fields.tables import german_credit as german_credit
-    from jaxdist.fields.text import text as text
-    from jaxdist.fields.translation import parallel_texts as parallel_texts
+    from jaxdist.tasks import tables as tables
+    from jaxdist.tasks.image_classification import image_files as image_files
+    from jaxdist.tasks.image_classification import photographs as photographs
+    from jaxdist.tasks.language_modeling import text as text
+    from jaxdist.tasks.machine_translation import parallel_texts as parallel_texts
+    from jaxdist.tasks.object_detection import coco as coco
+    from jaxdist.tasks.object_detection import prepared_boxes as prepared_boxes
+    from jaxdist.tasks.object_detection import scenes as scenes
+    from jaxdist.tasks.recommendation import clicks as clicks
+    from jaxdist.tasks.recommendation import ratings as ratings
+    from jaxdist.tasks.sentiment_analysis import rated_texts as rated_texts
+    from jaxdist.tasks.signal_classification import mnist1d as mnist1d
+    from jaxdist.tasks.speech_recognition import sounds as sounds
+    from jaxdist.tasks.tables import breast_cancer as breast_cancer
+    from jaxdist.tasks.tables import german_credit as german_credit
 else:  # each name is imported when it is first used
     __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)

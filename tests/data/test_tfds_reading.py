@@ -12,9 +12,9 @@ from stand_ins import object_stores, prepared_sets
 
 import jaxdist as jd
 from jaxdist.data.tfds_reading import progress
-from jaxdist.fields.text import tfds_texts
 from jaxdist.run.record import config_dependencies
 from jaxdist.storage import array_cache, paths
+from jaxdist.tasks.language_modeling import tfds_texts
 from jaxdist.utils import data_versions
 
 pytestmark = pytest.mark.medium

@@ -22,7 +22,7 @@ TESTS = (
     "tests/run/sweeps/",
     "tests/run/test_",
     "tests/storage/",
-    "tests/fields/tables/",
+    "tests/tasks/tables/",
 )
 
 

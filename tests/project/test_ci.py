@@ -16,8 +16,8 @@ ALWAYS = [
     "tests/project/test_examples.py",
     "tests/project/test_tpu_vm.py",
     "tests/processes/test_two_sites.py",
-    "tests/fields/tables/test_table_sites.py",
-    "tests/fields/text/test_language_guide.py",
+    "tests/tasks/tables/test_table_sites.py",
+    "tests/tasks/language_modeling/test_language_guide.py",
     "tests/catalogue/test_conformance.py::test_a_method_equals_its_dense_matrix_recursion",
     "tests/releases/test_interface.py",
 ]

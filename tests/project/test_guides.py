@@ -31,7 +31,7 @@ PARTS = ("Start", "Training", "Algorithms", "Scale", "Sites")
 OTHERS = {"docs/tutorial", "examples/README", "docs/plan"}
 GUIDES = [page for part in PARTS for page in contents.HEADINGS[part] if page not in OTHERS]
 GUIDES += ["docs/migrating", "docs/combining", "docs/limits"]  # Reference pages with programs.
-# tests/processes/test_two_sites.py and tests/fields/tables/test_table_sites.py run the configs of these.
+# tests/processes/test_two_sites.py and tests/tasks/tables/test_table_sites.py run the configs of these.
 OF_TWO_SITES = {"docs/two_sites", "docs/table_sites"}
 
 # What people search for: the page that answers, and code in it that the test below runs.

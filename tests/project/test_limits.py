@@ -17,7 +17,7 @@ import jaxdist as jd
 from jaxdist import limits
 from jaxdist.cli import main
 from jaxdist.data.readers import table_files
-from jaxdist.fields.detection import coco
+from jaxdist.tasks.object_detection import coco
 
 DEEP = "[" * 100_000 + "]" * 100_000
 

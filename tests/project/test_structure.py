@@ -176,7 +176,7 @@ def plain_names_and_classes(path: str, source: str) -> list[str]:
         f"{path}: '{part}' says nothing: name it by its idea" for part in module if part in VAGUE
     ]
     allowed = {*PLAIN_BASES, ASKED_FOR.get(module[-1])}  # the latter by a library
-    allowed |= {"Module"} if {*module[1:3]} & {"models", "fields", "templates"} else set()
+    allowed |= {"Module"} if {*module[1:3]} & {"models", "tasks", "templates"} else set()
     allowed |= {"GeneratorBasedBuilder"} if module[1:2] == ["data"] else set()
     for node in walk(parse(source)):
         if isinstance(node, ast.ClassDef):

@@ -5,7 +5,7 @@ import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from jaxdist.fields.sentiment.rated_texts import INNER, SOURCES
+from jaxdist.tasks.sentiment_analysis.rated_texts import INNER, SOURCES
 
 WORDS = {"awful": -3.0, "bad": -1.5, "good": 1.5, "great": 3.0}
 NAME = "vaderSentiment-3.3.2"

@@ -27,7 +27,11 @@ Arrays = dict[str, np.ndarray]
 WEIGHT = re.compile("weight|mask|valid")
 COMPARED_SHARDS = 4096
 # These tasks compare their records when they read them.
-SELF_CHECKING = ("jaxdist.fields.tables", "jaxdist.fields.text", "jaxdist.fields.sentiment")
+SELF_CHECKING = (
+    "jaxdist.tasks.tables",
+    "jaxdist.tasks.language_modeling",
+    "jaxdist.tasks.sentiment_analysis",
+)
 
 
 def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> set[str]:

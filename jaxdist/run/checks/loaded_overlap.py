@@ -40,7 +40,7 @@ class LoadedOverlap:
         self._evaluations = task.evaluations
         self._watched: set[str] = set()
         # The streams of jaxdist's own tasks compare their files when they find them.
-        has_own_check = type(task.stream).__module__.startswith("jaxdist.fields")
+        has_own_check = type(task.stream).__module__.startswith("jaxdist.tasks")
         if experiment.privacy is None and not has_own_check:
             self._watched = _list_uncompared(task, checked) - set(reported)
 

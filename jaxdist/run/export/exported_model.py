@@ -182,7 +182,7 @@ class Model:
                 "this model was not trained on jd.tasks.table, so it has no labels for rows; "
                 "model.predict(inputs) returns its outputs"
             )
-        from jaxdist.fields.tables import estimator  # Other models need no reader of tables.
+        from jaxdist.tasks.tables import estimator  # Other models need no reader of tables.
 
         return estimator
 

@@ -1,1 +1,0 @@
-"""The application areas, each with its data, models and tasks."""

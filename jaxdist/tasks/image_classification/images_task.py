@@ -1,0 +1,105 @@
+"""Classification of examples that fit in memory: shared by the tasks of images and signals."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Literal, get_args
+
+import numpy as np
+
+from jaxdist import data, models
+from jaxdist.errors import Refused
+from jaxdist.tasks import evaluation
+from jaxdist.tasks.base import Task
+from jaxdist.tasks.image_classification.augment import Augmentation
+from jaxdist.tasks.image_classification.classifier import classifier
+
+Split = Literal["iid", "by_label", "dirichlet"]
+Examples = dict[str, np.ndarray]
+
+
+def images(
+    train: Examples,
+    test: Examples,
+    *,
+    workers: int,
+    batch_size: int,
+    split: Split,
+    concentration: float,
+    seed: int,
+    white: int,
+    model: Any = None,
+    field: str = "image",
+    classes: int = 10,
+    mean: Sequence[float] = (),
+    std: Sequence[float] = (),
+    augment: Sequence[Augmentation] = (),
+    top: int = 1,
+    test_batch_size: int | None = None,
+    shares: int | None = None,
+    visit: Callable[[int], Any] | None = None,
+) -> Task:
+    """Classifies images, by default with an MLP of one hidden layer.
+
+    Args:
+      train: `image`, uint8 [examples, height, width, channels], and `label`, int32 [examples], starting at 0.
+      test: the same for the test set.
+      workers: the number of workers that share the training images.
+      batch_size: images per worker and step.
+      split: `"iid"`: at random; `"by_label"`: sorted by label and cut into shards; `"dirichlet"`: in between.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      seed: the seed of the split and of the order of the images.
+      white: the largest pixel value; images are divided by it on the device.
+      model: a Flax module from images to logits. None means `models.MLP()`, 64 hidden units, 10 classes.
+      field: the key of the images, or of other inputs of the model, in `train` and `test`.
+      classes: the number of classes; the labels of the first batch are checked.
+      mean: the mean of each channel, from 0 to 1: subtracted on the device after the division by `white`.
+      std: the standard deviation of each channel: the result is divided by it.
+      augment: random changes of the training images, such as `jd.tasks.augment.flip`, one after the other.
+      top: also evaluate whether the label is among this many of the largest logits: 5 adds `top_5_accuracy`.
+      test_batch_size: test images per batch. None means all at once.
+      shares: the number of shards of the training images. None means one per worker.
+      visit: see `jd.data.Stream`.
+
+    Returns:
+      A `Task`. Batches are `image`, uint8 [workers, batch_size, ...], and `label`, int32. Its evaluation
+      `test` has the metric `accuracy`.
+
+    Raises:
+      Refused: the split is unknown, or `workers` or `batch_size` is not positive.
+    """
+    parts = workers if shares is None else shares
+    shards = shards_of(train["label"], parts, split=split, concentration=concentration, seed=seed)
+    functions = classifier(
+        models.MLP() if model is None else model,
+        train[field].shape[1:],
+        field=field,
+        white=white,
+        mean=mean,
+        std=std,
+        augment=augment,
+    )
+    test_accuracy = evaluation.accuracy(functions.logits, test, top=top, batch_size=test_batch_size)
+    return Task(
+        init=functions.init,
+        loss_fn=functions.loss_fn,
+        stream=data.Stream(train, shards, batch_size=batch_size, seed=seed, visit=visit),
+        evaluations={"test": test_accuracy},
+        check=partial(data.check_batch, classes=classes),
+        predict=functions.predict,
+        example=train[field][:1],
+        mutable=functions.mutable,
+    )
+
+
+def shards_of(
+    labels: np.ndarray, workers: int, *, split: Split, concentration: float, seed: int
+) -> list[np.ndarray]:
+    """The indices of each worker's examples, by the name of the split; see `images`."""
+    if split == "iid":
+        return data.split.iid(labels, workers, seed=seed)
+    if split == "by_label":
+        return data.split.by_label(labels, workers, seed=seed)
+    if split == "dirichlet":
+        return data.split.dirichlet(labels, workers, concentration=concentration, seed=seed)
+    raise Refused(f"split={split!r} is unknown; write one of {', '.join(get_args(Split))}")

@@ -1,0 +1,88 @@
+"""Classification of photographs of any size from TFDS, such as ImageNet, read from disk while training."""
+
+import os
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from jaxdist import data
+from jaxdist.data.tfds_reading import split_checks
+from jaxdist.tasks import evaluation
+from jaxdist.tasks.base import Task
+from jaxdist.tasks.image_classification.augment import Augmentation, flip
+from jaxdist.tasks.image_classification.classifier import classifier
+
+
+def photographs(
+    workers: int,
+    *,
+    name: str,
+    model: Any,
+    classes: int = 1000,
+    side: int = 224,
+    batch_size: int = 32,
+    seed: int = 0,
+    mean: Sequence[float] = (0.485, 0.456, 0.406),
+    std: Sequence[float] = (0.229, 0.224, 0.225),
+    augment: Sequence[Augmentation] = (flip,),
+    top: int = 5,
+    test_batch_size: int = 256,
+    train: str = "train",
+    test: str = "validation",
+    data_dir: str | os.PathLike[str] | None = None,
+) -> Task:
+    """Classifies photographs, with any model. Each process decodes them in as many threads as it has cores.
+
+    Training uses random crops, see `jd.data.photographs`, and mirrors half of them. Tests use the central
+    square. The photographs are split evenly at random over the workers.
+
+    Args:
+      workers: the number of workers.
+      name: the name of a data set that TFDS has prepared, with features `image` and `label`:
+        `"tfds:imagenet2012"`.
+      model: a Flax module from images [examples, side, side, 3] to logits. If it takes `train`, it
+        may have batch norms.
+      classes: the number of classes.
+      side: the side in pixels to which crops are resized.
+      batch_size: photographs per worker and step.
+      seed: the seed of the split, the order and the crops.
+      mean: the mean of each channel, from 0 to 1; subtracted on the device. The default is that of ImageNet.
+      std: the standard deviation of each channel; the result is divided by it.
+      augment: random changes of the training images on the device, one after the other.
+      top: 5 adds the metric `top_5_accuracy`; 1 adds nothing.
+      test_batch_size: the number of test images per batch.
+      train: the training split in TFDS syntax, for example `"train[:99%]"`.
+      test: the test split.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+
+    Returns:
+      A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32.
+
+    Raises:
+      Refused: the data set is not prepared (the message shows the command), or a number is not positive.
+    """
+    train_source = data.photographs.load(name, train, data_dir=data_dir)
+    test_source = data.photographs.load(name, test, data_dir=data_dir)
+    for source in (train_source, test_source):
+        split_checks.check_sampled_labels(source, name=name, classes=classes)
+    data.tfds.warn_of_overlap(name, train=train, test=test, data_dir=data_dir)
+
+    functions = classifier(
+        model, (side, side, 3), field="image", white=255, mean=mean, std=std, augment=augment
+    )
+    central = data.photographs.central_batches(test_source, side=side, batch_size=test_batch_size)
+    stream = data.photographs.PhotographStream(
+        train_source, workers=workers, batch_size=batch_size, side=side, seed=seed
+    )
+    return Task(
+        init=functions.init,
+        loss_fn=functions.loss_fn,
+        stream=stream,
+        evaluations={"test": evaluation.accuracy(functions.logits, central, top=top)},
+        check=partial(data.check_batch, classes=classes),
+        predict=functions.predict,
+        example=np.zeros((1, side, side, 3), np.uint8),
+        mutable=functions.mutable,
+    )

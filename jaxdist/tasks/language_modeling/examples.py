@@ -1,0 +1,224 @@
+"""Makes a document or a chat from the fields of each record, and counts the fields that are not used."""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple, TypeVar
+
+from jaxdist.data.readers.file_search import list_names
+from jaxdist.data.readers.records import PLAIN, Record
+from jaxdist.errors import Refused
+from jaxdist.tasks.language_modeling import chat_records, preferences, shards, sources
+from jaxdist.tasks.language_modeling.bad_records import BadRecords
+from jaxdist.tasks.language_modeling.chat_records import Chat
+from jaxdist.tasks.language_modeling.sources import Source
+from jaxdist.type_aliases import StrPath
+from jaxdist.utils import data_versions
+
+Example = TypeVar("Example")
+Columns = tuple[str, ...]
+TEXT, MESSAGES = ("text",), ("messages",)
+# The fields of each kind of chat. Of several fields, the last has the answer and the others the prompt.
+CHATS = MESSAGES, ("conversations",), ("prompt", "completion"), ("instruction", "input", "output")
+SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+class Options(NamedTuple):
+    """The arguments of `jd.tasks.text` that say how a source is read."""
+
+    column: str | Sequence[str] | None = None
+    encoding: str | None = None
+    cache: StrPath | None = None
+    skip_bad_records: int = 0
+
+    @property
+    def columns(self) -> Columns:
+        """The fields that the user has named."""
+        return (self.column,) if isinstance(self.column, str) else tuple(self.column or ())
+
+
+class Document(NamedTuple):
+    """A text in chunks, whether it is a record and not a whole file, and the number of its file."""
+
+    chunks: Iterable[str]
+    is_record: bool
+    file_number: int
+
+
+class Reader:
+    """Reads the examples of a source, and remembers what it has found in their records."""
+
+    def __init__(self, source: Source, options: Options) -> None:
+        self.source, self.options = source, options
+        self.kinds: Counter[tuple[str, Columns]] = Counter()
+        self.unused: Counter[str] = Counter()
+        self.bad_records = BadRecords(options.skip_bad_records)
+        self.bad_answers = 0
+        self.unclear_labels = 0
+        self.follows_marks = data_versions.get_version() != data_versions.FIRST
+
+    def holds_chats(self, *, prefers_text: bool) -> bool:
+        """Whether the first usable record is a chat; `prefers_text` decides if it is a document too."""
+        known = (TEXT if prefers_text else MESSAGES, TEXT, *CHATS)
+        bad_records = BadRecords(self.options.skip_bad_records)
+        for record in self._records():
+            if record.format == PLAIN:
+                return False
+            try:
+                return self._is_chat(record, self._columns(record, known))
+            except Refused as error:
+                bad_records.add(record.place, f"{error} (read as {record.format})")
+        bad_records.check()
+        return False
+
+    def documents(self, *, keeps_bytes: bool = False) -> Iterator[Document]:
+        """The documents; see `byte_streams.decoded` for `keeps_bytes`."""
+
+        def make_document(record: Record) -> Document:
+            if record.format == PLAIN and not self.options.columns:
+                return Document(record.value, is_record=False, file_number=record.file_number)
+            columns = self._columns(record, (TEXT, *CHATS))
+            if self._is_chat(record, columns):
+                raise Refused(
+                    "the file holds chats, which need a tokenizer; use a pretrained model, such as "
+                    "HuggingFaceTB/SmolLM2-135M-Instruct"
+                    if keeps_bytes
+                    else "it is a chat, and documents are expected; train on one kind at a time"
+                )
+            text = record.value[columns[0]]
+            if not isinstance(text, str):
+                raise Refused(f'its "{columns[0]}" is {text!r:.40}; expected a text')
+            check_characters(text)
+
+            self._count(record, columns, ())
+            chunks = sources.Progress().of_text(text, record.place)
+            return Document(chunks, is_record=True, file_number=record.file_number)
+
+        return self._convert_records(make_document, keeps_bytes=keeps_bytes)
+
+    def chats(self, convert: Callable[[Chat, int], Example]) -> Iterator[Example]:
+        """The result of `convert(chat, file_number)` for each chat that is not marked as bad."""
+
+        def make_chat(record: Record) -> Example | None:
+            columns = self._columns(record, (*CHATS, TEXT))
+            if not self._is_chat(record, columns):
+                raise Refused(f'it has no list of "messages"; {chat_records.EXPECTED}')
+            if preferences.is_marked_bad(record.value):
+                self.bad_answers += 1
+                if self.follows_marks:
+                    return None
+
+            chat = chat_records.chat_of(record.value, columns)
+            for answer in preferences.find_bad_answers(chat):
+                self.bad_answers += 1
+                if self.follows_marks:
+                    answer["weight"] = 0
+            example = convert(chat, record.file_number)
+
+            if "label" not in columns:
+                self.unclear_labels += preferences.has_unclear_label(record.value)
+            marks = [x for x in ("label", "kto_tag") if record.value.get(x) is True]
+            self._count(record, columns, (*chat_records.FIELDS, *marks))
+            return example
+
+        return self._convert_records(make_chat)
+
+    def list_warnings(self) -> list[str]:
+        """Warnings about the records that have been read."""
+        messages = []
+        if self.bad_records.count:
+            messages.append(
+                f"{self.bad_records.count:,} bad records are skipped: {self.bad_records.describe()}"
+            )
+        if self.bad_answers and self.follows_marks:
+            messages.append(
+                f"{self.source.name}: {self.bad_answers:,} answers that are marked as bad are left out"
+            )
+        if self.unclear_labels:
+            messages.append(
+                f'{self.source.name}: {self.unclear_labels:,} chats with the "label" 0 or "false" are used, '
+                "because that may be a class; if it marks a bad answer, save it as the boolean false"
+            )
+        return messages
+
+    def remarks(self) -> list[str]:
+        """Log messages about the records that have been read."""
+        lines = [
+            f"{count:,} records ({kind}) are read from {', '.join(map(repr, columns))}"
+            for (kind, columns), count in self.kinds.items()
+        ]
+        if unused := [f"{name!r:.40} ({count:,})" for name, count in self.unused.items()]:
+            lines.append(f"these fields of the records are not used: {list_names(unused, 20)}")
+        return lines
+
+    def _convert_records(
+        self, convert: Callable[[Record], Example | None], *, keeps_bytes: bool = False
+    ) -> Iterator[Example]:
+        """Converts the usable records. Once too many are bad, the rest are only checked for the error."""
+        bad_records = self.bad_records
+        for record in self._records(keeps_bytes=keeps_bytes):
+            try:
+                example = convert(record)
+            except Refused as error:
+                reason = f"{error} (read as {record.format})"
+                if record.format == PLAIN:  # A whole file is never skipped.
+                    raise Refused(f"{record.place}: {reason}") from None
+                bad_records.add(record.place, reason)
+                continue
+            bad_records.has_usable = True
+            if example is not None and bad_records.count <= bad_records.allowed:
+                yield example
+        bad_records.check()
+
+    def _records(self, *, keeps_bytes: bool = False) -> Iterator[Record]:
+        if shard := next(filter(shards.holds_tokens, self.source.files), None):
+            raise Refused(
+                f"{shard} holds tokens and no text: write tokens={str(shard)!r} instead of file="
+            )
+        return sources.read(self.source, encoding=self.options.encoding, keeps_bytes=keeps_bytes)
+
+    def _columns(self, record: Record, known: Sequence[Columns]) -> Columns:
+        """The fields that the user has named, or the first of the `known` ones that a record has."""
+        if record.problem:
+            raise Refused(record.problem)
+        fields, named = record.value, self.options.columns
+        if not isinstance(fields, Mapping):
+            what = "it has no fields" if record.format == PLAIN else f"it is {fields!r:.40}"
+            raise Refused(f'{what}; expected records such as {{"{(named or known[0])[0]}": ...}}')
+        for columns in [named] if named else known:
+            if fields.get(columns[0]) is not None and fields.get(columns[-1]) is not None:
+                if self.follows_marks:
+                    preferences.check_answer(fields, columns)
+                return columns
+        preferences.reject_pair(fields)
+        for columns in [named] if named else known:
+            if nulls := [x for x in (columns[0], columns[-1]) if fields.get(x, "") is None]:
+                raise Refused(f'it has no "{nulls[0]}", but null; fill it in, or remove the record')
+        names = [f"{name!r:.40}" for name, x in fields.items() if x is not None]
+        wanted = " and ".join(f'"{x}"' for x in named) or '"text" and no chat'
+        raise Refused(
+            f"it has no {wanted}, but {list_names(names, 10) or 'only nulls'}; write column='NAME' for "
+            "a text or a list of messages, or column=['QUESTION', 'ANSWER']"
+        )
+
+    def _is_chat(self, record: Record, columns: Columns) -> bool:
+        value = record.value[columns[0]]
+        is_json = isinstance(value, str) and bool(
+            re.match(r'\s*\[\s*\{\s*"(role|content|from)"', value)
+        )
+        is_list = columns != TEXT and (is_json or chat_records.is_list(value))
+        return is_list or len(columns) > 1 or columns in CHATS
+
+    def _count(self, record: Record, columns: Columns, others: Columns) -> None:
+        present = [name for name, x in record.value.items() if x is not None]
+        self.kinds[record.format, tuple(x for x in columns if x in present)] += 1
+        self.unused.update(x for x in present if x not in columns and x not in others)
+
+
+def check_characters(text: str) -> None:
+    """Rejects a text that no tokenizer accepts."""
+    if not text.isascii() and SURROGATE.search(text):
+        raise Refused(
+            "it has a code point that is no character, such as half of an emoji or a byte of another "
+            "encoding; correct it"
+        )

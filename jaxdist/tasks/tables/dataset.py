@@ -1,0 +1,359 @@
+"""Reads and joins tables, splits them over workers, and fits the input encoding to the training rows."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jaxdist.data.readers import table_files as files
+from jaxdist.data.readers.cells import Cells, Kind, from_texts
+from jaxdist.data.readers.file_search import list_names
+from jaxdist.data.readers.sheet import Sheet, finder, no_column
+from jaxdist.data.readers.totals import without_totals
+from jaxdist.data.readers.type_inference import MANY, Column, Locale, common_style, infer_types
+from jaxdist.errors import Refused
+from jaxdist.tasks.overlap import warn_of_overlap
+from jaxdist.tasks.tables import file_checks, fitting, held_out_checks, summary
+from jaxdist.tasks.tables import label as labels
+from jaxdist.tasks.tables.columns import Columns
+from jaxdist.tasks.tables.identifiers import is_identifier
+from jaxdist.tasks.tables.joined import (
+    Joined,
+    common_kinds,
+    common_unit,
+    join,
+    possible_kinds,
+    with_names_of_first,
+)
+from jaxdist.tasks.tables.label import Label
+from jaxdist.tasks.tables.label_values import LabelValue, find_label_values
+from jaxdist.tasks.tables.workers import Shares, shares, strata_of, without_branches
+from jaxdist.utils.result_warnings import ignore_warnings
+
+# `exchange(name, value)` all-gathers a JSON value from the processes that read files of their own.
+Exchange = Callable[[str, Any], list[Any]]
+KINDS, COLUMNS = "kinds of columns", "columns of a table"  # the names of two exchanges
+
+
+class Options(NamedTuple):
+    """The options that cannot be inferred from the files; see `jd.tasks.table`."""
+
+    drop: Sequence[str] = ()
+    categories: Sequence[str] = ()
+    missing: Sequence[str] = ()
+    decimal: str | None = None
+    day_first: bool | None = None
+    encoding: str | None = None
+    sheet: str | None = None
+
+
+class Dataset(NamedTuple):
+    """Training and test rows of the workers of this process.
+
+    Attributes:
+      columns: turns rows into inputs.
+      label: what to predict.
+      features: float32 [rows, inputs].
+      targets: see `labels.targets`.
+      shares: the rows of the workers of this process.
+      sites: the names and the row counts of each process's workers.
+      notes: what the user should know of the files.
+      lines: how they were read, see `summary.lines`.
+      label_values: each class as the table writes it; see `find_label_values`.
+    """
+
+    columns: Columns
+    label: Label
+    features: np.ndarray
+    targets: np.ndarray
+    shares: Shares
+    sites: list[dict[str, Any]]
+    notes: list[str]
+    lines: list[str]
+    label_values: tuple[LabelValue, ...]
+
+
+def alone(name: str, value: Any) -> list[Any]:
+    """The `Exchange` for a single process that reads all files."""
+    return [value]
+
+
+def load(
+    source: Any,
+    label: str,
+    *,
+    test: Any = None,
+    by: str | None,
+    workers: int,
+    site: str | None = None,
+    seed: int,
+    options: Options,
+    exchange: Exchange = alone,
+    known: tuple[Columns, Label] | None = None,
+) -> Dataset:
+    """Reads files, and fits the inputs to the training rows of all processes.
+
+    A process shares only sums over its rows, and strings that occur in several rows.
+
+    Args:
+      source: see `files.read`.
+      label: the column to predict.
+      test: files with the test rows. None holds out a part of the rows in `source`.
+      by: the column that names the workers. None assigns the rows to `workers` workers at random.
+      workers: see `by`.
+      site: without `by`, the name of the only worker of this process, or None.
+      seed: the seed of the split.
+      options: how to read the files.
+      exchange: gathers a value from all processes that have files of their own.
+      known: the inputs and the label of a trained model. None fits them to the data.
+    """
+    sheets, for_training = sheets_of(
+        source, test, label, options, further_columns=[by] if by else []
+    )
+    branches = None
+    if by is not None:
+        sheets, branches = without_branches(sheets, by)
+    elif site is not None:
+        branches = from_texts([site], np.zeros(sum(sheet.rows for sheet in sheets), int))
+    sheets = with_names_of_first(sheets, drop=options.drop)
+    name = finder(sheets[0].columns)(label)
+    if name is None:
+        raise Refused(f"{label!r} is the label: choose another column for by or drop")
+    joined, common = _joined(sheets, options, exchange, name)
+    cells = joined.columns[name]
+    if cells.missing().all():
+        raise Refused(f"{name} is empty in all rows; write the name of another column")
+    nameless = np.zeros(0) if branches is None else (branches.values < 0) & ~cells.missing()
+    if nameless.any():
+        where = joined.place(int(nameless.argmax()))
+        raise Refused(f"{where}: {by} is empty; write the name of the worker in every row")
+    held_out = None if test is None else joined.file >= for_training
+    if held_out is not None:
+        is_reported = held_out_checks.find_shared_files(sheets, for_training)
+        held_out_checks.check_rows(joined, name, held_out, compares=not is_reported)
+    values = [column.values for column in joined.columns.values()]
+    has_copies = file_checks.warn_of_copies(sheets[:for_training], values)
+    if test is None and not has_copies:
+        file_checks.warn_of_shared_rows(sheets, values)
+    file_checks.warn_of_hidden_labels(sheets[:for_training], cells, name=name)
+    mine = shares(branches, strata_of(cells), held_out, workers=workers, seed=seed)
+    train = np.concatenate(mine.train)
+    inputs = {column: x for column, x in joined.columns.items() if column != name}
+    sites = exchange(
+        COLUMNS,
+        {
+            "names": mine.names,
+            "train": [len(rows) for rows in mine.train],
+            "test": [len(rows) for rows in mine.test],
+            "label": labels.summary(cells, train),
+            "missing": sorted(map(str, options.missing)),
+            "columns": {column: fitting.summary(x, train) for column, x in inputs.items()},
+        },
+    )
+    if known is not None:
+        return _as_known(*known, sheets, joined, name, mine, sites)
+    predicted = labels.label(name, common.units.get(name, ""), [site["label"] for site in sites])
+    columns, notes = _fitted(sites, common, options)
+    notes += _note_identifiers(columns, inputs, options)
+    notes += _note_numeric_categories(source, columns, options)
+    if without := int(cells.missing().sum()):
+        notes.append(f"rows without {name} are left out: {without:,}")
+    targets = labels.targets(cells, predicted)
+    if (
+        predicted.classes and (unknown := train[targets[train] < 0]).size
+    ):  # This is a site that joins later.
+        raise Refused(
+            f"{joined.place(int(unknown[0]))}: {name} is none of the classes of the sites that began the "
+            f"training, {', '.join(predicted.classes)}; start all sites together in a new folder"
+        )
+    if test is not None:
+        held_out_checks.check_targets(joined, predicted, targets, np.concatenate(mine.test))
+    if predicted.classes:  # a class of a single row may be only among the test rows
+        mine = mine._replace(test=[rows[targets[rows] >= 0] for rows in mine.test])
+        if not any(map(len, mine.test)):
+            raise Refused(f"each class of {name} has one row: expected several, some for testing")
+    of_columns = {column: [site["columns"][column] for site in sites] for column in inputs}
+    lines = summary.lines(sheets, joined, predicted, targets, columns.described, of_columns)
+    features = columns.encode(inputs)
+    label_values = find_label_values(sheets, predicted, targets)
+    return Dataset(
+        columns, predicted, features, targets, mine, sites, notes, [*lines], label_values
+    )
+
+
+def _note_identifiers(columns: Columns, inputs: Mapping[str, Cells], options: Options) -> list[str]:
+    """A note of the inputs that look like identifiers, unless the user has declared them categories."""
+    declared = finder(options.categories)
+    names = [
+        feature.name
+        for feature in columns.described
+        if declared(feature.name) is None and is_identifier(feature.name, inputs[feature.name])
+    ]
+    if not names:
+        return []
+    return [
+        f"the inputs include what looks like an identifier, {list_names(names, 3)}, from which the model "
+        f"learns nothing about new rows; write drop={[*options.drop, *names]}"
+    ]
+
+
+def _note_numeric_categories(source: Any, columns: Columns, options: Options) -> list[str]:
+    """A note of the inputs that are read as numbers, although pandas has them as unordered categories."""
+    frames = source if isinstance(source, list | tuple) else [source]
+    categorical = {
+        str(name)
+        for frame in frames
+        if hasattr(frame, "select_dtypes")
+        for name, dtype in frame.select_dtypes("category").dtypes.items()
+        if not dtype.ordered and len(dtype.categories) > 2
+    }
+    names = [x.name for x in columns.described if x.kind == "number" and x.name in categorical]
+    if not names:
+        return []
+    return [
+        f"the data frame has categories in {list_names(names, 3)}, which are read as numbers; write "
+        f"categories={[*options.categories, *names]} to give each category its own input"
+    ]
+
+
+def sheets_of(
+    source: Any, test: Any, label: str, options: Options, *, further_columns: Sequence[str] = ()
+) -> tuple[list[Sheet], int]:
+    """The tables without their totals, and how many of them, from the first on, are for training."""
+    optional = [*options.drop, *options.categories, *further_columns]
+    read = partial(files.read, encoding=options.encoding, sheet=options.sheet, optional=optional)
+    try:
+        test_sheets = [] if test is None else read(test, [label], is_test=True)
+        sheets = read(source, [label], test_files={sheet.path for sheet in test_sheets})
+    except Refused as error:
+        if f"has no column {label!r}" in str(error):
+            held_out_checks.check_label_column(_read_any_columns(read, source, test), label)
+        raise
+
+    # A file that is also given as `test` gets the warning of an overlap.
+    named_files = files.resolve_paths(source) | {sheet.path for sheet in test_sheets}
+    file_checks.warn_of_test_tables(sheets, named_files)
+    file_checks.warn_of_unread_partitions(sheets)
+    for_training = len(sheets)
+    sheets += test_sheets
+
+    shared_files = held_out_checks.find_shared_files(sheets, for_training)
+    if shared_files:
+        warn_of_overlap(f"the test rows of {list_names(shared_files, 3)}")
+    return [without_totals(x, finder(x.columns)(label) or "") for x in sheets], for_training
+
+
+def _read_any_columns(read: Callable[..., list[Sheet]], source: Any, test: Any) -> list[Sheet]:
+    """Reads all tables without asking for the label, to explain an error; empty if that fails too."""
+    try:
+        with ignore_warnings():
+            test_sheets = [] if test is None else read(test, [], is_test=True)
+            return read(source, []) + test_sheets
+    except Refused:
+        return []
+
+
+def _as_known(
+    columns: Columns,
+    label: Label,
+    sheets: Sequence[Sheet],
+    joined: Joined,
+    name: str,
+    mine: Shares,
+    sites: list[dict[str, Any]],
+) -> Dataset:
+    """Encodes the rows with a trained model's columns and label. `name` is the label column."""
+    cells = joined.columns[name]
+    if finder([name])(label.name) is None or (cells.kind != "number" and not label.classes):
+        raise Refused(
+            f"the trained model predicts {label.name}: expected that column as the label, as in its training"
+        )
+    targets = labels.targets(cells, label)
+    if label.classes and (unknown := (targets < 0) & ~cells.missing()).any():
+        raise Refused(
+            f"{joined.place(int(unknown.argmax()))}: {name} is none of the classes of the trained model, "
+            f"{', '.join(label.classes)}"
+        )
+    label_values = find_label_values(sheets, label, targets)
+    return Dataset(
+        columns, label, columns.of_sheets(sheets), targets, mine, sites, [], [], label_values
+    )
+
+
+class _Common(NamedTuple):
+    """What the files of all processes have in common.
+
+    Attributes:
+      kinds: the type of each column, by its name.
+      units: the unit of each numeric column.
+      style: how numbers and dates are written.
+    """
+
+    kinds: dict[str, Kind]
+    units: dict[str, str]
+    style: Locale
+
+
+def _joined(
+    sheets: Sequence[Sheet], options: Options, exchange: Exchange, label: str
+) -> tuple[Joined, _Common]:
+    """Joins this process's files, with the column types on which all processes agree."""
+    given = Locale(options.decimal, options.day_first)
+    find = finder(sheets[0].columns)
+    if unknown := [name for name in options.categories if find(name) is None]:
+        raise Refused(no_column(sheets[0].name, unknown, [*sheets[0].columns]))
+    forced = {find(name) or "" for name in options.categories}
+    possible: list[dict[str, Column]] = []
+    reported = []
+    for sheet in sheets:
+        columns, style = infer_types(
+            sheet.columns,
+            sheet.place,
+            style=given,
+            missing=options.missing,
+            label=label,
+            categories=forced,
+        )
+        possible.append(columns)
+        kinds = {name: possible_kinds(column) for name, column in columns.items()}
+        reported.append([sheet.name, kinds, {name: x.unit for name, x in columns.items()}, style])
+    common = common_to(exchange(KINDS, reported), label)
+    return join(sheets, possible, common.kinds), common
+
+
+def common_to(sites: Sequence[Any], label: str) -> _Common:
+    """What the files of all processes have in common, from the summary that each has sent."""
+    files_of_all = [file for site in sites for file in site]
+    possible = [(name, kinds) for name, kinds, _, _ in files_of_all]
+    kinds = common_kinds(possible)
+    # a 0/1 label keeps 0 and 1 as class names
+    if all("number" in x.get(label, ()) for _, x in possible):
+        kinds[label] = "number"
+    units = {
+        name: common_unit(name, [(file, of_file[name]) for file, _, of_file, _ in files_of_all])
+        for name, kind in kinds.items()
+        if kind == "number"
+    }
+    return _Common(kinds, units, common_style(Locale(*style) for *_, style in files_of_all))
+
+
+def _fitted(
+    sites: Sequence[Mapping[str, Any]], common: _Common, options: Options
+) -> tuple[Columns, list[str]]:
+    """Fits the input encoding to the summaries of all processes. Also returns notes for the user."""
+    features, notes = [], []
+    for name in sites[0]["columns"]:
+        summaries = [site["columns"][name] for site in sites]
+        feature = fitting.feature(name, common.units.get(name, ""), summaries)
+        if feature is not None:
+            features.append(feature)
+        different = max(x.get("different", 0) for x in summaries)
+        if different > (most := len(feature.texts) if feature else 0) and different > MANY:
+            kept = f"only the {most} most frequent ones count" if most else "it is left out"
+            notes.append(f"{name} has too many different texts: {kept}")
+    if not features:
+        raise Refused(
+            "no column besides the label differs between rows: expected one or more with five training rows"
+        )
+    return Columns(tuple(features), common.style, tuple(options.missing)), notes

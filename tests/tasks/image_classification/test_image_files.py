@@ -1,0 +1,107 @@
+"""Folders of pictures: their classes, their parts, and what is left out of them."""
+
+import os
+import warnings
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import jaxdist as jd
+from jaxdist.tasks.image_classification import image_files
+
+
+def write(folder, **pictures):
+    """Writes so many small pictures for each class, all of one brightness."""
+    for name, count in pictures.items():
+        (folder / name).mkdir(parents=True, exist_ok=True)
+        for i in range(count):
+            Image.new("L", (9, 8), 10 * i).save(folder / name / f"{i}.png")
+    return folder
+
+
+def names(part):
+    return [
+        f"{part.classes[label]} {file}" for label, file in zip(part.labels, part.files, strict=True)
+    ]
+
+
+def test_a_fifth_of_each_class_is_always_the_test_set(tmp_path):
+    write(tmp_path, cats=10, dogs=5, emus=1)
+    parts, again = image_files.load(tmp_path), image_files.load(tmp_path)
+    assert [*parts] == ["train", "test"]
+    assert parts["train"].classes == ["cats", "dogs", "emus"]
+    assert np.bincount(parts["train"].labels).tolist() == [8, 4, 1]  # the only emu is learned
+    assert {*names(parts["train"])}.isdisjoint(names(parts["test"]))
+    assert names(parts["test"]) == names(again["test"])
+
+
+def test_parts_have_the_names_that_people_give_them(tmp_path):
+    write(tmp_path / "Train", cats=3, dogs=3)
+    write(tmp_path / "val", dogs=2)
+    parts = image_files.load(tmp_path)
+    assert names(parts["test"]) == ["dogs dogs/0.png", "dogs dogs/1.png"]
+    write(tmp_path / "test", cats=1)
+    assert {name: len(part) for name, part in image_files.load(tmp_path).items()} == {
+        "train": 6,
+        "test": 1,
+        "validation": 2,
+    }
+
+
+def test_a_test_set_without_classes_is_not_used(tmp_path):
+    write(tmp_path / "train", cats=5, dogs=5)
+    write(tmp_path, test=2)
+    with pytest.warns(UserWarning, match="test is not used: it has no subfolder for each class"):
+        assert len(image_files.load(tmp_path)["test"]) == 2
+
+
+def test_train_can_be_a_class_of_the_current_folder(tmp_path, monkeypatch):
+    write(tmp_path, bus=5, train=5)
+    monkeypatch.chdir(tmp_path)
+    train = image_files.load(".")["train"]
+    assert train.classes == ["bus", "train"]
+    assert all((train.folder / file).is_file() for file in train.files)
+
+
+def test_a_non_image_file_is_left_out(tmp_path):
+    write(tmp_path, **{"a b": 5, "cafe\u0301 %s": 5, "empty": 0, ".cache": 2, "__MACOSX": 1})
+    os.mkdir(os.fsencode(tmp_path) + b"/caf\xe9")
+    (tmp_path / "a b" / "notes.txt").write_text("a note")
+    (tmp_path / "a b" / ".DS_Store").write_text("")
+    (tmp_path / "a b" / "more").symlink_to(tmp_path / ".cache")
+    with pytest.warns(UserWarning, match=r"left out: a b/notes.txt, caf\\xe9/, empty/$"):
+        parts = image_files.load(tmp_path)
+    assert parts["train"].classes == ["a b", "café %s"]
+    assert len(parts["train"]) + len(parts["test"]) == 12
+
+
+def test_a_folder_that_cannot_be_learned_is_rejected(tmp_path, monkeypatch):
+    def refused(message, folder=tmp_path, **options):
+        with warnings.catch_warnings(action="ignore"), pytest.raises(jd.Refused, match=message):
+            image_files.load(folder, **options)
+
+    refused("none is not a folder", tmp_path / "none")
+    refused("has no subfolders with images: expected a subfolder for each.*/cats/1.jpg")
+    write(tmp_path / "zip", cats=1, dogs=1)
+    refused(f"only the class 'zip': if 'cats' is a class, pass {tmp_path}/zip")
+    refused("zip has 2 images: expected five", tmp_path / "zip")
+    refused(
+        "images of 'dogs': expected the classes cats, hens",
+        tmp_path / "zip",
+        classes=["cats", "hens"],
+    )
+    write(tmp_path / "train", cats=2, dogs=2)
+    write(tmp_path / "test", dog=1)
+    refused("test has images of 'dog': expected the classes cats, dogs")
+    (tmp_path / "train" / "cats" / "IMG_1.HEIC").write_bytes(b"")
+    refused("1 images like cats/IMG_1.HEIC: pip install pillow-heif")
+    monkeypatch.setitem(Image.EXTENSION, ".heic", "HEIF")  # as that package does
+    (tmp_path / "test" / "dog").rename(tmp_path / "test" / "dogs")
+    assert len(image_files.load(tmp_path)["train"]) == 5
+
+
+def test_classes_that_a_site_lacks_keep_their_place(tmp_path):
+    write(tmp_path, dogs=5)
+    parts = image_files.load(tmp_path, classes=["cats", "dogs"])
+    assert parts["train"].labels.tolist() == [1, 1, 1, 1]

@@ -1,0 +1,116 @@
+"""A task rejects test data with hidden labels, and warns of those that it also trains on."""
+
+import json
+import shutil
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import tensorflow_datasets as tfds
+from pyarrow import csv
+from stand_ins import prepared_sets
+
+import jaxdist as jd
+from jaxdist.tasks.image_classification import shared_images
+from jaxdist.tasks.object_detection.detection_task import own_images
+from jaxdist.tasks.sentiment_analysis import rated_texts
+
+
+def make_rows(start, stop):
+    return {"x": np.arange(start, stop) / 7, "y": np.arange(start, stop) % 2}
+
+
+def test_test_rows_that_are_trained_on_get_a_warning(tmp_path):
+    with pytest.warns(jd.ResultWarning, match="20 examples of the test table are also in"):
+        jd.tasks.table(make_rows(0, 100), label="y", test=make_rows(80, 130))
+
+    csv.write_csv(pa.table(make_rows(0, 100)), tmp_path / "a.csv")
+    csv.write_csv(pa.table(make_rows(100, 130)), tmp_path / "b.csv")
+    with pytest.warns(jd.ResultWarning, match="rows of b.csv are also in"):
+        jd.tasks.table(tmp_path / "*.csv", label="y", test=tmp_path / "b.csv")
+
+
+@pytest.mark.parametrize("values", [3, 300, 3000])
+def test_rows_that_are_equal_by_chance_get_no_warning(values, recwarn):
+    random = np.random.default_rng(0)
+    train, test = (
+        {"x": random.integers(values, size=500), "y": np.arange(500) % 2} for _ in range(2)
+    )
+    jd.tasks.table(train, label="y", test=test)
+    assert not recwarn.list
+
+
+def test_hidden_labels_of_a_table_are_named():
+    def load(labels):
+        jd.tasks.table(make_rows(0, 100), label="y", test={**make_rows(100, 120), "y": labels})
+
+    with pytest.raises(jd.Refused, match="as if the labels were hidden"):
+        load([-1] * 20)
+    with pytest.raises(jd.Refused, match="y is empty in all test rows"):
+        load([None] * 20)
+    with pytest.warns(jd.ResultWarning, match="in 5 of 20 test rows, such as row 4"):
+        load([0, 1, 1, -1] * 5)
+    with pytest.warns(jd.ResultWarning, match="the same in all test rows"):
+        load([0] * 20)
+
+
+def test_held_out_documents_that_are_trained_on_get_a_warning():
+    records = [{"text": f"Document {number}"} for number in range(60)]
+    with pytest.warns(jd.ResultWarning, match="10 documents that are also in the training data"):
+        jd.tasks.text(1, file=records[:40], held_out=records[30:], context=8)
+
+
+@pytest.mark.parametrize(("most", "copies"), [(5000, 2), (10, 1)])
+def test_copies_of_training_images_get_a_warning(most, copies, tmp_path, monkeypatch):
+    monkeypatch.setattr(shared_images, "TRAINING_IMAGES", most)
+    prepared_sets.write_pictures(tmp_path / "train")
+    train = tmp_path / "train/class 1"
+    test = tmp_path / "test/class 1"
+    test.mkdir(parents=True)
+    shutil.move(train / "1.png", test)
+    shutil.copy(train / "2.png", test)
+    shutil.copy(train / "3.png", test / "renamed.png")
+    with pytest.warns(jd.ResultWarning, match=f"{copies} test images, such as .*2.png"):
+        jd.tasks.image_folder(tmp_path, workers=2, model=jd.models.MLP())
+
+
+def test_test_annotations_need_boxes_and_images_of_their_own(tmp_path):
+    prepared_sets.write_pictures(tmp_path, count=1)
+    content = {
+        "images": [{"id": 1, "file_name": "class 0/0.png", "width": 40, "height": 36}],
+        "annotations": [{"id": 1, "image_id": 1, "category_id": 1, "bbox": [1, 1, 4, 4]}],
+        "categories": [{"id": 1, "name": "car"}],
+    }
+    (tmp_path / "a.json").write_text(json.dumps(content))
+    (tmp_path / "hidden.json").write_text(json.dumps({**content, "annotations": []}))
+    with pytest.warns(jd.ResultWarning, match="1 test images"):
+        own_images(tmp_path, tmp_path / "a.json", tmp_path / "a.json")
+    with pytest.raises(jd.Refused, match="hidden.json has no boxes"):
+        own_images(tmp_path, tmp_path / "a.json", tmp_path / "hidden.json")
+
+
+def test_hidden_labels_of_prepared_texts_are_rejected(tmp_path):
+    features = {"label": tfds.features.ClassLabel(num_classes=2), "text": tfds.features.Text()}
+    splits = {"train": [{"label": 1, "text": "good"}], "test": [{"label": -1, "text": "bad"}]}
+    prepared_sets.write_texts(tmp_path, "imdb_reviews", features, splits)
+    with pytest.raises(jd.Refused, match="'test' of .* has hidden labels"):
+        rated_texts.prepared("tfds:imdb_reviews", data_dir=tmp_path)
+
+
+def test_prepared_texts_with_hidden_test_labels_are_tested_on_the_validation_split(tmp_path):
+    features = {"label": tfds.features.ClassLabel(num_classes=2), "sentence": tfds.features.Text()}
+    labels = {"train": 1, "validation": 0, "test": -1}
+    splits = {name: [{"label": label, "sentence": name}] for name, label in labels.items()}
+    prepared_sets.write_texts(tmp_path, "imdb_reviews", features, splits)
+    texts = rated_texts.prepared("tfds:imdb_reviews", data_dir=tmp_path)
+    assert texts.texts == ["train", "validation"]
+    assert texts.test.tolist() == [False, True]
+    assert "'validation' is the test set" in texts.read[0]
+
+
+def test_a_table_of_rated_texts_whose_labels_are_hidden_is_named(tmp_path):
+    for name, labels in {"train": [0, 1] * 10, "unsupervised": [-1] * 20}.items():
+        rows = [f"{name} review {number},{label}" for number, label in enumerate(labels)]
+        (tmp_path / f"{name}.csv").write_text("\n".join(["text,label", *rows]))
+    with pytest.warns(jd.ResultWarning, match="label is -1 in all rows of .*unsupervised.csv"):
+        rated_texts.table(tmp_path, text="text", rating="label")
