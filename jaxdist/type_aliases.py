@@ -18,3 +18,5 @@ Resume = Literal["auto", "must", "never", "overwrite"]
 SweepResume = Literal["auto", "overwrite"]
 # The metrics of one step by their names, as in a line of metrics.jsonl.
 MetricsRecord = Mapping[str, Any]
+
+StopRequested = Callable[[], bool]

@@ -15,7 +15,8 @@ from cases import sample
 
 from jaxdist import checkpoint
 from jaxdist.cli import check, main, topology
-from jaxdist.run.record import folder_lock, run_folder
+from jaxdist.processes import folder_lock
+from jaxdist.run.record import run_folder
 from jaxdist.storage import metric_records
 
 

@@ -20,9 +20,9 @@ from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.execution.jit_cache_key import same
 from jaxdist.execution.rewrites.xla_rewrites import rewritten, rules
 from jaxdist.jaxprs import questions
+from jaxdist.jaxprs.digests import of_program
 from jaxdist.jaxprs.questions import Answer
 from jaxdist.jaxprs.traversal import propagate
-from jaxdist.run.record.digests import of_program
 from jaxdist.run.sweeps.hoisted_constants import merge_traced, trace
 
 X = np.eye(2, dtype=np.float32)

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from jaxdist.joint import presence
-from jaxdist.run.record import folder_lock
+from jaxdist.processes import folder_lock
 from jaxdist.storage import lease, paths
 
 # When a site looks, the token and the time in the lock, and whether its owner counts as running.

@@ -15,9 +15,9 @@ import runs
 from jaxdist.checkpoint import checkpoint, orbax_arrays, step_folders
 from jaxdist.cli import main
 from jaxdist.errors import Refused
+from jaxdist.processes import folder_lock
 from jaxdist.processes.supervise import launch
 from jaxdist.run.metrics import recorder as recorders
-from jaxdist.run.record import folder_lock
 from jaxdist.run.writers import Run
 from jaxdist.storage import file_lock
 

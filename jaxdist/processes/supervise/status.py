@@ -18,6 +18,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import goodput, heartbeats, protocol
 from jaxdist.processes.supervise import launch, liveness
 from jaxdist.storage import file_lock, lease, manifest, metric_records, paths
+from jaxdist.storage.run_files import RECORD
 
 # Processes of a run may be a few steps or calls apart, because calls are queued. A process that lags by this
 # many is behind.
@@ -25,7 +26,6 @@ BEHIND_STEPS, BEHIND_CALLS = 16, 3
 # A process writes twice a second. It counts as dead only after it has missed several writes.
 MISSED_SECONDS = 2.0
 RUN_LOCK = lease.LOCK
-RECORD = "experiment.json"
 DEAD, RESTARTING = "dead", "waiting for the restart"
 
 

@@ -24,7 +24,7 @@ from jaxdist.run.record import (
 from jaxdist.run.record.as_json import as_json
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Log, Resume
-from jaxdist.utils import data_versions, result_warnings
+from jaxdist.utils import data_versions, package_versions, result_warnings
 
 
 class Config(NamedTuple):
@@ -229,7 +229,7 @@ def read_recorded(
     now = {
         "source": made.source,
         "modules": made.modules,
-        "versions": run_folder.environment_versions(),
+        "versions": package_versions.environment_versions(),
     }
     if lines := provenance.changed(record, now):
         log(f"changed since {folder} was created: {'; '.join(lines)}")

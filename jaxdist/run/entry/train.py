@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.processes import signals
+from jaxdist.processes import folder_lock, signals
+from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.context import RunContext
 from jaxdist.run.identity.existing_run import suggest_fixes
 from jaxdist.run.loop import input_pipeline, outcome, overwrite
 from jaxdist.run.loop.callback_hook import CallbackHook
@@ -19,7 +19,7 @@ from jaxdist.run.loop.tracker import tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.metrics import throughput
 from jaxdist.run.privacy.planning import fill_in_clip_norm
-from jaxdist.run.record import compiled_programs, folder_lock, run_folder
+from jaxdist.run.record import compiled_programs, run_folder
 from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths, privacy_status

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxdist.jaxprs import digests
 from jaxdist.run.checks.task import Checked, check_start
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
@@ -27,9 +28,9 @@ from jaxdist.run.identity.fingerprint import (
     WITHOUT_METRICS,
     Fingerprint,
 )
-from jaxdist.run.identity.policies import LONGER, UNSEEDED, UPGRADED, allows, differences
 from jaxdist.run.record.run_folder import FINGERPRINT, Record
 from jaxdist.storage.metric_records import stream_metrics
+from jaxdist.utils.policies import LONGER, UNSEEDED, UPGRADED, allows, differences
 from jaxdist.utils.result_warnings import ignore_warnings
 
 REPEATED_STEPS, MOST_REPEATED_STEPS = 20, 500
@@ -153,7 +154,7 @@ def split_parts_after_upgrade(
     old, new = comparison.old, comparison.new
     changed = [part for part in comparison.parts if part == HYPERPARAMETERS]
     doubtful = []
-    if old.get("versions", {}).get("format") == fingerprint.FORMAT:
+    if old.get("versions", {}).get("format") == digests.FORMAT:
         doubtful = [part for part in comparison.parts if not allows("fingerprint", part, UPGRADED)]
         doubtful = [part for part in doubtful if part not in changed]
     if "step" in comparison.parts and not trusts_step and old.get("constants") != new["constants"]:

@@ -39,7 +39,6 @@ from jaxdist.run.identity.fingerprint import (
     UNTRACED,
     Fingerprint,
 )
-from jaxdist.run.identity.policies import UNFINISHED, UPGRADED, allows
 from jaxdist.run.record import config_diff, provenance, run_folder
 from jaxdist.run.record.run_folder import (
     ADJUSTMENTS,
@@ -50,6 +49,7 @@ from jaxdist.run.record.run_folder import (
     Record,
 )
 from jaxdist.storage import retries
+from jaxdist.utils.policies import UNFINISHED, UPGRADED, allows
 
 RESHARDED = "the initial parameters cannot be compared, because they are sharded differently now"
 

@@ -17,6 +17,7 @@ from jaxdist.run.state.saved_state import CHECKPOINTS, MODEL
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import stream_metrics
 from jaxdist.type_aliases import Log
+from jaxdist.utils import package_versions
 
 
 def read_matching_record(
@@ -46,7 +47,7 @@ def read_matching_record(
             # An edited config is compared by its fingerprint instead.
             "source": config.source if is_same_source else record["source"],
             "modules": config.modules,
-            "versions": run_folder.environment_versions(),
+            "versions": package_versions.environment_versions(),
             "processes": coordinator.rank_and_size()[1],
         }
         lines = provenance.changed(record, now)

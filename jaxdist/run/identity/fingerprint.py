@@ -18,6 +18,7 @@ from jax import lax
 
 from jaxdist.adapter.split_model import entries_of, split
 from jaxdist.adapter.structure import Role
+from jaxdist.algorithms.optax_tools.hyperparameters import compute_initial_values
 from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program
 from jaxdist.execution.execute import loss_for
@@ -25,7 +26,8 @@ from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import TracedParams
-from jaxdist.jaxprs import ClosedJaxpr
+from jaxdist.jaxprs import ClosedJaxpr, digests
+from jaxdist.jaxprs.digests import versions
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import equations, propagate
@@ -33,13 +35,11 @@ from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.changed_step import describe_step
-from jaxdist.run.identity.hyperparameters import compute_initial_values
-from jaxdist.run.identity.policies import policy_of
-from jaxdist.run.record import digests, run_folder
 from jaxdist.run.record.as_json import as_json
 from jaxdist.tasks import evaluation as evaluations_of
 from jaxdist.utils import compat
 from jaxdist.utils.keys import is_key
+from jaxdist.utils.policies import policy_of
 from jaxdist.utils.result_warnings import ignore_warnings
 
 Fingerprint = dict[str, Any]
@@ -54,7 +54,6 @@ DEFAULT_REMAT = "default_remat"
 EVALUATION_ROWS = "evaluation_rows"  # The size of the first batch of each evaluation.
 # It stands for the checksum of examples that are too large to be read whole.
 SAMPLED_ONLY = "sampled"
-FORMAT = 5  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # elements sampled from each parameter, and indices from each shard
 
@@ -132,11 +131,6 @@ def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
     uses = [constants[number] for number in numbers]
     every = digests.of_texts(sorted(map(str, constants)))
     return {**parts, "numbers": numbers, "uses": uses, "constants": every}
-
-
-def versions() -> dict[str, Any]:
-    """The library versions, backend and fingerprint format, all of which can change a jaxpr."""
-    return {**run_folder.environment_versions(), "on": jax.default_backend(), "format": FORMAT}
 
 
 def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any]) -> str:

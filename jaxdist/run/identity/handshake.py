@@ -12,12 +12,13 @@ import numpy as np
 
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
+from jaxdist.jaxprs import digests
 from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle import protocol
 from jaxdist.run.batch_loading import accepts_keyword
 from jaxdist.run.experiment import intervals
-from jaxdist.run.identity.policies import differences
-from jaxdist.run.record import config_dependencies, digests, run_folder
+from jaxdist.run.record import config_dependencies, run_folder
+from jaxdist.utils.policies import differences
 from jaxdist.utils.text_tables import aligned
 
 Facts = dict[str, Any]

@@ -6,10 +6,11 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.adapter.split_model import SplitModel, merge, other_views
+from jaxdist.jaxprs.digests import shapes_text
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, model_shapes
 from jaxdist.run.identity import handshake
-from jaxdist.run.record.as_json import as_json, shapes_text
+from jaxdist.run.record.as_json import as_json
 
 
 def as_config(experiment: Experiment) -> Config:

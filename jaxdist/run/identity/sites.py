@@ -6,8 +6,8 @@ from pathlib import Path
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement
 from jaxdist.joint.key_files import NO_KEYS, Keys
-from jaxdist.run.identity import policies
-from jaxdist.run.identity.policies import (
+from jaxdist.utils import policies
+from jaxdist.utils.policies import (
     EARLIER_TRAINING,
     FIRST_STEP,
     FORMULA,

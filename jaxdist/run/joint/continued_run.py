@@ -14,6 +14,7 @@ import numpy as np
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import frozen_entries
 from jaxdist.algorithms.local_updates.streaming_diloco import StreamingDilocoLocal
+from jaxdist.algorithms.optax_tools.hyperparameters import replace_hyperparameters
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.errors import Refused
 from jaxdist.execution.resize import resize
@@ -21,14 +22,13 @@ from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.run.batch_loading import STREAM
 from jaxdist.run.checks.task import Checked
-from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity import fingerprint
-from jaxdist.run.identity.hyperparameters import replace_hyperparameters
 from jaxdist.run.joint import earlier_training, joint_record, optimizer_keys, site_rules
-from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.joint.site_rules import OUTER_DUE, OUTER_REJOINED, OUTER_ROUND, OUTER_VERSION
 from jaxdist.run.loop.restore_or_init import InitialState

@@ -18,7 +18,7 @@ from jaxdist.joint.protocol.records import Report, Verdict
 from jaxdist.joint.transport import Transport
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.run.joint.site_arrays import SiteArrays
-from jaxdist.run.loop.hooks import StopRequested
+from jaxdist.type_aliases import StopRequested
 
 RETURN, RAISE = "return", "raise"
 

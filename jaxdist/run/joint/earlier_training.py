@@ -13,16 +13,16 @@ from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator
 from jaxdist.run.identity import sites
-from jaxdist.run.identity.policies import (
+from jaxdist.run.joint import sketches
+from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
+from jaxdist.utils.policies import (
     EARLIER_TRAINING,
     FIRST_STEP,
     FIXED,
     MEANING,
     other_sketches,
 )
-from jaxdist.run.joint import sketches
-from jaxdist.storage import paths
-from jaxdist.type_aliases import Log
 
 # The facts that say when a streaming site sends which fragment.
 SCHEDULE = "period", "delay", "merge"

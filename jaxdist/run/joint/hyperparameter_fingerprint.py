@@ -13,10 +13,10 @@ from jaxdist.execution import program
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs import digests
 from jaxdist.jaxprs.traversal import constants_in
 from jaxdist.run.joint import optimizer_keys
 from jaxdist.run.joint.outer_programs import OuterPrograms, outer_programs
-from jaxdist.run.record import digests
 
 OUTER = "outer optimizer"
 

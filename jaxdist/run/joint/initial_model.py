@@ -11,8 +11,8 @@ from jaxdist.joint import messages, rounds
 from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator
-from jaxdist.run.context import RunContext
-from jaxdist.run.joint.input_encoding import on_first_process
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process
 from jaxdist.storage import paths
 from jaxdist.type_aliases import PyTree
 

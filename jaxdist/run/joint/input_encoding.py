@@ -3,17 +3,17 @@
 import contextlib
 import json
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, summaries
 from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
-from jaxdist.processes import barriers, coordinator, keepalive
+from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process
 from jaxdist.run import site_experiment
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.joint.joint_record import open_shared_folder
 from jaxdist.run.record import run_folder
@@ -105,26 +105,3 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
     finally:
         if coordinator.is_first():
             exchange.end()
-
-
-def on_first_process(
-    heartbeat: Callable[[], None], function: Callable[[], Any], tells: list[Any] | None = None
-) -> Any:
-    """Calls a function in process 0, and broadcasts its result or its `Refused`.
-
-    The keepalive callback is stored in `tells`, so that the function can report progress to the waiting
-    processes.
-    """
-    others, result, refused = keepalive.exchange("inputs", heartbeat), None, None
-    others.collect(None)
-    if tells is not None:
-        tells[:] = [others.tell]
-    try:
-        result = function() if coordinator.is_first() else None
-    except Refused as error:
-        refused = error
-    result = others.announce(result)
-    with barriers.refusing_together("inputs"):
-        if refused:
-            raise refused
-    return result

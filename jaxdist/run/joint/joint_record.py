@@ -11,17 +11,27 @@ import optax
 
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.errors import Refused
+from jaxdist.jaxprs import digests
+from jaxdist.jaxprs.digests import shapes_text
 from jaxdist.joint import agreement, summaries
 from jaxdist.joint.protocol.records import distance
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import FACTS, Joint, find_earlier_folder, read_keys
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run import site_experiment
-from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.identity import fingerprint, sites
-from jaxdist.run.identity.policies import (
+from jaxdist.run.identity import sites
+from jaxdist.run.joint import earlier_training, model_probe, model_record, site_rules
+from jaxdist.run.joint.hyperparameter_fingerprint import OUTER, formula_digests, optimizer_constants
+from jaxdist.run.joint.outer_programs import outer_programs
+from jaxdist.run.joint.task_signature import meaning_of
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.storage import home, paths
+from jaxdist.type_aliases import Log
+from jaxdist.utils.policies import (
     FORMULA,
     MEANING,
     MODEL,
@@ -30,15 +40,6 @@ from jaxdist.run.identity.policies import (
     STOP,
     other_sketches,
 )
-from jaxdist.run.joint import earlier_training, model_probe, model_record, site_rules
-from jaxdist.run.joint.hyperparameter_fingerprint import OUTER, formula_digests, optimizer_constants
-from jaxdist.run.joint.outer_programs import outer_programs
-from jaxdist.run.joint.task_signature import meaning_of
-from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.record import digests
-from jaxdist.run.record.as_json import shapes_text
-from jaxdist.storage import home, paths
-from jaxdist.type_aliases import Log
 
 
 def open_shared_folder(joint: Joint) -> Shared:
@@ -172,7 +173,7 @@ def formula_facts(formulas: Mapping[str, str]) -> dict[str, str]:
 
 
 def _tracing() -> str:
-    return digests.of_texts(sorted(fingerprint.versions().items()))
+    return digests.of_texts(sorted(digests.versions().items()))
 
 
 def join(joint: Joint, folder: Path, position: Position) -> None:

@@ -7,7 +7,7 @@ from jaxdist.algorithms.features.partition import layout_of
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.microbatch_state import find_counts
 from jaxdist.execution.loss.model_calls import loss_arguments
-from jaxdist.run.context import warn_in_first_process
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.loop.prepared_run import PreparedRun
 
 

@@ -20,15 +20,15 @@ from jaxdist.errors import NotFinite, Refused
 from jaxdist.execution import program
 from jaxdist.execution.checks.arguments import check_algorithm
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs import digests
 from jaxdist.joint import agreement, checks
 from jaxdist.joint.settings import Joint
-from jaxdist.run.context import warn_in_first_process
-from jaxdist.run.identity.policies import Identity, other_sketches
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.joint import sketches
-from jaxdist.run.record import digests
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
 from jaxdist.utils import keys
+from jaxdist.utils.policies import Identity, other_sketches
 
 EXAMPLE = "jd.diloco(optax.identity(), optax.sgd(0.7, momentum=0.5), period=100)"
 # The names of running statistics in Flax, Haiku, Keras and PyTorch.

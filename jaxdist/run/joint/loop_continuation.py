@@ -10,9 +10,8 @@ from jaxdist.joint import agreement, rounds
 from jaxdist.joint.protocol.rules import Position
 from jaxdist.joint.settings import Joint, find_earlier_folder
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.run.context import warn_in_first_process
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.run.joint import earlier_training, loop_snapshots, loop_state
-from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.loop_record import LoopRecord
 from jaxdist.run.joint.outer_programs import outer_programs
 

@@ -11,20 +11,20 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint, read_keys
+from jaxdist.processes.first_process import on_first_process
 from jaxdist.run.identity import sites
-from jaxdist.run.identity.policies import (
+from jaxdist.run.joint import joint_record, model_record
+from jaxdist.run.joint.hyperparameter_fingerprint import outer_digest
+from jaxdist.run.joint.outer_programs import outer_programs
+from jaxdist.storage import paths
+from jaxdist.type_aliases import Log, PyTree
+from jaxdist.utils.policies import (
     FORMULA,
     INITIAL,
     MEANING,
     MODEL,
     NORM,
 )
-from jaxdist.run.joint import joint_record, model_record
-from jaxdist.run.joint.hyperparameter_fingerprint import outer_digest
-from jaxdist.run.joint.input_encoding import on_first_process
-from jaxdist.run.joint.outer_programs import outer_programs
-from jaxdist.storage import paths
-from jaxdist.type_aliases import Log, PyTree
 
 FIX = (
     "give site.join the same initial model at all sites, and a restored one together with its step="

@@ -24,7 +24,8 @@ from jaxdist.joint.protocol.rules import Position
 from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.joint.transport import Transport
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.context import RunContext, warn_in_first_process
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.run.joint import (
     joint_record,
     loop_checks,
@@ -37,7 +38,6 @@ from jaxdist.run.joint import (
     site_rules,
 )
 from jaxdist.run.joint.initial_model import InitialModel
-from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.loop_record import LoopRecord
 from jaxdist.run.joint.loop_schedules import shift_schedules
 from jaxdist.run.joint.shared_evaluation import NoEvaluation

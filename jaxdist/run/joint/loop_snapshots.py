@@ -9,6 +9,10 @@ import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features import partition
+from jaxdist.algorithms.optax_tools.hyperparameters import (
+    find_hyperparameters,
+    replace_hyperparameters,
+)
 from jaxdist.errors import Refused
 from jaxdist.joint import messages
 from jaxdist.joint.message_metadata import read_metadata, snapshot_folder
@@ -16,11 +20,10 @@ from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.run.context import RunContext, warn_in_first_process
-from jaxdist.run.identity.hyperparameters import find_hyperparameters, replace_hyperparameters
 from jaxdist.run.joint import earlier_training, residual_files
-from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.outer_programs import OuterPrograms
 from jaxdist.run.joint.site_arrays import SiteArrays, abstract_like
 

@@ -20,7 +20,7 @@ from jaxdist.joint.protocol.records import CountedUpdate, MessageId, Metadata, n
 from jaxdist.joint.protocol.requests import SLICES, Summed
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.run.context import RunContext
+from jaxdist.processes.context import RunContext
 from jaxdist.run.joint.message_programs import Message
 from jaxdist.run.joint.slicing import SliceFormat, SliceMean, errors_like
 from jaxdist.type_aliases import PyTree

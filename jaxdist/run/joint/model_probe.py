@@ -8,11 +8,11 @@ import numpy as np
 
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.jaxprs.digests import shapes_text
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.run.context import warn_in_first_process
 from jaxdist.run.joint import sketches
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.record.as_json import shapes_text
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 

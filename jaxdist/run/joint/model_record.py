@@ -13,9 +13,9 @@ from jaxdist.algorithms.features import partition
 from jaxdist.execution.loss.worker_traces import without_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.run.identity.policies import FIXED, INITIAL, MODEL, NORM, SHAPES
 from jaxdist.run.joint import sketches
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.policies import FIXED, INITIAL, MODEL, NORM, SHAPES
 
 
 def describe(trainer: Trainer, state: State, *, is_initial: bool) -> dict[str, Any]:

@@ -10,8 +10,8 @@ from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.settings import RESIDUALS
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator
-from jaxdist.run.context import RunContext, warn_in_first_process
-from jaxdist.run.joint.input_encoding import on_first_process
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.run.joint.site_arrays import SiteArrays
 from jaxdist.type_aliases import PyTree
 

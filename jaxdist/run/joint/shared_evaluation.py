@@ -10,7 +10,8 @@ from jaxdist.algorithms.base import State
 from jaxdist.joint.protocol.records import Report, Verdict
 from jaxdist.joint.settings import Joint
 from jaxdist.processes import coordinator
-from jaxdist.run.context import RunContext, warn_in_first_process
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record

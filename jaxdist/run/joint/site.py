@@ -13,8 +13,10 @@ from jaxdist.joint import agreement, checks
 from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.settings import RUN_FILES, Agreed, Joint, find_earlier_folder, read_keys
+from jaxdist.processes import first_process
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import sites
 from jaxdist.run.joint import (
@@ -27,12 +29,12 @@ from jaxdist.run.joint import (
 from jaxdist.run.joint.local_counts import warn_of_local_counts
 from jaxdist.run.joint.shared_evaluation import SharedEvaluation, pooled_names
 from jaxdist.run.joint.site_exchange import SiteExchange, await_earlier_training, site_lock
-from jaxdist.run.loop.hooks import HookResult, StopRequested
+from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.preparing import EarlierRun
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import manifest, paths, scratch
-from jaxdist.type_aliases import PyTree
+from jaxdist.type_aliases import PyTree, StopRequested
 
 
 @contextlib.contextmanager
@@ -54,13 +56,13 @@ def joining(
     """
     rules = site_rules.rules_of(config.experiment, joint)
     choose_step = partial(_choose_earlier_step, joint, rules, context.folder, overwrites=overwrites)
-    earlier_step = input_encoding.on_first_process(context.heartbeat, choose_step)
+    earlier_step = first_process.on_first_process(context.heartbeat, choose_step)
     with contextlib.ExitStack() as stack:
         locked = stack.enter_context(site_lock(joint, rules, context))
         await_earlier_training(joint, context)
         folder = context.folder
         if overwrites:
-            input_encoding.on_first_process(context.heartbeat, partial(_check_new_training, joint))
+            first_process.on_first_process(context.heartbeat, partial(_check_new_training, joint))
             folder = stack.enter_context(scratch.folder())
         config, summaries = input_encoding.agree(joint, config, context._replace(folder=folder))
         hook = SiteHook(joint, config, locked, budget, folder, summaries)

@@ -15,13 +15,13 @@ from jaxdist.joint.protocol.requests import Summed
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import coordinator, host_memory
+from jaxdist.processes.context import RunContext
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.run.context import RunContext
 from jaxdist.run.joint.mailbox import Mailbox
 from jaxdist.run.joint.message_programs import Message
 from jaxdist.run.joint.outer_programs import OuterPrograms
-from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import manifest
+from jaxdist.storage.run_files import CHECKPOINTS
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.shapes import size_bytes
 

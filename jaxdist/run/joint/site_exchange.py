@@ -22,8 +22,9 @@ from jaxdist.joint.protocol.requests import Procedure
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint, read_keys
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.processes import coordinator, keepalive
-from jaxdist.run.context import RunContext
+from jaxdist.processes import coordinator, folder_lock, keepalive
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process
 from jaxdist.run.joint import (
     earlier_training,
     loop_snapshots,
@@ -32,12 +33,10 @@ from jaxdist.run.joint import (
     site_rules,
 )
 from jaxdist.run.joint.driver import Driver, Evaluations
-from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.joint.round_timer import RoundTimer
 from jaxdist.run.joint.site_arrays import SiteArrays
-from jaxdist.run.loop.hooks import StopRequested
-from jaxdist.run.record import folder_lock
+from jaxdist.type_aliases import StopRequested
 from jaxdist.utils.result_warnings import route_warnings
 from jaxdist.worker.shapes import size_bytes
 

@@ -5,9 +5,9 @@ from typing import Any
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
-from jaxdist.run.loop.hooks import HookResult, StopRequested
+from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.type_aliases import PyTree
+from jaxdist.type_aliases import PyTree, StopRequested
 
 
 class CallbackHook:

@@ -1,14 +1,12 @@
 """The interface by which a feature takes part in a run without the training loop knowing it."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from jaxdist.algorithms.base import State
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.type_aliases import PyTree
-
-StopRequested = Callable[[], bool]
+from jaxdist.type_aliases import PyTree, StopRequested
 
 
 class HookResult(NamedTuple):

@@ -14,9 +14,10 @@ from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.model_calls import on_split_model, to_evaluate
 from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.run.checks.evaluations import directions
-from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.identity.fingerprint import list_examples

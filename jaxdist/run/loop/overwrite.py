@@ -14,7 +14,8 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.joint.settings import RESIDUALS, RUN_FILES, SIGNED_ROUNDS
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.context import RunContext, warn_in_first_process
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.outcome import PLOT
 from jaxdist.run.record import run_folder

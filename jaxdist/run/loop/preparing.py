@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdist.algorithms.features.partition import trained_shapes, with_frozen
+from jaxdist.algorithms.optax_tools.hyperparameters import replace_hyperparameters
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen
@@ -17,13 +18,14 @@ from jaxdist.execution.sent_bytes import Sent, sent_bytes
 from jaxdist.execution.sharding.sharded_init import existing_arrays
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import resumed_batch
 from jaxdist.run.checks.evaluation_data import check_evaluation_data
 from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.checks.loaded_overlap import LoadedOverlap
 from jaxdist.run.checks.task import Checked, check_next_step, check_start
 from jaxdist.run.config.config_file import Config, record_fields
-from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.evaluation.evaluate import Evaluator, check_first_data, evaluator_of
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
@@ -32,7 +34,6 @@ from jaxdist.run.identity.batch_digests import BatchDigests
 from jaxdist.run.identity.changed_settings import describe_changes
 from jaxdist.run.identity.existing_run import read_matching_record, suggest_fixes
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
-from jaxdist.run.identity.hyperparameters import replace_hyperparameters
 from jaxdist.run.loop.call_sizes import Cadence, cadence
 from jaxdist.run.loop.history import is_run_finished, recorded_evaluations, stops_early
 from jaxdist.run.loop.hooks import Hook

@@ -9,7 +9,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution import frozen, program
 from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run.context import RunContext
+from jaxdist.processes.context import RunContext
 from jaxdist.run.state import memory, role_migration
 from jaxdist.storage import metric_records
 from jaxdist.storage.metric_records import Sums

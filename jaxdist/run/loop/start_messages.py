@@ -13,10 +13,11 @@ from jaxdist.adapter.structure import Role
 from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import is_materialized
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import redundant_reads
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import data_summary, flag_names
-from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.loop.history import unsaved_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps

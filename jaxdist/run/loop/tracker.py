@@ -11,8 +11,9 @@ from jaxdist.checkpoint.async_save import Saver
 from jaxdist.errors import NotFinite
 from jaxdist.execution.private_gradient import NON_FINITE
 from jaxdist.processes import coordinator, host_memory
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import stream_extra
-from jaxdist.run.context import RunContext, warn_in_first_process
 from jaxdist.run.evaluation.evaluate import drop_non_finite
 from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop.history import evaluation_record, ranking, retention, stops_early

@@ -10,17 +10,17 @@ from jaxdist.algorithms.base import State
 from jaxdist.errors import NoMemory, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers
-from jaxdist.run.context import RunContext
+from jaxdist.processes.context import RunContext
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.loop import call_sizes
-from jaxdist.run.loop.hooks import Hook, HookResult, StopRequested
+from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker
 from jaxdist.run.metrics.profiling import Profiler
 from jaxdist.run.metrics.worker_metrics import Metrics
 from jaxdist.run.state import memory
-from jaxdist.type_aliases import PyTree
+from jaxdist.type_aliases import PyTree, StopRequested
 
 
 @dataclass

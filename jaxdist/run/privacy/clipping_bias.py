@@ -20,9 +20,9 @@ from jaxdist.dp_sgd import sampling
 from jaxdist.execution.loss.model_calls import loss_arguments, loss_of
 from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.checks.privacy import get_clip_norm, records_of
-from jaxdist.run.context import warn_in_first_process
 from jaxdist.run.experiment import Experiment
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys

@@ -14,19 +14,19 @@ from jaxdist.dp_sgd.libraries import jax_privacy
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process
 from jaxdist.run.checks.privacy import check_finite, records_of
-from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.loop import call_sizes, input_pipeline
-from jaxdist.run.loop.hooks import HookResult, StopRequested
+from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.privacy import clipping_bias, earlier_steps, model_checks, planning
 from jaxdist.run.state.warm_start import InitFrom
 from jaxdist.storage import paths
 from jaxdist.storage.privacy_status import PRIVACY, STATUS_FILE, describe
 from jaxdist.tasks.record_losses import is_marked_as_mean
-from jaxdist.type_aliases import PyTree
+from jaxdist.type_aliases import PyTree, StopRequested
 from jaxdist.worker import AXIS
 
 

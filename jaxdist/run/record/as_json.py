@@ -2,14 +2,12 @@
 
 import dataclasses
 import enum
-import hashlib
 import math
 import os
 import sys
 from collections.abc import Mapping, Set
 from typing import Any
 
-import jax
 import numpy as np
 
 
@@ -80,14 +78,6 @@ def with_defaults(recorded: Any, value: Any, now: Any) -> Any:
         for name in now
         if name not in recorded
     }
-
-
-def shapes_text(params: Any) -> str:
-    """A short text that identifies the names, shapes and dtypes of parameters."""
-    leaves = jax.tree_util.tree_leaves_with_path(params)
-    text = " ".join(f"{jax.tree_util.keystr(path)} {x.dtype}{x.shape}" for path, x in leaves)
-    count = sum(x.size for _, x in leaves)
-    return f"{count:,} numbers in {len(leaves)}, {hashlib.sha256(text.encode()).hexdigest()[:8]}"
 
 
 def _field_names(value: Any) -> tuple[str, ...]:

@@ -28,7 +28,6 @@ import contextlib
 import itertools
 import json
 import math
-import platform
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -41,16 +40,17 @@ from jaxdist.errors import NoRoom, NotFinite, Refused
 from jaxdist.joint.settings import RUN_FILES
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.lifecycle import exits, goodput, protocol, tracebacks
-from jaxdist.processes.supervise.elastic.identity import versions as versions
 from jaxdist.run.record import config_diff, provenance, redact_paths
 from jaxdist.storage import atomic, lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
+from jaxdist.storage.run_files import CHECKPOINTS as CHECKPOINTS
+from jaxdist.storage.run_files import RECORD as RECORD
+from jaxdist.utils.package_versions import environment_versions
+from jaxdist.utils.package_versions import versions as versions
 from jaxdist.worker.shapes import size_bytes
 
-RECORD = "experiment.json"
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
-CHECKPOINTS = "checkpoints"
 DEFAULTS = "defaults"  # The parameters of a `jd.sweep`'s function that were not swept.
 IS_LAST = "is_last"  # In the `extra` of a checkpoint: whether the run has ended with it.
 DIVERGED = "diverged"  # The field of a record that holds the error of a diverged run.
@@ -229,8 +229,3 @@ def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
         raise Refused(f"{file} was not written by jaxdist")
     # The first release recorded no directions; its only metric was the accuracy.
     return {"better": {"test": "higher"}, **record}
-
-
-def environment_versions() -> dict[str, str]:
-    """The versions of Python and of `PACKAGES`."""
-    return {"python": platform.python_version(), **versions()}

@@ -14,7 +14,7 @@ from jaxdist.checkpoint import async_save, checkpoint, orbax_arrays, step_folder
 from jaxdist.checkpoint.reading import Restored, read_arrays
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
-from jaxdist.run.context import RunContext
+from jaxdist.processes.context import RunContext
 from jaxdist.run.record.run_folder import CHECKPOINTS as CHECKPOINTS
 from jaxdist.storage import paths
 from jaxdist.type_aliases import PyTree

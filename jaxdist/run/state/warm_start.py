@@ -21,8 +21,8 @@ from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
 from jaxdist.run.config.config_file import Config, read_recorded
-from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
 from jaxdist.run.identity.changed_settings import describe_changes, find_changes
 from jaxdist.run.identity.field_classes import EXECUTION, MONITORING

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
+from jaxdist.processes import folder_lock
+from jaxdist.processes.context import RunContext
 from jaxdist.run.checks.task import check_next_step
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.export.stablehlo_export import write_programs
 from jaxdist.run.identity import changed_runs
@@ -18,7 +19,7 @@ from jaxdist.run.identity.changed_computation import check_config
 from jaxdist.run.identity.existing_run import read_matching_record
 from jaxdist.run.loop.history import is_run_finished
 from jaxdist.run.loop.overwrite import choose_resume, remove_run
-from jaxdist.run.record import folder_lock, run_folder
+from jaxdist.run.record import run_folder
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports.code_versions import name_runs
 from jaxdist.run.reports.run_options import parse_folder_values

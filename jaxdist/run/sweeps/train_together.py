@@ -15,17 +15,16 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jaxdist import data
-from jaxdist.processes import signals
+from jaxdist.processes import folder_lock, signals
+from jaxdist.processes.context import RunContext
 from jaxdist.run import batch_loading
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.context import RunContext
 from jaxdist.run.loop import call_sizes
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.preparing import Compiled, prepare
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker, tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
-from jaxdist.run.record import folder_lock
 from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.sweeps import run_axis
 from jaxdist.run.sweeps.groups import Group

@@ -7,10 +7,9 @@ import socket
 
 import pytest
 
-from jaxdist.processes import coordinator
+from jaxdist.processes import coordinator, folder_lock
 from jaxdist.processes.lifecycle import exits, protocol
 from jaxdist.processes.supervise import children, diagnosis, launch
-from jaxdist.run.record import folder_lock
 
 
 def write_error(folder, process, time, code, message="x"):

@@ -13,7 +13,8 @@ from support.second_runs import X, killed_at_first_save, make_experiment, make_t
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.record import digests, run_folder
+from jaxdist.jaxprs import digests
+from jaxdist.run.record import run_folder
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 

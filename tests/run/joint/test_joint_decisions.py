@@ -18,9 +18,9 @@ import jaxdist as jd
 from jaxdist.joint import overview, shared_folder
 from jaxdist.joint.protocol import records
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.run.identity import policies
 from jaxdist.run.joint import joint_record, model_probe
 from jaxdist.storage import paths
+from jaxdist.utils import policies
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("standard_promotion")]
 TARGETS = np.float32([1, 2, 7, 11])  # of the two workers of each site

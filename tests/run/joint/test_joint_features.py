@@ -20,12 +20,12 @@ from jaxdist.cli import status
 from jaxdist.joint import agreement, checks, sealing
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.identity import policies
 from jaxdist.run.identity import sites as site_identity
 from jaxdist.run.joint import sites_table
 from jaxdist.run.joint.message_programs import Message
 from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.site_experiment import share_of_site
+from jaxdist.utils import policies
 
 pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")
 BOTH, FIRST = range(4), range(2)

@@ -9,9 +9,9 @@ from support import joint_jobs
 from support.joint_jobs import PERIOD
 
 import jaxdist as jd
-from jaxdist.run.identity.policies import other_sketches
 from jaxdist.run.joint import sketches
 from jaxdist.run.joint.task_signature import meaning_of
+from jaxdist.utils.policies import other_sketches
 
 ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=PERIOD)
 

@@ -13,7 +13,7 @@ from support.second_runs import Killed, killed_at_first_save, make_experiment, m
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.record import folder_lock
+from jaxdist.processes import folder_lock
 from jaxdist.storage import paths
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]

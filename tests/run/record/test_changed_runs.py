@@ -12,12 +12,13 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.cli import main
+from jaxdist.jaxprs import digests
 from jaxdist.run import experiment
 from jaxdist.run.checks import task as task_checks
 from jaxdist.run.config import config_file
 from jaxdist.run.identity import changed_computation, fingerprint
 from jaxdist.run.identity.options import as_config
-from jaxdist.run.record import digests, run_folder
+from jaxdist.run.record import run_folder
 from jaxdist.run.reports import seeds
 from jaxdist.run.reports.comparison import Run
 

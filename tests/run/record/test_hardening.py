@@ -14,9 +14,9 @@ import runs
 from jaxdist import checkpoint
 from jaxdist.cli import doctor, main
 from jaxdist.data import check_batch, preparing
-from jaxdist.processes import coordinator
+from jaxdist.processes import coordinator, folder_lock
 from jaxdist.run.config import config_file
-from jaxdist.run.record import folder_lock, run_folder
+from jaxdist.run.record import run_folder
 
 SECRET = "not-to-be-seen-7c1"
 

@@ -15,8 +15,8 @@ import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.joint import presence, summaries
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.processes.context import RunContext
 from jaxdist.run.config import config_file
-from jaxdist.run.context import RunContext
 from jaxdist.run.entry import train as loop
 from jaxdist.run.joint import input_encoding
 from jaxdist.run.site_experiment import share_of_site

@@ -4,24 +4,14 @@ import contextlib
 import hashlib
 import json
 from collections.abc import Sequence
-from importlib import metadata
 
 from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.storage import home
+from jaxdist.utils.package_versions import versions
 
-PACKAGES = ("jaxdist", "jax", "jaxlib", "flax", "optax", "orbax-checkpoint", "numpy")
 # These options may name the same thing differently on another host, or matter only at the start.
 OF_HOST = ("--workdir", "--resume", "--init-from", "--init-config")
 UNSET = "not given"
-
-
-def versions() -> dict[str, str]:
-    """The installed versions of `PACKAGES`, on which results may depend."""
-    installed = {}
-    for name in PACKAGES:
-        with contextlib.suppress(metadata.PackageNotFoundError):
-            installed[name] = metadata.version(name)
-    return installed
 
 
 def of(command: Sequence[str], config: str) -> str:

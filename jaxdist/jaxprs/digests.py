@@ -24,6 +24,7 @@ import numpy as np
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.table import ANY_CALLS, name_of
 from jaxdist.jaxprs.traversal import closed, interpret, is_jaxpr, nested
+from jaxdist.utils import package_versions
 from jaxdist.utils.keys import as_numpy
 
 # Stored digests depend on the following sets, so they are not taken from `jaxprs/table.py`.
@@ -240,3 +241,23 @@ def _instructions(code: CodeType, names: Mapping[str, Any], seen: set[int]) -> I
         held = names.get(str(value)) if name.endswith("GLOBAL") else None
         if held is not None and getattr(held, "__globals__", names) is names:
             yield from _parts(held, seen)
+
+
+FORMAT = 5  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
+
+
+def versions() -> dict[str, Any]:
+    """The library versions, backend and fingerprint format, all of which can change a jaxpr."""
+    return {
+        **package_versions.environment_versions(),
+        "on": jax.default_backend(),
+        "format": FORMAT,
+    }
+
+
+def shapes_text(params: Any) -> str:
+    """A short text that identifies the names, shapes and dtypes of parameters."""
+    leaves = jax.tree_util.tree_leaves_with_path(params)
+    text = " ".join(f"{jax.tree_util.keystr(path)} {x.dtype}{x.shape}" for path, x in leaves)
+    count = sum(x.size for _, x in leaves)
+    return f"{count:,} numbers in {len(leaves)}, {hashlib.sha256(text.encode()).hexdigest()[:8]}"

@@ -7,8 +7,8 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.record.run_folder import RECORD
 from jaxdist.storage import file_lock, lease, paths
+from jaxdist.storage.run_files import RECORD
 from jaxdist.type_aliases import Log
 
 LOCK = lease.LOCK

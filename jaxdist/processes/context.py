@@ -4,10 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.type_aliases import Log
-from jaxdist.utils.result_warnings import warn
 
 
 class RunContext(NamedTuple):
@@ -31,9 +29,3 @@ class RunContext(NamedTuple):
     def heartbeat(self) -> None:
         """Reports progress within a long phase, so that the watchdog does not take it for a hang."""
         self.watch.heartbeat()
-
-
-def warn_in_first_process(message: str) -> None:
-    """Issues a result warning of something that all processes notice, so that it is shown once."""
-    if coordinator.is_first():
-        warn(message)
