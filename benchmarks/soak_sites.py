@@ -38,8 +38,9 @@ import tyro
 
 import jaxdist as jd
 from benchmarks.s3_server import BUCKET, has_seaweedfs, serve_bucket
-from jaxdist.joint import agreement, message_metadata, rounds, sealing
-from jaxdist.joint.shared_folder import Shared
+from jaxdist.sites import sealing
+from jaxdist.sites.folder import agreement, message_metadata, rounds
+from jaxdist.sites.folder.shared_folder import Shared
 
 STEP_SECONDS = 0.02, 0.05, 0.25
 HOLD, HELD_STEPS, HELD_SECONDS = "hold", 150, 0.8

@@ -36,7 +36,8 @@ import jaxdist as jd
 from benchmarks import slow_link
 from benchmarks.programs import namespace
 from benchmarks.slow_process import Slow
-from jaxdist.joint import pieces, sealing
+from jaxdist.sites import sealing
+from jaxdist.sites.folder import pieces
 from jaxdist.utils.text_tables import aligned
 
 STEP_SECONDS, SLOWER, ROUNDS = 0.03, 3, 8

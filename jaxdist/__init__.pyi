@@ -84,7 +84,6 @@ from .execution.sharding.device_order import make_mesh as make_mesh
 from .execution.step import Execution as Execution
 from .execution.trainer import EvaluationResult as EvaluationResult
 from .execution.trainer import Trainer as Trainer
-from .joint.settings import Joint as Joint
 from .plan import targets as targets
 from .run import writers as writers
 from .run.callback import Callback as Callback
@@ -92,7 +91,6 @@ from .run.early_stopping import early_stopping as early_stopping
 from .run.entry.script import train as train
 from .run.experiment import Experiment as Experiment
 from .run.export.exported_model import load_model as load_model
-from .run.joint.loop_site import Site as Site
 from .run.predict_scaling import predict_scaling as predict_scaling
 from .run.replay import replay as replay
 from .run.reports.frames import load_history as load_history
@@ -107,4 +105,6 @@ from .simulation import waiting as waiting
 from .simulation.load_balance import Portions as Portions
 from .simulation.load_balance import balance as balance
 from .simulation.load_balance import portions as portions
+from .sites.loop.loop_site import Site as Site
+from .sites.settings import Joint as Joint
 from .utils.result_warnings import ResultWarning as ResultWarning

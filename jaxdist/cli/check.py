@@ -40,11 +40,11 @@ def run(
     from jaxdist.run.config import config_file, data_summary, flag_names
     from jaxdist.run.identity import changed_runs
     from jaxdist.run.identity.existing_run import read_matching_record
-    from jaxdist.run.joint.site import describe_start
     from jaxdist.run.loop.history import is_run_finished
     from jaxdist.run.loop.unused_steps import describe_unused_steps
     from jaxdist.run.privacy.planning import fill_in_clip_norm
     from jaxdist.run.privacy.preview import list_remarks, preview_statement
+    from jaxdist.run.sites.site import describe_start
 
     data_version = config_file.read_data_version(workdir) if workdir else None
     made = config_file.read(config, arguments, data_version=data_version)

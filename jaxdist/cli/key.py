@@ -7,7 +7,7 @@ from typing import Annotated
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE
 from jaxdist.errors import Refused
-from jaxdist.joint import key_files, sealing
+from jaxdist.sites import key_files, sealing
 from jaxdist.storage import paths
 
 

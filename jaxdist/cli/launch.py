@@ -98,8 +98,8 @@ def run(
     script = children.is_script(command)
     if script and (min is not None or max is not None):
         printing.refuse("--min and --max need train CONFIG; for a script write --processes 2")
-    # Only the options that the user has written. `processes/supervise/schedulers` checks which of them a scheduler
-    # uses.
+    # Only the options that the user has written. `processes/supervise/schedulers` checks which of them a
+    # scheduler uses.
     options = {
         "processes": processes,
         "devices_per_process": devices_per_process,

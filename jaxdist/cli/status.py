@@ -46,7 +46,7 @@ def run(
             signal.pause()
     if trace is not None:
         _trace(workdir, trace, process)
-    from jaxdist.run.joint import sites_table
+    from jaxdist.run.sites import sites_table
 
     trainings = sites_table.status_reader(key_file)
     while True:

@@ -20,8 +20,9 @@ def run(workdir: Annotated[Path, FOLDER_OR_URL], /, *, members_file: Annotated[P
       workdir: the run folder of a site, or the workdir of a jd.Site
       members_file: the public keys of all sites
     """
-    from jaxdist.joint import key_files, round_history
-    from jaxdist.joint.signing import Signer
+    from jaxdist.sites import key_files
+    from jaxdist.sites.folder import round_history
+    from jaxdist.sites.signing import Signer
 
     members = key_files.read_members(members_file)
     rounds = Counter[int]()

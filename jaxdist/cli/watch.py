@@ -46,7 +46,7 @@ def run(
     if http is not None:
         serve(runs, http, key_file)
         return
-    from jaxdist.run.joint import sites_table
+    from jaxdist.run.sites import sites_table
 
     following, trainings = tail_metrics.follow_runs(runs), sites_table.status_reader(key_file)
 
@@ -106,7 +106,7 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
     from jaxdist.run.reports import comparison, live_page
 
     host, port = server.read_address(text)
-    from jaxdist.run.joint import sites_table
+    from jaxdist.run.sites import sites_table
 
     following, trainings = tail_metrics.follow_runs(runs), sites_table.status_reader(key_file)
 

@@ -46,7 +46,7 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
     """In this context a first signal only asks the loop to stop, and a second ends the process at once.
 
     The signals are Ctrl-C, SIGTERM, SIGHUP, and those by which schedulers warn of a time limit.
-    `processes/lifecycle/stop_requests.py` decides which count as a second request. Outside the main thread Python
+    `lifecycle/stop_requests.py` decides which count as a second request. Outside the main thread Python
     cannot handle signals, so there they keep their usual effect. In a notebook a second interrupt raises
     KeyboardInterrupt instead, because the kernel holds all of the user's variables.
 

@@ -24,7 +24,6 @@ from jaxdist.execution.sharding.state_sharding import devices_per_worker
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
-from jaxdist.joint.settings import Joint
 from jaxdist.run.callback import Callback, check_callbacks
 from jaxdist.run.checks.evaluations import check_evaluations, directions
 from jaxdist.run.checks.privacy import check_privacy, get_clip_norm, records_of
@@ -33,6 +32,7 @@ from jaxdist.run.early_stopping import Stop
 from jaxdist.run.metrics.schedules import check_schedules
 from jaxdist.run.writers.base import Open
 from jaxdist.run.writers.tensorboard import where_installed
+from jaxdist.sites.settings import Joint
 from jaxdist.storage import metric_records
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import Schedule
@@ -138,7 +138,7 @@ class Experiment:
         how = self.execution
         warn_of_numbers(learning_rate=how.learning_rate, gradient_norm=how.gradient_norm)
         if self.joint is not None:
-            from jaxdist.joint.checks import check_joint
+            from jaxdist.sites.checks import check_joint
 
             check_joint(
                 self.joint,

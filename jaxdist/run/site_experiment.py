@@ -12,8 +12,8 @@ import jax
 from jaxdist import data, limits
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.errors import Refused
-from jaxdist.joint.settings import SUMMARIES, Agreed
 from jaxdist.run.experiment import Experiment
+from jaxdist.sites.settings import SUMMARIES, Agreed
 from jaxdist.storage import paths
 from jaxdist.tasks.base import Evaluation, Site
 from jaxdist.type_aliases import PyTree

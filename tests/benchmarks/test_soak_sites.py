@@ -7,8 +7,8 @@ import pytest
 import runs
 
 from benchmarks import soak_sites
-from jaxdist.joint.message_metadata import Metadata
-from jaxdist.joint.rounds import CountedUpdate, Round
+from jaxdist.sites.folder.message_metadata import Metadata
+from jaxdist.sites.folder.rounds import CountedUpdate, Round
 
 
 @pytest.mark.slow

@@ -11,11 +11,11 @@ import runs
 
 import jaxdist as jd
 from jaxdist.checkpoint import orbax_arrays, reading, step_folders, verified_files
-from jaxdist.joint import message_metadata, messages
-from jaxdist.joint.protocol.records import Metadata
-from jaxdist.joint.protocol.requests import SNAPSHOTS, Read
-from jaxdist.joint.shared_folder import Shared
-from jaxdist.joint.transport import Transport
+from jaxdist.sites.folder import message_metadata, messages
+from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.sites.folder.transport import Transport
+from jaxdist.sites.protocol.records import Metadata
+from jaxdist.sites.protocol.requests import SNAPSHOTS, Read
 from jaxdist.storage import manifest
 
 

@@ -15,12 +15,13 @@ import runs
 
 from jaxdist.cli import main, watch
 from jaxdist.errors import Refused
-from jaxdist.joint import agreement, rounds, sealing
-from jaxdist.joint.key_files import Keys
 from jaxdist.processes.supervise import server
-from jaxdist.run.identity import sites as site_identity
 from jaxdist.run.reports import live_page, progress, tail_metrics
 from jaxdist.run.reports.comparison import Run
+from jaxdist.sites import sealing
+from jaxdist.sites.folder import agreement, rounds
+from jaxdist.sites.folder import sites as site_identity
+from jaxdist.sites.key_files import Keys
 from jaxdist.storage import file_lock
 
 RECORD = {"config": "a.py", "source": "", "better": {"test": "higher"}}

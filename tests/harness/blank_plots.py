@@ -14,10 +14,10 @@ from PIL import Image
 TESTS = (
     "tests/adapter/",
     "tests/algorithms/features/",
-    "tests/joint/",
+    "tests/sites/",
     "tests/processes/",
     "tests/releases/stored/",
-    "tests/run/joint/",
+    "tests/run/sites/",
     "tests/run/record/",
     "tests/run/sweeps/",
     "tests/run/test_",

@@ -12,8 +12,9 @@ from stand_ins import object_stores
 from support import joint_jobs
 
 import jaxdist as jd
-from jaxdist.joint import rounds, sealing
-from jaxdist.joint.shared_folder import Shared
+from jaxdist.sites import sealing
+from jaxdist.sites.folder import rounds
+from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.storage import paths
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

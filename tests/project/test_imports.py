@@ -36,9 +36,9 @@ def imported(program, *arguments):
 @pytest.mark.processes
 @pytest.mark.fresh_interpreter
 def test_execute_imports_neither_the_supervisor_nor_the_file_readers():
-    packages = {name.partition(".")[0] for name in imported(EXECUTE)}
+    packages = {part for name in imported(EXECUTE) for part in name.split(".")[:2]}
     assert "execution" in packages
-    assert not packages & {"supervise", "readers", "run", "joint", "checkpoint", "fields", "cli"}
+    assert not packages & {"supervise", "readers", "run", "sites", "checkpoint", "tasks", "cli"}
 
 
 @pytest.mark.slow
@@ -48,10 +48,10 @@ def test_a_plain_run_imports_nothing_of_cross_site_training_but_its_settings(tmp
     modules = imported(TRAIN, runs.small(tmp_path), tmp_path / "run")
     assert "run.loop.training_loop" in modules
     # `Experiment.joint` has the type `Joint`, which checks its keys.
-    assert {x for x in modules if "joint" in x.split(".")} == {
-        "joint",
-        "joint.settings",
-        "joint.sealing",
-        "joint.signing",
-        "joint.key_files",
+    assert {x for x in modules if "sites" in x.split(".")} == {
+        "sites",
+        "sites.settings",
+        "sites.sealing",
+        "sites.signing",
+        "sites.key_files",
     }

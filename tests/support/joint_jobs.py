@@ -10,8 +10,8 @@ from references.problem import quadratic
 
 import jaxdist as jd
 from jaxdist.cli import key as key_command
-from jaxdist.joint import message_metadata, messages, rounds
-from jaxdist.joint.shared_folder import Shared
+from jaxdist.sites.folder import message_metadata, messages, rounds
+from jaxdist.sites.folder.shared_folder import Shared
 
 WORKERS, PERIOD = 4, 3
 PROBLEM = quadratic(WORKERS, 2, seed=1, noise=0.1)

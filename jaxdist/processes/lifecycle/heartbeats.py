@@ -1,6 +1,6 @@
 """Reads the status files of a run's processes and finds the process that the others wait for.
 
-Each process writes `<process>.json` into `status_folder` twice a second (`jaxdist/processes/lifecycle/watchdog.py`).
+Each process writes `<process>.json` into `status_folder` twice a second (`lifecycle/watchdog.py`).
 """
 
 import contextlib

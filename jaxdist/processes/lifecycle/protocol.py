@@ -77,7 +77,7 @@ INTERRUPTED = 130
 UNREAD = 141
 # After these codes a restart would fail in the same way, so there is none, and the error is printed as one
 # line. Python's own exit code 1 is the exception. `jaxdist launch` recognizes it by the missing error file
-# and restarts. JobSet cannot tell the two apart and restarts after every 1 (`processes/supervise/schedulers/job.py`).
+# and restarts. JobSet cannot tell the two apart and restarts after every 1 (`supervise/schedulers/job.py`).
 # SLURM's batch script can, by REFUSED_FILE.
 REFUSED = (NOT_FINITE, REFUSAL, NOTHING_INTACT, NO_ROOM)
 

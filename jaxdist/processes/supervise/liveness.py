@@ -40,7 +40,7 @@ def watcher(
     """Returns `poll()`, which finds the first process whose status has not changed for `seconds`.
 
     A thread of each process writes its status twice a second whatever the training loop does. If the disk is
-    full it updates the file's time (`jaxdist/processes/lifecycle/watchdog.py`). Time is measured here by a monotonic
+    full it updates the file's time (`lifecycle/watchdog.py`). Time is measured here by a monotonic
     clock, which does not advance while the host sleeps.
 
     Args:

@@ -1,7 +1,7 @@
 """`jaxdist status`: reads from a run folder what its processes are doing.
 
-Each process writes `status/<process>.json` twice a second (`jaxdist/processes/lifecycle/heartbeats.py`). The supervisor
-writes one line for each start and end (`jaxdist/processes/supervise/launch.py`). For a run in object storage these
+Each process writes `status/<process>.json` twice a second (`lifecycle/heartbeats.py`). The supervisor
+writes one line for each start and end (`supervise/launch.py`). For a run in object storage these
 files are on the host of the processes; other hosts see the status of process 0, which writes it into its lock
 every few seconds (`jaxdist/storage/lease.py`).
 

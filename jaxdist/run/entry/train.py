@@ -68,7 +68,7 @@ def train(
         hooks: list[Hook] = [private] if private else []
         site = None
         if (joint := config.experiment.joint) is not None:
-            from jaxdist.run.joint.site import joining
+            from jaxdist.run.sites.site import joining
 
             site = stack.enter_context(
                 joining(

@@ -12,7 +12,6 @@ from typing import get_args
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.joint.settings import RESIDUALS, RUN_FILES, SIGNED_ROUNDS
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
@@ -22,6 +21,7 @@ from jaxdist.run.record import run_folder
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN, MODEL
 from jaxdist.run.writers.base import MEMORY
+from jaxdist.sites.settings import RESIDUALS, RUN_FILES, SIGNED_ROUNDS
 from jaxdist.storage import manifest, paths, privacy_status, retries
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils.result_warnings import warn

@@ -11,12 +11,12 @@ from jaxdist.dp_sgd.budget import Budget
 from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, merged, steps_in
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
-from jaxdist.joint import agreement, transport
-from jaxdist.joint.protocol import retirement
-from jaxdist.joint.settings import Joint, find_earlier_folder, read_keys
-from jaxdist.run.joint import site_rules
 from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.sites import site_rules
 from jaxdist.run.state.saved_state import CHECKPOINTS
+from jaxdist.sites.folder import agreement, transport
+from jaxdist.sites.protocol import retirement
+from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.storage import home, manifest, paths
 from jaxdist.storage.privacy_status import PRIVACY
 

@@ -17,7 +17,7 @@ from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.run.joint.model_probe import filled
+from jaxdist.run.sites.model_probe import filled
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 

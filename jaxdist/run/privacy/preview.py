@@ -6,11 +6,11 @@ from typing import Any
 from jaxdist.dp_sgd import ledger
 from jaxdist.dp_sgd.libraries import jax_privacy
 from jaxdist.errors import Refused
-from jaxdist.joint.settings import Joint, find_earlier_folder
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.flag_names import as_flags
 from jaxdist.run.privacy import earlier_steps, planning
 from jaxdist.run.state.saved_state import CHECKPOINTS
+from jaxdist.sites.settings import Joint, find_earlier_folder
 from jaxdist.storage import manifest
 from jaxdist.storage.privacy_statement import format_statement
 from jaxdist.utils.result_warnings import warn

@@ -2,7 +2,7 @@
 
 experiment.json   the signed record: options, source and imports of the config, versions and devices
 experiment.first-release.json   the record as the first release wrote it, if a later one has resumed the run
-joint.json        the cross-site training that the run belongs to; see `jaxdist/joint/settings.py`
+joint.json        the cross-site training that the run belongs to; see `jaxdist/sites/settings.py`
 privacy.json      what a run with `jd.DPSGD` has spent
 config.py.txt     the source of the config, for reading; it is never executed
 config.N.py.txt   its earlier versions, from 1 on, if it was edited and the run still computed the same
@@ -37,10 +37,10 @@ import jax
 
 from jaxdist import limits
 from jaxdist.errors import NoRoom, NotFinite, Refused
-from jaxdist.joint.settings import RUN_FILES
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.lifecycle import exits, goodput, protocol, tracebacks
 from jaxdist.run.record import config_diff, provenance, redact_paths
+from jaxdist.sites.settings import RUN_FILES
 from jaxdist.storage import atomic, lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
 from jaxdist.storage.run_files import CHECKPOINTS as CHECKPOINTS

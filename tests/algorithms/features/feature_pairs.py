@@ -1,10 +1,10 @@
-"""Which features combine. `python tests/algorithms/features/feature_pairs.py` writes the tables into the manual."""
+"""Which features combine. Run as a script, this file writes the tables into the manual."""
 
 import itertools
 import re
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs" / "combining.md"
+PAGE = Path(__file__).parents[3] / "docs" / "combining.md"
 BEGIN, END = "<!-- generated tables -->", "<!-- end of generated tables -->"
 
 # The name of each feature, which is also that of its invariant, and how the manual calls it.

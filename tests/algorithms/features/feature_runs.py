@@ -17,8 +17,8 @@ from trajectories import mesh_of
 
 import jaxdist as jd
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.site_experiment import share_of_site
+from jaxdist.sites.exchange.outer_programs import outer_programs
 
 WORKERS, RESIZED, PERIOD, STEPS = 6, 4, 2, 4
 DECAY, SPARSITY, NORM, INTERPOLATION = 0.6, 0.5, 0.3, 0.75

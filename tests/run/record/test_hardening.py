@@ -135,9 +135,11 @@ def test_only_the_option_http_opens_a_port_and_nothing_starts_a_shell():
         for file in files
         if (lines := list(ports_and_shells(file.read_text("utf-8"))))
     }
-    assert openings.keys() == {"cli/watch.py", "supervise/health.py", "supervise/server.py"}, (
-        openings
-    )
+    assert openings.keys() == {
+        "cli/watch.py",
+        "processes/supervise/health.py",
+        "processes/supervise/server.py",
+    }, openings
 
 
 @pytest.mark.parametrize(

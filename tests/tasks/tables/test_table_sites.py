@@ -13,13 +13,13 @@ from support.source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.cli.main import main
-from jaxdist.joint import presence, summaries
-from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes.context import RunContext
 from jaxdist.run.config import config_file
 from jaxdist.run.entry import train as loop
-from jaxdist.run.joint import input_encoding
 from jaxdist.run.site_experiment import share_of_site
+from jaxdist.run.sites import input_encoding
+from jaxdist.sites.folder import presence, summaries
+from jaxdist.sites.folder.shared_folder import Shared
 
 # Many tests pass a table as its own test rows, so that all its rows are trained on.
 pytestmark = pytest.mark.filterwarnings(

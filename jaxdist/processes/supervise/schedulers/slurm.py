@@ -36,7 +36,7 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     disk is full, its code is in the run folder, and the script ends the job with that code. A run in object
     storage uses a folder next to the job's output instead.
 
-    With `job.max` each node runs a launcher of an elastic job (`processes/supervise/elastic`). If a node fails, SLURM
+    With `job.max` each node runs a launcher of an elastic job (`supervise/elastic`). If a node fails, SLURM
     lets the others continue. The run continues with them, and with those of another job that runs the same
     command. SLURM requeues the job itself if the node of this script fails, on as many nodes as are free
     then.

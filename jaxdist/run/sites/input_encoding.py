@@ -1,0 +1,107 @@
+"""Fits the inputs of a site to the summaries of all sites, before its run begins; see `Task.for_site`."""
+
+import contextlib
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process
+from jaxdist.run import site_experiment
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.record import run_folder
+from jaxdist.sites.folder import agreement, summaries
+from jaxdist.sites.identity.site_facts import open_shared_folder
+from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
+from jaxdist.storage import paths
+
+
+def agree(joint: Joint, config: Config, context: RunContext) -> tuple[Config, summaries.Agreed]:
+    """Applies the input encoding of all sites to the config, if its task has private data to fit.
+
+    Returns:
+      That config, and the summaries from which its encoding follows.
+
+    Raises:
+      Refused: the key is wrong, or the inputs of this site do not fit those of the others.
+    """
+    open_shared_folder(joint)  # A wrong key is reported first.
+    if not site_experiment.is_fitted(config.experiment):
+        return config, {}
+    known = on_first_process(context.heartbeat, lambda: _agreed_summaries(joint, context.folder))
+    if known is None and joint.continue_from is not None:
+        known = _summarize_alone(config.experiment)
+    elif known is None:
+        known = _exchanged(config.experiment, joint, context)
+    if known and str(joint.site) not in next(iter(known.values())):
+        context.log(
+            "this site uses the encoding of the inputs on which the others have agreed before"
+        )
+    return config._replace(experiment=site_experiment.fitted(config.experiment, known)), known
+
+
+def _agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
+    """The agreed summaries; None if there are none yet, and empty if the training has started without any."""
+    stored = site_experiment.stored(folder)
+    if stored or paths.exists(folder / run_folder.RECORD):
+        return stored
+    earlier = find_earlier_folder(joint)
+    if earlier is not None:  # The weights fit only the encoding with which they were trained.
+        gains_partners = agreement.read_own_facts(earlier).get("jobs") == 1 < joint.sites
+        return site_experiment.stored(earlier) or (None if gains_partners else {})
+    shared, facts = agreement.opened(joint.root, read_keys(joint))
+    return summaries.agreed(shared) or ({} if "jobs" in facts else None)
+
+
+def _summarize_alone(experiment: Experiment) -> summaries.Agreed:
+    """The summaries of a site that has trained alone so far, and so has fitted its encoding to itself."""
+    stages: summaries.Agreed = {}
+
+    def note_stage(name: str, value: Any) -> dict[str, Any]:
+        stages[name] = {"0": json.loads(json.dumps(value))}
+        return stages[name]
+
+    site_experiment.fitted_by(experiment, note_stage)
+    return stages
+
+
+def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> summaries.Agreed:
+    """Exchanges summaries with the sites that arrive in time.
+
+    The summaries are recorded as agreed only if one encoding fits them all.
+    """
+    heartbeat = context.heartbeat
+    on_first_process(heartbeat, lambda: agreement.begin(joint.root, read_keys(joint)).training)
+    shared, current = open_shared_folder(joint), [heartbeat]
+
+    def pause(seconds: float) -> None:
+        current[0]()
+        time.sleep(seconds)
+
+    exchange = summaries.Exchange(shared, joint, log=context.log, pause=pause)
+
+    def stage(name: str, value: Any) -> dict[str, Any]:
+        def sent() -> dict[str, Any] | None:
+            with contextlib.suppress(summaries.Changed):
+                return exchange.stage(name, value)
+
+        if (values := on_first_process(heartbeat, sent, current)) is None:
+            raise summaries.Changed
+        return values
+
+    try:
+        while (known := on_first_process(heartbeat, lambda: summaries.agreed(shared))) is None:
+            exchange.begin()
+            with contextlib.suppress(summaries.Changed):
+                site_experiment.fitted_by(experiment, stage)
+                return on_first_process(heartbeat, exchange.conclude)
+        return known
+    except Refused as error:
+        raise exchange.explained(error) from None
+    finally:
+        if coordinator.is_first():
+            exchange.end()

@@ -1,0 +1,110 @@
+"""Runs the initial model on made-up inputs, so that sites can compare what it computes without their data."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdist.execution.loss.model_calls import on_split_model
+from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.jaxprs.digests import shapes_text
+from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.processes.global_arrays import whole_array
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.sites.exchange import sketches
+from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import keys
+
+PREDICT, LOSS = "predict", "loss_fn"
+ROWS = 4
+# Sequences are cut to a few positions if the outputs of whole ones, such as logits, would exceed these bytes.
+POSITIONS, OUTPUT_BYTES = 32, 2**26
+SMALL = 2**20  # Only arrays up to this size are filled, because that copies them.
+# The relative difference that rounding explains, in float32 and in half precision.
+TOLERANCE, HALF_TOLERANCE = 2e-3, 1e-1
+
+
+def probe(run: PreparedRun) -> dict[str, Any]:
+    """A sketch of the task's `predict`, or else of its loss; or why there is none."""
+    task, trainer = run.experiment.task, run.trainer
+    predict = task.predict if task.example is not None else None
+    # A batch has an axis of workers before that of its examples.
+    example, axes = (task.example, 1) if predict else (run.batch, 2)
+    rows = max(ROWS, trainer.mesh.shape.get("fsdp", 1))
+    repeats = np.arange(rows) % ROWS
+    output_bytes: list[int] = []  # Tracing fills it in.
+
+    def outputs(model: Any, inputs: PyTree) -> PyTree:
+        if predict:
+            return jax.tree.map(lambda x: x[:ROWS], predict(model, inputs))
+        return jax.tree.leaves(task.loss_fn(model, inputs, keys.key(0)))[0]
+
+    def sketch(params: Params, inputs: PyTree) -> jax.Array:
+        result = on_split_model(outputs, trainer.spec.axes)(jax.tree.map(filled, params), inputs)
+        output_bytes.append(sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(result)))
+        return sketches.sketch_of_tree(result, tolerance=1.0)
+
+    def of_state(state: PyTree, inputs: PyTree) -> jax.Array:
+        inside = as_in_a_step(sketch, trainer.mesh, trainer.spec.axes)
+        return inside(trainer.programs.readout(state), inputs)
+
+    def trace(example: PyTree) -> tuple[Any, PyTree]:
+        inputs = jax.tree.map(lambda x: _made_up(x, axes, repeats), example)
+        with jax.default_matmul_precision("highest"):
+            return jax.jit(of_state).trace(run.state, inputs), inputs
+
+    try:
+        traced, inputs = trace(example)
+        if predict and output_bytes[-1] > OUTPUT_BYTES:
+            example = jax.tree.map(_cut_sequence, example)
+            traced, inputs = trace(example)
+    except Exception as error:  # The function may need a worker, or the real size of a batch.
+        return {"skipped": f"it raises {type(error).__name__} on made-up inputs"}
+    text = str(traced.jaxpr)
+    if traced.jaxpr.effects and "callback" in text:
+        return {"skipped": "it calls the host"}
+    try:
+        program = traced.lower().compile()
+    except Exception as error:  # Each compiler has its own errors.
+        reason = " ".join(str(error).split())[:200]
+        warn_in_first_process(
+            "what the model computes is not compared between the sites, because the program for that does "
+            f"not compile ({type(error).__name__}: {reason}); make sure that all sites have the same model"
+        )
+        return {"skipped": "its program does not compile"}
+    norm, *projections = whole_array(program(run.state, inputs)).tolist()
+    if not norm:
+        return {"skipped": "it gives zero or no number on made-up inputs"}
+    return {
+        "function": PREDICT if predict else LOSS,
+        "inputs": shapes_text(jax.tree.map(lambda x: _made_up(x, axes, repeats[:1]), example)),
+        "sketch": [norm * (HALF_TOLERANCE if "f16[" in text else TOLERANCE), *projections],
+    }
+
+
+def _cut_sequence(like: Any) -> jax.ShapeDtypeStruct:
+    """The shape of the first positions of tokens `[rows, positions]`, and the whole shape of other inputs."""
+    shape = tuple(like.shape)
+    if len(shape) == 2 and jnp.issubdtype(like.dtype, jnp.integer):
+        shape = (shape[0], min(shape[1], POSITIONS))
+    return jax.ShapeDtypeStruct(shape, like.dtype)
+
+
+def _made_up(like: Any, axes: int, repeats: np.ndarray) -> np.ndarray:
+    """Examples that most models accept: numbers between 0 and 1, or mostly the integer 1 and some 0."""
+    has_rows = len(like.shape) >= axes
+    shape = (ROWS,) * has_rows + tuple(like.shape[axes:])
+    values = (np.arange(1, np.prod(shape) + 1) * 0.618034 % 1).reshape(shape)
+    values = values if jnp.issubdtype(like.dtype, jnp.inexact) else np.asarray(values > 0.25)
+    return (values[repeats] if has_rows else values).astype(
+        jax.dtypes.canonicalize_dtype(like.dtype)
+    )
+
+
+def filled(x: jax.Array) -> jax.Array:
+    """Replaces zeros, with which many models begin, and behind which all functions look the same."""
+    if keys.is_key(x) or not jnp.issubdtype(x.dtype, jnp.floating) or x.size > SMALL:
+        return x
+    values = sketches.factors(x.shape, 3) / max([1, *x.shape]) ** 0.5
+    return jnp.where(x == 0, values.astype(x.dtype), x)

@@ -1,0 +1,218 @@
+"""Makes a run a site of `jd.Joint`, by a hook of the training loop."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from jaxdist.algorithms.base import State
+from jaxdist.dp_sgd.budget import Budget
+from jaxdist.errors import Refused
+from jaxdist.processes import first_process
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.loop.hooks import HookResult
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.loop.preparing import EarlierRun
+from jaxdist.run.sites import continued_run, input_encoding, joint_record, site_rules
+from jaxdist.run.sites.local_counts import warn_of_local_counts
+from jaxdist.run.sites.shared_evaluation import SharedEvaluation, pooled_names
+from jaxdist.run.state.saved_state import CHECKPOINTS
+from jaxdist.sites import checks
+from jaxdist.sites.exchange import earlier_training
+from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, site_lock
+from jaxdist.sites.folder import agreement, sites
+from jaxdist.sites.identity import site_facts
+from jaxdist.sites.protocol.member import Outcome
+from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.settings import RUN_FILES, Agreed, Joint, find_earlier_folder, read_keys
+from jaxdist.storage import manifest, paths, scratch
+from jaxdist.type_aliases import PyTree, StopRequested
+
+
+@contextlib.contextmanager
+def joining(
+    joint: Joint,
+    config: Config,
+    context: RunContext,
+    budget: Callable[[], Budget | None],
+    *,
+    overwrites: bool = False,
+) -> Iterator["SiteHook"]:
+    """Locks the number of this site in the shared folder, and agrees with the others on the inputs.
+
+    `budget()` returns the privacy budget of the prepared run, if it has one. If the run `overwrites` another,
+    its files wait in a temporary folder until that one is removed.
+
+    Raises:
+      Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
+    """
+    rules = site_rules.rules_of(config.experiment, joint)
+    choose_step = partial(_choose_earlier_step, joint, rules, context.folder, overwrites=overwrites)
+    earlier_step = first_process.on_first_process(context.heartbeat, choose_step)
+    with contextlib.ExitStack() as stack:
+        locked = stack.enter_context(site_lock(joint, rules, context))
+        await_earlier_training(joint, context)
+        folder = context.folder
+        if overwrites:
+            first_process.on_first_process(context.heartbeat, partial(_check_new_training, joint))
+            folder = stack.enter_context(scratch.folder())
+        config, summaries = input_encoding.agree(joint, config, context._replace(folder=folder))
+        hook = SiteHook(joint, config, locked, budget, folder, summaries)
+        earlier = find_earlier_folder(joint)
+        if earlier is not None and earlier_step:
+            restore = partial(
+                continued_run.restore_earlier_state,
+                config.experiment,
+                earlier,
+                earlier_step,
+                context,
+            )
+            hook.earlier_run = EarlierRun(earlier, restore)
+        yield hook
+
+
+def describe_start(experiment: Experiment, folder: Path | None) -> str:
+    """Checks `continue_from` as a training would, and names its checkpoint; empty if none is needed."""
+    joint = experiment.joint
+    if joint is None or joint.continue_from is None:
+        return ""
+    with scratch.folder() as empty:
+        rules = site_rules.rules_of(experiment, joint)
+        step = _choose_earlier_step(joint, rules, folder or empty, overwrites=False)
+    return f"from step {step:,} of {joint.continue_from}" if step else ""
+
+
+def _choose_earlier_step(joint: Joint, rules: Rules, folder: Path, *, overwrites: bool) -> int:
+    """The step of the checkpoint in `continue_from` to start with; 0 if the run needs none."""
+    if joint.continue_at is None and not overwrites and agreement.belongs(joint.root, folder):
+        sites.check_first_step(joint.root, agreement.read_own_facts(folder), None)
+    earlier = find_earlier_folder(joint)
+    if earlier is None:
+        return 0
+    is_continued = joint.continue_at and folder.resolve() != earlier.resolve()
+    if is_continued and not overwrites and manifest.saved(folder / CHECKPOINTS):
+        return 0
+    earlier_training.check_folders(joint, earlier, folder)
+    return continued_run.choose_checkpoint(joint, rules, earlier)
+
+
+def _check_new_training(joint: Joint) -> None:
+    if agreement.has_sent(agreement.opened(joint.root, read_keys(joint))[0], joint.site):
+        raise Refused(
+            f"site {joint.site} has taken part in the training in {joint.root}, and a shared folder is never "
+            "overwritten: to start over, give all sites a new shared folder; to resume, leave out overwrite"
+        )
+
+
+class SiteHook:
+    """Takes the outer steps of a run together with the other sites; see `jaxdist.run.loop.hooks.Hook`.
+
+    Attributes:
+      config: the config with the encoding of the inputs on which the sites have agreed.
+      earlier_run: where the first state comes from, if the run begins to continue another training.
+    """
+
+    def __init__(
+        self,
+        joint: Joint,
+        config: Config,
+        context: RunContext,
+        budget: Callable[[], Budget | None],
+        folder: Path,
+        summaries: Agreed,
+    ) -> None:
+        self._summaries = summaries
+        self._folder = folder  # It takes the files of this site until the run folder is ready.
+        self.config, self._joint, self._context, self._budget = config, joint, context, budget
+        self.earlier_run: EarlierRun | None = None
+        self.phase, self.skips_steps = "outer", True
+        # Otherwise the algorithm knows neither when this site sends nor how much.
+        is_regular = joint.is_lockstep and joint.compressor is None and joint.route != "exchange"
+        self.bytes_metric: str | None = None if is_regular else "outer_bytes_written"
+
+    def check(self, shapes: PyTree, *, is_new: bool) -> None:
+        """Rejects a shared folder in which the other sites train another experiment."""
+        joint_record.check(self.config.experiment, shapes, self._folder, is_new=is_new)
+
+    def register(self, run: PreparedRun, shapes: PyTree) -> None:
+        """Records the experiment in the shared folder, or compares it with the record there."""
+        self._rules = site_rules.rules_of(run.experiment, self._joint, run.meter.examples)
+        self._position = site_rules.position_of(run, self._rules, self._folder)
+        joint_record.write(
+            run,
+            shapes,
+            self._context._replace(folder=self._folder),
+            self._position,
+            self._summaries,
+        )
+
+    def move_into_run_folder(self) -> None:
+        """Moves what `register` has written for this site to a run folder whose old run is removed."""
+        for name in RUN_FILES:
+            if paths.exists(self._folder / name):
+                paths.replace(self._context.folder / name, paths.read(self._folder / name))
+
+    @contextlib.contextmanager
+    def running(self, run: PreparedRun) -> Iterator[None]:
+        """Connects the protocol with the shared folder and with the programs of the outer step."""
+        joint, rules, context = self._joint, self._rules, self._context
+        shared = site_facts.open_shared_folder(joint)
+        weights = site_rules.worker_weights(run.experiment)
+        if weights is not None and not rules.weight:
+            context.log(
+                "each site has one vote, whatever its size, because the aggregator is robust"
+            )
+        for warning in checks.warnings_of(joint, run.experiment.algorithm):
+            warn_in_first_process(warning)
+        warn_of_local_counts(run)
+        self._evaluation = SharedEvaluation(run, joint, context)
+        self._exchange = SiteExchange(
+            joint,
+            rules,
+            self._position,
+            run.trainer,
+            context,
+            shared=shared,
+            weights=weights,
+            evaluation=self._evaluation,
+            budget=self._budget(),
+            earlier_residuals=find_earlier_folder(joint),
+        )
+        with self._exchange.running():
+            yield
+
+    def on_start(self, state: State, step: int, stop: StopRequested) -> HookResult:
+        """Finishes an interrupted outer step, or catches up with the other sites."""
+        return self._result(*self._exchange.join(state, step, stop))
+
+    def is_due(self, step: int) -> bool:
+        """Whether a message is sent or applied after this step."""
+        return self._exchange.is_due(step)
+
+    def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
+        """Exchanges updates with the other sites, and takes the outer step."""
+        return self._result(*self._exchange.after_step(state, step, stop))
+
+    def checkpoint_extra(self, step: int) -> dict[str, Any]:
+        """The round that this site is in. Its residual is written first."""
+        self._exchange.store_residual(step)
+        return site_rules.as_extra(self._position, self._rules)
+
+    def _result(self, state: State, outcome: Outcome) -> HookResult:
+        before, position = self._position, outcome.position
+        self._position = position
+        pooled = pooled_names(outcome.verdict.metrics) if outcome.verdict else {}
+        return HookResult(
+            state,
+            outcome.step,
+            outcome.metrics,
+            is_stopped=outcome.is_interrupted,
+            error=outcome.error,
+            evaluation=self._evaluation.local.pop(outcome.step, {}) | pooled,
+            is_best=position.best == outcome.step != before.best,
+            is_over=position.is_stopped_early,
+        )

@@ -1,0 +1,107 @@
+"""A table of the sites that train one model: their weights in the mean, delays, bytes and waiting times."""
+
+import html
+import time
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from rich.filesize import decimal
+
+from jaxdist.errors import Refused
+from jaxdist.run.reports.tail_metrics import STORE_SECONDS
+from jaxdist.sites.folder import overview
+from jaxdist.sites.folder.overview import SiteStatus
+from jaxdist.storage import manifest
+from jaxdist.utils.terminal import printable
+from jaxdist.utils.text_tables import aligned
+
+HEADS = (
+    *("site", "included in", "weight", "work", "steps", "late", "ignored"),
+    *("rounds behind", "sent", "waited", "last update"),
+)
+
+
+def read_status(folder: Path, key_file: Path | None = None) -> dict[str, Any] | None:
+    """Reads the status of all sites, or the read error, as JSON.
+
+    Returns None for a run without sites.
+    """
+    root = None
+    try:
+        if (root := overview.shared_folder(folder)) is None:
+            return None
+        parts = overview.parts(root, now=time.time(), key=overview.key_for(root, folder, key_file))
+    except (OSError, Refused) as error:  # The run itself can still be shown.
+        return {"folder": str(root or folder), "error": _line(error)}
+    return {"folder": str(root), "parts": [part._asdict() for part in parts]}
+
+
+def _line(error: Exception) -> str:
+    if not isinstance(error, Refused):
+        return manifest.error_summary(error)
+    return str(error).replace("key_file=FILE", "--key-file FILE")
+
+
+def status_reader(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[dict[str, Any]]]:
+    """Returns `read(folders)`, which gives the status of each training once, and caches slow reads."""
+    known: dict[Path, tuple[float, dict[str, Any] | None]] = {}
+
+    def read(folders: Iterable[Path]) -> list[dict[str, Any]]:
+        trainings = {}
+        for folder in folders:
+            until, seen = known.get(folder, (0.0, None))
+            if time.monotonic() >= until:
+                seen = read_status(folder, key_file)
+                is_store = seen is not None and "://" in seen["folder"]
+                known[folder] = time.monotonic() + STORE_SECONDS * is_store, seen
+            if seen:
+                trainings[seen["folder"]] = seen
+        return [*trainings.values()]
+
+    return read
+
+
+def text(seen: dict[str, Any]) -> str:
+    """Formats a status as a table. Bytes and waiting times are those of each site's last update.
+
+    >>> first = SiteStatus(0, 9, 10, 0.75, 0, 60, 19_000, 0.04, 2.0, 0.7, 540, 540, 1, 0)
+    >>> parts = [first, SiteStatus(1, 0, 10, 0.0)]
+    >>> print(text({"folder": "gs://b/m", "parts": [part._asdict() for part in parts]}))
+    sites in gs://b/m
+    site     included in  weight  work  steps  late  ignored  rounds behind     sent  waited  last update
+    0     9 of 10 rounds    75 %  70 %    540     1        0              0  19.0 kB   0.0 s      2 s ago
+    1     0 of 10 rounds     0 %     -      -     -        -              -        -       -            -
+    """
+    title = printable(f"sites in {seen['folder']}")
+    if not seen.get("parts"):
+        return printable(f"{title}: {seen.get('error', 'the folder has no training')}")
+    rows = [_cells(SiteStatus(**part)) for part in seen["parts"]]
+    return f"{title}\n{aligned([HEADS, *rows], numbers=range(1, len(HEADS)))}"
+
+
+def section(trainings: Iterable[dict[str, Any]]) -> str:
+    """Formats several statuses as a section of the HTML page; empty if there are none."""
+    tables = "".join(
+        f'<div class="table"><pre>{html.escape(text(x))}</pre></div>' for x in trainings
+    )
+    return f"<h2>Sites</h2>\n{tables}" if tables else ""
+
+
+def _cells(part: SiteStatus) -> Sequence[str]:
+    def known(value: Any, form: Callable[[Any], str]) -> str:
+        return "-" if value is None else form(value)
+
+    return (
+        str(part.job),
+        f"{part.counted} of {part.rounds} rounds",
+        f"{100 * part.share:.0f} %",
+        known(part.work, lambda work: f"{100 * work:.0f} %"),
+        known(part.total_steps, "{:,}".format),
+        known(part.late, str),
+        known(part.ignored, str),
+        known(part.behind, str),
+        known(part.size_bytes, decimal),
+        known(part.waited_seconds, "{:.1f} s".format),
+        known(part.seconds_ago, "{:,.0f} s ago".format),
+    )

@@ -1,0 +1,185 @@
+"""Checks whether several sites can train an experiment together; see `jd.Joint`."""
+
+from typing import Any
+
+from jaxdist.algorithms.base import Algorithm, OuterStep
+from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
+from jaxdist.errors import Refused
+from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.sites.settings import Joint
+from jaxdist.type_aliases import Log
+from jaxdist.utils.result_warnings import WarningMessage
+
+
+def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, clock: Any) -> None:
+    """Rejects an experiment that several sites cannot train together.
+
+    Raises:
+      Refused: the algorithm has no outer step, or cannot use the topology; the workers cannot be divided
+        evenly; the last step is not an outer step; or the experiment has a simulated clock.
+    """
+    if not isinstance(joint, Joint):
+        raise Refused(
+            f"joint={joint!r}: expected the place of this site among others; write "
+            'joint=jd.Joint("gs://BUCKET/model", site=0, sites=2)'
+        )
+    outer = algorithm.outer_step
+    if outer is None and algorithm.features.not_joint:
+        raise Refused(f"joint and {algorithm!r}: {algorithm.features.not_joint}")
+    if outer is None:
+        raise Refused(
+            f"joint and {algorithm!r}: expected an algorithm whose workers meet only at outer steps; write "
+            "jd.diloco, jd.streaming_diloco, jd.local_sgd or jd.federated, without compressor, start, "
+            "clients, clients_per_round or SCAFFOLD; sites gossip by jd.local_sgd and jd.Joint(..., "
+            "topology=jd.topology.ring(sites)), and compress by jd.Joint(..., compressor=...)"
+        )
+    if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
+        what = "quorum or round_seconds" if joint.compressor is None else "compressor"
+        given = what if joint.compressor is None else f"compressor={joint.compressor!r}"
+        raise Refused(
+            f"joint with {given} and {algorithm!r}, which sends parameters and not their changes: expected "
+            f"no {what}; write jd.diloco(optimizer, optax.sgd(1.0), period=...)"
+        )
+    if outer.reducer is not None:
+        outer.reducer.check(joint.sites, "sites")
+        if joint.quorum is not None and joint.quorum < outer.reducer.least:
+            raise Refused(
+                f"jd.robust.{outer.reducer} needs at least {outer.reducer.least} sites in a round, and "
+                f"quorum={joint.quorum}; write quorum={outer.reducer.least}"
+            )
+    _check_exchange(joint, outer)
+    _check_votes(joint, outer, joint.workers or workers)
+    if joint.topology is not None:
+        _check_topology(joint, joint.topology, algorithm)
+    if joint.workers is None and workers % joint.sites:
+        up = -(-workers // joint.sites) * joint.sites
+        raise Refused(
+            f"workers={workers} cannot be divided evenly among sites={joint.sites}; write workers={up}"
+        )
+    if steps % outer.period:
+        up = -(-steps // outer.period) * outer.period
+        raise Refused(
+            f"steps={steps} is not a multiple of period={outer.period}: the sites would end with different "
+            f"models; write steps={up}"
+        )
+    if joint.continue_at is not None:
+        _check_first_step(joint, joint.continue_at, outer, steps)
+    if clock is not None:
+        raise Refused("joint and a simulated clock: sites take real time; leave out clock")
+
+
+def _check_first_step(joint: Joint, first_step: int, outer: OuterStep, steps: int) -> None:
+    """Rejects a continuation that has no step to take, or would begin before its own first round."""
+    if first_step >= steps:
+        raise Refused(
+            f"continue_at={first_step} of steps={steps}, which include those of the earlier training: write "
+            f"more steps, such as steps={(2 * first_step // outer.period + 1) * outer.period}"
+        )
+    spacing = outer.period // (len(outer.fragments) or 1)
+    first_round = (1 + outer.delay // spacing) * spacing
+    if first_step < first_round and joint.round_seconds is None:
+        raise Refused(
+            f"continue_at={first_step} comes before step {first_round}, at which the first round with "
+            f"period={outer.period} ends: continue at a later step, or with a shorter period"
+        )
+
+
+def _check_exchange(joint: Joint, outer: OuterStep) -> None:
+    """Rejects a timing or a route that does not fit the algorithm."""
+    if outer.fragments and joint.round_seconds is not None:
+        raise Refused(
+            f"round_seconds={joint.round_seconds:g} and jd.streaming_diloco, whose fragments take turns by "
+            "steps: leave out round_seconds; a quorum lets fast sites go ahead"
+        )
+    if joint.route == "exchange" and outer.reducer is not None:
+        raise Refused(
+            f'route="exchange" and jd.robust.{outer.reducer}, which must not trust the site that averages a '
+            "slice: leave out route"
+        )
+    if joint.route == "exchange" and joint.topology is not None:
+        raise Refused(
+            'route="exchange" and a topology, in which each site has another mean: leave out route'
+        )
+
+
+def needed_sites(joint: Joint, outer: OuterStep) -> int:
+    """The sites that the aggregator needs in a round. A median withstands a faulty site only among three."""
+    if outer.reducer is None:
+        return 1
+    return max(outer.reducer.least, min(3, joint.sites) if "median" in str(outer.reducer) else 1)
+
+
+def default_minimum(joint: Joint, outer: OuterStep) -> int:
+    """The default of `min_sites`. An aggregator that relies on a majority also needs the whole quorum."""
+    needed = needed_sites(joint, outer)
+    return max(needed, joint.quorum or 1) if needed > 1 else 1
+
+
+def _check_votes(joint: Joint, outer: OuterStep, workers: int) -> None:
+    """Rejects a minimum or a weight that the algorithm cannot honor."""
+    if joint.min_sites is not None and joint.min_sites < (needed := needed_sites(joint, outer)):
+        raise Refused(
+            f"jd.robust.{outer.reducer} needs at least {needed} sites in a round, and "
+            f"min_sites={joint.min_sites}; write min_sites={needed}"
+        )
+    if joint.weight is not None and outer.weights is not None:
+        raise Refused(f"weight={joint.weight} and client_weights: expected only one of them")
+    if joint.weight is not None and outer.reducer is not None:
+        raise Refused(
+            f"weight={joint.weight} and jd.robust.{outer.reducer}, under which a site has one vote and "
+            "cannot choose its own weight: leave out weight"
+        )
+    if outer.weights is not None and len(outer.weights) != workers:
+        raise Refused(
+            f"client_weights has {len(outer.weights)} entries: expected one for each of the {workers} "
+            "workers of all sites; if a site knows only its own size, write jd.Joint(..., weight=size)"
+        )
+
+
+def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
+    """Warnings about combinations that `check_joint` lets pass because release 0.2.0 accepted them."""
+    outer, lines = algorithm.outer_step, []
+    assert outer is not None, "see check_joint"
+    if algorithm.features.eval_params is not None and not outer.averages_memory and joint.sites > 1:
+        lines.append(
+            "the sites end with different models, because jd.with_eval_params reads the state "
+            'of the optimizer, which each site keeps to itself; write jd.local_sgd(..., memory="averaged")'
+        )
+    if outer.reducer is not None and "median" in str(outer.reducer) and joint.sites < 3:
+        lines.append(
+            f"jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
+        )
+    return lines
+
+
+def report_protection(shared: Shared, log: Log) -> None:
+    """Says what protects the messages, and warns of a bucket in which anyone could read them."""
+    if shared.signer is not None:
+        log(f"the messages in {shared.root} are signed by each site")
+    is_bucket = getattr(shared.root, "protocol", "") not in ("", "file", "local", "memory")
+    if shared.key is not None:
+        log(f"the messages in {shared.root} are sealed with the key of the sites")
+    elif is_bucket:
+        power = "read" if shared.signer else "read and change"
+        log(
+            WarningMessage(
+                f"whoever has access to {shared.root} can {power} the model; to prevent that, run "
+                "jaxdist key sites.key, and write key_file= at all sites of a new training"
+            )
+        )
+
+
+def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:
+    """Rejects a graph that the sites cannot average over, or an algorithm that averages no parameters."""
+    check_doubly_stochastic("jd.Joint", topology)
+    if topology.size != joint.sites:
+        raise Refused(
+            f"topology={topology.name} has {topology.size} nodes and sites={joint.sites}: expected a node "
+            f"for each site; write topology=jd.topology.ring({joint.sites})"
+        )
+    if algorithm.outer_step is not None and algorithm.outer_step.compressible:
+        raise Refused(
+            f"joint with topology={topology.name} and {algorithm!r}, whose sites have outer parameters in "
+            "common: expected an algorithm that averages parameters; write jd.local_sgd(optimizer, "
+            "period=...)"
+        )

@@ -1,0 +1,109 @@
+"""Keeps some outer states of a `jd.Site` in its private folder, so that another training can continue them.
+
+They have the format of a snapshot, and are numbered by their step.
+"""
+
+from pathlib import Path
+
+import jax
+
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features import partition
+from jaxdist.algorithms.optax_tools.hyperparameters import (
+    find_hyperparameters,
+    replace_hyperparameters,
+)
+from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
+from jaxdist.processes.global_arrays import whole_array
+from jaxdist.sites.exchange import earlier_training, residual_files
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_arrays import SiteArrays, abstract_like
+from jaxdist.sites.folder import messages
+from jaxdist.sites.folder.message_metadata import read_metadata, snapshot_folder
+from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.sites.protocol.records import Metadata
+from jaxdist.sites.protocol.rules import Position, Rules
+
+OUTER_STATES = "joint_outer_states"
+FOLDER = snapshot_folder(0)
+
+
+def list_steps(workdir: Path) -> list[int]:
+    """The steps of the outer states in a private folder."""
+    return Shared(workdir / OUTER_STATES).numbers(FOLDER, messages.HEAD)
+
+
+def is_due(rules: Rules, before: int, after: int) -> bool:
+    """Whether a loop that has gone from one round to another has passed a multiple of the interval."""
+    interval = rules.snapshots * rules.period
+    return rules.applied_at(after) // interval > rules.applied_at(before) // interval
+
+
+def write(
+    arrays: SiteArrays,
+    programs: OuterPrograms,
+    *,
+    rules: Rules,
+    position: Position,
+    context: RunContext,
+    keep: int,
+) -> None:
+    """Stores the outer state of the newest round, and removes old ones. All processes call this function."""
+    context = context._replace(folder=context.folder / OUTER_STATES)
+    store = Shared(context.folder)
+    # A state that was stored at its own step also has the local model of that step.
+    stored = on_first_process(
+        context.heartbeat, lambda: read_metadata(store, FOLDER, position.start)
+    )
+    if stored and Metadata(*stored).version == position.version:
+        return
+    if rules.has_feedback:
+        residual_files.write(arrays, position.start, context, keep + 1)
+
+    tree = {"agreed": programs.agreed(arrays.state)}
+    if rules.is_streaming:
+        tree["local"] = partition.inner_state(arrays.state).local
+    stamp = Metadata(position.version, step=arrays.step)
+    channel = messages.CHANNEL.set(" of outer states")  # A snapshot may be on its way.
+    try:
+        messages.write(store, FOLDER, position.start, messages.ready(tree, stamp))
+    finally:
+        messages.CHANNEL.reset(channel)
+    if coordinator.is_first():
+        oldest = min(store.numbers(FOLDER, messages.HEAD)[-keep:])
+        messages.prune(store, FOLDER, oldest, assert_lock_held=lambda: None)
+
+
+def read(
+    workdir: Path, state: State, programs: OuterPrograms, *, rules: Rules, loses_progress: bool
+) -> tuple[State, Position]:
+    """Restores the outer state with which a continuation begins; donates the initial state."""
+    store = Shared(workdir / OUTER_STATES)
+    step = rules.first_step
+    jax.eval_shape(programs.message, state)
+    hyperparameters = {
+        path: float(whole_array(x)) for path, x in find_hyperparameters(state).items() if not x.ndim
+    }
+    like = {"agreed": abstract_like(programs.agreed(state))}
+    try:
+        tree, stamp = messages.read(store, FOLDER, step, like)
+    except Refused as error:
+        raise Refused(
+            f"this site cannot continue {workdir}: {error}; keep the model and the kind of outer optimizer"
+        ) from None
+    state = programs.rejoin(state, tree.pop("agreed"), [], step)
+    state = replace_hyperparameters(state, hyperparameters)
+    position = Position(rules.opening_round, step, stamp.version)
+
+    # A loop that was stopped in a later round has stored the local model of that step.
+    if loses_progress or (rules.is_streaming and stamp.step != step):
+        warn_in_first_process(earlier_training.describe_lost_progress(step))
+        return state, position._replace(rejoined=step)
+    if rules.is_streaming:
+        inner = partition.inner_state(state)
+        tree, _ = messages.read(store, FOLDER, step, {"local": abstract_like(inner.local)})
+        state = partition.with_inner_state(state, inner._replace(local=tree["local"]))
+    return state, position

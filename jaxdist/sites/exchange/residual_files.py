@@ -1,0 +1,112 @@
+"""Keeps the residual of a site's error feedback beside each checkpoint, in the format of a snapshot."""
+
+from pathlib import Path
+
+from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
+from jaxdist.sites.exchange.site_arrays import SiteArrays
+from jaxdist.sites.folder import messages, rounds
+from jaxdist.sites.folder.message_metadata import message_folder, read_metadata, snapshot_folder
+from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.sites.protocol.records import Metadata
+from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.settings import RESIDUALS
+from jaxdist.type_aliases import PyTree
+
+FOLDER = snapshot_folder(0)  # Folder 1 + p has the residual of this site's slices of fragment p.
+# The newest checkpoint may be unfinished, and the one before it damaged.
+KEPT = 3
+# A loop does not repeat a round that the others have taken while it was away. So before each message leaves,
+# it stores here, by round, the residual that is left if that message counts.
+PENDING = message_folder(0)
+
+
+def write(arrays: SiteArrays, step: int, context: RunContext, kept: int) -> None:
+    """Stores the residuals at a step, before its checkpoint. All processes call this function."""
+    store = Shared(context.folder / RESIDUALS)
+    files = {snapshot_folder(1 + p): ((), x) for p, x in sorted(arrays.mailbox.errors.items())}
+    channel = messages.CHANNEL.set(" of residuals")  # A snapshot may be on its way.
+    try:
+        for folder, (whole, slices) in {**files, FOLDER: (arrays.residuals, {})}.items():
+            ready = messages.ready(whole, Metadata(parts=sorted(whole or slices)), slices)
+            messages.write(store, folder, step, ready, heartbeat=context.heartbeat)
+            if coordinator.is_first():
+                earlier = [n for n in store.numbers(folder, messages.HEAD) if n <= step]
+                messages.prune(store, folder, min(earlier[-kept:]), assert_lock_held=lambda: None)
+    finally:
+        messages.CHANNEL.reset(channel)
+
+
+def write_pending(context: RunContext, number: int, residual: PyTree) -> None:
+    """Stores the residual of a message that is about to be sent. All processes call this function."""
+    store = Shared(context.folder / RESIDUALS)
+    messages.write(
+        store, PENDING, number, messages.ready(residual, Metadata()), heartbeat=context.heartbeat
+    )
+
+
+def remove_pending(context: RunContext, taken: int) -> None:
+    """Removes the pending residuals up to a round, which `write` has made unnecessary."""
+    if coordinator.is_first():
+        store = Shared(context.folder / RESIDUALS)
+        messages.prune(store, PENDING, taken + 1, assert_lock_held=lambda: None)
+
+
+def read_pending(
+    arrays: SiteArrays, context: RunContext, *, rules: Rules, shared: Shared, taken: int
+) -> None:
+    """Continues error feedback from the messages that have counted while this site was away."""
+    store = Shared(context.folder / RESIDUALS)
+
+    def has_counted(number: int) -> bool:
+        record = rounds.read(shared, number)
+        if record is None or record.is_void:
+            return False
+        weights = [
+            x.weight for x in record.deliveries if (x.site, x.number) == (rules.site, number)
+        ]
+        return any(weights) if weights else not rules.is_lockstep  # A late message counts later.
+
+    def list_counted() -> list[int]:
+        return [n for n in store.numbers(PENDING, messages.HEAD) if n <= taken and has_counted(n)]
+
+    for number in on_first_process(context.heartbeat, list_counted):
+        fragment = rules.fragment_of(number)
+        try:
+            residual, _ = messages.read(store, PENDING, number, arrays.residual_like(fragment))
+        except Refused as error:
+            warn_in_first_process(f"error feedback continues from an older residual: {error}")
+        else:
+            arrays.residuals[fragment] = residual
+
+
+def list_steps(folder: Path) -> list[int]:
+    """The steps for which the private folder of a site has residuals."""
+    return Shared(folder / RESIDUALS).numbers(FOLDER, messages.HEAD)
+
+
+def read(arrays: SiteArrays, step: int, context: RunContext, *, has_slices: bool) -> None:
+    """Restores the residuals of a step, or says that they are lost."""
+    store = Shared(context.folder / RESIDUALS)
+    try:
+        fragments = messages.read(store, FOLDER, step, ())[1].parts
+        like = {fragment: arrays.residual_like(fragment) for fragment in fragments}
+        arrays.residuals = messages.read(store, FOLDER, step, like, heartbeat=context.heartbeat)[0]
+        for p in fragments if has_slices else ():
+            if stamp := read_metadata(store, folder := snapshot_folder(1 + p), step):
+                sources, like = (
+                    [(folder, step, part) for part in stamp.parts],
+                    arrays.mailbox.errors_like(p),
+                )
+                results, fault = messages.fetch(store, sources, like, heartbeat=context.heartbeat)
+                if fault:
+                    raise Refused(fault)
+                arrays.mailbox.errors[p] = dict(
+                    zip(stamp.parts, (x for x, _ in results), strict=True)
+                )
+    except Refused:
+        warn_in_first_process(
+            f"error feedback begins again at zero, because step {step} has no readable residual"
+        )

@@ -1,0 +1,284 @@
+"""Joins the protocol, the transport and the arrays of a site, whichever loop takes its local steps."""
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import jax
+import numpy as np
+
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partitioned_algorithm import WithStatistics
+from jaxdist.dp_sgd.budget import Budget
+from jaxdist.errors import NoRoom, Refused
+from jaxdist.execution.trainer import Trainer
+from jaxdist.processes import coordinator, folder_lock, keepalive
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process
+from jaxdist.sites import checks
+from jaxdist.sites.exchange import (
+    earlier_training,
+    loop_snapshots,
+    optimizer_keys,
+    protocol_config,
+    residual_files,
+)
+from jaxdist.sites.exchange.driver import Driver, Evaluations
+from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.round_timer import RoundTimer
+from jaxdist.sites.exchange.site_arrays import SiteArrays
+from jaxdist.sites.folder import agreement, presence, round_history, traffic, transport
+from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.sites.protocol import guests, snapshots
+from jaxdist.sites.protocol.member import Member, Outcome
+from jaxdist.sites.protocol.records import Verdict
+from jaxdist.sites.protocol.requests import Procedure
+from jaxdist.sites.protocol.rules import Position, Rules
+from jaxdist.sites.settings import Joint, read_keys
+from jaxdist.type_aliases import StopRequested
+from jaxdist.utils.result_warnings import route_warnings
+from jaxdist.worker.shapes import size_bytes
+
+
+@contextlib.contextmanager
+def site_lock(joint: Joint, rules: Rules, context: RunContext) -> Iterator[RunContext]:
+    """Locks the number of this site in the shared folder, and yields a context that checks this lock.
+
+    Raises:
+      Refused: another run has this number, or the store has no conditional writes.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            folder = presence.lock_folder(joint.root, joint.site)
+            lock = stack.enter_context(
+                folder_lock.locked(folder, log=context.log, now=context.watch.now, is_shared=True)
+            )
+        except Refused as error:
+            raise Refused(
+                f"site {joint.site} of {joint.sites} cannot begin: {str(error).removeprefix('--workdir ')}; "
+                "every site needs its own number"
+            ) from None
+        if not joint.wait_for_restart:
+            store = transport.Transport(Shared(joint.root), joint.site)
+            on_first_process(context.heartbeat, lambda: store.run(guests.knock(rules)))
+        if joint.sites > 1:
+            on_first_process(
+                context.heartbeat, partial(transport.check_store, joint.root, joint.site)
+            )
+        yield context._replace(assert_lock_held=lock)
+
+
+def await_earlier_training(joint: Joint, context: RunContext) -> None:
+    """Lets all processes of a site that is new in a continued training wait for its opening."""
+    if joint.continue_at is None or joint.continue_from is not None:
+        return
+    heartbeats = [context.heartbeat]
+
+    def wait() -> None:
+        if not agreement.read(context.folder):  # Otherwise the site has joined before.
+            earlier_training.await_opening(joint, context.log, heartbeats[0])
+
+    on_first_process(context.heartbeat, wait, heartbeats)
+
+
+class SiteExchange:
+    """The outer steps of a site. All its processes call each method together, inside `running`.
+
+    Args:
+      trainer: gives the mesh, and the algorithm with its outer step.
+      context: the result of `site_lock`.
+      weights: the weights of this site's workers; None means equal ones.
+      budget: the privacy budget, if the rules have one.
+      keeps_pending: whether to store the residual of each message before it is sent, as a loop needs.
+      earlier_residuals: the folder with the residuals of the training that this one continues.
+
+    Attributes:
+      traffic: the bytes that all processes have moved, by kind; empty until `running` has ended.
+    """
+
+    def __init__(
+        self,
+        joint: Joint,
+        rules: Rules,
+        position: Position,
+        trainer: Trainer,
+        context: RunContext,
+        *,
+        shared: Shared,
+        evaluation: Evaluations,
+        weights: np.ndarray | None = None,
+        budget: Budget | None = None,
+        keeps_pending: bool = False,
+        earlier_residuals: Path | None = None,
+    ) -> None:
+        outer = trainer.algorithm.outer_step
+        assert outer is not None, "see check_joint"
+        rules = protocol_config.with_route(
+            rules, agreement.opened(shared.root, read_keys(joint))[1]
+        )
+        self._rules, self._context, self._position = rules, context, position
+        make = partial(
+            outer_programs, trainer, joint.compressor, weights=weights, slices=rules.slices
+        )
+        self._programs = make()
+        self._fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [
+            self._programs
+        ]
+        self._store = transport.Transport(shared, joint.site, context.assert_lock_held)
+        self._shared = shared
+        self._keeps_records = shared.signer is not None and coordinator.is_first()
+        self.traffic: dict[str, int] = {}
+        self._log = route_warnings(context.log)
+        if coordinator.is_first():
+            checks.report_protection(shared, self._log)
+        self._member = Member(rules, position, self._log)
+        self._are_keys = partial(optimizer_keys.are_keys, trainer)
+        reseed = partial(optimizer_keys.reseeded, trainer)
+        self._arrays = SiteArrays(rules, shared, self._programs, self._fragments, context, reseed)
+        self._earlier_residuals = earlier_residuals
+        self._keeps_pending = keeps_pending
+        if keeps_pending:
+            self._arrays.on_encode = partial(residual_files.write_pending, context)
+        self._driver = Driver(self._store, self._arrays, evaluation, context.heartbeat, budget)
+        self._timer = RoundTimer(
+            joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
+        )
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """When this block ends, the work in the background is done, and a finished training is tidied."""
+        with self._driver.running():
+            yield
+            if on_first_process(self._context.heartbeat, self._has_folder):
+                self._driver.run(self._member.finish(), lambda: False)
+        if self._keeps_records and self._has_folder():
+            self._copy_records()
+        self._sum_traffic()
+        self._log(traffic.describe_traffic(self.traffic))
+
+    def join(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
+        """Finishes an interrupted outer step, or catches up with the other sites; donates the state."""
+        if not self._rules.is_lockstep:  # It may send other steps than it did before a kill.
+            state = self._arrays.reseed(state)
+        elif step == 0 and any(self._are_keys(state)):
+            self._context.log(
+                "the optimizer's noise follows from its seed; if it is to hide this site's data, use a "
+                "secret seed in one training only, or jd.DPSGD"
+            )
+        self._arrays.state = state
+        self._member = Member(self._fit_rules(state), self._position, self._log)
+        if self._rules.has_feedback:
+            self._restore_residual(step)
+        state, outcome = self._run(self._member.join(step), state, step, stop)
+        if self._keeps_pending:
+            residual_files.read_pending(
+                self._arrays,
+                self._context,
+                rules=self._rules,
+                shared=self._shared,
+                taken=outcome.position.taken,
+            )
+        return state, outcome
+
+    def keep_progress(self) -> None:
+        """See `Member.keep_progress`."""
+        self._member.keep_progress()
+
+    def leave(self) -> None:
+        """Tells the other sites not to wait for this one. It needs no other process."""
+        if coordinator.is_first() and self._has_folder():
+            self._store.run(guests.leave(self._rules))
+
+    def is_due(self, step: int) -> bool:
+        """Whether to call `after_step`; ask once after each call of the compiled step."""
+        if self._rules.round_seconds:
+            return step == self._rules.steps or self._timer.is_over(step)
+        return self._rules.exchanges_at(step)
+
+    def after_step(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
+        """Sends and applies what is due; donates the state."""
+        return self._run(self._member.exchange(step), state, step, stop)
+
+    def store_residual(self, step: int) -> None:
+        """Writes the residual of error feedback, if there is one, for a checkpoint of this step."""
+        if self._rules.has_feedback:
+            residual_files.write(
+                self._arrays,
+                step,
+                self._context,
+                residual_files.KEPT if self._rules.saves_outer else 1,
+            )
+        if self._keeps_pending:
+            residual_files.remove_pending(self._context, self._position.taken)
+
+    def store_outer_state(self, keep: int) -> None:
+        """Writes the outer state of a loop to its private folder, which keeps so many."""
+        loop_snapshots.write(
+            self._arrays,
+            self._programs,
+            rules=self._rules,
+            position=self._position,
+            context=self._context,
+            keep=keep,
+        )
+
+    def _restore_residual(self, step: int) -> None:
+        rules = self._rules
+        context = self._context
+        own_steps = residual_files.list_steps(context.folder)
+        if own_steps and not rules.saves_outer:
+            step = own_steps[-1]
+        elif rules.first_step and step < min(own_steps, default=step + 1):
+            earlier = self._earlier_residuals
+            if earlier is None or not residual_files.list_steps(earlier):
+                return  # This site is new, or had no error feedback.
+            context = context._replace(folder=earlier)
+        if step:
+            residual_files.read(self._arrays, step, context, has_slices=rules.slices > 0)
+
+    def _fit_rules(self, state: State) -> Rules:
+        """Completes the rules with what depends on the shapes of the state."""
+        rules = self._rules
+        outer_state = jax.eval_shape(self._programs.agreed, state)
+        messages = [jax.eval_shape(programs.message, state)[0] for programs in self._fragments]
+        period_bytes = sum(size_bytes(message.mean) for message in messages)
+        return rules._replace(
+            has_statistics=rules.delay > 0 and isinstance(outer_state, WithStatistics),
+            snapshots=snapshots.choose_interval(rules, size_bytes(outer_state), period_bytes),
+        )
+
+    def _copy_records(self) -> None:
+        position = self._position
+        round_history.copy_records(
+            self._shared, self._context.folder, position.taken, position.version
+        )
+
+    def _sum_traffic(self) -> None:
+        others = keepalive.exchange("traffic", self._context.heartbeat)
+        total = Counter[str]()
+        for counts in others.collect(self._shared.traffic.get_counts()):
+            total.update(counts)
+        self.traffic = others.announce(dict(total))
+
+    def _run(
+        self, procedure: Procedure[Outcome], state: State, step: int, stop: StopRequested
+    ) -> tuple[State, Outcome]:
+        # Otherwise the last local step would count as time of the exchange.
+        self._arrays.state, self._arrays.step = jax.block_until_ready(state), step
+        outcome = Outcome(*self._driver.run(procedure, stop))
+        self._timer.begin(outcome.step, outcome.seconds)
+        self._position = Position(*outcome.position)
+        if self._keeps_records:
+            self._driver.start_unless_busy("records", self._copy_records)
+        verdict = Verdict(*outcome.verdict) if outcome.verdict else None
+        return self._arrays.state, outcome._replace(position=self._position, verdict=verdict)
+
+    def _has_folder(self) -> bool:
+        """The user may remove the shared folder as soon as one site has ended."""
+        try:
+            self._context.assert_lock_held()
+        except NoRoom:
+            return False
+        return True

@@ -1,0 +1,1 @@
+"""The folder or bucket that sites share: its files, their encryption and their signatures."""

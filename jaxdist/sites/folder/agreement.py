@@ -1,0 +1,273 @@
+"""Stores the record of a cross-site training, and remembers which runs belong to it."""
+
+import base64
+import contextlib
+import dataclasses
+import itertools
+import json
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from jaxdist import limits
+from jaxdist.errors import Refused
+from jaxdist.sites import sealing
+from jaxdist.sites.folder import message_metadata, rounds
+from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.sites.key_files import KEY_VARIABLE, MEMBERS_VARIABLE, NO_KEYS, Keys
+from jaxdist.sites.protocol.narration import listed
+from jaxdist.sites.settings import FACTS, KEY_PLACE, PLACE, RECORD
+from jaxdist.sites.signing import Signer
+from jaxdist.storage import paths
+
+# This file names a training whose sites exchange summaries before they know their model, and so have no facts
+# to record yet.
+EARLY_RECORD = "training.json"
+# A `jd.Site` knows no workers and no local optimizer. If it has written the record, the first site that has
+# an experiment adds these facts in another file, so that later ones are compared with it.
+LATE_RECORD, WORKERS = "experiment.json", "workers"
+# Keys of the record. `TRAINING` is a random name of the training, which the first releases did not write.
+# `FORMAT` is the format of its messages; without it, messages may be checkpoints. With a key, `SEALED` holds
+# all other fields, encrypted.
+TRAINING, FORMAT, SEALED = "training", "format", "sealed"
+# With signatures, `MEMBERS` has a hash of each public key. Without a shared key, `SIGNED` replaces `SEALED`.
+MEMBERS = "members"
+SIGNED = "signed"
+
+
+def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
+    """Reads the stored record of a training from the shared folder or a run's folder; empty if none."""
+    try:
+        text = paths.read(folder / name)
+    except FileNotFoundError:
+        return {}
+    try:
+        known = limits.parsed_json(text, folder / name)
+    except ValueError:
+        known = None
+    if not isinstance(known, dict):
+        raise Refused(f"{folder / name} was not written by jaxdist: choose another folder")
+    return known
+
+
+def read_own_facts(run: Path) -> dict[str, Any]:
+    """The facts of the training of a site, without its keys; empty if an earlier release has sealed them."""
+    return read(run, FACTS) or read(run)
+
+
+def opened(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
+    """The shared folder and the facts of its training, which are empty if it has none yet.
+
+    Raises:
+      Refused: the key or the members are wrong, or only one of this site and the training has them.
+    """
+    name, stored = RECORD, read(root)
+    if not stored:
+        name, stored = EARLY_RECORD, read(root, EARLY_RECORD)
+    key = keys.shared_key
+    is_old = bool(stored) and key is None and keys.signer is None and FORMAT not in stored
+    shared = Shared(
+        root,
+        key,
+        str(stored.get(TRAINING, "")),
+        has_checkpoints=is_old,
+        signer=keys.signer,
+        is_unverified=keys.is_unverified and MEMBERS in stored,
+    )
+    if stored and not keys.is_unverified:
+        check_members(root, stored, keys.signer)
+    if stored and (SEALED in stored) != (key is not None):
+        raise Refused(_needs_key(root) if key is None else _takes_no_key(root))
+    facts = stored
+    if stored and shared.is_authenticated:
+        facts = _unsealed(shared, name, stored.get(SIGNED if key is None else SEALED, ""))
+    # A record without facts would turn off the comparison of sites.
+    if facts is None or (name == RECORD and facts.keys() <= {TRAINING, FORMAT}):
+        problem = f"this key is not that of the training in {root}, or its {name} was altered"
+        raise Refused(
+            f"{problem if key else f'{root / name} was altered'}: use the key of the other sites, copy "
+            f"{RECORD} back from the run of one, or choose another folder"
+        )
+    if is_of_loop(facts) and isinstance(late := shared.read_json(LATE_RECORD), dict):
+        facts = late | facts
+    return shared, facts
+
+
+def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None) -> None:
+    """Explains why the signatures of a training would not fit the members that a site knows."""
+    if signer is None:
+        if MEMBERS in stored:
+            raise Refused(
+                f"the sites of the training in {folder} sign what they write: write signing_key_file= and "
+                f"members_file=, or set {KEY_VARIABLE} and {MEMBERS_VARIABLE}"
+            )
+    elif MEMBERS not in stored:
+        raise Refused(
+            f"a file of members was given, and the training in {folder} is not signed: start all sites "
+            "with their signing keys in a new shared folder and new workdirs"
+        )
+    elif stored[MEMBERS] != signer.fingerprints:
+        pairs = itertools.zip_longest(
+            str(stored[MEMBERS]).split(" "), signer.fingerprints.split(" ")
+        )
+        different = [site for site, (theirs, mine) in enumerate(pairs) if theirs != mine]
+        raise Refused(
+            f"the training in {folder} has another key for {listed(different)} than this file of members: "
+            "if this file is outdated, use the one that the training began with; to change the members, "
+            "write continue_from= with a new shared folder and new workdirs"
+        )
+
+
+def is_of_loop(facts: Mapping[str, Any]) -> bool:
+    """Whether these are the facts of a `jd.Site`."""
+    return "algorithm" in facts and WORKERS not in facts
+
+
+def _unsealed(shared: Shared, name: str, text: Any) -> dict[str, Any] | None:
+    """The facts of a sealed record; None if they are not authentic."""
+    for context in (name, RECORD):
+        with contextlib.suppress(ValueError):
+            facts = json.loads(shared.opened(context, base64.b64decode(str(text))))
+            # Release 0.3.0 sealed its early record, which has no facts, under the name of the other.
+            return facts if context == name or not facts else None
+    return None
+
+
+def _needs_key(folder: Path) -> str:
+    return (
+        f"the training in {folder} is sealed, and no key was given: write key_file=FILE with the key of the "
+        f"sites, or set the environment variable {sealing.VARIABLE}"
+    )
+
+
+def _takes_no_key(root: Path) -> str:
+    return (
+        f"a key was given, and the training in {root} is not sealed: start all sites with the key in a new "
+        f"folder, or leave out key_file and the environment variable {sealing.VARIABLE}"
+    )
+
+
+def begin(root: Path, keys: Keys) -> Shared:
+    """Opens the shared folder, and gives its training a name if it has none."""
+    if not (shared := opened(root, keys)[0]).training and not shared.has_checkpoints:
+        paths.make(root)
+        named = dataclasses.replace(shared, training=secrets.token_hex(8))
+        paths.create(root / EARLY_RECORD, _text(named, {}, EARLY_RECORD))
+    return opened(root, keys)[0]
+
+
+def _text(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
+    """Serializes a record for storage, and signs and encrypts its facts if there are keys."""
+    plain: dict[str, Any] = {TRAINING: shared.training} if shared.training else {}
+    plain |= {} if shared.has_checkpoints else {FORMAT: 1}
+    if not shared.is_authenticated:
+        return json.dumps({**facts, **plain})
+    if shared.signer is not None:
+        plain[MEMBERS] = shared.signer.fingerprints
+    field = SIGNED if shared.key is None else SEALED
+    sealed = shared.sealed(name, json.dumps(facts).encode())
+    return json.dumps({**plain, field: base64.b64encode(sealed).decode()})
+
+
+def create(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
+    """Writes the record, unless another site has done so."""
+    if not read(root):
+        paths.create(root / RECORD, _text(begin(root, keys), facts))
+
+
+def replace(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
+    """Replaces the facts of the record."""
+    # On a disk, sites that write at the same time must not share a temporary file.
+    draft = root / (RECORD if paths.is_remote(root) else f"{RECORD}.{secrets.token_hex(8)}")
+    paths.write(draft, _text(opened(root, keys)[0], facts))
+    if draft.name != RECORD:
+        draft.replace(root / RECORD)
+
+
+def belongs(root: Path, run: Path) -> bool:
+    """Whether a run has joined the training in a folder."""
+    mine = read(run)
+    return bool(mine) and mine.get(TRAINING) == read(root).get(TRAINING)
+
+
+def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys = NO_KEYS) -> None:
+    """Rejects a run that does not belong to the training in a folder. Changes nothing.
+
+    A training has one run for each site, whose folder has a copy of the training's record.
+
+    Args:
+      root: the folder that the sites share.
+      run: the folder of the run.
+      site: the number of the site.
+      is_new: whether the run has not begun yet.
+      keys: the keys of the site.
+
+    Raises:
+      Refused: the folder has lost the training of this run, or another run has had this site's number.
+    """
+    known, mine = read(root), read(run)
+    if mine and not known:
+        raise Refused(
+            f"{root} does not hold the training of {run}: mount its disk, or bring it back; for a new "
+            "training, choose a new workdir too; only to resume the old one in an empty folder, copy "
+            f"{run / RECORD} to it"
+        )
+    if not known and rounds.decided(Shared(root)) and not read(root):
+        raise Refused(
+            f"{root} has the rounds of a training, but no {RECORD} to compare this site with: copy it back "
+            "from the run of another site, or choose another folder"
+        )
+    protections = mine.keys() & {SEALED, MEMBERS}
+    if protections and (protections - known.keys() or known.get(TRAINING) != mine.get(TRAINING)):
+        raise Refused(
+            f"{root} holds another training than the sealed one of {run}: bring that back, or start this "
+            "site with a new --workdir"
+        )
+    is_another = known.get(TRAINING) != mine.get(TRAINING) if mine else is_new
+    if known and is_another and has_sent(opened(root, keys)[0], site):
+        raise Refused(
+            f"site {site} of the training in {root} was another run than {run}: resume that one, or choose "
+            f"another folder for a new training; if that run is lost, copy {root / RECORD} to {run}"
+        )
+
+
+def has_sent(shared: Shared, site: int) -> bool:
+    """Whether a site has a valid message. A forged message must not lock the real site out."""
+    folder = message_metadata.message_folder(site)
+    return any(
+        message_metadata.read_metadata(shared, folder, n)
+        for n in message_metadata.stored(shared, folder)
+    )
+
+
+def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | None = None) -> None:
+    """Records in a run's folder that the run belongs to the training in the shared folder.
+
+    Args:
+      root: the folder that the sites share.
+      run: the folder of the run.
+      taken: the rounds that the run has taken.
+      version: the version of its outer parameters; see `protocol.records.Round`.
+      key_file: its path is noted, so that `jaxdist status` finds the key.
+
+    Raises:
+      Refused: the run comes from another training, as after a disk was missing, and is ahead of this one.
+    """
+    known, mine = read(root), read(run)
+    if mine and mine.get(TRAINING) != known.get(TRAINING):
+        newest = max(rounds.decided(Shared(root)), default=0)
+        # Without a version nobody would notice that the run has other outer parameters.
+        if taken > newest or (taken and not version):
+            raise Refused(
+                f"{run} has taken {taken} outer steps in another training than that in {root}, which has "
+                f"{newest}: to take over the model there, start this site with a new --workdir; to keep this "
+                f"one, empty {root}, copy {run / RECORD} to it, and start the others with a new --workdir"
+            )
+    if mine != known:
+        paths.write(run / RECORD, json.dumps(known))
+    paths.write(run / PLACE, str(root if paths.is_remote(root) else root.absolute()))
+    if key_file is None:
+        paths.unlink(run / KEY_PLACE, missing_ok=True)
+    else:
+        paths.write(run / KEY_PLACE, str(key_file.absolute()))

@@ -1,0 +1,116 @@
+"""The header of a message or a snapshot, which can be read without its arrays and without JAX."""
+
+import json
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from jaxdist.sites.folder.pieces import FILE_BYTES
+from jaxdist.sites.folder.rounds import known_fields
+from jaxdist.sites.folder.shared_folder import Invalid, Shared
+from jaxdist.sites.protocol.records import CountedUpdate, Metadata
+from jaxdist.sites.protocol.requests import MESSAGES, SLICES, SNAPSHOTS
+from jaxdist.storage import manifest, paths
+
+HEAD = ".head"
+
+
+class Head(NamedTuple):
+    """The header of a message, which is written last and so commits the message.
+
+    Attributes:
+      stamp: the metadata of the message.
+      leaves: its arrays, as lists of the fields of `pieces.Leaf`. None means that an earlier release wrote
+        the message as a checkpoint.
+      codec: the compression of its files; empty if they are not compressed.
+      sliced: the arrays of each of its slices, like `leaves`.
+      file_bytes: the largest size of its files, before their compression.
+    """
+
+    stamp: Metadata
+    leaves: list[Any] | None
+    codec: str = ""
+    sliced: Sequence[Any] = ()
+    file_bytes: int = FILE_BYTES
+
+
+def message_folder(site: int) -> str:
+    """The folder of the messages of a site."""
+    return f"{MESSAGES}/{site}"
+
+
+def snapshot_folder(site: int) -> str:
+    """The folder of the outer states that a site has stored."""
+    return f"{SNAPSHOTS}/{site}"
+
+
+def stored(shared: Shared, folder: str) -> list[int]:
+    """The rounds for which a folder has a header, valid or not, oldest first."""
+    old = manifest.saved(shared.path(folder)) if shared.has_checkpoints else []
+    return sorted({*shared.numbers(folder, HEAD), *old})
+
+
+def sign_update(shared: Shared, number: int, stamp: Metadata) -> Metadata:
+    """Adds the short signature by which the record of a round proves that this site has sent an update."""
+    if shared.signer is None:
+        return stamp
+    signature = shared.signer.sign(b"", _describe_update(shared, number, stamp))
+    return stamp._replace(signature=signature.hex())
+
+
+def is_update_signed(
+    shared: Shared, site: int, number: int, update: Metadata | CountedUpdate
+) -> bool:
+    """Whether an update has the signature of a site, or needs none."""
+    if shared.signer is None:
+        return True
+    try:
+        signature = bytes.fromhex(update.signature)
+    except ValueError:
+        return False
+    return shared.signer.find_author(signature, _describe_update(shared, number, update)) == site
+
+
+def _describe_update(shared: Shared, number: int, update: Metadata | CountedUpdate) -> bytes:
+    return json.dumps(["update", shared.training, number, update.token, update.steps]).encode()
+
+
+def write_head(shared: Shared, folder: str, number: int, head: Head) -> None:
+    """Writes the header of a message. Of the sites that publish the same slice, the first one wins."""
+    fields = {**head._asdict(), "stamp": head.stamp._asdict()}
+    write = shared.create if folder.startswith(SLICES) else shared.write
+    write(f"{folder}/{number}{HEAD}", json.dumps(fields).encode())
+
+
+def read_head(shared: Shared, folder: str, number: int) -> Head | None:
+    """Reads the header of a round in a folder; None if there is none.
+
+    Raises:
+      Invalid: it is damaged, or not sealed for this place.
+    """
+    try:
+        fields = json.loads(bytes(shared.read(f"{folder}/{number}{HEAD}")))
+    except FileNotFoundError:
+        old = shared.path(f"{folder}/{number}")
+        if shared.has_checkpoints and paths.exists(old / manifest.MANIFEST):
+            return Head(known_fields(Metadata, manifest.read_extra(old)), None)
+        return None
+    stamp = known_fields(Metadata, fields["stamp"])
+    kind, _, site = folder.partition("/")
+    if kind == MESSAGES and not is_update_signed(shared, int(site), number, stamp):
+        raise Invalid(f"{shared.path(folder)} has no signature for the record of round {number}")
+    return Head(
+        stamp,
+        fields["leaves"],
+        fields["codec"],
+        fields.get("sliced", ()),
+        fields.get("file_bytes", FILE_BYTES),
+    )
+
+
+def read_metadata(shared: Shared, folder: str, number: int) -> Metadata | None:
+    """Reads the metadata of a round in a folder; None if its header is missing or invalid."""
+    try:
+        head = read_head(shared, folder, number)
+    except ValueError:
+        return None
+    return head and head.stamp

@@ -1,0 +1,273 @@
+"""The messages that sites exchange: model deltas in each round, and periodic snapshots of the outer state.
+
+In a folder of a site, `arrays/N/` has the files of round N, and `N.head`, which is written last, lists them.
+Every process writes and reads only what its devices hold, and all files are verified.
+"""
+
+import contextvars
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import jax
+
+from jaxdist.checkpoint import orbax_arrays, step_folders
+from jaxdist.checkpoint.reading import read_arrays
+from jaxdist.errors import NoRoom
+from jaxdist.processes import coordinator, keepalive
+from jaxdist.sites.folder import array_files, host_arrays, message_metadata
+from jaxdist.sites.folder.host_arrays import HostArrays
+from jaxdist.sites.folder.message_metadata import HEAD, Head
+from jaxdist.sites.folder.pieces import Leaf, choose_file_bytes
+from jaxdist.sites.folder.shared_folder import Invalid, Shared
+from jaxdist.sites.protocol.records import Metadata
+from jaxdist.storage import manifest, paths, transfers
+from jaxdist.type_aliases import PyTree
+
+ARRAYS = "arrays"
+# The processes of a site agree after each read and write. A thread that does so too needs its own channel.
+CHANNEL = contextvars.ContextVar("channel", default="")
+
+# The folder, the round, and the number of a slice; None stands for the arrays that are not in slices.
+Source = tuple[str, int, int | None]
+
+
+class Ready(NamedTuple):
+    """A message that has been copied to the host, and can be written only once.
+
+    Attributes:
+      stamp: the metadata of the message, with its token.
+      share: the pieces that this process writes.
+      slices: those of each slice.
+      file_bytes: the largest size of a file.
+    """
+
+    stamp: Metadata
+    share: array_files.Share
+    slices: Mapping[int, array_files.Share]
+    file_bytes: int
+
+
+def ready(
+    message: PyTree, stamp: Metadata, slices: Mapping[int, HostArrays] | None = None
+) -> Ready:
+    """Copies the share of this process to its host; all processes call this function."""
+    others = keepalive.exchange(f"token{CHANNEL.get()}", lambda: None)
+    others.collect(None)
+    token = others.announce(secrets.token_hex(8))
+
+    whole = host_arrays.of_tree(message)
+    slices = slices or {}
+    shapes = [x.like for arrays in (whole, *slices.values()) for x in arrays.values()]
+    size_bytes = sum(x.size * x.dtype.itemsize for x in shapes)
+    file_bytes = choose_file_bytes(size_bytes // jax.process_count())
+    shares = {part: array_files.share_of(x, file_bytes) for part, x in slices.items()}
+    return Ready(
+        stamp._replace(token=token), array_files.share_of(whole, file_bytes), shares, file_bytes
+    )
+
+
+def write(
+    shared: Shared,
+    folder: str,
+    number: int,
+    message: Ready,
+    *,
+    assert_lock_held: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
+) -> dict[str, str]:
+    """Writes a message or a snapshot. This is safe in a thread, because it starts no XLA program.
+
+    Args:
+      shared: the folder of the sites.
+      folder: the subfolder for this site's messages or snapshots.
+      number: the number of the round.
+      message: the result of `ready`.
+      assert_lock_held: raises an error if the shared folder has been removed or replaced.
+      heartbeat: called whenever any process makes progress.
+
+    Returns:
+      The hashes for `is_confirmed`.
+
+    Raises:
+      NoRoom: a file was not written; in all processes.
+    """
+    others = keepalive.exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
+    is_remote = bool(paths.is_remote(shared.root))
+    stamp, share, slices, file_bytes = message
+    sliced = next((x.leaves for x in slices.values()), ())
+    head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "", sliced, file_bytes)
+    hashes: dict[str, str] = {}
+
+    def fault_of(work: Callable[[], None]) -> str:
+        try:
+            work()
+        except OSError as error:
+            why = str(error) if isinstance(error, NoRoom) else manifest.error_summary(error)
+            where = shared.path(folder)
+            return f"round {number} was not written in {where}: {why}; {paths.remedy(shared.root)}"
+        return ""
+
+    def arrays() -> None:
+        if not is_remote:  # This would silently create a folder that has been removed.
+            assert_lock_held()
+        shares = {
+            _prefix((folder, number, part), stamp): x for part, x in {None: share, **slices}.items()
+        }
+        hashes.update(array_files.write(shared, shares, codec=head.codec, heartbeat=others.tell))
+
+    def commit() -> None:
+        assert_lock_held()
+        message_metadata.write_head(shared, folder, number, head)
+
+    fault = next(filter(None, others.collect(fault_of(arrays))), "")
+    if coordinator.is_first() and not fault:
+        fault = fault_of(commit)
+    if fault := others.announce(fault):
+        raise NoRoom(fault)
+    return hashes
+
+
+def is_confirmed(
+    shared: Shared,
+    folder: str,
+    number: int,
+    hashes: Mapping[str, str],
+    *,
+    heartbeat: Callable[[], None],
+) -> bool:
+    """Whether an object store confirms that a message is intact, which saves downloading it.
+
+    All processes call this function, each with its result of `write`.
+    """
+    if not paths.is_remote(shared.root):
+        return False
+
+    def has_hash(name: str) -> bool:
+        return paths.read_md5(shared.path(name)) == hashes[name]
+
+    checks: list[Callable[[], object]] = [partial(has_hash, name) for name in hashes]
+    if coordinator.is_first():
+        checks.append(partial(message_metadata.read_metadata, shared, folder, number))
+    others = keepalive.exchange(f"confirm message{CHANNEL.get()}", heartbeat)
+    answers = others.collect(all(transfers.together(*checks)))
+    return others.announce(all(answers))
+
+
+def read(
+    shared: Shared,
+    folder: str,
+    number: int,
+    like: PyTree,
+    *,
+    heartbeat: Callable[[], None] = lambda: None,
+) -> tuple[PyTree, Metadata]:
+    """Reads a part of what a site has stored for a round; all processes call this function.
+
+    Args:
+      shared: the folder of the sites.
+      folder: the subfolder with that site's messages or snapshots.
+      number: the number of the round.
+      like: the wanted part, as arrays or shapes with shardings, at the same paths.
+      heartbeat: called whenever any process makes progress.
+
+    Raises:
+      Refused: it is invalid or gone for any process, or lacks this part.
+    """
+    if shared.has_checkpoints and (
+        old := _read_checkpoint(shared, folder, number, like, heartbeat)
+    ):
+        return old
+    results, fault = fetch(shared, [(folder, number, None)], like, heartbeat=heartbeat)
+    if fault:
+        raise Invalid(fault)
+    ((arrays, stamp),) = results
+    return host_arrays.on_devices(arrays, like), stamp
+
+
+def _read_checkpoint(
+    shared: Shared, folder: str, number: int, like: PyTree, heartbeat: Callable[[], None]
+) -> tuple[PyTree, Metadata] | None:
+    """Reads a message of an early release; None if it is not one."""
+    head = message_metadata.read_head(shared, folder, number)
+    if head is None or head.leaves is not None:
+        return None
+    named = orbax_arrays.leaves_with_paths(like)
+    old = read_arrays(
+        shared.path(folder), named, step=number, heartbeat=heartbeat, partial=manifest.FORMAT
+    )
+    assert old is not None, "a named round is read or refused"
+    return jax.tree.unflatten(jax.tree.structure(like), old.state), head.stamp
+
+
+def fetch(
+    shared: Shared, sources: Sequence[Source], like: PyTree, *, heartbeat: Callable[[], None]
+) -> tuple[list[tuple[HostArrays, Metadata]], str]:
+    """Reads messages or slices into host memory, several at a time; all processes call this function.
+
+    Returns:
+      The arrays and the metadata of the sources before the first one that any process cannot read, and what
+      is wrong with that one.
+    """
+    others = keepalive.exchange(f"read message{CHANNEL.get()}", heartbeat)
+    read_share = partial(_read_share, shared, host_arrays.shapes_of(like), others.tell)
+    results = transfers.together(*(partial(read_share, source) for source in sources))
+    reports = others.collect([(stamp.token, fault) for _, stamp, fault in results])
+    faults = [
+        next((x for _, x in each if x), "it was replaced" * (len({token for token, _ in each}) > 1))
+        for each in zip(*reports, strict=True)
+    ]
+    count, fault = others.announce(
+        next(((i, x) for i, x in enumerate(faults) if x), (len(sources), ""))
+    )
+    return [(arrays, stamp) for arrays, stamp, _ in results[:count]], fault
+
+
+def _read_share(
+    shared: Shared,
+    targets: Mapping[str, jax.ShapeDtypeStruct],
+    heartbeat: Callable[[], None],
+    source: Source,
+) -> tuple[HostArrays, Metadata, str]:
+    folder, number, part = source
+    try:
+        if (head := message_metadata.read_head(shared, folder, number)) is None:
+            raise Invalid(f"{shared.path(folder)} has no round {number}")
+        if part is not None:
+            targets = {name: host_arrays.with_slices(x, 1) for name, x in targets.items()}
+        leaves = [Leaf(*x) for x in (head.leaves or () if part is None else head.sliced)]
+        prefix = _prefix(source, head.stamp)
+        arrays = array_files.read(
+            shared,
+            prefix,
+            leaves,
+            targets,
+            codec=head.codec,
+            file_bytes=head.file_bytes,
+            heartbeat=heartbeat,
+        )
+    except Invalid as error:
+        return {}, Metadata(), str(error)
+    return arrays, head.stamp, ""
+
+
+def _prefix(source: Source, stamp: Metadata) -> str:
+    folder, number, part = source
+    return f"{folder}/{ARRAYS}/{number}/{stamp.token}{'' if part is None else f'-{part}'}"
+
+
+def prune(
+    shared: Shared, folder: str, oldest: int, *, assert_lock_held: Callable[[], None]
+) -> None:
+    """Removes the files of earlier rounds from a folder, including those of interrupted writes."""
+    heads, arrays = shared.numbers(folder, HEAD), shared.numbers(f"{folder}/{ARRAYS}")
+    old = shared.numbers(folder) if shared.has_checkpoints else []
+    if numbers := sorted(number for number in {*heads, *arrays, *old} if number < oldest):
+        assert_lock_held()
+    for number in numbers:
+        paths.unlink(shared.path(f"{folder}/{number}{HEAD}"), missing_ok=True)
+        if number in arrays:
+            paths.remove(shared.path(f"{folder}/{ARRAYS}/{number}"))
+        if number in old:
+            step_folders.discard(shared.path(f"{folder}/{number}"))

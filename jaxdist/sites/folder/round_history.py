@@ -1,0 +1,105 @@
+"""Keeps the signed records of all rounds at a site, and verifies them later without the shared folder."""
+
+import contextlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+from jaxdist.errors import Refused
+from jaxdist.sites.folder import agreement, message_metadata, rounds
+from jaxdist.sites.folder.shared_folder import Invalid, Shared
+from jaxdist.sites.protocol.records import Round
+from jaxdist.sites.protocol.requests import ROUNDS
+from jaxdist.sites.settings import SIGNED_ROUNDS
+from jaxdist.sites.signing import Signer
+from jaxdist.storage import paths
+from jaxdist.utils.result_warnings import warn
+
+# Old records move to this folder, which no site lists, for sites that have missed them.
+HISTORY = "history"
+
+
+def preserve_record(shared: Shared, number: int) -> None:
+    """Copies a record that is about to be removed, unless another site was faster."""
+    with contextlib.suppress(FileNotFoundError, Invalid):
+        shared.create_plain(f"{HISTORY}/{number}", shared.read_plain(f"{ROUNDS}/{number}"))
+
+
+def copy_records(shared: Shared, run: Path, newest: int, version: str) -> None:
+    """Copies the records that lead to a version of the model into the folder of a run, decrypted."""
+    folder = run / SIGNED_ROUNDS
+    new_records: dict[int, bytes] = {}
+    for number in range(newest, 0, -1):
+        with contextlib.suppress(FileNotFoundError, Invalid):
+            if _parse_record(shared, number, paths.read(folder / str(number))).version == version:
+                break
+        download = _download_record(shared, number, version)
+        if download is None:
+            warn(
+                f"{shared.root} has lost the record of round {number}, so {run} cannot be verified"
+            )
+            break
+        new_records[number], record = download
+        if record.is_opening:
+            break
+        version = record.before
+
+    # The oldest comes first, so that a kill leaves no gap.
+    paths.make(folder)
+    for number in sorted(new_records):
+        paths.write(folder / str(number), new_records[number])
+
+
+def _download_record(shared: Shared, number: int, version: str) -> tuple[bytes, Round] | None:
+    for folder in ROUNDS, HISTORY:
+        with contextlib.suppress(FileNotFoundError, Invalid):
+            signed = shared.decrypt(f"{ROUNDS}/{number}", shared.read_plain(f"{folder}/{number}"))
+            record = _parse_record(shared, number, signed)
+            if record.version == version:
+                return signed, record
+    return None
+
+
+def _parse_record(shared: Shared, number: int, signed: bytes) -> Round:
+    return rounds.from_json(json.loads(shared.verify(f"{ROUNDS}/{number}", signed)), number)
+
+
+def _find_first_round(shared: Shared, run: Path, oldest: int) -> int:
+    with contextlib.suppress(Invalid):
+        if _parse_record(shared, oldest, paths.read(run / SIGNED_ROUNDS / str(oldest))).is_opening:
+            return oldest
+    return 1
+
+
+def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
+    """Yields the records of a run, from the first round on, or from the opening record of a continuation.
+
+    Raises:
+      Refused: a record is missing, is not signed by a member, does not continue the one before it, or counts
+        an update that its site has not signed.
+    """
+    training = agreement.read(run)
+    shared = Shared(run, training=str(training.get(agreement.TRAINING)), signer=signer)
+    numbers = shared.numbers(SIGNED_ROUNDS)
+    if not numbers:
+        raise Refused(
+            f"{run} has no signed rounds: name the workdir of a site that has trained with members_file="
+        )
+    agreement.check_members(run, training, signer)
+
+    version = ""
+    for number in range(_find_first_round(shared, run, numbers[0]), numbers[-1] + 1):
+        file = run / SIGNED_ROUNDS / str(number)
+        try:
+            record = _parse_record(shared, number, paths.read(file))
+        except (FileNotFoundError, Invalid):
+            raise Refused(
+                f"{file} is missing, or no member has signed it for this round: copy it from another site"
+            ) from None
+        if record.before != version:
+            raise Refused(f"{file} does not start from the model of the round before it")
+        for update in record.deliveries:
+            if not message_metadata.is_update_signed(shared, update.site, update.number, update):
+                raise Refused(f"{file} counts an update that site {update.site} has not signed")
+        version = record.version
+        yield record

@@ -1,0 +1,145 @@
+"""Lets sites fit one encoding of their inputs to summaries that they exchange through the shared folder.
+
+A site writes its summaries to inputs/J, stage by stage, and waits up to the deadline for the other sites'
+summaries. The first site that gets through all stages writes the summaries that it has used to inputs/agreed.
+From then on every site fits its encoding to that file, including a site that joins later, which then shares
+no summaries of its own.
+"""
+
+import contextlib
+import hashlib
+import json
+import time
+from collections.abc import Callable
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.sites.folder import presence, transport
+from jaxdist.sites.folder.shared_folder import Invalid, Shared
+from jaxdist.sites.protocol.meeting import QUIET_SECONDS
+from jaxdist.sites.protocol.narration import listed
+from jaxdist.sites.protocol.rules import poll_intervals
+from jaxdist.sites.settings import Agreed, Joint
+from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
+
+INPUTS = "inputs"
+AGREED = f"{INPUTS}/agreed"
+# The minimum time that each later stage waits for a site that has begun the exchange.
+LEAST_SECONDS = 60.0
+
+
+class Changed(Exception):
+    """The set of sites has changed, or they have agreed already, so this site starts the exchange again."""
+
+
+def agreed(shared: Shared) -> Agreed | None:
+    """The summaries on which the sites have agreed; None if they have not yet."""
+    try:
+        return shared.read_json(AGREED)
+    except Invalid as error:
+        raise Invalid(
+            f"{error}: remove it and start a site that has trained already, or choose another folder"
+        ) from None
+
+
+class Exchange:
+    """One site's side of the exchange of summaries.
+
+    Attributes:
+      used: the summaries of the stages so far.
+    """
+
+    def __init__(
+        self,
+        shared: Shared,
+        joint: Joint,
+        *,
+        log: Log = lambda line: None,
+        pause: Callable[[float], None] = time.sleep,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.used: Agreed = {}
+        self._shared, self._joint = shared, joint
+        self._say, self._pause, self._clock = log, pause, clock
+        self._written: dict[str, Any] = {}
+        self._others = {*range(joint.sites)} - {joint.site}
+        self._named: set[int] = set()
+        self._began = clock()
+
+    def begin(self) -> None:
+        """Forgets the stages so far."""
+        self.used, self._written = {}, {}
+
+    def stage(self, name: str, value: Any) -> dict[str, Any]:
+        """Sends this site's summary for a stage, and returns the summary of each site by its number.
+
+        Raises:
+          Changed: call `begin`, and repeat all stages.
+        """
+        # A summary depends on the earlier stages, so it counts only for sites that got the same results from
+        # them.
+        basis = hashlib.sha256(json.dumps(self.used).encode()).hexdigest()
+        self._written[name] = [basis, value]
+        self._shared.write_json(f"{INPUTS}/{self._joint.site}", self._written)
+        began, seconds, is_reported = self._began, self._joint.deadline_seconds, False
+        if self.used:
+            began, seconds = self._clock(), max(seconds, LEAST_SECONDS)
+        first = next(iter(self.used), name)
+        for pause in poll_intervals(*transport.pauses(self._shared.root)):
+            files = {site: self._read(site) for site in sorted({*self._others, self._joint.site})}
+            begun = {str(site): x[first][1] for site, x in files.items() if first in x}
+            if agreed(self._shared) is not None or begun != self.used.get(first, begun):
+                raise Changed
+            sent = {site: x[name][1] for site, x in files.items() if x.get(name, [""])[0] == basis}
+            missing = sorted(({*map(int, begun)} if self.used else self._others) - sent.keys())
+            if not missing or (waited := self._clock() - began) >= seconds:
+                if missing and self.used:
+                    self._others -= {*missing}
+                    raise Changed
+                self.used[name] = {str(site): x for site, x in sent.items()}
+                return self.used[name]
+            if waited >= QUIET_SECONDS and not is_reported:
+                is_reported = True
+                self._say(
+                    f"waiting for {listed(missing)}, up to {seconds:g} s, for a summary of the inputs"
+                )
+            self._pause(pause)
+        raise AssertionError("there is always another pause")
+
+    def conclude(self) -> Agreed:
+        """Proposes the summaries that this site has used, and returns whichever proposal came first."""
+        self._shared.create_json(AGREED, self.used)
+        return agreed(self._shared) or self.used
+
+    def explained(self, error: Refused) -> Refused:
+        """Returns the error for mismatched summaries, after giving the other sites time to see it too."""
+        root = self._shared.root
+        others = sorted(
+            {int(site) for stage in self.used.values() for site in stage} - {self._joint.site}
+        )
+        if not others:
+            return error
+        is_remote = paths.is_remote(root)
+        self._pause(2 * transport.pauses(root)[1])
+        stale = f"; if a site has been stopped, remove its summary from {self._shared.path(INPUTS)}"
+        return Refused(f"{error}{stale}") if is_remote else error
+
+    def end(self) -> None:
+        """Removes this site's summaries, so that a later attempt does not read stale ones."""
+        with contextlib.suppress(OSError):
+            paths.unlink(self._shared.path(f"{INPUTS}/{self._joint.site}"), missing_ok=True)
+
+    def _read(self, site: int) -> dict[str, Any]:
+        if site == self._joint.site:
+            return json.loads(json.dumps(self._written))
+        if presence.has_died(self._shared.root, site):  # The site may come back with other files.
+            return {}
+        try:
+            stages = self._shared.read_json(f"{INPUTS}/{site}")
+        except Invalid as error:
+            if site not in self._named:
+                self._named.add(site)
+                self._say(f"the summary of site {site} is ignored: {error}")
+            return {}
+        return stages if isinstance(stages, dict) else {}

@@ -1,0 +1,153 @@
+"""Answers the protocol's requests to the store with a folder or a bucket."""
+
+import contextlib
+import secrets
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.sites.folder import message_metadata, messages, presence, round_history, rounds
+from jaxdist.sites.folder.shared_folder import Invalid, Shared
+from jaxdist.sites.protocol import requests
+from jaxdist.sites.protocol.records import Report, Round, Verdict
+from jaxdist.sites.protocol.requests import (
+    MESSAGES,
+    PLANS,
+    REPORTS,
+    ROUNDS,
+    SLICES,
+    SNAPSHOTS,
+    VERDICTS,
+)
+from jaxdist.storage import paths, transfers
+
+RETURNING = "returning"
+
+
+def pauses(root: Path) -> tuple[float, float]:
+    """The shortest and the longest time between polls. An object store limits the rate of requests."""
+    return (0.1, 5.0) if paths.is_remote(root) else (0.02, 1.0)
+
+
+def check_store(root: Path, site: int) -> None:
+    """Rejects a store that overwrites a file which it should create only if absent."""
+    probe = presence.lock_folder(root, site) / "probe"
+    paths.create(probe, "first")
+    is_exclusive = not paths.create(probe, "second") and paths.read(probe) == b"first"
+    paths.unlink(probe, missing_ok=True)
+    if not is_exclusive:
+        raise Refused(
+            f"the store of {root} overwrites a file that it should create only if absent, so the sites "
+            "would end with different models: use a server with conditional writes (If-None-Match), or a "
+            "shared disk"
+        )
+
+
+class Transport:
+    """The shared folder as the first process of a site uses it.
+
+    Args:
+      assert_lock_held: raises an error if the shared folder has been removed or replaced.
+    """
+
+    def __init__(
+        self, shared: Shared, site: int, assert_lock_held: Callable[[], None] = lambda: None
+    ) -> None:
+        self._shared, self._site, self._assert_lock_held = shared, site, assert_lock_held
+        self._presence = presence.Presence(shared.root)
+
+    def prepare(self) -> None:
+        """Makes polls cheaper in object storage, where listing an empty folder takes two requests."""
+        if paths.is_remote(self._shared.root):
+            self._shared.write_plain(f"{RETURNING}/keep", b"")
+
+    def run(self, procedure: requests.Procedure[requests.Result]) -> requests.Result:
+        """Carries out a procedure that uses only the store."""
+        answer = None
+        while True:
+            try:
+                request = procedure.send(answer)
+            except StopIteration as end:
+                return end.value
+            answer = self.answer(request)
+
+    def answer(self, request: Any) -> Any:
+        """Carries out a request, or a list of them."""
+        shared = self._shared
+        match request:
+            case list():
+                return transfers.together(*(partial(self.answer, x) for x in request))
+            case requests.Now():
+                return time.monotonic()
+            case requests.NewName():
+                return secrets.token_hex(8)
+            case requests.IsRunning(site):
+                return self._presence.is_running(site, time.monotonic())
+            case requests.Numbers(folder, None):
+                if not (numbers := shared.numbers(folder)):
+                    self._assert_lock_held()
+                return numbers
+            case requests.Numbers(folder, site):
+                return message_metadata.stored(shared, f"{folder}/{site}")
+            case requests.Read(folder, number, site):
+                return self._read(folder, number, site)
+            case requests.Create(folder, number, record):
+                self._assert_lock_held()
+                if isinstance(record, Round):
+                    return rounds.decide(shared, number, record._replace(time=time.time()), folder)
+                return shared.create_json(f"{folder}/{number}", record._asdict())
+            case requests.WriteReport(number, report):
+                self._assert_lock_held()
+                return shared.write_json(f"{REPORTS}/{self._site}/{number}", report._asdict())
+            case requests.Remove(folder, before, site):
+                return self._remove(folder if site is None else f"{folder}/{site}", before)
+            case requests.Announce(site, None):
+                return paths.unlink(shared.path(f"{RETURNING}/{site}"), missing_ok=True)
+            case requests.Announce(site, number):
+                self._assert_lock_held()
+                return shared.write_plain(f"{RETURNING}/{site}", str(number).encode())
+            case requests.Announced():
+                return self._announced()
+        raise AssertionError(f"{request!r} is not a request to the store")
+
+    def _read(self, folder: str, number: int, site: int | None) -> Any:
+        shared = self._shared
+        if folder == ROUNDS or folder.endswith(PLANS):
+            return rounds.read(shared, number, folder)
+        if folder == VERDICTS:
+            fields = rounds.read_decision(shared, f"{folder}/{number}")
+            return fields and rounds.known_fields(Verdict, fields)
+        try:
+            if folder == REPORTS:
+                fields = shared.read_json(f"{folder}/{site}/{number}")
+                return fields and rounds.known_fields(Report, fields)
+            head = message_metadata.read_head(shared, f"{folder}/{site}", number)
+        except Invalid as error:
+            return str(error)
+        return head and head.stamp
+
+    def _remove(self, folder: str, before: int) -> None:
+        shared = self._shared
+        if folder.startswith((MESSAGES, SNAPSHOTS)):
+            return messages.prune(shared, folder, before, assert_lock_held=self._assert_lock_held)
+        numbers = [number for number in shared.numbers(folder) if number < before]
+        if folder == ROUNDS and shared.signer is not None:
+            transfers.each(partial(round_history.preserve_record, shared), numbers)
+        for number in numbers:
+            if folder == SLICES:
+                with contextlib.suppress(OSError):  # Another site may be removing or writing there.
+                    paths.remove(shared.path(f"{folder}/{number}"))
+            else:
+                paths.unlink(shared.path(f"{folder}/{number}"), missing_ok=True)
+
+    def _announced(self) -> dict[int, int]:
+        numbers = {}
+        for site in self._shared.numbers(RETURNING):
+            try:
+                numbers[site] = int(paths.read(self._shared.path(f"{RETURNING}/{site}")))
+            except (FileNotFoundError, ValueError):
+                continue
+        return numbers

@@ -1,0 +1,80 @@
+"""The facts that all sites of a training must have in common, whichever loop takes their steps."""
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from jaxdist.algorithms.base import Algorithm
+from jaxdist.jaxprs import digests
+from jaxdist.jaxprs.digests import shapes_text
+from jaxdist.processes import barriers
+from jaxdist.sites.exchange import earlier_training, protocol_config
+from jaxdist.sites.folder import agreement
+from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.sites.identity.hyperparameter_fingerprint import OUTER
+from jaxdist.sites.protocol.rules import Position, Rules
+from jaxdist.sites.settings import FACTS, Joint, read_keys
+from jaxdist.storage import home, paths
+from jaxdist.utils.policies import FORMULA, MEANING
+
+
+def open_shared_folder(joint: Joint) -> Shared:
+    """Opens the shared folder in all processes, which all raise `Refused` if one lacks the right key."""
+    with barriers.refusing_together("key"):
+        return agreement.opened(joint.root, read_keys(joint))[0]
+
+
+def common_facts(
+    joint: Joint, rules: Rules, algorithm: Algorithm, params: Any, meaning: Mapping[str, str]
+) -> dict[str, Any]:
+    """The facts that must be equal at all sites, whichever loop takes their local steps."""
+    outer = algorithm.outer_step
+    assert outer is not None, "the caller has checked it"
+    return {
+        "jobs": joint.sites,
+        "algorithm": algorithm.name,
+        "period": outer.period,
+        "decay of the EMA": algorithm.features.decay,
+        "steps": rules.steps,
+        # The meaning is compared before the parameters, because their shapes follow from it.
+        **{f"{MEANING}{name}": x for name, x in meaning.items()},
+        "parameters": shapes_text(params),
+        "compressor": repr(joint.compressor),
+        "reducer": repr(outer.reducer),
+        "personal": [],
+        "topology": repr(joint.topology),
+        "quorum below jobs or round_seconds": not joint.is_lockstep,
+        "round_seconds given": joint.round_seconds is not None,
+        "min_sites": rules.min_sites,
+        "weight given": bool(rules.weight),
+        "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
+        **earlier_training.describe_origin(joint),
+    } | protocol_config.route_facts(
+        joint, outer, params, agreement.opened(joint.root, read_keys(joint))[1]
+    )
+
+
+def formula_facts(formulas: Mapping[str, str]) -> dict[str, str]:
+    """Names digests so that only sites with the same versions compare them."""
+    # Earlier releases traced the outer optimizer together with the mean over their workers.
+    tracing, names = hash_versions(), {OUTER: f"{OUTER}, alone"}
+    return {
+        f"{FORMULA}{names.get(name, name)}, traced by {tracing}": x for name, x in formulas.items()
+    }
+
+
+def hash_versions() -> str:
+    """A digest of the versions that can change a traced program."""
+    return digests.of_texts(sorted(digests.versions().items()))
+
+
+def join(joint: Joint, folder: Path, position: Position) -> None:
+    """Notes in the private folder of a site to which training it belongs."""
+    taken = position.taken + position.is_due
+    key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
+    agreement.join(joint.root, folder, taken=taken, version=position.version, key_file=key_file)
+    shared, facts = agreement.opened(joint.root, read_keys(joint))
+    if shared.is_authenticated:  # A continuation may have other keys.
+        paths.write(folder / FACTS, json.dumps(facts))

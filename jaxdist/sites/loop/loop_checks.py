@@ -1,0 +1,209 @@
+"""Rejects the algorithms, models and folders with which a user's loop cannot be a site."""
+
+import re
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist.adapter.leaves import is_instance, text_of
+from jaxdist.adapter.nnx_modules import is_kind
+from jaxdist.adapter.roles import Untrained
+from jaxdist.adapter.split_model import entries_of, split
+from jaxdist.adapter.structure import Role, flatten
+from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
+from jaxdist.errors import NotFinite, Refused
+from jaxdist.execution import program
+from jaxdist.execution.checks.arguments import check_algorithm
+from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs import digests
+from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.sites import checks
+from jaxdist.sites.exchange import sketches
+from jaxdist.sites.folder import agreement
+from jaxdist.sites.settings import Joint
+from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
+from jaxdist.utils import keys
+from jaxdist.utils.policies import Identity, other_sketches
+
+EXAMPLE = "jd.diloco(optax.identity(), optax.sgd(0.7, momentum=0.5), period=100)"
+# The names of running statistics in Flax, Haiku, Keras and PyTorch.
+STATISTICS = re.compile(
+    r"batch_stats|\b(running|moving)_(mean|var)|\b(mean|var)_ema\b|\bvar(iance)?$"
+)
+
+
+def check_settings(joint: Joint, algorithm: Algorithm, steps: int) -> None:
+    """Rejects settings that concern the local steps or the evaluations, which belong to the loop."""
+    check_algorithm(algorithm)
+    outer = algorithm.outer_step
+    if outer is not None and outer.weights is not None:
+        raise Refused(
+            "jd.Site and client_weights: leave them out; without clip= or a robust aggregator, write "
+            "jd.Joint(..., weight=size) at every site"
+        )
+    checks.check_joint(
+        joint, algorithm, steps=steps, workers=getattr(joint, "sites", 1), clock=None
+    )
+    assert outer is not None, "check_joint has checked it"
+    fields = getattr((algorithm.rooms or (None,))[-1], "_fields", ())
+    if algorithm.features.rebuild or "params" not in fields or outer.averages_memory:
+        raise Refused(
+            f"jd.Site and {algorithm!r}: expected an algorithm without a wrapper such as jd.averaged and "
+            f'without memory="averaged", because the loop takes the local steps; write {EXAMPLE}'
+        )
+    if not _is_identity(algorithm.inner):
+        raise Refused(
+            f"jd.Site would not use the inner optimizer of jd.{algorithm.name}, because the loop takes the "
+            f"local steps: expected optax.identity(); write {EXAMPLE}"
+        )
+    if joint.share_metrics:
+        raise Refused("share_metrics=True, but jd.Site has no evaluations to share: leave it out")
+
+
+def _is_identity(optimizer: Any) -> bool:
+    update = getattr(optimizer, "update", None)
+    return getattr(update, "__code__", None) is getattr(optax.identity().update, "__code__", ())
+
+
+def check_model(model: Any) -> None:
+    """Rejects a training state in place of a model, because its optimizer would be exchanged too."""
+    is_empty = is_instance(model, "flax.linen", "Module") or not flatten(model).leaves
+    if is_empty or hasattr(model, "opt_state"):
+        raise Refused(
+            f"site.join got a {type(model).__name__}: expected the arrays of a model; write "
+            "site.join(state.params, state.opt_state)"
+        )
+
+
+def check_finite(weights: Any, step: int) -> None:
+    """Rejects a restored model that would fail at its next exchange, however the loop trains it."""
+    if not jax.jit(all_finite)(weights):
+        raise NotFinite(
+            f"the restored model of step {step:,} is not finite: restore an earlier checkpoint, or start "
+            "without one to continue from the newest round"
+        )
+
+
+def check_local_step(trainer: Trainer, state: State) -> None:
+    """Rejects an algorithm whose local steps depend on the outer parameters, as those of FedProx do."""
+    algorithm, axes = trainer.algorithm, program.STATE_AXES
+
+    def digest(which: int) -> str:
+        def moved(*states: State) -> Any:
+            state, nothing = states[0]._replace(shared=states[which].shared), jnp.float32(0)
+            loss = {"key": keys.key(0), "value": nothing, "objective": lambda params: nothing}
+            return algorithm.gradient_at(
+                algorithm.update(algorithm.gradient_at(state), state, **loss)
+            )
+
+        mapped = program.mapping(trainer.spec, trainer.mesh)(moved, (axes, axes), 0)
+        return digests.of_program(jax.make_jaxpr(mapped)(state, state))
+
+    if algorithm.name == "federated" and digest(0) != digest(1):
+        raise Refused(
+            "jd.Site cannot apply correction=, because the loop takes the local steps: leave it out, and add "
+            "the proximal term to the loss"
+        )
+
+
+def check_folder(root: Path, step: int) -> None:
+    """Rejects a shared folder that is missing, because the site would silently train alone in a new one."""
+    if not paths.is_remote(root) and not (root if root.exists() else root.parent).is_dir():
+        raise Refused(
+            f"{root if root.exists() else root.parent} is not a folder: expected a place that all sites "
+            "share; mount its disk, or create it"
+        )
+    if step and not agreement.read(root):
+        raise Refused(
+            f"step={step}, but {root} holds no training to resume: mount its disk, or bring it back; to "
+            "continue another training here, give jd.Joint continue_from= and continue_at=; to begin a new "
+            "one from this model alone, write step=0"
+        )
+
+
+def claim_workdir(workdir: Path, site: int) -> None:
+    """Rejects the folder of another site, whose residuals and records this one would replace."""
+    file = workdir / "joint_site.txt"
+    paths.create(file, str(site))
+    owner = paths.read(file).decode(errors="replace")
+    if owner != str(site):
+        raise Refused(f"{workdir} belongs to site {owner}: give site {site} a workdir of its own")
+
+
+def warn_of_half_precision(params: Any) -> None:
+    """The outer state has the dtype of the parameters."""
+    if narrow := [x.dtype for x in jax.tree.leaves(params) if x.dtype.itemsize < 4]:
+        warn_in_first_process(
+            f"the outer optimizer works in {narrow[0]}, which rounds small outer steps away; hand "
+            "over float32 master weights"
+        )
+
+
+def report_roles(model: Any, untrained: Untrained, log: Log) -> None:
+    """Says which arrays are taken for weights, and warns of those that are named like statistics."""
+    names: dict[Role, list[str]] = defaultdict(list)
+    for entry, array in entries_of(split(model, untrained)):
+        if jnp.issubdtype(jnp.result_type(array), jnp.inexact):
+            names[entry.role].append(text_of(entry.path) or "the model")
+    weights = names[Role.TRAINED]
+    log(
+        f"the outer optimizer takes these arrays for weights: {_summarize(weights)}; statistics: "
+        f"{_summarize(names[Role.MUTABLE])}; frozen: {_summarize(names[Role.FROZEN])}"
+    )
+
+    suspects = [name for name in weights if STATISTICS.search(name)]
+    if suspects:
+        warn_in_first_process(
+            f"some weights are named like running statistics ({_summarize(suspects)}), and an outer "
+            'momentum can make a variance negative; hand over {"params": ..., "batch_stats": ...}, or name '
+            "the statistics with jd.Site(..., mutable=...)"
+        )
+
+
+def warn_of_counters(model: Any, untrained: Untrained) -> None:
+    """Names the mutable integers, other than those of random streams, when a loop has skipped steps."""
+    counters = [
+        text_of(entry.path)
+        for entry, array in entries_of(split(model, untrained))
+        if entry.role == Role.MUTABLE
+        and jnp.issubdtype(jnp.result_type(array), jnp.integer)
+        and not is_kind(entry.variable, "RngState")
+    ]
+    if counters:
+        warn_in_first_process(
+            f"the loop continues at another step, and its mutable integers do not ({_summarize(counters)}); "
+            "if they count steps, as in Haiku's BatchNorm, set them to site.step after join and sync, or the "
+            "statistics of all sites will be wrong"
+        )
+
+
+def _summarize(names: list[str]) -> str:
+    if len(names) > 4:
+        return f"{names[0]}, {names[-1]} and {len(names) - 2} more"
+    return ", ".join(names) or "none"
+
+
+def frozen_sketches(model: Any, untrained: Untrained) -> dict[str, list[float]]:
+    """Sketches the frozen floating-point arrays of a model, by their paths."""
+    return {
+        text_of(entry.path): sketches.sketch_of_array(x)
+        for entry, x in entries_of(split(model, untrained))
+        if entry.role == Role.FROZEN and x.size and jnp.issubdtype(x.dtype, jnp.inexact)
+    }
+
+
+def check_frozen(before: Identity, model: Any, untrained: Untrained) -> None:
+    """Rejects a loop that changes an array which is never sent."""
+    if before and (
+        names := other_sketches(before, frozen_sketches(model, untrained), tolerance=1e-6)
+    ):
+        raise Refused(
+            f"the loop has changed {names[0]}, which is frozen and not sent, so the sites would end with "
+            "different models: give it optax.set_to_zero(), or leave it out of frozen="
+        )

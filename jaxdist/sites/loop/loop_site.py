@@ -1,0 +1,548 @@
+"""`jd.Site`: lets a training loop of the user train one model together with other sites."""
+
+import contextlib
+import itertools
+import os
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any, Self
+
+import jax
+
+from jaxdist.adapter import roles
+from jaxdist.adapter.selectors import Selector
+from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
+from jaxdist.adapter.structure import Flat
+from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.features.partition import with_frozen
+from jaxdist.errors import Refused
+from jaxdist.execution.sharding.sharded_init import param_shapes
+from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
+from jaxdist.sites import checks
+from jaxdist.sites.exchange import loop_snapshots, protocol_config
+from jaxdist.sites.exchange.driver import NoEvaluation
+from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, site_lock
+from jaxdist.sites.folder import agreement, presence, traffic
+from jaxdist.sites.folder.transport import Transport
+from jaxdist.sites.identity import model_record, site_facts
+from jaxdist.sites.identity.task_signature import short_texts
+from jaxdist.sites.loop import loop_checks, loop_continuation, loop_model, loop_state, open_sites
+from jaxdist.sites.loop.initial_model import InitialModel
+from jaxdist.sites.loop.loop_record import LoopRecord
+from jaxdist.sites.loop.loop_schedules import shift_schedules
+from jaxdist.sites.protocol import restart
+from jaxdist.sites.protocol.member import Outcome
+from jaxdist.sites.protocol.rules import Position
+from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
+from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
+from jaxdist.utils import terminal
+from jaxdist.utils.arguments import check_count, check_period, log_nothing, log_of
+from jaxdist.utils.result_warnings import route_warnings
+
+
+class Site:
+    """Makes the loop of an existing script a site of a cross-site training; see `jd.Joint`.
+
+    The loop keeps its optimizer, its mesh and its checkpoints. It calls `join` once, iterates over the site
+    to get its steps, and calls `sync` after each of them. The other sites may be such loops too, or runs of
+    `jaxdist train`. All processes of a loop make the same calls.
+
+    A site that has dropped out continues with the model and the step of the others, so steps may be skipped.
+    The site closes itself after the last step, and at the end of the process. Use it as a context manager if
+    the process outlives a loop that ends earlier. The others do not wait for a loop that has ended early.
+    After an exception or a `stop`, they wait for its restart as `jd.Joint` says.
+
+    Args:
+      joint: the shared folder, the number of this site, and how the sites exchange their updates.
+      algorithm: the outer step, such as `jd.diloco` or `jd.streaming_diloco`. Its inner optimizer must be
+        `optax.identity()`, because the loop takes the local steps.
+      steps: the steps of the whole training, a multiple of the period.
+      workdir: a private folder of this site, for the initial model and the residual of error feedback.
+        With None, the former is stored in the shared folder, and a restart loses the latter. A site needs
+        one to sign, and for a later `continue_from` of `jd.Joint`.
+      mutable: the arrays that hold statistics instead of weights, as in `jd.execute`. The sites average
+        those of a floating-point type. Flax's batch statistics need not be named.
+      frozen: the arrays that never change, as in `jd.execute`. They are compared once, and never sent.
+      meaning: values that must be equal at all sites that declare them, as in `jd.tasks.Task`.
+      snapshot_periods: how often the outer state is stored in the shared folder, unless rounds are timed. A
+        restart replays the messages since then. If a snapshot is larger than these messages together, the
+        interval is multiplied until it is not.
+      log: shows a message to the user, in the first process.
+      verbose: False shows no messages. A `jd.ResultWarning` is shown in any case.
+      stop: returns whether the loop has to save and end, for example after SIGTERM. The first process asks it
+        when it rejoins, at each exchange and while it waits. The site then closes, and the iteration ends.
+      keep_outer_states: how many outer states the `workdir` keeps, from which another training can continue.
+        One is stored every `snapshot_periods` periods, after a `stop`, and at the end.
+
+    Attributes:
+      step: the number of steps that the model has taken, including skipped ones.
+      is_done: whether the training has reached its last step, or the sites have stopped it early.
+      is_stopped: whether `stop` has closed the site. Save the model together with `state` then.
+      metrics: figures of the newest exchange, such as `outer_seconds`. After the last step,
+        `outer_bytes_uploaded` and `outer_bytes_downloaded` count all files since `join`.
+
+    Raises:
+      Refused: the algorithm has no outer step, or would have to change the local steps.
+
+    Example:
+      >>> import tempfile, jax.numpy as jnp, optax, jaxdist as jd
+      >>> folder = tempfile.TemporaryDirectory()
+      >>> algorithm = jd.diloco(optax.identity(), optax.sgd(0.5), period=2)
+      >>> site = jd.Site(jd.Joint(folder.name, site=0, sites=1), algorithm, steps=4, verbose=False)
+      >>> params = site.join(jnp.zeros(()))
+      >>> for step in site:
+      ...     params = site.sync(params + 1)
+      >>> float(params)
+      2.0
+      >>> folder.cleanup()
+    """
+
+    def __init__(
+        self,
+        joint: Joint,
+        algorithm: Algorithm,
+        *,
+        steps: int,
+        workdir: str | os.PathLike[str] | None = None,
+        mutable: Selector = (),
+        frozen: Selector = (),
+        meaning: Mapping[str, Any] | None = None,
+        snapshot_periods: int = 8,
+        log: Log = print,
+        verbose: bool = True,
+        stop: Callable[[], bool] | None = None,
+        keep_outer_states: int = 2,
+    ) -> None:
+        if stop is not None and not callable(stop):
+            raise Refused(f"stop={stop!r}: expected a function; write stop=event.is_set")
+        steps = check_count("steps", steps)
+        loop_checks.check_settings(joint, algorithm, steps)
+        outer = algorithm.outer_step
+        assert outer is not None, "it has been checked"
+        self.step = 0
+        self.is_done = False
+        self.is_stopped = False
+        self._stop = stop
+        self._stops_at_join = False
+        self._stored_step = 0  # That of the newest outer state in the workdir.
+        self._loop_state = loop_state.LoopState()
+        self.metrics: Mapping[str, float] = {}
+        self._joint, self._meaning = joint, short_texts(meaning or {})
+        self._algorithm = algorithm._replace(
+            init=lambda params: outer.start(algorithm.init(params)),
+            update=outer.update,
+            outer_step=outer,
+        )
+        every = check_count("snapshot_periods", snapshot_periods) * outer.period
+        rules = protocol_config.rules_for(joint, outer, steps=steps, save_every=every)
+        self._rules = rules._replace(saves_outer=False)
+        self._untrained = roles.checked(mutable, frozen, average=False)
+        self._workdir = None if workdir is None else paths.folder(workdir)
+        self._keep_outer_states = check_period("keep_outer_states", keep_outer_states, least=0)
+        log = log_of(None, log, verbose=verbose)
+        coordinator.check_connected("jd.Site")
+        self._log: Log = terminal.outlive_reader()(log if coordinator.is_first() else log_nothing)
+        self._stack = contextlib.ExitStack()
+        self._state: State | None = None  # None while the site is closed.
+        self._is_checked = self._has_warned = self._has_skipped = False
+
+    @property
+    def state(self) -> dict[str, int]:
+        """Three integers to store in each checkpoint, and to give to `join` after a restart.
+
+        They tie the checkpoint to its training and its round. Before `join`, all are 0.
+        """
+        return self._loop_state._replace(step=self.step)._asdict()
+
+    def join(
+        self,
+        model: Any,
+        opt_state: Any = None,
+        *,
+        step: int = 0,
+        state: Mapping[str, Any] | None = None,
+    ) -> Any:
+        """Joins the training, and returns the model to start with, as `sync` does.
+
+        Args:
+          model: any pytree of arrays, which may be or contain modules of Flax NNX or Equinox. It is the
+            initial model, which all sites must share, or else the one that the loop has restored.
+          opt_state: as in `sync`.
+          step: the value that `site.step` had when the restored model was saved; 0 for the initial model.
+          state: the value that `site.state` had then, in place of `step`.
+
+        Raises:
+          Refused: the folder is missing, the key is wrong, another process has this site's number, the
+            other sites have another model or another outer step, the checkpoint belongs to another
+            training, or this site has finished the training and starts again at step 0.
+        """
+        if self._state is not None:
+            raise Refused("this site has joined already: after a step, write site.sync(model)")
+        self._loop_state = loop_state.parse_state(step, state)
+        self.step = self._loop_state.step
+        self.is_stopped = False
+        if self.step > self._rules.steps:
+            raise Refused(
+                f"step={self.step} of steps={self._rules.steps}: expected a step of this training; to begin "
+                "a new one from this model, write step=0"
+            )
+        rounds = self._loop_state.rounds if self._loop_state.training else None
+        if self.step and rounds is None and self._stop and self._rules.is_streaming:
+            raise Refused(
+                f"step={self.step} does not tell whether stop= has interrupted the exchange of a fragment: "
+                "store site.state in the checkpoint, and write site.join(..., state=...)"
+            )
+        loop_checks.check_model(model)
+        open_sites.close_predecessor(self._joint)
+        with self._exchanging():
+            model, step = self._resume(model, restart.LoopCheckpoint(self.step, rounds))
+        result = self._continue_at(step, model, opt_state)
+        if self._stops_at_join and self._state is not None:
+            self._close_after_stop()
+        return result
+
+    def __iter__(self) -> Iterator[int]:
+        """Yields `site.step` before each step, until the training is over or the site is stopped."""
+        while not (self.is_done or self.is_stopped):
+            self._open_state()
+            step = self.step
+            yield step
+            if self.step == step and not self.is_done:
+                raise Refused(
+                    f"step {step} has ended without site.sync: write model = site.sync(model) after each step"
+                )
+
+    def sync(self, model: Any, opt_state: Any = None, *, steps: int = 1) -> Any:
+        """Counts a step, and exchanges updates if that is due. Other calls do not touch the devices.
+
+        Args:
+          model: the model after the step. Its arrays are neither donated nor kept.
+          opt_state: the state of an optax optimizer, or an `nnx.Optimizer`. If the site skips steps, the
+            counts of its schedules skip them too. It is never sent.
+          steps: the steps since the previous call, if a call of the loop takes several.
+
+        Returns:
+          The model to continue with, with the same shardings and dtypes, or `(model, opt_state)` if
+          `opt_state` is given. NNX objects are also updated in place. After the last step it is the
+          global model, which all sites share.
+
+        Raises:
+          Refused: the model has other arrays than in `join`, or fewer than `min_sites` sites have come.
+          NotFinite: the parameters are not finite. The other sites continue.
+        """
+        self._open_state()
+        step = self.step + check_count("steps", steps)
+        if not self._is_checked:
+            self._model.places(loop_model.arrays_of(model))
+            self._is_checked = True
+        if missed := self._first_due(range(self.step + 1, step)):
+            raise Refused(
+                f"steps={steps} after step {self.step} passes the exchange at step {missed}: expected a call "
+                "of site.sync there; take fewer steps in a call"
+            )
+        self.step = step
+        if self._exchange.is_due(step):
+            flat = loop_model.arrays_of(model)
+            with self._exchanging():
+                model, step = self._exchange_updates(model, flat)
+        return self._continue_at(step, model, opt_state)
+
+    def close(self) -> None:
+        """Finishes the work in the background, and releases the number of this site."""
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        try:
+            if error[0] is None:
+                self._leave_if_unfinished()
+        finally:
+            with jax.set_mesh(None):
+                self._stack.__exit__(*error)
+
+    def _abandon(self, has_failed: bool) -> None:
+        """Closes the site as after an error, because the other processes may be gone."""
+        try:
+            if not has_failed:
+                self._leave_if_unfinished()
+        finally:
+            self.__exit__(SystemExit, SystemExit(), None)
+
+    def _leave_if_unfinished(self) -> None:
+        if self._state is None or self.is_done or self.is_stopped:
+            return
+        if self._should_stop():
+            self.is_stopped = True
+            return
+        self._exchange.leave()
+        self._log(f"step {self.step}: this site leaves, and the others do not wait for it")
+        warn_in_first_process(
+            f"the loop has ended after {self.step:,} of {self._rules.steps:,} steps, so its model is not the "
+            "final one of all sites; if its data ran out, repeat them until the iteration over the site "
+            "ends, or begin a new training with fewer steps"
+        )
+
+    def _should_stop(self) -> bool:
+        return self._stop is not None and bool(self._stop())
+
+    def _resume(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[Any, int]:
+        """Catches up with the shared folder, and returns the model and the step to continue with."""
+        is_inherited = on_first_process(
+            lambda: None,
+            partial(loop_continuation.check_start, self._joint, self._loop_state, self._workdir),
+        )
+        state, outcome = self._open(model, restart.LoopCheckpoint() if is_inherited else checkpoint)
+        if outcome.is_interrupted:
+            self._interrupt(outcome)
+            return model, checkpoint.step
+        self._stops_at_join = outcome.position.taken > 0 and self._agree_to_stop()
+        if self._is_over(outcome) or self._stops_at_join:
+            self._store_outer_state(outcome)
+        arrays = self._conclude(state, outcome)
+        if is_inherited:
+            loop_continuation.warn_of_other_step(checkpoint.step, outcome.step)
+            return self._model.write(arrays, model), outcome.step
+
+        has_all_rounds = checkpoint.rounds in (None, outcome.position.taken)
+        if self.is_done and checkpoint.step >= outcome.step and has_all_rounds:
+            warn_in_first_process(
+                f"the training in {self._rules.folder} had already finished, so this start takes no step, "
+                "and returns its model; to train again, start without a checkpoint, "
+                f"{restart.NEW_FOLDERS_ADVICE}"
+            )
+
+        action = restart.choose_action(
+            self._rules, checkpoint, outcome.position, may_be_global=self._is_extended
+        )
+        if action is restart.Action.REPLACE:
+            self._warn_of_lost_steps(checkpoint, outcome.step)
+            return self._model.write(arrays, model), outcome.step
+
+        del state, arrays  # An exchange needs their memory.
+        if checkpoint.step:
+            loop_checks.check_finite(
+                self._model.read_weights(loop_model.arrays_of(model)), checkpoint.step
+            )
+        self._exchange.keep_progress()
+        if outcome.step:
+            self._log(f"the loop keeps its own model of step {self.step}, which builds on these")
+        if action is restart.Action.EXCHANGE:
+            return self._exchange_updates(model, loop_model.arrays_of(model))
+        return model, checkpoint.step
+
+    def _warn_of_lost_steps(self, checkpoint: restart.LoopCheckpoint, new_step: int) -> None:
+        if self.is_done:
+            return
+        if checkpoint.rounds is not None and 0 < checkpoint.step < new_step:
+            warn_in_first_process(
+                f"the restored weights of step {checkpoint.step:,} are replaced by the common model of step "
+                f"{new_step:,}; to go back instead, give all sites continue_from= and continue_at=, with a "
+                "new shared folder and workdir"
+            )
+        if new_step < self.step:
+            warn_in_first_process(
+                f"this loop goes back from step {self.step:,} to the newest round in {self._rules.folder}, "
+                f"at step {new_step:,}, and loses the local steps that are not in that round"
+            )
+        elif self._rules.is_streaming and self.step:
+            warn_in_first_process(
+                "this loop loses the local steps that it had not sent, at most a period of them"
+            )
+
+    def _exchange_updates(self, model: Any, flat: Flat) -> tuple[Any, int]:
+        """Sends and applies what is due, and returns the model and the step to continue with."""
+        if not self.metrics or self.step == self._rules.steps:
+            loop_checks.check_frozen(self._frozen, model, self._untrained)
+        state = self._model.insert(self._model.read(flat), self._open_state(), self.step)
+        state, outcome = self._exchange.after_step(state, self.step, self._should_stop)
+        if outcome.is_interrupted:
+            if self._rules.keeps_outer:
+                self._store_outer_state(outcome)
+            self._interrupt(outcome)
+            return model, self.step
+
+        if self._workdir is not None and outcome.metrics:
+            self._exchange.store_residual(outcome.step)
+        is_over = self._is_over(outcome)
+        is_stopping = not is_over and self._agree_to_stop()
+        rules = self._rules
+        if (
+            is_over
+            or is_stopping
+            or loop_snapshots.is_due(rules, self._loop_state.rounds, outcome.position.taken)
+        ):
+            self._store_outer_state(outcome)
+        model = self._model.write(self._conclude(state, outcome), model)
+        if is_stopping:
+            self._interrupt(outcome)
+        return model, outcome.step
+
+    def _agree_to_stop(self) -> bool:
+        return self._stop is not None and on_first_process(lambda: None, self._should_stop)
+
+    def _is_over(self, outcome: Outcome) -> bool:
+        return outcome.position.is_stopped_early or outcome.step >= self._rules.steps
+
+    def _store_outer_state(self, outcome: Outcome) -> None:
+        if self._workdir is not None and self._keep_outer_states and outcome.position.taken:
+            self._exchange.store_outer_state(self._keep_outer_states)
+            self._stored_step = outcome.position.start
+
+    def _interrupt(self, outcome: Outcome) -> None:
+        if outcome.error:
+            raise Refused(outcome.error)
+        self._close_after_stop()
+
+    def _close_after_stop(self) -> None:
+        self.is_stopped = True
+        self._log(f"step {self.step}: this site stops, and can resume from a checkpoint")
+        if self._stored_step:
+            self._log(f"{self._workdir} has the outer state for continue_at={self._stored_step}")
+        self.close()
+
+    @contextlib.contextmanager
+    def _exchanging(self) -> Iterator[None]:
+        """Runs without the loop's mesh. An error closes the site, whose state has been donated."""
+        with jax.set_mesh(None), jax.transfer_guard("allow"), contextlib.ExitStack() as on_error:
+            on_error.push(self)
+            yield
+            on_error.pop_all()
+
+    def _open(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[State, Outcome]:
+        """Locks the number of this site, compares it with the others, and rebuilds the outer state."""
+        joint, workdir, step = self._joint, self._workdir, checkpoint.step
+        flat = loop_model.arrays_of(model)
+        context = RunContext(workdir or presence.lock_folder(joint.root, joint.site), self._log)
+        in_first = partial(on_first_process, context.heartbeat)
+        barriers.check_same_step(self.step)
+        in_first(partial(loop_checks.check_folder, joint.root, step))
+        shared = site_facts.open_shared_folder(joint)  # A wrong key is reported first.
+        if shared.signer is not None and workdir is None:
+            raise Refused(
+                "a site that signs needs a private folder for the records of the rounds; write "
+                f'jd.Site(..., workdir="runs/site{joint.site}")'
+            )
+        if step:
+            loop_state.check_training(self._loop_state, shared)
+        await_earlier_training(joint, context)
+        known = in_first(lambda: agreement.opened(joint.root, read_keys(joint))[1])
+        shapes = trained_part(param_shapes(split(model, self._untrained)))
+        params = self._split(model, known)
+        trainer = loop_model.trainer_for(self._algorithm, flat, params, self._untrained, joint.site)
+        record = LoopRecord(joint, self._rules, trainer, shapes, workdir, step, self._meaning)
+        abstract = loop_model.abstract_state(trainer, params)
+        loop_checks.check_local_step(trainer, abstract)
+        record.check(abstract)
+        context = self._stack.enter_context(site_lock(joint, self._rules, context))
+        state = loop_model.initial_state(trainer, params)
+        position = Position()
+        if joint.continue_at:
+            state, position = loop_continuation.restore_earlier_state(record, state)
+        record.write(state, self._log)
+        shared = site_facts.open_shared_folder(joint)
+        self._training = loop_state.identify_training(shared)
+        check = restart.check_checkpoint(self._rules, checkpoint, route_warnings(self._log))
+        in_first(partial(Transport(shared, joint.site).run, check))
+        if workdir is not None and (shared.signer or self._rules.has_feedback):
+            in_first(partial(loop_checks.claim_workdir, workdir, joint.site))
+        loop_checks.report_roles(model, self._untrained, self._log)
+        for warning in checks.warnings_of(joint, self._algorithm):
+            warn_in_first_process(warning)
+
+        if step and self._rules.has_feedback and workdir is None:
+            warn_in_first_process(
+                "the residual of error feedback is lost; to keep it, write jd.Site(..., workdir=...)"
+            )
+        self._frozen = loop_checks.frozen_sketches(model, self._untrained)
+        loop_checks.warn_of_half_precision(shapes)
+        state = with_frozen(state, {})
+        self._model = loop_model.LoopModel(trainer, flat, state)
+        self._initial = InitialModel(shared, joint.site, workdir, context)
+        if joint.continue_at is None:
+            if not step:
+                self._initial.write(self._model.read(flat))
+            elif initial := self._initial.read(self._model.shapes):
+                del state
+                state = self._model.restart(initial, params)
+            else:
+                position = Position(is_lost=True)
+        earlier = find_earlier_folder(joint)
+        self._is_extended = position.is_lost  # The initial model is removed at the end.
+        self._exchange = SiteExchange(
+            joint,
+            self._rules,
+            position,
+            trainer,
+            context,
+            shared=shared,
+            evaluation=NoEvaluation(),
+            keeps_pending=self._rules.has_feedback and workdir is not None,
+            earlier_residuals=earlier and earlier / loop_snapshots.OUTER_STATES,
+        )
+        self._stack.callback(self._free)
+        self._stack.enter_context(self._exchange.running())
+        open_sites.remember(joint, self._abandon)
+        return self._exchange.join(state, position.start, self._should_stop)
+
+    def _split(self, model: Any, known: Mapping[str, Any]) -> Any:
+        """Splits a model so that its arrays have the names that a masked optimizer gave them elsewhere."""
+        params = split(model, self._untrained)
+        views = itertools.chain([params], other_views(params), views_with_gaps(params))
+        return next((x for x in views if model_record.has_names(known, trained_part(x))), params)
+
+    def _free(self) -> None:
+        self._state = None
+        del self._exchange
+        open_sites.forget(self._joint)
+
+    def _open_state(self) -> State:
+        if self._state is not None:
+            return self._state
+        raise Refused(
+            f"the training has ended at step {self.step}: expected no further step; write for step in site:"
+            if self.is_done
+            else "this site has not joined, or is closed: write model = site.join(model) before the loop"
+        )
+
+    def _conclude(self, state: State, outcome: Outcome) -> loop_model.Arrays:
+        """Keeps the outer state after an exchange, and returns the arrays for the loop."""
+        self._loop_state = loop_state.LoopState(
+            outcome.step, outcome.position.taken, self._training
+        )
+        self.metrics = outcome.metrics or self.metrics
+        self.is_done = self._is_over(outcome)
+        if self.is_done:
+            exchange = self._exchange
+            self.close()  # The final snapshot needs the whole state.
+            self.metrics = {**self.metrics, **traffic.as_metrics(exchange.traffic)}
+            self._initial.remove()
+            return self._model.readout(state, self._algorithm)
+        arrays, self._state = self._model.extract(state)
+        return arrays
+
+    def _first_due(self, steps: range) -> int:
+        """The first of some steps at which an exchange is certain; 0 if there is none."""
+        if self._joint.round_seconds:
+            return self._rules.steps * (self._rules.steps in steps)
+        return next(filter(self._exchange.is_due, steps), 0)
+
+    def _continue_at(self, step: int, model: Any, opt_state: Any) -> Any:
+        if step != self.step:
+            with jax.transfer_guard("allow"):
+                opt_state, doubt = shift_schedules(opt_state, self.step, step)
+            if doubt and not (self.is_done or self._has_warned):
+                self._has_warned = True
+                warn_in_first_process(
+                    f"the loop continues at step {step} instead of {self.step}, but any schedules "
+                    f"in its optimizer may not, because jd.Site {doubt}; compute them from site.step"
+                )
+            if not (self.is_done or self._has_skipped):
+                self._has_skipped = True
+                loop_checks.warn_of_counters(model, self._untrained)
+            self.step = step
+        return model if opt_state is None else (model, opt_state)

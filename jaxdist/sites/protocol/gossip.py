@@ -1,0 +1,83 @@
+"""The messages that a site averages in a round: all that count, or those of its neighbors."""
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from jaxdist.sites.protocol.records import CountedUpdate, Round
+from jaxdist.sites.protocol.rules import Rules
+
+ROUNDING = 1e-9  # A smaller weight counts as zero, and its message is not read.
+
+
+def updates_for(rules: Rules, number: int, record: Round) -> list[CountedUpdate]:
+    """The messages that this site sums in a round, with their weights."""
+    if rules.topology is not None and rules.is_gossip(number, record):
+        members = {x.site: x.weight for x in record.deliveries}
+        row = mixing_row(rules.topology.matrix(number - 1), rules.site, members)
+        return [x._replace(weight=row[x.site]) for x in record.deliveries if x.site in row]
+    # If no site has taken a step, all model deltas are zero, and so is their mean.
+    weighted = [x for x in record.deliveries if x.weight]
+    return weighted or [x._replace(weight=1.0) for x in record.deliveries]
+
+
+def mixing_row(matrix: np.ndarray, site: int, members: Mapping[int, float]) -> dict[int, float]:
+    """The gossip weights of a site, given the declared weights of the members; divide by their sum.
+
+    They preserve the weighted mean of the members: a site with k times the smallest weight moves 1 / k of
+    the way. In an undirected graph, a site keeps the weight of a neighbor that dropped out. In a directed
+    graph, the receivers of a missing site receive from its senders instead. If this site itself was missing
+    or late, only its neighbors count, or all members if none of them took part.
+
+    >>> ring = np.array([[2, 1, 0, 1], [1, 2, 1, 0], [0, 1, 2, 1], [1, 0, 1, 2]]) / 4
+    >>> mixing_row(ring, 0, {0: 1.0, 2: 1.0, 3: 1.0}), mixing_row(ring, 0, {2: 1.0})
+    ({0: 0.75, 3: 0.25}, {2: 1.0})
+    """
+    if site not in members:
+        near = {x: weight * float(matrix[site, x]) for x, weight in members.items()}
+        return {x: weight for x, weight in near.items() if weight} or {**members}
+    index, part = [*members].index(site), min(members.values()) / members[site]
+    row = part * _without_absent(matrix, [*members])[index]
+    row[index] += 1 - part
+    return {x: float(weight) for x, weight in zip(members, row, strict=True) if weight > ROUNDING}
+
+
+def _without_absent(matrix: np.ndarray, members: list[int]) -> np.ndarray:
+    """The doubly stochastic matrix of the members of a round.
+
+    >>> _without_absent(np.array([[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]]), [0, 2])
+    array([[0.5, 0.5],
+           [0.5, 0.5]])
+    """
+    absent = [site for site in range(len(matrix)) if site not in members]
+    left = matrix[members][:, members]
+    if np.abs(matrix - matrix.T).max() < 1e-8:
+        return left + np.diag(1 - left.sum(1))
+    # This is the stochastic complement: weight that goes to missing sites comes out where they would have
+    # sent it, after any number of hops among them. The pseudoinverse handles missing sites that receive only
+    # from each other.
+    among = np.linalg.pinv((np.eye(len(matrix)) - matrix)[absent][:, absent])
+    return left + matrix[members][:, absent] @ among @ matrix[absent][:, members]
+
+
+def senders(rules: Rules, number: int) -> list[int]:
+    """The other sites whose messages this one will read in a round, if all take part."""
+    row = (
+        [1] * rules.sites
+        if rules.topology is None
+        else rules.topology.matrix(number - 1)[rules.site]
+    )
+    return [site for site, weight in enumerate(row) if weight and site != rules.site]
+
+
+def readers(rules: Rules) -> list[int]:
+    """The sites that read the messages of this one before the last round.
+
+    >>> import jaxdist as jd
+    >>> readers(Rules(0, 8, 1, 9, topology=jd.topology.exponential(8)))
+    [0, 1, 2, 4]
+    """
+    if rules.topology is None:
+        return [*range(rules.sites)]
+    columns = [rules.topology.matrix(step)[:, rules.site] for step in range(rules.topology.period)]
+    return [int(site) for site in np.flatnonzero(np.any(columns, axis=0))]

@@ -1,0 +1,34 @@
+"""How a waiting site finds out whether a round is decided, and whether the training is over.
+
+The folder keeps the records of up to three intervals between checkpoints, so a listing can cost more than the
+messages of a round. A site therefore reads the one record. Only a listing shows that the others are so far
+ahead that they have removed it, so a site asks for one when it has a reason to doubt.
+"""
+
+from jaxdist.sites.protocol.records import FORGOTTEN, Round
+from jaxdist.sites.protocol.requests import ROUNDS, VERDICTS, Numbers, Procedure, Read
+from jaxdist.sites.protocol.rules import Rules
+
+
+def poll(number: int, *, in_doubt: bool) -> Numbers | Read:
+    """The request whose answer goes to `is_decided`."""
+    return Numbers(ROUNDS) if in_doubt else Read(ROUNDS, number)
+
+
+def is_decided(number: int, answer: list[int] | Round | None) -> bool:
+    """Whether the answer to `poll` shows that a round is decided."""
+    return max(answer, default=0) >= number if isinstance(answer, list) else answer is not None
+
+
+def read_newest_round() -> Procedure[tuple[int, Round]]:
+    """The number and the record of the newest round; 0 and `FORGOTTEN` if there is none."""
+    number = max((yield Numbers(ROUNDS)), default=0)
+    record = (yield Read(ROUNDS, number)) if number else None
+    return number, record or FORGOTTEN
+
+
+def ends_training(rules: Rules, number: int, record: Round) -> Procedure[bool]:
+    """Whether a round is the last one, or the sites have decided to stop after it."""
+    verdict = (yield Read(VERDICTS, number)) if record.evaluators else None
+    is_stopped = verdict is not None and verdict.stop and verdict.steps >= rules.steps
+    return is_stopped or rules.is_last(number, record)

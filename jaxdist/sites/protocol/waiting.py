@@ -1,0 +1,78 @@
+"""Whom a site waits for before it proposes a round, in lockstep and with a quorum."""
+
+from collections.abc import Mapping
+
+from jaxdist.sites.protocol.inbox import Inbox
+from jaxdist.sites.protocol.requests import LOCKS, Numbers, Procedure, running
+from jaxdist.sites.protocol.rules import Rules
+
+# Sites whose rounds end at the same time never send at quite the same moment. So a quorum waits for the
+# others for this fraction of `round_seconds` after the end of the round, unless they missed the previous
+# round too.
+GRACE = 0.05
+
+
+class Deaths:
+    """Looks at the locks of missing sites, though not in a short wait, and not at every poll."""
+
+    def __init__(self, rules: Rules) -> None:
+        self._seconds, self._dead = rules.pauses[1] / 2, set[int]()
+        self._looked: float | None = None
+
+    def among(self, sites: set[int], now: float) -> Procedure[set[int]]:
+        """The sites that have been seen without their lock."""
+        if self._looked is None:
+            self._looked = now
+        if sites and now - self._looked >= self._seconds:
+            self._looked = now
+            self._dead = (self._dead | sites) - {*(yield from running(sites))}
+        return self._dead
+
+
+class Waiting:
+    """Knows the sites that a round still waits for. A site that is gone is waited for at most once.
+
+    Args:
+      number: the number of the round.
+      due: when a timed round ends at the latest. A site with long steps sends its update before that, and
+        must not end the round for the others. With a delay, a quorum waits until then, which costs nothing.
+
+    Attributes:
+      quorum_at: when the quorum was reached; None while there is none.
+    """
+
+    def __init__(self, rules: Rules, number: int, inbox: Inbox, due: float) -> None:
+        self.quorum_at: float | None = None
+        self._rules, self._number, self._inbox, self._due = rules, number, inbox, due
+        self._regular = inbox.before.members() or rules.first_sites()
+        self._deaths = Deaths(rules)
+        if rules.is_lockstep:
+            self._regular |= inbox.before.ignored_sites()
+
+    def missing(self, announced: Mapping[int, int], now: float) -> Procedure[list[int]]:
+        """The sites to wait for, given the rounds that returning sites have announced."""
+        rules, inbox = self._rules, self._inbox
+        # A site that waits for a snapshot cannot send an update for this round.
+        unable = {site for site, n in announced.items() if n > self._number}
+        if not rules.wait_for_restart:
+            expected = {*self._regular, *announced, *inbox.members()} - unable - inbox.arrived()
+            dead = yield from self._deaths.among(expected, now)
+            # The first round waits for a site that has not been started yet.
+            is_first = self._number == rules.opening_round + 1
+            unable |= dead & {*(yield Numbers(LOCKS))} if dead and is_first else dead
+        if rules.is_lockstep:
+            return sorted({*self._regular, *announced} - unable - inbox.arrived())
+        if inbox.may_end():
+            self.quorum_at = None
+            return (yield from running({*range(rules.sites)} - unable - inbox.arrived()))
+        members = inbox.members()
+        missing = sorted((self._regular | members) - unable - inbox.arrived())
+        if len(members) < min(rules.quorum or rules.sites, len({*missing, *members})):
+            self.quorum_at = None  # It is lost again if a message turns out to be invalid.
+            return missing
+        if self.quorum_at is None:
+            self.quorum_at = now
+        if rules.delay:
+            return missing if now < self._due else []
+        seconds = rules.round_seconds
+        return missing if seconds and now < max(self.quorum_at, self._due) + GRACE * seconds else []

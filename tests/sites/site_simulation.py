@@ -1,0 +1,550 @@
+"""Drives the real protocol of many sites with a store in memory and a virtual clock.
+
+Each fragment of a model is one number. Each local step of each site adds a number of its own, which depends
+on the count of its schedule. With error feedback, a message is rounded to an integer. The world notes what
+the sites send and apply, so that tests need not trust the records of the protocol.
+"""
+
+import heapq
+import itertools
+import math
+import random
+from collections import Counter, defaultdict
+from typing import NamedTuple
+
+from jaxdist.errors import Refused
+from jaxdist.sites.protocol import guests, requests, restart
+from jaxdist.sites.protocol.member import Member
+from jaxdist.sites.protocol.records import Metadata, Report, Verdict
+from jaxdist.sites.protocol.requests import (
+    LOCKS,
+    MESSAGES,
+    REPORTS,
+    ROUNDS,
+    SLICES,
+    SNAPSHOTS,
+    Summed,
+)
+from jaxdist.sites.protocol.rules import Position
+
+PERIOD, TOLERANCE, LIMIT_SECONDS = 4, 1e-6, 20_000.0
+ON_DEVICES = requests.Encode, requests.Sum, requests.Apply, requests.Load, requests.StoreSnapshot
+
+
+def change(site, step):
+    """What a local step adds to each fragment."""
+    return 2 + math.sin(1000 * site + step)
+
+
+def replaced(values, index, value):
+    return (*values[:index], value, *values[index + 1 :])
+
+
+class File(NamedTuple):
+    """A message or a snapshot; `damage` is "head", "arrays" or empty."""
+
+    stamp: Metadata
+    value: float
+    damage: str = ""
+    schedule_count: int | None = None
+
+
+class Upload(NamedTuple):
+    """A message that has reached the store, with the local steps in it."""
+
+    site: int
+    number: int
+    time: float
+    steps: frozenset
+
+
+class Saved(NamedTuple):
+    """A checkpoint: the outer model, the local steps since then, and those of them that were sent."""
+
+    position: Position
+    step: int
+    outer: tuple
+    delta: tuple = ()
+    sent: tuple = ()
+    residual: tuple = ()
+
+
+class World:
+    """The store, the clock and the sites."""
+
+    def __init__(self, rules, seed=0, *, stop_at=math.inf, kind=None):
+        self.rules, self.draw, self.stop_at = rules, random.Random(seed), stop_at
+        self.now, self.outage_until, self.latency = 0.0, 0.0, 0.1
+        self.files, self.announced = defaultdict(dict), {}
+        # All that was ever written: the first record of each round, and the messages by their tokens.
+        self.history, self.sent = {}, {}
+        self.uploads = {}  # By token.
+        self.applied = set()  # The tokens of the messages that have moved a model.
+        self.sliced = {}  # The messages that were averaged for each plan.
+        self.opened_at = {}  # When the first site had its message for a round.
+        self.lines, self.seen = [], Counter()
+        self.sites = [(kind or Site)(self, rules._replace(site=i)) for i in range(rules.sites)]
+        self._queue, self._order = [], itertools.count()
+
+    def spawn(self, task, site=None, *, after=0.0):
+        """Starts a generator that yields seconds. It pauses and dies with its site."""
+        heapq.heappush(
+            self._queue, (self.now + after, next(self._order), task, site, site and site.life)
+        )
+
+    def run(self, seconds=LIMIT_SECONDS):
+        """Runs until nothing is left to do, or for some time."""
+        end = self.now + seconds
+        while self._queue and self._queue[0][0] < end:
+            self.now, _, task, site, life = heapq.heappop(self._queue)
+            if site and site.life != life:
+                continue
+            blocked = site and max(site.frozen_until, self.outage_until) - self.now
+            if (delay := blocked if site and blocked > 1e-9 else next(task, None)) is not None:
+                self.spawn(task, site, after=delay)
+        self.now = end if self._queue else self.now
+        return self
+
+    def name(self):
+        """A new token or version."""
+        return f"n{next(self._order)}"
+
+
+class Site:
+    """The process of a site. Each method that is named like a request answers it."""
+
+    def __init__(self, world, rules):
+        self.world, self.rules, self.zeros = world, rules, (0.0,) * rules.fragments
+        self.saved, self.has_started, self.stepped_at = (
+            Saved(Position(), 0, *[self.zeros] * 4),
+            False,
+            [],
+        )
+        self.start_seconds, self.save_every = 0.0, 6
+        self.life, self.is_up, self.has_left, self.result = 0, False, False, None
+        self.frozen_until, self.to_damage, self.step_seconds = 0.0, "", 1.0
+        self.errors, self.verdicts, self.drift = [], {}, 0.0
+        self.lost_answers = 0
+        self.ends_its_loop = False
+        self.saves_state = False  # Whether a loop stores `site.state`, or only its step.
+        self.steps_taken = set()
+        self.residual_changes = {}  # Whether the residual has advanced, by the token of the message.
+
+    def start(self, after=0.0):
+        """Kills the process, and starts a new one."""
+        self.kill()
+        self.world.spawn(self._live(), self, after=after)
+
+    def kill(self):
+        """Ends the process with all its threads."""
+        self.life, self.is_up = self.life + 1, False
+
+    def _live(self):
+        rules, draw = self.rules, self.world.draw
+        self.has_started, self.flights, self.is_cancelled = True, {}, False
+        self.is_up, self.is_asked_to_stop, self.memory, self.busy = (
+            True,
+            False,
+            defaultdict(dict),
+            0,
+        )
+        self.clock = draw.uniform(-1e5, 1e5), draw.uniform(0.99, 1.01)
+        if not rules.wait_for_restart:
+            yield from self._carry_out(guests.knock(rules))
+        yield self.start_seconds
+        member, outcome = yield from self._join_run() if rules.saves_outer else self._join_loop()
+        while not outcome.is_interrupted:
+            assert outcome.step == self.step
+            if outcome.verdict:
+                self.verdicts[outcome.position.taken] = outcome.verdict
+            if outcome.position.is_stopped_early or self.step >= rules.steps:
+                yield from self._carry_out(member.finish())
+                self.result, self.is_up = Saved(outcome.position, self.step, self.outer), False
+                return
+            count = min(rules.period - (self.step + x) % rules.period for x in (0, rules.delay))
+            if rules.round_seconds:
+                count = min(
+                    max(int(outcome.seconds / self.step_seconds), 1), rules.steps - self.step
+                )
+            for _ in range(count):
+                if self.step % self.save_every == 0:
+                    self._save(outcome)
+                if self.ends_its_loop:
+                    return (yield from self._leave())
+                self._take_step()
+                yield self.step_seconds
+            outcome = yield from self._exchange(member, outcome)
+        if self.step < rules.steps and rules.saves_outer:
+            self._save(outcome)
+        self.errors += [outcome.error] * bool(outcome.error)
+        self.start(after=draw.uniform(5, 60))
+
+    def _log(self, line):
+        self.world.lines.append((self.world.now, self.rules.site, line))
+
+    def _restore(self, saved):
+        _, self.step, self.outer, self.delta, self.sent, self.residual = saved
+        self.schedule_count = self.step
+        self.unsent_steps = frozenset()
+
+    def _join_run(self):
+        self._restore(self.saved)
+        member = Member(self.rules, self.saved.position, self._log)
+        return member, (yield from self._carry_out(member.join(self.step)))
+
+    def _join_loop(self):
+        """Starts as `jd.Site` does, whose checkpoint has only the sum of the outer model and the delta."""
+        rules = self.rules
+        saved = self.saved
+        rounds = saved.position.taken if self.saves_state else None
+        checkpoint = restart.LoopCheckpoint(saved.step, rounds)
+        try:
+            yield from self._carry_out(restart.check_checkpoint(rules, checkpoint, self._log))
+        except Refused as error:
+            if "to get the final model" not in str(error):
+                raise
+            checkpoint = restart.LoopCheckpoint(rules.steps)
+
+        is_lost = checkpoint.step > 0 and min(self.Numbers(ROUNDS, None), default=0) > 1
+        self._restore(Saved(Position(), 0, *[self.zeros] * 4))
+        member = Member(rules, Position(is_lost=is_lost), self._log)
+        outcome = yield from self._carry_out(member.join(0))
+        action = restart.choose_action(rules, checkpoint, outcome.position, may_be_global=False)
+        if outcome.is_interrupted or action is restart.Action.REPLACE:
+            return member, outcome
+
+        self.world.seen[action.name] += bool(saved.step)
+        assert saved.position.taken == outcome.position.taken, (
+            "a loop keeps a model of another round"
+        )
+        member.keep_progress()
+        self.step = self.schedule_count = saved.step
+        self.delta = saved.delta
+        outcome = outcome._replace(step=saved.step)
+        if action is restart.Action.EXCHANGE:
+            self._note_what_to_send()
+            outcome = yield from self._exchange(member, outcome)
+        return member, outcome
+
+    def _exchange(self, member, previous):
+        before = self._checkpoint(previous)
+        outcome = yield from self._carry_out(member.exchange(self.step))
+        if outcome.is_interrupted and self.saves_state and not self.rules.saves_outer:
+            self.saved = before  # `sync` returns the model that it was given.
+        return outcome
+
+    def _leave(self):
+        yield from self._carry_out(guests.leave(self.rules))
+        yield from self.Cancel()
+        yield from self.Flush()
+        self.ends_its_loop = False
+        self.kill()
+        if not self.has_left:
+            self.start(after=self.world.draw.uniform(5, 60))
+
+    def _take_step(self):
+        assert self.schedule_count == self.step, "wrong schedule"
+        self.delta = tuple(x + change(self.rules.site, self.schedule_count) for x in self.delta)
+        self.steps_taken.add(self.step)
+        self.unsent_steps |= {self.step}
+        self.step += 1
+        self.schedule_count += 1
+        self.stepped_at.append(self.world.now)
+        self._note_what_to_send()
+
+    def _note_what_to_send(self):
+        rules = self.rules
+        turn, rest = divmod(self.step + rules.delay, rules.period)
+        if rules.round_seconds or not rest:
+            p = (turn - 1) % rules.fragments
+            self.sent = replaced(self.sent, p, self.delta[p])
+
+    def _checkpoint(self, outcome):
+        return Saved(outcome.position, self.step, self.outer, self.delta, self.sent, self.residual)
+
+    def _save(self, outcome):
+        self.saved = self._checkpoint(outcome)
+
+    def duration(self, request):
+        """The seconds that a request takes."""
+        return self.world.draw.random() * self.world.latency
+
+    def _carry_out(self, procedure, is_flight=False):
+        answer = None
+        while True:
+            try:
+                request = procedure.send(answer)
+            except StopIteration as end:
+                return end.value
+            kind = type(request)
+            assert not (is_flight and kind in ON_DEVICES), "a flight has used the devices"
+            if kind is requests.Pause:
+                yield request.seconds
+                answer = self.is_cancelled if is_flight else self.is_asked_to_stop
+                continue
+            if kind is not requests.Now:
+                yield self.duration(request)
+            if kind is list:
+                answer = [getattr(self, type(x).__name__)(*x) for x in request]
+            else:
+                answer = getattr(self, kind.__name__)(*request)
+            if kind in (requests.Flush, requests.Await, requests.Cancel):
+                answer = yield from answer
+
+    def _in_background(self, task):
+        def counted():
+            yield from task
+            self.busy -= 1
+
+        self.busy += 1
+        self.world.spawn(counted(), self)
+
+    def Now(self):
+        return self.clock[0] + self.clock[1] * self.world.now
+
+    def NewName(self):
+        return self.world.name()
+
+    def IsRunning(self, site):
+        return self.world.sites[site].is_up
+
+    def Numbers(self, folder, site):
+        if folder == LOCKS:
+            return [x.rules.site for x in self.world.sites if x.has_started]
+        if folder == SNAPSHOTS and site is None:
+            return sorted(
+                x for (name, x), files in self.world.files.items() if name == folder and files
+            )
+        return sorted(self.world.files[folder, site])
+
+    def Read(self, folder, number, site):
+        file = self.world.files[folder, site].get(number)
+        if type(file) is File:
+            return "it is damaged" if file.damage == "head" else file.stamp
+        return file
+
+    def Create(self, folder, number, record):
+        if folder == ROUNDS:
+            self.world.history.setdefault(number, record)
+        is_new = self.world.files[folder, None].setdefault(number, record) is record
+        if is_new and self.lost_answers:  # The request is repeated, and finds its own file.
+            self.lost_answers -= 1
+            return False
+        return is_new
+
+    def WriteReport(self, number, report):
+        self.world.files[REPORTS, self.rules.site][number] = report
+
+    def Remove(self, folder, before, site):
+        files = self.world.files
+        for key in [x for x in files if x[0].startswith(f"{folder}/")] if folder == SLICES else ():
+            if int(key[0].split("/")[1]) < before:
+                del files[key]
+        files[folder, site] = {n: x for n, x in files[folder, site].items() if n >= before}
+
+    def Announce(self, site, number):
+        self.world.announced[site] = number
+
+    def Announced(self):
+        return {site: n for site, n in self.world.announced.items() if n is not None}
+
+    def InBackground(self, procedure):
+        self._in_background(self._carry_out(procedure))
+
+    def Evaluate(self, earlier, best):
+        # The sites disagree about when to stop.
+        is_enough = self.step >= self.world.stop_at + PERIOD * (self.rules.site % 2)
+        return Report({"model": sum(self.outer)}, {"stop": is_enough})
+
+    def Judge(self, step, reports, earlier):
+        models = {site: x.sums["model"] for site, x in reports.items() if x.sums}
+        votes = [x.votes["stop"] for x in reports.values() if x.votes]
+        return Verdict(
+            step, {f"model/{k}": x for k, x in models.items()}, stop=bool(votes) and all(votes)
+        )
+
+    def Flush(self):
+        while self.busy:
+            yield 1.0
+
+    def Launch(self, number, procedure):
+        def fly():
+            while self.flights:
+                yield from self._carry_out(self.flights[first := min(self.flights)], is_flight=True)
+                del self.flights[first]
+
+        if not self.flights:
+            self.world.spawn(fly(), self)
+        self.flights[number] = procedure
+
+    def Await(self, number, seconds):
+        began = self.world.now
+        while number in self.flights and (waited := self.world.now - began) < seconds:
+            yield max(self.world.latency, waited / 4)
+        return number not in self.flights
+
+    def Cancel(self):
+        self.is_cancelled = True
+        while self.flights:
+            yield self.rules.pauses[0]
+        self.is_cancelled, self.memory = False, defaultdict(dict)
+
+    def Encode(self, number):
+        rules = self.rules
+        fragment = rules.fragment_of(number)
+        exact = self.sent[fragment] + self.residual[fragment]
+        if not rules.keeps_outer:
+            exact += self.outer[fragment]
+        message = round(exact) if rules.has_feedback else exact
+        steps_ahead = max(rules.applied_at(number) - self.step, 0) if rules.delay else 0
+        self.memory[number].update(
+            message=message,
+            residual=exact - message,
+            schedule_count=self.schedule_count + steps_ahead,
+            steps=self.unsent_steps,
+        )
+        self.world.opened_at.setdefault(number, self.world.now)
+        return self.saved.step
+
+    def Send(self, number, stamp, other):
+        world, site = self.world, self.rules.site
+        encoded = self.memory[number]
+        stamp = stamp._replace(token=world.name(), size_bytes=8)
+        file = File(stamp, encoded["message"], schedule_count=encoded["schedule_count"])
+        world.uploads[stamp.token] = Upload(site, number, world.now, encoded["steps"])
+        self.memory[number][site, number] = file
+        if self.to_damage != "slice":
+            file, self.to_damage = file._replace(damage=self.to_damage), ""
+        world.files[MESSAGES, site][number] = world.sent[file.stamp.token] = file
+        return file.stamp
+
+    def ReadBack(self, number):
+        file = self.world.files[MESSAGES, self.rules.site].get(number)
+        return "it is damaged" if file is None or file.damage else ""
+
+    def _mean(self, number, updates, *, keeps=False, part=0):
+        """Only the first slice of a message is ever damaged."""
+        total, stamps = 0.0, []
+        for x in updates:
+            file = self.memory[number].get(x[:2])
+            if file is None or file.stamp.token != x.token:
+                file = self.world.files[MESSAGES, x.site].get(x.number)
+            if file is None or file.damage == "head" or (file.damage and not part):
+                return None, Summed(
+                    stamps=stamps, fault="it is damaged" if file else "it is missing"
+                )
+            if keeps:
+                self.memory[number][x[:2]] = file
+            total += x.weight * file.value
+            stamps.append(file.stamp)
+        return total / sum(x.weight for x in updates), Summed(stamps=stamps)
+
+    def Fetch(self, number, updates):
+        return self._mean(number, updates, keeps=True)[1]
+
+    def slices(self, number, version):
+        """The slices of a plan that are in memory."""
+        self.memory[number]["plan"] = version
+        return self.memory[number].setdefault(version, {})
+
+    def ReduceSlice(self, number, attempt, version, part, updates):
+        mean, summed = self._mean(number, updates, part=part)
+        files = self.world.files[f"{SLICES}/{number}", attempt]
+        if [x.token for x in summed.stamps] == [x.token for x in updates] and part not in files:
+            # Each site rounds in its own way, so all have to use the same copy of a slice.
+            files[part] = File(Metadata(version), mean + 1e-13 * self.rules.site)
+            self.world.sliced[version] = updates
+            if self.to_damage == "slice":
+                files[part], self.to_damage = files[part]._replace(damage="arrays"), ""
+                self.world.seen["damaged slice"] += 1
+        return summed
+
+    def FetchSlices(self, number, attempt, version, parts):
+        slices = self.slices(number, version)
+        for part in {*parts} - slices.keys():
+            file = self.world.files[f"{SLICES}/{number}", attempt].get(part)
+            if file is None or file.damage or file.stamp.version != version:
+                return Summed(fault="it is damaged or missing")
+            slices[part] = file.value
+        return Summed()
+
+    def Sum(self, number, updates, step, is_replay):
+        rules, self.fragment = self.rules, self.rules.fragment_of(number)
+        if updates:
+            mean, summed = self._mean(number, updates)
+        else:
+            slices = self.slices(number, self.memory[number]["plan"])
+            mean, summed = sum(slices[i] for i in range(rules.slices)) / rules.slices, Summed()
+            updates = self.world.sliced[self.memory[number]["plan"]]
+        if mean is None:
+            return summed
+        self.summed_tokens = {x.token for x in updates if x.weight}
+        self.loaded_count = None
+        if is_replay:
+            self.world.applied |= self.summed_tokens
+        before = self.next if is_replay else self.outer
+        value, self.drift = before[self.fragment] * rules.keeps_outer + mean + self.drift, 0.0
+        self.next = replaced(before, self.fragment, value)
+        return summed._replace(sketch=() if rules.delay else [TOLERANCE, *self.next])
+
+    def Sketch(self):
+        return [TOLERANCE, *self.outer]
+
+    def Release(self, number, counts):
+        encoded = self.memory.pop(number, {})
+        if counts and "residual" in encoded:
+            fragment = self.rules.fragment_of(number)
+            self.residual = replaced(self.residual, fragment, encoded["residual"])
+        sent = encoded.get((self.rules.site, number))
+        # A site that finds its round removed cannot know whether its message has counted.
+        record = self.world.files[ROUNDS, None].get(number)
+        if sent and record and record is self.world.history[number]:
+            self.residual_changes[sent.stamp.token] = counts
+
+    def _skip_to(self, step, schedules):
+        """Takes the count of the schedule from the first file that has one, or else advances its own."""
+        if step <= self.step:
+            return
+        files = [self.world.files[MESSAGES, site].get(number) for site, number in schedules]
+        counts = [self.loaded_count, *(x.schedule_count for x in files if x and not x.damage)]
+        self.schedule_count = next((count for count in counts if count is not None), step)
+        self.step = step
+
+    def Apply(self, step, schedules, with_statistics):
+        self.world.applied |= self.summed_tokens
+        self.unsent_steps = frozenset()
+        self._skip_to(step, schedules)
+        p, self.outer = self.fragment, self.next
+        self.delta, self.sent = (
+            replaced(self.delta, p, self.delta[p] - self.sent[p]),
+            replaced(self.sent, p, 0.0),
+        )
+
+    def Load(self, number, sites):
+        files = [self.world.files[SNAPSHOTS, site].get(number) for site in sites]
+        if None in files:
+            return Summed(stamps=files[: files.index(None)], fault="it is missing")
+        self.next = files[-1].value if files else self.outer
+        self.loaded_count = files[0].schedule_count if files else None
+        return Summed([TOLERANCE, *self.next])
+
+    def Adopt(self, step, schedules, is_snapshot_current):
+        if not is_snapshot_current:
+            self.loaded_count = None
+        self.unsent_steps = frozenset()
+        self._skip_to(step, schedules)
+        self.outer, self.delta, self.sent, self.step = self.next, self.zeros, self.zeros, step
+
+    def upload_seconds(self, parts):
+        """How long a snapshot takes."""
+        return 3.0
+
+    def StoreSnapshot(self, number, version, parts, has_schedules):
+        def uploads(file):
+            yield self.upload_seconds(parts)
+            self.world.files[SNAPSHOTS, self.rules.site][number] = file
+
+        assert self.rules.keeps_outer or not any(self.delta), "the outer model is gone"
+        count = self.schedule_count if has_schedules else None
+        file = File(Metadata(version, parts=parts), self.outer, schedule_count=count)
+        self._in_background(uploads(file))
