@@ -61,7 +61,7 @@ def run(
     with printing.tracebacks_kept(folder), watchdog.watching(lambda: (0, 1)) as watch:
         from jaxdist.processes import coordinator
         from jaxdist.run.evaluation.evaluate import evaluator_of
-        from jaxdist.run.state import restored
+        from jaxdist.run.restore import restored
 
         if config is None and (line := restored.recorded_evaluation(folder)):
             print(

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import numpy as np
 
     from jaxdist.run.export.exported_model import Model
-    from jaxdist.run.state.restored import RestoredRun
+    from jaxdist.run.restore.restored import RestoredRun
 
 WEIGHTS, PROGRAM = ".safetensors", ".stablehlo"
 # Other formats of models, and misspellings of ours. Any other ending belongs to the name of a folder.
@@ -246,7 +246,7 @@ def _export_by_config(
 ) -> None:
     """Exports a model by running its config to restore the checkpoint."""
     from jaxdist.run.export import int8_weights, stablehlo_export
-    from jaxdist.run.state import restored
+    from jaxdist.run.restore import restored
 
     printing.row(
         "memory", "an export by the config holds the whole checkpoint, and the model twice"

@@ -106,7 +106,7 @@ def _train_joined(
     from jaxdist.run.entry.train import train
     from jaxdist.run.identity import handshake
     from jaxdist.run.loop.overwrite import choose_resume
-    from jaxdist.run.state import warm_start
+    from jaxdist.run.restore import warm_start
 
     handshake.compare_processes("start", handshake.facts_of_process)
     watch.enter("read", 0)

@@ -25,10 +25,10 @@ from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.callback import Callback, check_callbacks
-from jaxdist.run.checks.evaluations import check_evaluations, directions
 from jaxdist.run.checks.privacy import check_privacy, get_clip_norm, records_of
 from jaxdist.run.checks.task import check_task
 from jaxdist.run.early_stopping import Stop
+from jaxdist.run.evaluation.metric_checks import check_evaluations, directions
 from jaxdist.run.metrics.schedules import check_schedules
 from jaxdist.run.writers.base import Open
 from jaxdist.run.writers.tensorboard import where_installed

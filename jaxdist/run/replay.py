@@ -16,7 +16,7 @@ from jaxdist.run import batch_loading
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trainer_of
 from jaxdist.run.record import provenance, run_folder
-from jaxdist.run.state import role_migration
+from jaxdist.run.restore import role_migration
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log

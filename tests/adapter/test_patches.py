@@ -11,7 +11,7 @@ import pytest
 from flax import nnx
 
 from jaxdist.checkpoint import orbax_errors
-from jaxdist.execution.checks.batch_stats import written_statistics
+from jaxdist.execution.loss.batch_stats import written_statistics
 from jaxdist.utils import patches
 
 

@@ -225,7 +225,7 @@ def test_no_adapter_names_a_base_model_that_it_was_not_trained_on(
 def test_one_worker_with_a_partial_adapter_reports_what_it_trains_sends_and_needs(
     base, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("jaxdist.run.state.memory.SMALL_BYTES", 0)
+    monkeypatch.setattr("jaxdist.run.memory.SMALL_BYTES", 0)
     monkeypatch.setattr("jaxdist.run.export.export_memory.COPIED_BYTES", 0)
     model, params, *_ = jd.models.load_pretrained(base, adapter=write_adapter(tmp_path / "a"))
     np.save(tmp_path / "tokens.npy", np.arange(500) % 199)

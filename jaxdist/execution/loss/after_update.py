@@ -18,8 +18,8 @@ from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features import partition
 from jaxdist.algorithms.features.statistics import cast_like
 from jaxdist.errors import Refused
-from jaxdist.execution.checks.lost_updates import attributes_of
 from jaxdist.execution.loss import state_updates
+from jaxdist.execution.loss.lost_updates import attributes_of
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.execution.loss.step_argument import at_step
 from jaxdist.jaxprs.traversal import propagate

@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.execution.checks.loss import LossTrace
+from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import Weights
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.editing import pruned

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.adapter.leaves import text_of
-from jaxdist.execution.checks.loss import LossTrace
+from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import Literal
 from jaxdist.jaxprs.table import EXTREMES, SUMS, WRITES, name_of

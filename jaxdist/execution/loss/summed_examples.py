@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxdist.execution.checks.loss import LossTrace
 from jaxdist.execution.loss.compared_examples import ExampleAxes, follow_axes, mark_examples
+from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED, Weights
 from jaxdist.jaxprs.table import CALLS, name_of
 from jaxdist.jaxprs.traversal import bodies, interpret, is_literal

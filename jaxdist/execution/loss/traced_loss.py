@@ -9,8 +9,8 @@ from typing import Any
 
 import jax
 
-from jaxdist.execution.checks.loss import LossTrace, fails_under_mesh, trace_loss
-from jaxdist.execution.checks.lost_updates import with_warnings
+from jaxdist.execution.loss.loss_trace import LossTrace, fails_under_mesh, trace_loss
+from jaxdist.execution.loss.lost_updates import with_warnings
 from jaxdist.execution.loss.model_calls import Inputs, Weights, loss_of
 from jaxdist.execution.loss.step_argument import takes_step
 from jaxdist.execution.sharding.worker_axes import WorkerAxes

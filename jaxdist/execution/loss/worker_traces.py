@@ -6,12 +6,12 @@ from typing import Any
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.execution.checks.loss import LossTrace, check_loss
-from jaxdist.execution.checks.rounded_decay import warn_of_rounded_decay
 from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
 from jaxdist.execution.loss.compared_examples import warn_of_compared_examples
+from jaxdist.execution.loss.loss_trace import LossTrace, check_loss
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
+from jaxdist.execution.loss.rounded_decay import warn_of_rounded_decay
 from jaxdist.execution.loss.summed_examples import warn_of_summed_examples
 from jaxdist.execution.sharding.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec, microbatch_shapes

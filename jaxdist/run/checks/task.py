@@ -20,7 +20,7 @@ from jaxdist.execution.sharding.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
 from jaxdist.run.checks.cohort import check_cohort
-from jaxdist.run.checks.evaluations import Traced, check_first_batches
+from jaxdist.run.evaluation.metric_checks import Traced, check_first_batches
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import check_function

@@ -21,7 +21,7 @@ from jaxdist.run.metrics import throughput
 from jaxdist.run.privacy.planning import fill_in_clip_norm
 from jaxdist.run.record import compiled_programs, run_folder
 from jaxdist.run.record.run_warnings import RunWarnings
-from jaxdist.run.state.warm_start import NOTHING, InitFrom
+from jaxdist.run.restore.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths, privacy_status
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import result_warnings

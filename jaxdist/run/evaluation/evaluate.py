@@ -17,7 +17,6 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows
-from jaxdist.run.checks.evaluations import checked_metrics, direction
 from jaxdist.run.evaluation.consensus import distance
 from jaxdist.run.evaluation.eval_batches import in_microbatches
 from jaxdist.run.evaluation.eval_step import Measure, measure_on
@@ -28,8 +27,9 @@ from jaxdist.run.evaluation.merged_results import (
     merge_batches,
     sum_workers,
 )
+from jaxdist.run.evaluation.metric_checks import checked_metrics, direction
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.state.memory import is_large
+from jaxdist.run.memory import is_large
 from jaxdist.storage.metric_records import DISTANCE, worst_of
 from jaxdist.tasks.base import Evaluation
 from jaxdist.tasks.perplexity import WithBaseline

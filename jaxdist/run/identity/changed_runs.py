@@ -13,11 +13,11 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.evaluation.last_evaluation import lacks_last_evaluation
+from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.identity import changed_computation, fingerprint
 from jaxdist.run.identity.batch_digests import has_unseen_data, replay_batches
 from jaxdist.run.identity.changed_computation import Comparison

@@ -17,8 +17,8 @@ from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import on_host
-from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
+from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.identity.fingerprint import list_examples
 from jaxdist.run.loop import samples

@@ -22,11 +22,11 @@ from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import resumed_batch
 from jaxdist.run.checks.evaluation_data import check_evaluation_data
-from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.checks.loaded_overlap import LoadedOverlap
 from jaxdist.run.checks.task import Checked, check_next_step, check_start
 from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.evaluation.evaluate import Evaluator, check_first_data, evaluator_of
+from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import changed_runs, handshake
@@ -45,8 +45,9 @@ from jaxdist.run.loop.unused_steps import checksum_model, renew_unused_steps
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
 from jaxdist.run.record import run_folder
-from jaxdist.run.state import saved_state, warm_start
-from jaxdist.run.state.warm_start import NOTHING, InitFrom
+from jaxdist.run.restore import warm_start
+from jaxdist.run.restore.warm_start import NOTHING, InitFrom
+from jaxdist.run.state import saved_state
 from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import Sums, metric_names
 from jaxdist.storage.truncated_metrics import truncate_metrics

@@ -10,7 +10,8 @@ from jaxdist.execution import frozen, program
 from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.context import RunContext
-from jaxdist.run.state import memory, role_migration
+from jaxdist.run import memory
+from jaxdist.run.restore import role_migration
 from jaxdist.storage import metric_records
 from jaxdist.storage.metric_records import Sums
 from jaxdist.type_aliases import Resume

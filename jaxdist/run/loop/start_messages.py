@@ -15,6 +15,7 @@ from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import is_materialized
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.run import memory
 from jaxdist.run.batch_loading import redundant_reads
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import data_summary, flag_names
@@ -22,7 +23,6 @@ from jaxdist.run.loop.history import unsaved_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
-from jaxdist.run.state import memory
 
 LARGEST_INITIAL_SHARE = 0.1  # of the initial weights in the EMA at the end of a run
 

@@ -19,6 +19,7 @@ from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop.history import evaluation_record, ranking, retention, stops_early
 from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.memory import is_large
 from jaxdist.run.metrics import worker_metrics
 from jaxdist.run.metrics.recorder import Recorder, recording
 from jaxdist.run.metrics.schedules import (
@@ -31,7 +32,6 @@ from jaxdist.run.metrics.worker_metrics import Metrics
 from jaxdist.run.record.run_folder import IS_LAST
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
-from jaxdist.run.state.memory import is_large
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE
 from jaxdist.utils.arguments import log_nothing

@@ -11,6 +11,7 @@ from jaxdist.errors import NoMemory, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers
 from jaxdist.processes.context import RunContext
+from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.loop import call_sizes
 from jaxdist.run.loop.hooks import Hook, HookResult
@@ -19,7 +20,6 @@ from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker
 from jaxdist.run.metrics.profiling import Profiler
 from jaxdist.run.metrics.worker_metrics import Metrics
-from jaxdist.run.state import memory
 from jaxdist.type_aliases import PyTree, StopRequested
 
 

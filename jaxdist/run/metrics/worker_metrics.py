@@ -13,7 +13,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.errors import NotFinite
 from jaxdist.execution.private_gradient import SAMPLE_SIZE
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run.state.memory import is_large
+from jaxdist.run.memory import is_large
 from jaxdist.storage.metric_records import ALWAYS, DISTANCE, MEASURED, SENT
 from jaxdist.type_aliases import PyTree
 

@@ -22,7 +22,7 @@ from jaxdist.run.loop import call_sizes, input_pipeline
 from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.privacy import clipping_bias, earlier_steps, model_checks, planning
-from jaxdist.run.state.warm_start import InitFrom
+from jaxdist.run.restore.warm_start import InitFrom
 from jaxdist.storage import paths
 from jaxdist.storage.privacy_status import PRIVACY, STATUS_FILE, describe
 from jaxdist.tasks.record_losses import is_marked_as_mean

@@ -28,9 +28,10 @@ from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity import fingerprint
 from jaxdist.run.loop.restore_or_init import InitialState
 from jaxdist.run.record import run_folder
+from jaxdist.run.restore import warm_start
 from jaxdist.run.sites import joint_record, site_rules
 from jaxdist.run.sites.site_rules import OUTER_DUE, OUTER_REJOINED, OUTER_ROUND, OUTER_VERSION
-from jaxdist.run.state import saved_state, warm_start
+from jaxdist.run.state import saved_state
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites.exchange import earlier_training, optimizer_keys
 from jaxdist.sites.exchange.outer_programs import outer_programs

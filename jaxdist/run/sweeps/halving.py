@@ -16,9 +16,9 @@ import numpy as np
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.early_stopping import stop_after
+from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record
 from jaxdist.run.sweeps import results_table, sweep

@@ -27,7 +27,7 @@ import jaxdist
 from jaxdist.errors import Refused
 from jaxdist.run.config import config_file
 from jaxdist.run.record import run_folder
-from jaxdist.run.state import restored
+from jaxdist.run.restore import restored
 from jaxdist.storage import manifest, paths
 
 LATER = [release for release in RELEASES if release != "bf92eb5"]  # with jd.train, sweeps, exports

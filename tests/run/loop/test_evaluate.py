@@ -13,8 +13,8 @@ from jax.sharding import AxisType
 from sklearn.metrics import roc_auc_score
 
 import jaxdist as jd
-from jaxdist.run.checks.evaluations import check_evaluations, check_first_batches
 from jaxdist.run.evaluation import evaluate
+from jaxdist.run.evaluation.metric_checks import check_evaluations, check_first_batches
 
 WORKERS = 4
 DRAW = np.random.default_rng(0)

@@ -10,7 +10,7 @@ import jaxdist as jd
 from jaxdist.errors import NoMemory
 from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.models.attention import attend
-from jaxdist.run.state import memory
+from jaxdist.run import memory
 from jaxdist.storage.metric_records import stream_metrics
 from jaxdist.tasks.perplexity import perplexity
 

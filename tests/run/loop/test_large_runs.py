@@ -6,7 +6,7 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.run.state import memory
+from jaxdist.run import memory
 
 X = np.random.default_rng(0).normal(size=(16, 250)).astype(np.float32)
 

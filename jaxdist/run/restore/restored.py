@@ -10,7 +10,8 @@ from jaxdist.run import experiment
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, initializer
 from jaxdist.run.record import run_folder
-from jaxdist.run.state import role_migration, saved_state
+from jaxdist.run.restore import role_migration
+from jaxdist.run.state import saved_state
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.type_aliases import Log
 

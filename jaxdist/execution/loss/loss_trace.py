@@ -12,7 +12,7 @@ import numpy as np
 from jaxdist import worker
 from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.errors import Refused
-from jaxdist.execution.checks.batch_stats import check_returned, written_statistics
+from jaxdist.execution.loss.batch_stats import check_returned, written_statistics
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned

@@ -27,7 +27,7 @@ from jaxdist.run.experiment import initializer, model_shapes, trainer_of
 from jaxdist.run.identity.changed_settings import describe_changes, find_changes
 from jaxdist.run.identity.field_classes import EXECUTION, MONITORING
 from jaxdist.run.record import config_diff, run_folder
-from jaxdist.run.state import role_migration
+from jaxdist.run.restore import role_migration
 from jaxdist.run.state.reshuffled_examples import describe_reshuffling
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log

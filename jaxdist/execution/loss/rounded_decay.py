@@ -9,7 +9,7 @@ from jax.core import Tracer
 
 from jaxdist.adapter.leaves import text_of
 from jaxdist.adapter.split_model import Layout
-from jaxdist.execution.checks.loss import LossTrace
+from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.jaxprs import Literal
 from jaxdist.jaxprs.table import name_of
