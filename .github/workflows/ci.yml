@@ -26,7 +26,7 @@ jobs:
       matrix:
         include:
           - name: Lint and types
-            command: ruff check . && ruff format --check . && pyright
+            command: ruff check . && ruff format --check . && lint-imports && pyright
           - name: Tests
             command: python -m pytest -n 2
     steps:

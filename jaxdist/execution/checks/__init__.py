@@ -1,1 +1,1 @@
-"""Checks of the user's arguments, loss and algorithm, before anything is compiled."""
+"""Checks of the user's arguments and algorithm, before anything is compiled."""

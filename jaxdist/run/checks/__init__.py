@@ -1,1 +1,1 @@
-"""Checks of a task, its data and its evaluations, before the first step."""
+"""Checks of a task and its data, before the first step."""

@@ -1,1 +1,1 @@
-"""Saves the state of a run, and restores it to resume, evaluate, export or start another run."""
+"""Saves the state of a run in its checkpoints, and finds the best one."""
