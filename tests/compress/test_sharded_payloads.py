@@ -9,6 +9,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import jaxdist as jd
+from jaxdist.communication import reduction
 from jaxdist.compress import CATALOGUE
 from jaxdist.execution.worker_map import over_workers
 
@@ -55,7 +56,7 @@ def test_a_compressor_that_is_not_known_to_shard_gets_a_warning_with_the_size(ro
         lambda n: 0,
         route,
     )
-    mean, _ = on_two_workers(lambda x: jd.reduction.average(x, custom, key=jax.random.key(0)).mean)
+    mean, _ = on_two_workers(lambda x: reduction.average(x, custom, key=jax.random.key(0)).mean)
     with pytest.warns(UserWarning, match=r"custom\(\).* 1\.07 GB .* 4 devices"):
         mean.eval_shape(jax.ShapeDtypeStruct((2, 4, 8192, 8192), jnp.float32))
 

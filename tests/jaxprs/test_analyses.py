@@ -68,7 +68,7 @@ unknown = clipping_primitive("of_a_later_jax")
 def test_no_other_package_imports_jax_extend_or_loops_over_equations():
     pattern = r"jax\.(extend|interpreters|_src)|from jax import .*\bextend\b|\.eqns\b"
     readers = {path for path, text in python_files("jaxdist").items() if re.search(pattern, text)}
-    assert {path.split("/")[1] for path in readers} == {"jaxprs", "compat.py"}
+    assert {path for path in readers if "/jaxprs/" not in path} == {"jaxdist/utils/compat.py"}
 
 
 def test_a_question_is_answered_at_any_depth():

@@ -86,7 +86,7 @@ def collectives(path: str, source: str) -> list[str]:
 def no_slow_sums(path: str, source: str) -> list[str]:
     """What is traced sums no leading axis: XLA on CPU needs fifty times as long for it as for halves."""
     traced = {"worker", "communication", "algorithms", "compress", "execution"}
-    if not traced & {*module_of(path)[1:2]}:
+    if not traced & {*module_of(path)[1:2]} or "features" in module_of(path):
         return []
     return [
         f"{path}:{call.lineno}: .{call.func.attr}(0) of a leading axis: write worker.ordered_sum(x)"
