@@ -18,8 +18,8 @@ import optax
 
 import jaxdist as jd
 from benchmarks import environments
-from benchmarks.less_communication import ROOT, corpus
-from jaxdist.run.config import config_module
+from benchmarks.less_communication import corpus
+from jaxdist.run.options.diloco import COMPRESSORS
 from jaxdist.run.reports.comparison import spread
 from jaxdist.utils.arguments import check_count
 
@@ -96,7 +96,6 @@ def measure(
     jax.config.update("jax_compilation_cache_dir", str(environments.folder() / "compiled"))
     jax.config.update("jax_compilation_cache_max_size", 10**9)
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
-    compressors = config_module.load(ROOT / "configs" / "language_model.py").COMPRESSORS
     lines = [
         '| `--compress` | test loss, `"gather"` | test loss, `"exchange"` | increase (%) |',
         "|---|---|---|---|",
@@ -104,7 +103,7 @@ def measure(
     for name in compress:
         once, twice = (
             [
-                final_loss(seed, steps, compressor=compressors[name], route=route)
+                final_loss(seed, steps, compressor=COMPRESSORS[name], route=route)
                 for seed in range(seeds)
             ]
             for route in ("gather", "exchange")

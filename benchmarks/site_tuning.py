@@ -22,6 +22,7 @@ import jax
 
 import jaxdist as jd
 from jaxdist.run.config import config_module
+from jaxdist.run.options.diloco import COMPRESSORS
 from jaxdist.utils.arguments import check_count
 
 CONFIG = Path(__file__).resolve().parents[1] / "configs" / "language_model.py"
@@ -83,7 +84,7 @@ def train(
     files, config = corpus(), config_module.load(CONFIG)
     # Sites read each other's messages, and do not compress the mean again.
     gathered = {"unbiased_int4": jd.compress.int4()._replace(route="gather")}
-    with mock.patch.dict(config.COMPRESSORS, gathered):
+    with mock.patch.dict(COMPRESSORS, gathered):
         made = config.experiment(
             file=files["train"][:: SITES // workers],
             held_out=files[held_out],
@@ -91,7 +92,7 @@ def train(
             **options,
         )
     task, algorithm, evaluation = made.task, made.algorithm, made.task.evaluations["test"]
-    if compressor := config.COMPRESSORS[gradients]:
+    if compressor := COMPRESSORS[gradients]:
         algorithm = jd.all_reduce(algorithm.inner, compressor=compressor)
     trainer = jd.execute(algorithm, task.loss_fn, workers=workers, seed=made.seed)
     params = jax.jit(task.init)(jax.random.key(made.seed))

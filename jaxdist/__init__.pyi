@@ -85,6 +85,7 @@ from .execution.step import Execution as Execution
 from .execution.trainer import EvaluationResult as EvaluationResult
 from .execution.trainer import Trainer as Trainer
 from .plan import targets as targets
+from .run import options as options
 from .run import writers as writers
 from .run.callback import Callback as Callback
 from .run.early_stopping import early_stopping as early_stopping

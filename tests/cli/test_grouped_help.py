@@ -1,7 +1,8 @@
 """Every command and every option of a config has help, and long lists come in groups."""
 
-import ast
+import inspect
 import re
+import runpy
 from typing import Literal
 
 import pytest
@@ -13,10 +14,9 @@ from jaxdist.run.config import command_line
 
 def test_every_option_of_every_config_is_described_once():
     for file in (ROOT / "configs").glob("*.py"):
-        statements = ast.parse(file.read_text("utf-8")).body
-        (function,) = (x for x in statements if getattr(x, "name", "") == "experiment")
-        described = re.findall(r"(?m)^  (\w+): \S", ast.get_docstring(function))
-        assert sorted(described) == sorted(x.arg for x in function.args.kwonlyargs), file.name
+        function = runpy.run_path(str(file))["experiment"]
+        described = re.findall(r"(?m)^  (\w+): \S", inspect.getdoc(function))
+        assert sorted(described) == sorted(inspect.signature(function).parameters), file.name
 
 
 def test_every_command_is_in_one_group(capsys):

@@ -12,6 +12,7 @@ import inspect
 import io
 import json
 import re
+import runpy
 import sys
 import types
 from pathlib import Path
@@ -88,6 +89,8 @@ def keywords(config: Path) -> list[str]:
     """The keywords of the function `experiment` of a config, which the command line can set."""
     for node in ast.parse(config.read_text("utf-8")).body:
         if isinstance(node, ast.FunctionDef) and node.name == "experiment":
+            if node.decorator_list:
+                return [*inspect.signature(runpy.run_path(str(config))["experiment"]).parameters]
             return [x.arg for x in [*node.args.args, *node.args.kwonlyargs]]
     return []
 

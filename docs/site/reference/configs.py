@@ -1,12 +1,15 @@
-"""The page of configs: the first sentence and the options of each, read without importing it."""
+"""The page of configs: the first sentence and the options of each."""
 
 import ast
+import inspect
+import runpy
 from pathlib import Path
+from typing import Literal, get_args, get_origin
 
 import signatures
 from docstrings import prose, summary, table
 
-from reference import cli
+from jaxdist.run.config.command_line import aliases
 
 
 def page(folder: Path) -> str:
@@ -36,26 +39,27 @@ A study is a script that compares several runs. Run it with `python configs/stud
 
 def options(path: Path) -> str:
     """The options of a config with their defaults and choices."""
-    statements = signatures.module_tree(path).body
-    function = next(
-        x for x in statements if isinstance(x, ast.FunctionDef) and x.name == "experiment"
-    )
-    return ", ".join(_option(x) for x in signatures.parameters(function) if x.name.isidentifier())
+    function = runpy.run_path(str(path))["experiment"]
+    parameters = inspect.signature(function, eval_str=True).parameters
+    names = aliases(parameters)
+    return ", ".join(_format_option(names.get(name, name), x) for name, x in parameters.items())
 
 
-def _option(parameter: signatures.Parameter) -> str:
-    flag, choices = cli.flags(parameter), cli.choices(parameter).strip(" {}").split(",")
-    # These flags have a second name; see `command_line.ALIASES`.
-    flag = {"--job": "--site", "--jobs": "--sites", "--method": "--algorithm"}.get(flag, flag)
-    default = parameter.default
-    if parameter.annotation == "bool":
-        return f"`{flag.replace('--', '--no-') if default == 'True' else flag}`"
-    if default.startswith("("):
-        default = " ".join(map(str, ast.literal_eval(default)))
-    default = "" if default == "None" else default.strip('"')
-    others = [choice for choice in choices if choice and choice != default]
-    listed = f" ({'or ' if default else ''}{', '.join(others)})" if others else ""
-    return f"`{f'{flag} {default}'.strip()}`{listed}"
+def _format_option(name: str, parameter: inspect.Parameter) -> str:
+    flag = name.replace("_", "-")
+    if parameter.annotation is bool:
+        return f"`--no-{flag}`" if parameter.default else f"`--{flag}`"
+
+    values = parameter.default if isinstance(parameter.default, tuple) else [parameter.default]
+    defaults = [str(value) for value in values if value not in (None, "")]
+    usage = f"`--{' '.join([flag, *defaults])}`"
+
+    types = [parameter.annotation, *get_args(parameter.annotation)]
+    choices = [str(choice) for x in types if get_origin(x) is Literal for choice in get_args(x)]
+    others = ", ".join(choice for choice in choices if choice not in defaults)
+    if not others:
+        return usage
+    return f"{usage} (or {others})" if defaults else f"{usage} ({others})"
 
 
 def _link(path: Path, folder: Path) -> str:

@@ -13,27 +13,39 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 Groups = Mapping[str, Mapping[str, str]]  # The description of each name, by the title of its group.
 
-SECTION = re.compile(r"^(\w[\w -]* options):\n((?: .*\n?)+)", re.MULTILINE)
+SECTION = re.compile(r"^(\w[\w -]* options|Args|Attributes):\n((?: .*\n?)+)", re.MULTILINE)
 ENTRY = re.compile(r"^(\w+): (.*(?:\n .*)*)", re.MULTILINE)
 WIDEST_NAME = 30
 WIDEST_LINE = 110
 
 
+def read_sections(documented: object) -> Groups:
+    """The descriptions of the parameters of a function, or of the fields of a class, by section."""
+    return {
+        title: {name: " ".join(text.split()) for name, text in ENTRY.findall(textwrap.dedent(body))}
+        for title, body in SECTION.findall(inspect.getdoc(documented) or "")
+    }
+
+
+def read_summary(function: Callable[..., Any]) -> str:
+    """The docstring of a function without these sections."""
+    return SECTION.sub("", inspect.getdoc(function) or "").strip()
+
+
 def read_groups(function: Callable[..., Any]) -> Groups:
     """The parameters of a function in the groups of its docstring; empty if it has none."""
-    groups = {
-        title: {name: " ".join(text.split()) for name, text in ENTRY.findall(textwrap.dedent(body))}
-        for title, body in SECTION.findall(inspect.getdoc(function) or "")
-    }
     parameters = inspect.signature(function).parameters
+    sections = read_sections(function)
     groups = {
         title: {name: text for name, text in entries.items() if name in parameters}
-        for title, entries in groups.items()
+        for title, entries in sections.items()
+        if title.endswith(" options")
     }
     described = {name for entries in groups.values() for name in entries}
     if not described:
         return {}
-    others = {name: "" for name in parameters if name not in described}
+    ungrouped = sections.get("Args", {})
+    others = {name: ungrouped.get(name, "") for name in parameters if name not in described}
     groups["Other options"] = groups.get("Other options", {}) | others
     return {title: entries for title, entries in groups.items() if entries}
 
@@ -54,8 +66,7 @@ def format_options(function: Callable[..., Any], program: str, aliases: Mapping[
             groups[title][usage] = " ".join(
                 filter(None, [text, _format_default(default), earlier_name])
             )
-    about = SECTION.sub("", inspect.getdoc(function) or "").strip()
-    return format_groups(f"{program} [OPTIONS]", about, groups)
+    return format_groups(f"{program} [OPTIONS]", read_summary(function), groups)
 
 
 def format_groups(usage: str, about: str, groups: Groups) -> str:

@@ -1,5 +1,7 @@
 """The defaults and the optimizers of configs/language_model.py."""
 
+from unittest import mock
+
 import jax
 import numpy as np
 import pytest
@@ -13,20 +15,31 @@ from jaxdist.run.config import config_module
 CONFIG = config_module.load(ROOT / "configs" / "language_model.py")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
-    ("method", "situation", "expected"),
+    ("options", "expected"),
     [
-        (None, {}, ("diloco", "muon", 4, "sign")),
-        (None, {"workers": 1}, ("all_reduce", "muon", 20, "none")),
-        (None, {"is_new": False}, ("all_reduce", "adamw", 20, "none")),
-        (None, {"has_sites": True}, ("diloco", "muon", 20, "none")),
-        ("diloco", {"is_new": False}, ("diloco", "adamw", 20, "none")),
-        ("zero", {}, ("zero", "adamw", 20, "none")),
+        ({}, ("diloco", "muon", 4, "sign")),
+        ({"workers": 1}, ("all_reduce", "muon")),
+        ({"from_scratch": False}, ("all_reduce", "adamw")),
+        ({"jobs": 2, "folder": "shared"}, ("diloco", "muon", 20, None)),
+        ({"method": "diloco", "from_scratch": False}, ("diloco", "adamw", 20, None)),
+        ({"method": "zero"}, ("sharded_all_reduce", "adamw")),
     ],
 )
-def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(method, situation, expected):
-    situation = {"is_new": True, "has_sites": False, "workers": 2} | situation
-    assert CONFIG.recipe(method, None, None, None, **situation) == expected
+def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, options, expected):
+    group = jd.options.DiLoCo
+    with (
+        mock.patch.object(CONFIG, "make_optimizer", wraps=CONFIG.make_optimizer) as optimizer,
+        mock.patch.object(
+            group, "make_diloco", autospec=True, side_effect=group.make_diloco
+        ) as make,
+    ):
+        algorithm = CONFIG.experiment(**files | {"from_scratch": True} | options).algorithm
+    recipe = (algorithm.name, optimizer.call_args.args[0])
+    if make.called:
+        recipe += (algorithm.outer_step.period, make.call_args.args[0].compress)
+    assert recipe == expected
 
 
 @pytest.mark.parametrize(
@@ -136,7 +149,7 @@ def test_muon_orthogonalizes_the_matrix_of_each_layer_and_leaves_the_rest_to_ada
         "blocks": {name: {"kernel": rng.normal(size=x).astype("f")} for name, x in shapes.items()},
         "head": {"kernel": rng.normal(size=(12, 5)).astype("f")},
     }
-    params, optimizer = jax.tree.map(np.zeros_like, grads), CONFIG.optimizer("muon", 1.0, 0.9)
+    params, optimizer = jax.tree.map(np.zeros_like, grads), CONFIG.make_optimizer("muon", 1.0, 0.9)
     updates = jax.jit(lambda: optimizer.update(grads, optimizer.init(params), params)[0])()
     for name, shape in (("query", (2, 12, 8)), ("attention_out", (2, 8, 12))):
         gradient, update = (

@@ -1,0 +1,141 @@
+"""The options of DiLoCo and of streaming DiLoCo."""
+
+import dataclasses
+import math
+from typing import Literal, Self
+
+import optax
+
+from jaxdist.algorithms.base import Algorithm
+from jaxdist.algorithms.local_updates.diloco import diloco
+from jaxdist.algorithms.local_updates.fragments import layers
+from jaxdist.algorithms.local_updates.streaming_diloco import streaming_diloco
+from jaxdist.compress import Compressor, Feedback, chunked_top_k, error_feedback, int4, int8, sign
+from jaxdist.errors import Refused
+from jaxdist.run.options.groups import list_changed_flags
+
+Compress = Literal["none", "int8", "int4", "sign", "sparse", "unbiased_int4"]
+COMPRESSORS = {
+    "none": None,
+    "int8": int8(),
+    "unbiased_int4": int4(),
+    "int4": error_feedback(int4()),
+    "sign": error_feedback(sign()),
+    "sparse": error_feedback(chunked_top_k(32, chunk=256, bits=2)),
+}
+DEFAULT_PERIOD = 20
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class DiLoCo:
+    """The options of `jd.diloco` and `jd.streaming_diloco`, whose outer optimizer has Nesterov momentum.
+
+    Attributes:
+      period: the local steps between two outer steps (default: 20, unless the config says otherwise)
+      compress: the messages; int4, sign and sparse have error feedback (default: none, unless the config says
+        otherwise)
+      outer_rate: the learning rate of the outer optimizer
+      outer_momentum: its momentum; the paper has 0.9, for runs of hundreds of outer steps
+      fragments: the parts in which streaming DiLoCo sends the model
+      delay: the steps for which a fragment travels while training continues
+      merge: progress keeps the steps taken during --delay; blend averages the local and the outer model
+    """
+
+    period: int | None = None
+    compress: Compress | None = None
+    outer_rate: float = 0.7
+    outer_momentum: float = 0.5
+    fragments: int = 2
+    delay: int = 1
+    merge: Literal["blend", "progress"] = "blend"
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.outer_momentum < 1:
+            raise Refused(
+                f"--outer-momentum {self.outer_momentum}: expected at least 0 and less than 1"
+            )
+        if not 0 < self.outer_rate < math.inf:
+            raise Refused(f"--outer-rate {self.outer_rate}: expected a positive number")
+
+    @property
+    def local_steps(self) -> int:
+        """The period, or its default."""
+        return DEFAULT_PERIOD if self.period is None else self.period
+
+    @property
+    def compressor(self) -> Compressor | Feedback | None:
+        """The compressor that `compress` names."""
+        return COMPRESSORS[self.compress or "none"]
+
+    def with_defaults(self, *, period: int, compress: Compress) -> Self:
+        """Sets these two options, unless the user has."""
+        if self.period is not None:
+            period = self.period
+        return dataclasses.replace(self, period=period, compress=self.compress or compress)
+
+    def check(self, method: str) -> None:
+        """Rejects the options that an algorithm would ignore, and a delay that is too long.
+
+        Args:
+          method: "diloco", "streaming_diloco", or the name of any other algorithm.
+        """
+        flags = list_changed_flags(self, "period", "outer_rate", "outer_momentum")
+        if self.compressor is not None:
+            flags += list_changed_flags(self, "compress")
+        if flags and not method.endswith("diloco"):
+            raise Refused(f"{flags[0]} is for DiLoCo, not {method}: use --algorithm diloco")
+
+        flags = list_changed_flags(self, "fragments", "delay", "merge")
+        if flags and method != "streaming_diloco":
+            raise Refused(f"{flags[0]} is for streaming DiLoCo: use --algorithm streaming_diloco")
+
+        if method == "streaming_diloco" and 0 < self.local_steps <= self.delay:
+            raise Refused(
+                f"--delay {self.delay} with --period {self.local_steps}: a fragment must arrive before it "
+                f"is sent again; write --period {self.delay + 1}, or a shorter delay"
+            )
+
+    def make_diloco(
+        self, inner: optax.GradientTransformation, *, at_site: bool = False
+    ) -> Algorithm:
+        """Returns `jd.diloco` with these options.
+
+        Args:
+          inner: the optimizer of a worker.
+          at_site: whether the run is a site, which passes `compressor` to its `jd.Joint` instead.
+        """
+        self.check("diloco")
+        compressor = None if at_site else self.compressor
+        return diloco(inner, self._make_outer(), period=self.local_steps, compressor=compressor)
+
+    def make_streaming_diloco(
+        self,
+        inner: optax.GradientTransformation,
+        *,
+        at_site: bool = False,
+        scanned_layers: str | None = None,
+    ) -> Algorithm:
+        """Returns `jd.streaming_diloco` with these options.
+
+        Args:
+          inner: the optimizer of a worker.
+          at_site: see `make_diloco`.
+          scanned_layers: the path of the parameters whose first axis has the layers; see `jd.layers`.
+        """
+        self.check("streaming_diloco")
+        fragments = self.fragments
+        if scanned_layers is not None:
+            fragments = layers(scanned_layers, self.fragments, spread=True)
+        return streaming_diloco(
+            inner,
+            self._make_outer(),
+            period=self.local_steps,
+            fragments=fragments,
+            delay=self.delay,
+            merge=self.merge,
+            blend=0.5 if self.merge == "blend" else 0.0,
+            compressor=None if at_site else self.compressor,
+        )
+
+    def _make_outer(self) -> optax.GradientTransformation:
+        return optax.sgd(self.outer_rate, momentum=self.outer_momentum, nesterov=True)

@@ -1,0 +1,86 @@
+"""The options that make a run one of several sites."""
+
+import dataclasses
+from typing import Literal
+
+from jaxdist.compress import Compressor, Feedback
+from jaxdist.errors import Refused
+from jaxdist.run.options.groups import list_changed_flags
+from jaxdist.sites.settings import Joint
+from jaxdist.utils.result_warnings import warn
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Site:
+    """The options of `jd.Joint`. The flags of `job` and `jobs` are `--site` and `--sites`.
+
+    Attributes:
+      job: the number of this site, from 0
+      jobs: the number of sites
+      folder: the folder or bucket through which the sites exchange their updates
+      key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
+      min_sites: no outer step has fewer sites (default: 1)
+      quorum: the number of sites that an outer step waits for (default: all)
+      deadline_seconds: how long a site waits for another at an outer step
+      round_seconds: let a round last this long, instead of a fixed number of steps
+      wait_for_restart: whether the sites wait for one that has died, up to --deadline-seconds
+      initial_sites: the sites that begin the training; the others may join later (default: all)
+      route: with gather a site reads all messages; with exchange it averages one slice of each (default:
+        exchange where it saves bytes, without compression)
+      share_metrics: also record the metrics of the test data of all sites together
+      continue_from: the workdir of this site in an earlier training, which this one continues
+      continue_at: the step of that training with which all sites begin, also new ones
+    """
+
+    job: int = 0
+    jobs: int = 1
+    folder: str | None = None
+    key_file: str | None = None
+    min_sites: int | None = None
+    quorum: int | None = None
+    deadline_seconds: float = 600.0
+    round_seconds: float | None = None
+    wait_for_restart: bool = True
+    initial_sites: int | None = None
+    route: Literal["gather", "exchange"] | None = None
+    share_metrics: bool = False
+    continue_from: str | None = None
+    continue_at: int | None = None
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the run is no site."""
+        return self.job == 0 and self.jobs == 1 and not self.folder
+
+    def make_joint(
+        self, compressor: Compressor | Feedback | None = None, *, folder_flag: str = "--folder"
+    ) -> Joint | None:
+        """Returns the `joint` of an experiment, or None if the run is alone.
+
+        Args:
+          compressor: compresses the messages of this site.
+          folder_flag: what errors call the option `folder`, if the config has renamed it.
+
+        Raises:
+          Refused: only some of the options that a site needs are set.
+        """
+        fix = f"write --site 0 --sites 2 {folder_flag} FOLDER_OR_BUCKET"
+        if self.is_alone:
+            self._reject_unused(fix)
+            return None
+
+        # The only site that is left may continue a training.
+        lacks_partners = self.jobs < 2 and not self.continue_from
+        if not self.folder or lacks_partners:
+            raise Refused(f"a site needs its number, the number of sites and their folder: {fix}")
+
+        options = {field.name: getattr(self, field.name) for field in dataclasses.fields(Site)}
+        return Joint(compressor=compressor, **options)
+
+    def _reject_unused(self, fix: str) -> None:
+        for flag in list_changed_flags(self):
+            message = f"{flag} is for sites: {fix}"
+            if flag == "--deadline-seconds":  # Released configs have accepted it.
+                warn(message)
+            elif flag not in ("--job", "--jobs", "--folder"):
+                raise Refused(message)

@@ -1,0 +1,58 @@
+"""The options that name the texts, chats or token shards of a language model."""
+
+import dataclasses
+from typing import Any
+
+from jaxdist.errors import Refused
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Text:
+    """The options with which `jd.tasks.text` reads its data.
+
+    Attributes:
+      file: texts or chats, as plain text, JSON, Parquet or a folder (default: the Python language reference)
+      column: the field of the records with the text or the messages, or those of a question and its answer
+      encoding: of --file (default: UTF-8)
+      skip_bad_records: the most records that are skipped because they cannot be used
+      chat_template: plain, chatml, concatenated, a Jinja file, or a model's folder (default: that of --model)
+      end_token: the token after each document (default: that of the model)
+      tokens: patterns of token shards, instead of --file
+      weights: one for each pattern of --tokens, to mix them (default: all shards are one data set)
+      held_out: the files to evaluate on (default: a part of the training data)
+      test_windows: the held-out rows to evaluate
+    """
+
+    file: tuple[str, ...] = ()
+    column: tuple[str, ...] = ()
+    encoding: str | None = None
+    skip_bad_records: int = 0
+    chat_template: str | None = None
+    end_token: int | None = None
+    tokens: tuple[str, ...] = ()
+    weights: tuple[float, ...] = ()
+    held_out: tuple[str, ...] = ()
+    test_windows: int = 32
+
+    def __post_init__(self) -> None:
+        if self.weights and not len(self.weights) == len(self.tokens) == len(set(self.tokens)):
+            raise Refused(
+                f"--weights has {len(self.weights)} numbers: expected one for each pattern of --tokens"
+            )
+
+    def to_task_arguments(self) -> dict[str, Any]:
+        """Returns the keywords for `jd.tasks.text`."""
+        tokens = list(self.tokens)
+        if self.weights:
+            tokens = dict(zip(self.tokens, self.weights, strict=True))
+        return {
+            "file": list(self.file) or None,
+            "column": self.column or None,
+            "encoding": self.encoding,
+            "skip_bad_records": self.skip_bad_records,
+            "chat_template": self.chat_template,
+            "end_token": self.end_token,
+            "tokens": tokens or None,
+            "held_out": list(self.held_out) or None,
+            "test_windows": self.test_windows,
+        }
