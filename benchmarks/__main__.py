@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from jaxdist import errors
 from jaxdist.run.config import command_line
 
-# Each is a module of this package. Its function `measure` returns the results as Markdown, and the parameters
-# of that function are the options of the command.
+# Each is a module in the folder of its topic. Its function `measure` returns the results as Markdown, and the
+# parameters of that function are the options of the command.
 SELF_CONTAINED = (
     *("hand_written", "train_loop", "checkpoints"),
     *("memory", "sharded_memory", "start_up", "short_runs"),
@@ -38,7 +38,7 @@ def run(name: str, words: Sequence[str]) -> None:
     measure = importlib.import_module(f"benchmarks.{name}").measure  # sets JAX's environment first
     options = [word for word in words if word != "--write"]
     bound = command_line.read(measure, options, program=f"python -m benchmarks {name}")
-    from benchmarks import page
+    from benchmarks.harness import page
 
     command = shlex.join(["python", "-m", "benchmarks", name, *options])
     results = page.signed(measure(*bound.args, **bound.kwargs), command=command)

@@ -1,4 +1,4 @@
-"""The network namespace of a rank, where the benchmark has made some; see benchmarks/slow_link.py."""
+"""The network namespace of a rank, where the benchmark has made some; see benchmarks/harness/slow_link.py."""
 
 import ctypes
 import os

@@ -1,4 +1,4 @@
-"""The config of a site in benchmarks/sites.py."""
+"""The config of a site in benchmarks/cross_site/sites.py."""
 
 from typing import NamedTuple
 

@@ -1,4 +1,4 @@
-"""A site of benchmarks/sites.py in torchft: site_by_torchft.py SITE DELAY, or alone for the coordinator."""
+"""A site of the benchmark `sites` in torchft: site_by_torchft.py SITE DELAY, or alone as the coordinator."""
 
 import datetime
 import itertools

@@ -1,4 +1,4 @@
-"""What the sites of benchmarks/sites.py train, in any framework: an MLP that reproduces its inputs."""
+"""What the sites of the benchmark `sites` train, in any framework: an MLP that reproduces its inputs."""
 
 import json
 import time

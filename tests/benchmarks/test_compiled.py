@@ -7,7 +7,7 @@ import numpy as np
 import optax
 import pytest
 
-from benchmarks import compiled
+from benchmarks.accelerators import compiled
 from jaxdist.errors import Refused
 
 

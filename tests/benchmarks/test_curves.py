@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks import curves
+from benchmarks.convergence import curves
 from jaxdist.run.reports.svg_curves import spread_apart
 
 CURVES = {

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks import elastic
+from benchmarks.fault_tolerance import elastic
 
 
 @pytest.mark.slow

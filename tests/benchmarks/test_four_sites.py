@@ -3,7 +3,7 @@
 import doctest
 import json
 
-from benchmarks import four_sites, site_tuning
+from benchmarks.cross_site import four_sites, site_tuning
 
 
 def test_both_sides_reach_their_optimum_on_the_validation_set(tmp_path, monkeypatch):

@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from benchmarks import environments, frameworks, program_process
+from benchmarks.harness import environments, program_process
+from benchmarks.speed import frameworks
 from jaxdist.errors import Refused
 
 PROGRAM = """

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import jaxdist as jd
-from benchmarks import gpt_steps, gpu
+from benchmarks.language_models import gpt_steps
+from benchmarks.speed import gpu
 from jaxdist.errors import Refused
 from jaxdist.models import GPT
 

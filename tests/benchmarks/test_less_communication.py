@@ -6,7 +6,7 @@ import pytest
 import runs
 from support.source_tree import ROOT
 
-from benchmarks import less_communication as benchmark
+from benchmarks.convergence import less_communication as benchmark
 from jaxdist.cli import main
 
 

@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from benchmarks import alternating, page
 from benchmarks.__main__ import BENCHMARKS
+from benchmarks.harness import alternating, page
 from jaxdist.errors import Refused
 
 

@@ -7,7 +7,7 @@ import re
 import pytest
 from runs import CONFIGS
 
-from benchmarks import results, tuning
+from benchmarks.convergence import results, tuning
 from jaxdist.run.sweeps import halving, sweep
 from jaxdist.storage.metric_records import REQUIRED
 

@@ -2,7 +2,8 @@
 
 import doctest
 
-from benchmarks import environments, site_fine_tuning, sites
+from benchmarks.cross_site import site_fine_tuning, sites
+from benchmarks.harness import environments
 
 
 def test_the_doctests_pass():

@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from benchmarks import frameworks, slow_link
+from benchmarks.harness import slow_link
+from benchmarks.speed import frameworks
 
 pytestmark = [
     pytest.mark.slow,

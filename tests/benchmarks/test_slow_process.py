@@ -7,7 +7,7 @@ import pytest
 import runs
 
 spec = importlib.util.spec_from_file_location(
-    "slow_process", runs.ROOT / "benchmarks" / "slow_process.py"
+    "slow_process", runs.ROOT / "benchmarks/speed/slow_process.py"
 )
 slow_process = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(slow_process)

@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 import runs
 
-spec = importlib.util.spec_from_file_location("soak", runs.ROOT / "benchmarks" / "soak.py")
+spec = importlib.util.spec_from_file_location(
+    "soak", runs.ROOT / "benchmarks/fault_tolerance/soak.py"
+)
 soak = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(soak)
 
@@ -93,7 +95,7 @@ def commands():
 @pytest.mark.processes
 @pytest.mark.fresh_interpreter  # it looks for the command lines
 def test_a_soak_that_is_stopped_leaves_no_process(tmp_path):
-    script = str(runs.ROOT / "benchmarks" / "soak.py")
+    script = str(runs.ROOT / "benchmarks/fault_tolerance/soak.py")
     environment = {**os.environ, "PYTHONPATH": str(runs.ROOT), "TMPDIR": str(tmp_path)}
     process = subprocess.Popen([sys.executable, script, "--methods", "gossip"], env=environment)
     runs.STARTED.append(process)

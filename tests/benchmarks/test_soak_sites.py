@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import runs
 
-from benchmarks import soak_sites
+from benchmarks.fault_tolerance import soak_sites
 from jaxdist.sites.folder.message_metadata import Metadata
 from jaxdist.sites.folder.rounds import CountedUpdate, Round
 

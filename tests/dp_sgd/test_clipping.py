@@ -5,7 +5,7 @@ import pytest
 from private_runs import NORM, START, experiment, privacy, stream
 
 import jaxdist as jd
-from benchmarks import private_risks
+from benchmarks.privacy import private_risks
 from jaxdist.dp_sgd.sampling import PoissonStream
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.metrics.worker_metrics import step_records

@@ -7,7 +7,7 @@ import pytest
 from private_runs import experiment, stream
 
 import jaxdist as jd
-from benchmarks.private_traffic import compare_traffic
+from benchmarks.privacy.private_traffic import compare_traffic
 from jaxdist.dp_sgd.sampling import PoissonStream
 from jaxdist.run.experiment import model_shapes, trainer_of
 from jaxdist.run.privacy.step_costs import inspect_private_step

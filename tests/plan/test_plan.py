@@ -204,7 +204,9 @@ def test_the_command_says_that_it_predicts(tmp_path, capsys):
 
 
 def test_the_page_of_errors_is_what_the_benchmark_prints(capsys):
-    runpy.run_path(str(ROOT / "benchmarks" / "plan_against_published.py"), run_name="__main__")
+    runpy.run_path(
+        str(ROOT / "benchmarks/accelerators/plan_against_published.py"), run_name="__main__"
+    )
     assert capsys.readouterr().out == (ROOT / "docs" / "plan.md").read_text()
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from http.server import HTTPServer
 from unittest import mock
 
-from benchmarks.s3_server import BUCKET, serve_bucket
+from benchmarks.harness.s3_server import BUCKET, serve_bucket
 
 # Otherwise gcsfs asks for the kind of a bucket by gRPC, which the emulator does not speak, and waits a minute
 # for the answer. It reads this when it is imported.

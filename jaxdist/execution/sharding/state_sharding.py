@@ -156,7 +156,7 @@ def model_axes(mesh: Mesh) -> tuple[str, ...]:
 def bucket_bytes(mesh: Mesh) -> int:
     """The size below which leaves are sent together.
 
-    Measured on CPU by benchmarks/bucketing.py. Between processes a message costs up to a millisecond besides
+    Measured on CPU by `benchmarks.bucketing`. Between processes a message costs up to a millisecond besides
     its bytes, and copying 2 MiB into a buffer as much. The value for accelerators is a guess. Leaves that are
     sharded over a worker's devices are never bucketed, because a flat buffer would gather them.
     """

@@ -116,7 +116,7 @@ def programs(folder):
 
 
 def test_after_any_kill_all_processes_restart_at_once_without_compiling(tmp_path):
-    """How long it takes until the next step depends on the machine: `benchmarks/soak.py` measures it."""
+    """How long it takes until the next step depends on the machine: `benchmarks.soak` measures it."""
     config, folder = runs.small(tmp_path), tmp_path / "run"
     workers = ("--workers", "6", "--topology", "6")
     process = runs.launch(config, folder, *SLOWLY, *workers, processes=3)

@@ -1,0 +1,1 @@
+"""What algorithms and configs learn."""

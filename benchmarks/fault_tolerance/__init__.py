@@ -1,0 +1,1 @@
+"""What training loses when processes and sites are killed."""

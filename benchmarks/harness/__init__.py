@@ -1,0 +1,1 @@
+"""What benchmarks share: timing in turns, environments, networks, servers and the page."""

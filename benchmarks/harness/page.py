@@ -1,0 +1,45 @@
+"""Writes the results of a benchmark into docs/benchmarks.md, with their command, date and machine.
+
+The conclusions and descriptions on that page are not generated. Only what stands between the two comments of
+a benchmark is replaced.
+"""
+
+import datetime
+import os
+from pathlib import Path
+
+import jax
+
+from jaxdist.errors import Refused
+
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
+BEGIN, END = "<!-- measured: {} -->\n", "<!-- end of measured -->"
+
+
+def signed(results: str, *, command: str) -> str:
+    """The results, followed by how, when and where they were measured."""
+    day = f"{datetime.datetime.now(datetime.UTC):%d %B %Y}".lstrip("0")
+    device = jax.devices()[0]
+    kind = "" if device.platform == "cpu" else f"{device.device_kind}, "
+    machine = f"{kind}{os.cpu_count()} CPU cores, JAX {jax.__version__}"
+    return f"{results.strip()}\n\nMeasured with `{command}` on {day}; {machine}.\n"
+
+
+def replaced(page: str, name: str, results: str) -> str:
+    """The page with new results of a benchmark.
+
+    Raises:
+      Refused: the page has no place for this benchmark.
+    """
+    before, begin, rest = page.partition(BEGIN.format(name))
+    _, end, after = rest.partition(END)
+    if not end:
+        raise Refused(
+            f"{PAGE.name} has no place for {name}; add {BEGIN.format(name)!r} and {END!r}"
+        )
+    return f"{before}{begin}{results}{end}{after}"
+
+
+def write(name: str, results: str) -> None:
+    """Writes the results of a benchmark into docs/benchmarks.md."""
+    PAGE.write_text(replaced(PAGE.read_text("utf-8"), name, results), "utf-8")

@@ -1,0 +1,1 @@
+"""The accuracy, the speed and the traffic of DP-SGD."""

@@ -1,0 +1,1 @@
+"""The speed of steps, of start-up and of loading data."""
