@@ -7,7 +7,6 @@ so that their transfers can overlap with each other and with compute.
 
 import math
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -40,44 +39,57 @@ def pack(
       The buffers, and a function from buffers to a pytree like `tree`. If its buffers have additional
       leading axes, so do the leaves.
     """
-    # On a single device no message has a latency, and XLA on CPU needs 20 ms to compile each part that is cut
-    # out of a buffer. With several rounds the program would grow with leaves x rounds.
-    most = 0 if devices.is_single() and rounds == 1 else worker.bucket_bytes()
+    small_bytes = worker.bucket_bytes()
+    if devices.is_single() and rounds == 1:
+        # On a single device no message has a latency, and XLA on CPU needs 20 ms to compile each part that is
+        # cut out of a buffer. With several rounds the program would grow with leaves x rounds.
+        small_bytes = 0
+
     leaves, structure = jax.tree.flatten(tree)
     leaves = [worker.vary(jnp.asarray(x)) for x in leaves]
-    groups: dict[int, list[int]] = {}
-    filling: dict[Any, tuple[int, int]] = {}  # by dtype, the first leaf of a buffer and its bytes
+    buckets = _assign_buckets(leaves, small_bytes)
+    buffers = [_concatenate([leaves[i] for i in bucket], leading) for bucket in buckets]
+
+    def unpack(buffers: list[jax.Array]) -> PyTree:
+        arrays: dict[int, jax.Array] = {}
+        for bucket, buffer in zip(buckets, buffers, strict=True):
+            shapes = [leaves[i].shape[leading:] for i in bucket]
+            arrays.update(zip(bucket, _split(buffer, shapes), strict=True))
+        return jax.tree.unflatten(structure, [arrays[i] for i in range(len(leaves))])
+
+    return buffers, unpack
+
+
+def _assign_buckets(leaves: list[jax.Array], small_bytes: int) -> list[list[int]]:
+    """The indices of the leaves in each bucket; only leaves below `small_bytes` share one."""
+    buckets: list[list[int]] = []
+    open_buckets: dict[np.dtype, list[int]] = {}
+    filled_bytes: dict[np.dtype, int] = {}
     for i, x in enumerate(leaves):
-        size = x.size * x.dtype.itemsize
-        first, filled = filling.get(x.dtype, (i, 0))
-        if size >= most or filled + size > MAX_BUFFER_BYTES:
-            first, filled = i, 0
-        if size < most:
-            filling[x.dtype] = first, filled + size
-        groups.setdefault(first, []).append(i)
+        leaf_bytes = x.size * x.dtype.itemsize
+        if leaf_bytes >= small_bytes:
+            buckets.append([i])
+        elif x.dtype in open_buckets and filled_bytes[x.dtype] + leaf_bytes <= MAX_BUFFER_BYTES:
+            open_buckets[x.dtype].append(i)
+            filled_bytes[x.dtype] += leaf_bytes
+        else:
+            buckets.append([i])
+            open_buckets[x.dtype] = buckets[-1]
+            filled_bytes[x.dtype] = leaf_bytes
+    return buckets
 
-    def flat(x: jax.Array) -> jax.Array:
-        return x.reshape(*x.shape[:leading], -1)
 
-    buffers = [
-        leaves[members[0]]
-        if len(members) == 1
-        else jnp.concatenate([flat(leaves[i]) for i in members], leading)
-        for members in groups.values()
-    ]
+def _concatenate(arrays: list[jax.Array], leading: int) -> jax.Array:
+    """The buffer of one bucket; a single array keeps its shape."""
+    if len(arrays) == 1:
+        return arrays[0]
+    return jnp.concatenate([x.reshape(*x.shape[:leading], -1) for x in arrays], leading)
 
-    def restore(mixed: list[jax.Array]) -> PyTree:
-        out: list[Any] = [None] * len(leaves)
-        for members, buffer in zip(groups.values(), mixed, strict=True):
-            if len(members) == 1:
-                out[members[0]] = buffer
-                continue
-            shapes = [leaves[i].shape[leading:] for i in members]
-            ends = np.cumsum([math.prod(shape) for shape in shapes])[:-1].tolist()
-            for i, shape, part in zip(
-                members, shapes, jnp.split(buffer, ends, axis=-1), strict=True
-            ):
-                out[i] = part.reshape(*part.shape[:-1], *shape)
-        return jax.tree.unflatten(structure, out)
 
-    return buffers, restore
+def _split(buffer: jax.Array, shapes: list[tuple[int, ...]]) -> list[jax.Array]:
+    """The inverse of `_concatenate`, given the shapes without their leading axes."""
+    if len(shapes) == 1:
+        return [buffer]
+    ends = np.cumsum([math.prod(shape) for shape in shapes])
+    parts = jnp.split(buffer, ends[:-1].tolist(), axis=-1)
+    return [x.reshape(*x.shape[:-1], *shape) for x, shape in zip(parts, shapes, strict=True)]

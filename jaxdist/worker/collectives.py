@@ -31,15 +31,19 @@ def shift(tree: PyTree, by: int) -> PyTree:
         return _shift_devices(x, by)
 
     def lanes(block: jax.Array) -> jax.Array:
-        size = len(block)
-        whole, part = divmod(by % (size * devices.size()), size)
-        if not part:
-            return _shift_devices(block, whole)
+        lane_count = len(block)
+        device_shift, lane_shift = divmod(by % (lane_count * devices.size()), lane_count)
+        if not lane_shift:
+            return _shift_devices(block, device_shift)
         if devices.size() == 1:
             # XLA on CPU would fuse a concatenation with whatever uses it, and branch for every number.
-            return block[(np.arange(size) - by) % size]
-        carried = _shift_devices(block[size - part :], whole + 1)
-        return jnp.concatenate([carried, _shift_devices(block[: size - part], whole)])
+            return block[(np.arange(lane_count) - by) % lane_count]
+
+        # The last lanes wrap around, and so travel one device further than the others.
+        boundary = lane_count - lane_shift
+        head = _shift_devices(block[boundary:], device_shift + 1)
+        tail = _shift_devices(block[:boundary], device_shift)
+        return jnp.concatenate([head, tail])
 
     return communicate("shift", tree, plain=plain, lanes=lanes, shape=lambda x: x)
 
@@ -63,22 +67,23 @@ def permute(tree: PyTree, source: Sequence[int] | np.ndarray) -> PyTree:
     Raises:
       Refused: `source` is not a permutation of all workers.
     """
-    wanted = np.asarray(source)
+    senders = np.asarray(source)
     workers = count()
-    if wanted.shape != (workers,) or not np.array_equal(np.sort(wanted), np.arange(workers)):
+    if senders.shape != (workers,) or not np.array_equal(np.sort(senders), np.arange(workers)):
         raise Refused(
-            f"source={wanted.tolist()} is not a permutation of 0..{workers - 1}; name every worker once, "
+            f"source={senders.tolist()} is not a permutation of 0..{workers - 1}; name every worker once, "
             "and i at position i for a worker that keeps its own value"
         )
-    by = permutations.as_shift(wanted)
+
+    by = permutations.as_shift(senders)
     if by is not None:
         return shift(tree, by)
 
     def plain(x: jax.Array) -> jax.Array:
-        return devices.permute(x, wanted.tolist())
+        return devices.permute(x, senders.tolist())
 
     def lanes(block: jax.Array) -> jax.Array:
-        return lane_permutes.permuted(block, wanted, devices.index(), devices.permute)
+        return lane_permutes.permuted(block, senders, devices.index(), devices.permute)
 
     return communicate("permute", tree, plain=plain, lanes=lanes, shape=lambda x: x)
 
@@ -92,18 +97,19 @@ def all_gather(tree: PyTree, *, axis: int | None = None) -> PyTree:
     """
     if axis is None:
         return gather(tree)
+
     workers = current().workers
     return communicate(
         "all_gather",
         tree,
         plain=lambda x: devices.all_gather(x, axis % x.ndim),
-        lanes=lambda block: devices.all_gather(_concatenated(block, axis), axis % (block.ndim - 1)),
-        shape=lambda x: _concatenated(jnp.zeros((workers, *x.shape), x.dtype), axis),
+        lanes=lambda block: devices.all_gather(_concatenate(block, axis), axis % (block.ndim - 1)),
+        shape=lambda x: _concatenate(jnp.zeros((workers, *x.shape), x.dtype), axis),
         common=True,
     )
 
 
-def _concatenated(stacked: jax.Array, axis: int) -> jax.Array:
+def _concatenate(stacked: jax.Array, axis: int) -> jax.Array:
     """Stacked arrays, concatenated along one of their own axes."""
     axis %= stacked.ndim - 1
     return lax.collapse(jnp.moveaxis(stacked, 0, axis), axis, axis + 2)
@@ -147,8 +153,8 @@ def _all_to_all(x: jax.Array) -> jax.Array:
         )
 
     def lanes(block: jax.Array) -> jax.Array:
-        size = len(block)
-        parts = block.reshape(size, workers // size, size, *block.shape[2:])
+        lane_count = len(block)
+        parts = block.reshape(lane_count, workers // lane_count, lane_count, *block.shape[2:])
         parts = jnp.moveaxis(parts, 1, 0)  # to device, from lane, to lane
         parts = devices.all_to_all(parts)  # from device, from lane, to lane
         return jnp.moveaxis(parts, 2, 0).reshape(block.shape)

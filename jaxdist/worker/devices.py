@@ -66,7 +66,8 @@ def untyped(function: Callable[..., Any], args: Any) -> Any:
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
     # JAX does not compare the types inside a jitted call with those outside.
     program, result = jax.make_jaxpr(jax.jit(function), return_shape=True)(*shapes)
-    return jax.tree.map(vary, call_traced(program, result, jax.tree.map(vary, args)))
+    outputs = call_traced(program, result, jax.tree.map(vary, args))
+    return jax.tree.map(vary, outputs)
 
 
 def common(arrays: Sequence[jax.Array]) -> list[jax.Array]:
@@ -102,9 +103,10 @@ def permute(x: jax.Array, senders: Sequence[int]) -> jax.Array:
     starts just as late. A handshake of one byte before large arrays prevents that: 200 KB then take 13 ms
     instead of 19, at 200 Mbit/s and 1 ms.
     """
-    if [*senders] == [*range(len(senders))]:
+    if list(senders) == list(range(len(senders))):
         return x
-    pairs = [(int(s), d) for d, s in enumerate(senders)]
+
+    pairs = [(int(sender), receiver) for receiver, sender in enumerate(senders)]
     if current().link == "network" and x.nbytes > HANDSHAKE_BYTES:
         ready = lax.ppermute(vary(jnp.ones((), bool)), current().axis, pairs)
         x = jnp.where(ready, x, jnp.zeros_like(x))  # always `x`, which XLA does not know
@@ -138,13 +140,24 @@ def sum(x: jax.Array) -> jax.Array:
     count = size()
     if count == 1:
         return x
-    is_power = count & (count - 1) == 0
-    if not (current().link == "host" and is_power and (count == 2 or x.nbytes <= RING_BYTES)):
-        total = partial(lax.psum, axis_name=current().axis)
+
+    is_power_of_two = count & (count - 1) == 0
+    is_ring_faster = count > 2 and x.nbytes > RING_BYTES
+    if current().link == "host" and is_power_of_two and not is_ring_faster:
+        return _sum_by_recursive_doubling(x, count)
+
+    psum = partial(lax.psum, axis_name=current().axis)
+    if x.dtype.itemsize < 4:
         # XLA on CPU aborts at a sum in half precision that it has to partition itself.
-        return shard_by_shard(total, x) if x.dtype.itemsize < 4 else total(x)
-    for distance in (1 << bit for bit in range(count.bit_length() - 1)):
+        return shard_by_shard(psum, x)
+    return psum(x)
+
+
+def _sum_by_recursive_doubling(x: jax.Array, count: int) -> jax.Array:
+    distance = 1
+    while distance < count:
         x = x + permute(x, [device ^ distance for device in range(count)])
+        distance *= 2
     return as_invariant([x])[0]
 
 

@@ -19,6 +19,7 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from jaxdist.worker import lane_permutes, layout
+from jaxdist.worker.shapes import ceil_div, round_up
 
 # A shard that consists of at most this number of contiguous blocks sends them one by one.
 FEW_BLOCKS = 32
@@ -41,15 +42,19 @@ def to_parts(x: jax.Array, parts: int) -> jax.Array:
     >>> to_parts(jnp.arange(1, 6), 2).tolist()
     [[1, 2, 3], [4, 5, 0]]
     """
-    length = -(-x.size // parts)
+    length = ceil_div(x.size, parts)
     if not layout.is_split(x.size):
         return layout.with_length(x.ravel(), parts * length).reshape(parts, length)
-    plan = _plan(x.shape, parts)
-    if (source := _block_sources(x.shape, plan)) is not None:
+
+    plan = _make_plan(x.shape, parts)
+    source = _block_sources(x.shape, plan)
+    if source is not None:
         return _move_blocks(x, source, layout.spec_of(x.shape), layout.along(1), (parts, length))
+
     x = layout.with_length(x, plan.shape[0]) if x.ndim == 1 else layout.mirrored(x)
     move = layout.on_shards(plan.pieces, (plan.spec, layout.along(1)), layout.along(1))
-    return layout.with_length(move(plan.view(x), plan.offsets), length, 1)
+    pieces = move(plan.view(x), plan.offsets)
+    return layout.with_length(pieces, length, 1)
 
 
 def unflatten(flat: jax.Array, shape: tuple[int, ...]) -> jax.Array:
@@ -63,22 +68,23 @@ def unflatten(flat: jax.Array, shape: tuple[int, ...]) -> jax.Array:
         return flat
     if not layout.is_split(size):
         return flat.ravel()[:size].reshape(shape)
+
     parts = layout.evened(jnp.atleast_2d(flat), 1)
-    plan = _plan(shape, len(parts))
-    if (source := _block_sources(shape, plan)) is not None:
-        return _move_blocks(
-            parts, np.argsort(source), layout.along(1), layout.spec_of(shape), shape
-        )
+    plan = _make_plan(shape, len(parts))
+    source = _block_sources(shape, plan)
+    if source is not None:
+        inverse = np.argsort(source)
+        return _move_blocks(parts, inverse, layout.along(1), layout.spec_of(shape), shape)
 
-    def shard(pieces: jax.Array, offsets: jax.Array) -> jax.Array:
+    def restore_shard(pieces: jax.Array, offsets: jax.Array) -> jax.Array:
         # Moving and padding entries is linear, and its transpose moves them back.
-        like = jax.ShapeDtypeStruct(plan.shard_shape, pieces.dtype)
-        back = jax.linear_transpose(lambda x: plan.pieces(x, offsets)[None], like)
-        return back(pieces[None])[
-            0
-        ]  # An argument itself may have the type of a user's `shard_map`.
+        shard_type = jax.ShapeDtypeStruct(plan.shard_shape, pieces.dtype)
+        move_back = jax.linear_transpose(lambda x: plan.pieces(x, offsets)[None], shard_type)
+        # The new axis makes a new value: the argument itself may have the type of a user's `shard_map`.
+        (shard,) = move_back(pieces[None])
+        return shard
 
-    view = layout.on_shards(shard, layout.along(1), plan.spec)(parts, plan.offsets)
+    view = layout.on_shards(restore_shard, layout.along(1), plan.spec)(parts, plan.offsets)
     x = view.reshape(*plan.leading, -1)[..., : plan.width].reshape(plan.shape)
     return layout.with_length(x, size) if len(shape) == 1 else layout.mirrored(x)
 
@@ -89,16 +95,21 @@ def to_rows(flat: jax.Array, width: int, *, fill: Any = 0) -> jax.Array:
     >>> to_rows(jnp.arange(1, 6), 2).tolist()
     [[1, 2], [3, 4], [5, 0]]
     """
-    count = -(-len(flat) // width)
-    even = count + -count % layout.device_count() if layout.is_split(flat.size) else count
-    rows = layout.with_length(flat, even * width, fill=fill).reshape(even, width, *flat.shape[1:])
+    count = ceil_div(len(flat), width)
+    padded_count = count
+    if layout.is_split(flat.size):
+        padded_count = round_up(count, layout.device_count())
+
+    padded = layout.with_length(flat, padded_count * width, fill=fill)
+    rows = padded.reshape(padded_count, width, *flat.shape[1:])
     return layout.with_length(rows, count)
 
 
 def from_rows(rows: jax.Array, length: int) -> jax.Array:
     """The inverse of `to_rows`, for an array of this length."""
-    even = layout.evened(rows) if layout.is_split(rows.size) else rows
-    return layout.with_length(lax.collapse(even, 0, 2), length)
+    if layout.is_split(rows.size):
+        rows = layout.evened(rows)
+    return layout.with_length(lax.collapse(rows, 0, 2), length)
 
 
 def map_rows(function: Callable[..., Any], *arrays: jax.Array) -> Any:
@@ -107,7 +118,8 @@ def map_rows(function: Callable[..., Any], *arrays: jax.Array) -> Any:
     if not layout.axes() or not count:
         return function(*arrays)
     mapped = layout.on_shards(function, layout.along(0), layout.along(0))
-    return jax.tree.map(lambda x: layout.with_length(x, count), mapped(*map(layout.evened, arrays)))
+    results = mapped(*map(layout.evened, arrays))
+    return jax.tree.map(lambda x: layout.with_length(x, count), results)
 
 
 class _Plan(NamedTuple):
@@ -134,7 +146,7 @@ class _Plan(NamedTuple):
     @property
     def columns(self) -> int:
         """The number of columns for each device."""
-        return -(-self.width // math.prod(self.axes.values()))
+        return ceil_div(self.width, math.prod(self.axes.values()))
 
     @property
     def offsets(self) -> jax.Array:
@@ -144,21 +156,22 @@ class _Plan(NamedTuple):
     @property
     def spec(self) -> PartitionSpec:
         """The layout of `view`."""
-        used = jax.tree.leaves(self.names)
-        return PartitionSpec(*self.names, *(None if a in used else a for a in self.axes))
+        leading_axes = jax.tree.leaves(self.names)
+        column_axes = [None if axis in leading_axes else axis for axis in self.axes]
+        return PartitionSpec(*self.names, *column_axes)
 
     @property
     def shard_shape(self) -> tuple[int, ...]:
         """The shape of a shard of `view`."""
-        return _shard_shape(
-            (*self.leading, *self.axes.values(), self.columns), self.spec, self.axes
-        )
+        view_shape = (*self.leading, *self.axes.values(), self.columns)
+        return _shard_shape(view_shape, self.spec, self.axes)
 
     def view(self, x: jax.Array) -> jax.Array:
         """Cuts the rows into one group of columns for each device: `[*leading, *mesh, columns]`."""
         rows = x.reshape(*self.leading, self.width)
-        if missing := -self.width % math.prod(self.axes.values()):
-            rows = jnp.pad(rows, [*[(0, 0)] * len(self.leading), (0, missing)])
+        padding = -self.width % math.prod(self.axes.values())
+        if padding:
+            rows = jnp.pad(rows, [(0, 0)] * len(self.leading) + [(0, padding)])
         return rows.reshape(*self.leading, *self.axes.values(), self.columns)
 
     def pieces(self, shard: jax.Array, offsets: jax.Array) -> jax.Array:
@@ -167,24 +180,33 @@ class _Plan(NamedTuple):
             for name in reversed(names):
                 group = len(self.leading) + [*self.axes].index(name)
                 shard = lax.all_to_all(shard, name, group, dimension, tiled=True)
-        matrix, (parts, devices) = shard.reshape(-1, self.columns), self.starts.shape
-        count = -(-(int((self.starts % self.width).max()) + self.length) // self.width)
-        is_even = len(matrix) == parts * devices * count and count * self.width == self.length
-        is_even = is_even and self.starts[-1, -1] + self.length == len(matrix) * self.width
-        if is_even:
-            sent = matrix.reshape(parts, devices, count, self.columns)
+        matrix = shard.reshape(-1, self.columns)
+
+        # This device now has its columns of all rows. It sends every device the rows that cover its pieces.
+        parts, devices = self.starts.shape
+        max_offset = int((self.starts % self.width).max())
+        rows_per_piece = ceil_div(max_offset + self.length, self.width)
+        is_aligned = (
+            len(matrix) == parts * devices * rows_per_piece
+            and rows_per_piece * self.width == self.length
+            and self.starts[-1, -1] + self.length == len(matrix) * self.width
+        )
+        if is_aligned:
+            outgoing = matrix.reshape(parts, devices, rows_per_piece, self.columns)
         else:
-            first = jnp.asarray(self.starts // self.width, jnp.int32)
-            wanted = first[..., None] + jnp.arange(count, dtype=jnp.int32)[None, None]
-            sent = jnp.take(matrix, wanted, axis=0, mode="fill", fill_value=0)
-        rows = lax.all_to_all(sent, tuple(self.axes), 1, 3, tiled=True)[..., : self.width]
-        covering = rows.reshape(parts, -1)
-        if is_even:
-            return covering
-        return jax.vmap(lambda x, at: lax.dynamic_slice(x, at, (self.length,)))(covering, offsets)
+            first_rows = jnp.asarray(self.starts // self.width, jnp.int32)[..., None]
+            row_indices = first_rows + jnp.arange(rows_per_piece, dtype=jnp.int32)[None, None]
+            outgoing = jnp.take(matrix, row_indices, axis=0, mode="fill", fill_value=0)
+        rows = lax.all_to_all(outgoing, tuple(self.axes), 1, 3, tiled=True)[..., : self.width]
+
+        flat_rows = rows.reshape(parts, -1)
+        if is_aligned:
+            return flat_rows
+        cut_pieces = jax.vmap(lambda x, offset: lax.dynamic_slice(x, offset, (self.length,)))
+        return cut_pieces(flat_rows, offsets)
 
 
-def _count(names: tuple[str, ...], axes: dict[str, int]) -> int:
+def _count_shards(names: tuple[str, ...], axes: dict[str, int]) -> int:
     return math.prod(axes[name] for name in names)
 
 
@@ -192,7 +214,7 @@ def _shard_shape(
     shape: tuple[int, ...], spec: PartitionSpec, axes: dict[str, int]
 ) -> tuple[int, ...]:
     names = layout.names_of(spec, len(shape))
-    return tuple(n // _count(part, axes) for n, part in zip(shape, names, strict=True))
+    return tuple(n // _count_shards(part, axes) for n, part in zip(shape, names, strict=True))
 
 
 def _block_sources(shape: tuple[int, ...], plan: _Plan) -> np.ndarray | None:
@@ -200,19 +222,26 @@ def _block_sources(shape: tuple[int, ...], plan: _Plan) -> np.ndarray | None:
 
     None if the blocks are many or uneven, or if one all-to-all is enough.
     """
-    names, (parts, devices) = layout.names_of(layout.spec_of(shape), len(shape)), plan.starts.shape
+    names = layout.names_of(layout.spec_of(shape), len(shape))
+    parts, devices = plan.starts.shape
     is_even = parts * devices * plan.length == math.prod(shape)
     if not (is_even and any(plan.names) and tuple(plan.axes) in names):
         return None
-    run = math.prod(shape[names.index(tuple(plan.axes)) :]) // devices
-    block = math.gcd(run, plan.length)
-    if parts * plan.length > FEW_BLOCKS * block:
+
+    split_dimension = names.index(tuple(plan.axes))
+    contiguous_size = math.prod(shape[split_dimension:]) // devices
+    block_size = math.gcd(contiguous_size, plan.length)
+    if parts * plan.length > FEW_BLOCKS * block_size:
         return None
-    blocks = np.arange(math.prod(shape) // block)
-    held, wanted = (
-        blocks.reshape(-1, devices, n // block).swapaxes(0, 1).ravel() for n in (run, plan.length)
-    )
-    return np.argsort(held)[wanted]
+
+    blocks = np.arange(math.prod(shape) // block_size)
+
+    def order_by_device(run_length: int) -> np.ndarray:
+        return blocks.reshape(-1, devices, run_length // block_size).swapaxes(0, 1).ravel()
+
+    shard_blocks = order_by_device(contiguous_size)
+    piece_blocks = order_by_device(plan.length)
+    return np.argsort(shard_blocks)[piece_blocks]
 
 
 def _move_blocks(
@@ -223,40 +252,57 @@ def _move_blocks(
     shape: tuple[int, ...],
 ) -> jax.Array:
     """Reshapes an array, and changes its layout, by a permutation of equal blocks."""
-    axes, each = layout.axes(), len(source) // layout.device_count()
+    axes = layout.axes()
+    blocks_per_device = len(source) // layout.device_count()
 
     def send(block: jax.Array, senders: list[int]) -> jax.Array:
-        return lax.ppermute(block, tuple(axes), [(s, d) for d, s in enumerate(senders)])
+        pairs = [(sender, receiver) for receiver, sender in enumerate(senders)]
+        return lax.ppermute(block, tuple(axes), pairs)
 
     def move(shard: jax.Array, device: jax.Array) -> jax.Array:
-        blocks = lane_permutes.permuted(shard.reshape(each, -1), source, device[0], send)
+        blocks = shard.reshape(blocks_per_device, -1)
+        blocks = lane_permutes.permuted(blocks, source, device[0], send)
         return blocks.reshape(_shard_shape(shape, after, axes))
 
     return layout.on_shards(move, (before, layout.along(0)), after)(x, layout.device_numbers())
 
 
-def _plan(shape: tuple[int, ...], parts: int) -> _Plan:
-    axes, devices = layout.axes(), layout.device_count()
-    part = -(-math.prod(shape) // parts)
-    length = -(-part // devices)
-    starts = np.arange(parts)[:, None] * part + np.arange(devices) * length
+def _make_plan(shape: tuple[int, ...], parts: int) -> _Plan:
+    axes = layout.axes()
+    devices = layout.device_count()
+    part_length = ceil_div(math.prod(shape), parts)
+    length = ceil_div(part_length, devices)
+    starts = np.arange(parts)[:, None] * part_length + np.arange(devices) * length
+
     if len(shape) == 1:  # Padding gives the shards of any vector a width that the devices divide.
-        shape, names = (shape[0] + -shape[0] % devices**2,), [tuple(axes)]
+        shape = (round_up(shape[0], devices**2),)
+        names = [tuple(axes)]
     else:
         names = layout.names_of(layout.spec_of(shape), len(shape))
-    last = max((d for d, of in enumerate(names) if of), default=0)
-    rest = math.prod(shape[last:])
 
-    def waste(width: int) -> float:
+    last_split = max((d for d, mesh_axes in enumerate(names) if mesh_axes), default=0)
+    trailing_size = math.prod(shape[last_split:])
+
+    def overhead(width: int) -> float:
         """The entries that are sent for each one that is needed."""
-        is_aligned = part % width == length % width == 0
-        return (1 + -width % devices / width) * (1 if is_aligned else 1 + 2 * width / length)
+        padding_factor = 1 + (-width % devices) / width
+        if part_length % width == 0 and length % width == 0:
+            return padding_factor
+        # A piece that is not made of whole rows needs a further row at each end.
+        return padding_factor * (1 + 2 * width / length)
 
-    if names[last] == tuple(axes) and waste(rest) <= 1.125:
-        return _Plan(shape, axes, shape[:last], names[:last], rest, starts, length)
-    run = rest // _count(names[last], axes)  # the entries of a shard that are contiguous
-    small = [n for n in range(1, math.isqrt(run) + 1) if run % n == 0]
+    if names[last_split] == tuple(axes) and overhead(trailing_size) <= 1.125:
+        return _Plan(
+            shape, axes, shape[:last_split], names[:last_split], trailing_size, starts, length
+        )
+
+    contiguous_size = trailing_size // _count_shards(names[last_split], axes)
     # Short rows are slow to move, so the widest one is taken that wastes about as little as any.
-    width = min({*small, *(run // n for n in small)}, key=lambda n: (round(waste(n), 2), -n))
-    leading = (*shape[:last], rest // width)
-    return _Plan(shape, axes, leading, names[: last + 1], width, starts, length)
+    width = min(_find_divisors(contiguous_size), key=lambda n: (round(overhead(n), 2), -n))
+    leading = (*shape[:last_split], trailing_size // width)
+    return _Plan(shape, axes, leading, names[: last_split + 1], width, starts, length)
+
+
+def _find_divisors(number: int) -> set[int]:
+    small = {n for n in range(1, math.isqrt(number) + 1) if number % n == 0}
+    return small | {number // n for n in small}

@@ -38,20 +38,24 @@ def plan(source: np.ndarray, *, lanes: int) -> Plan:
     """
     workers = np.arange(len(source))
     devices = len(source) // lanes
-    to, lane = np.divmod(workers, lanes)
-    origin, row = np.divmod(np.asarray(source), lanes)
-    crossing = np.flatnonzero(to != origin)
-    colors = permutations.edge_color(origin[crossing], to[crossing], size=devices)
+    to_device, to_lane = np.divmod(workers, lanes)
+    from_device, from_lane = np.divmod(np.asarray(source), lanes)
+    crossing = np.flatnonzero(to_device != from_device)
+    colors = permutations.edge_color(from_device[crossing], to_device[crossing], size=devices)
     permutes = int(colors.max()) + 1 if len(colors) else 0
 
-    partial = np.full((permutes, devices), -1)
-    partial[colors, to[crossing]] = origin[crossing]
+    partial_senders = np.full((permutes, devices), -1)
+    partial_senders[colors, to_device[crossing]] = from_device[crossing]
     rows = np.zeros((permutes, devices), np.int32)
-    rows[colors, origin[crossing]] = row[crossing]
+    rows[colors, from_device[crossing]] = from_lane[crossing]
+
     pick = np.zeros((devices, lanes), np.int32)
-    pick[to, lane] = row
-    pick[to[crossing], lane[crossing]] = lanes + colors
-    senders = np.array([permutations.complete(permutation) for permutation in partial], np.int32)
+    pick[to_device, to_lane] = from_lane
+    pick[to_device[crossing], to_lane[crossing]] = lanes + colors
+
+    senders = np.array(
+        [permutations.complete(permutation) for permutation in partial_senders], np.int32
+    )
     return Plan(senders.reshape(permutes, devices), rows, pick)
 
 
@@ -62,8 +66,9 @@ def permuted(
     send: Callable[[jax.Array, list[int]], jax.Array],
 ) -> jax.Array:
     """This device's rows after the permutation of `plan`; `send(row, senders)` is one device permute."""
-    steps, held = plan(source, lanes=len(block)), [block]
-    for senders, row in zip(steps.senders, steps.rows, strict=True):
-        mine = lax.dynamic_slice_in_dim(block, jnp.asarray(row)[device], 1)
-        held.append(send(mine, senders.tolist()))
-    return jnp.concatenate(held)[jnp.asarray(steps.pick)[device]]
+    schedule = plan(source, lanes=len(block))
+    available_rows = [block]
+    for senders, sent_lanes in zip(schedule.senders, schedule.rows, strict=True):
+        outgoing = lax.dynamic_slice_in_dim(block, jnp.asarray(sent_lanes)[device], 1)
+        available_rows.append(send(outgoing, senders.tolist()))
+    return jnp.concatenate(available_rows)[jnp.asarray(schedule.pick)[device]]

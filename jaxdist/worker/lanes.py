@@ -45,6 +45,7 @@ def are_per_worker(arrays: Sequence[jax.Array]) -> list[bool]:
     if not current().mapped:
         typed = devices.is_typed()
         return [not typed or devices.is_varying(x) for x in arrays]
+
     batched = [False] * len(arrays)
 
     @custom_vmap
@@ -52,9 +53,9 @@ def are_per_worker(arrays: Sequence[jax.Array]) -> list[bool]:
         return arrays
 
     @probe.def_vmap
-    def _(_size: int, of_operands: Sequence[list[bool]], arrays: list[jax.Array]):
-        batched[:] = of_operands[0]
-        return arrays, of_operands[0]
+    def _(_size: int, in_batched: Sequence[list[bool]], arrays: list[jax.Array]):
+        batched[:] = in_batched[0]
+        return arrays, in_batched[0]
 
     probe([*arrays])
     return batched
@@ -77,12 +78,13 @@ def communicate(
     such function takes all arrays of a pytree, because tracing one per array takes several times as long.
     `alike(x, lanes)` is the result for an array that is the same in all lanes, without a copy for each.
     """
-    now = allowed(name)
+    scope = allowed(name)
     leaves, structure = jax.tree.flatten(tree)
-    if now.forbidden and leaves:
-        raise Refused(now.forbidden)
+    if scope.forbidden and leaves:
+        raise Refused(scope.forbidden)
+
     leaves = [devices.vary(jnp.asarray(x)) for x in leaves]
-    if not now.mapped:
+    if not scope.mapped:
         results = [plain(x) for x in leaves]
         return jax.tree.unflatten(structure, devices.common(results) if common else results)
 
@@ -95,23 +97,26 @@ def communicate(
 
     @one_worker.def_vmap
     def _(axis_size: int, batched: Sequence[Any], leaves: list[jax.Array], _: jax.Array):
-        if not batched[1]:
+        batched_leaves, is_index_batched = batched
+        if not is_index_batched:
             raise Refused(
                 f"jaxdist.worker.{name} was called under a jax.vmap of your own; "
                 "call it on the stacked arrays instead, which may have any shape"
             )
 
-        def result_of(x: jax.Array, differs: bool) -> jax.Array:
-            if differs:
+        def communicate_leaf(x: jax.Array, is_batched: bool) -> jax.Array:
+            if is_batched:
                 return lanes(x)
             if alike is not None:
                 return alike(x, axis_size)
             return lanes(jnp.broadcast_to(x, (axis_size, *x.shape)))
 
-        results = [*map(result_of, leaves, batched[0])]
-        return (devices.common(results) if common else results), [not common] * len(results)
+        results = list(map(communicate_leaf, leaves, batched_leaves))
+        if common:
+            return devices.common(results), [False] * len(results)
+        return results, [True] * len(results)
 
-    return jax.tree.unflatten(structure, one_worker(leaves, devices.vary(now.me)))
+    return jax.tree.unflatten(structure, one_worker(leaves, devices.vary(scope.me)))
 
 
 def together(
@@ -133,38 +138,45 @@ def together(
     Returns:
       This worker's result, and the common result of all workers of its device.
     """
-    now = current()
-    if not now.mapped:
+    scope = current()
+    if not scope.mapped:
         return alone(shared, mine)
 
-    def stacked(x: jax.Array) -> jax.Array:
-        return jnp.broadcast_to(x, (now.lanes, *x.shape))
+    def broadcast_to_lanes(x: jax.Array) -> jax.Array:
+        return jnp.broadcast_to(x, (scope.lanes, *x.shape))
 
-    shapes = jax.eval_shape(lambda mine: block(shared, jax.tree.map(stacked, mine)), mine)
+    def call_block(local: PyTree) -> tuple[PyTree, PyTree]:
+        return block(shared, jax.tree.map(broadcast_to_lanes, local))
+
+    worker_shapes, device_shapes = jax.eval_shape(call_block, mine)
 
     # This body is never executed, it only determines shapes; `alone` would take longer to trace.
     @custom_vmap
-    def call(_shared: PyTree, _mine: PyTree, _: jax.Array) -> tuple[PyTree, PyTree]:
+    def call(_shared: PyTree, _local: PyTree, _: jax.Array) -> tuple[PyTree, PyTree]:
         zeros = cache(lambda shape, dtype: vary(jnp.zeros(shape, dtype)))
-        each, common = shapes
         return (
-            jax.tree.map(lambda x: zeros(x.shape[1:], x.dtype), each),
-            jax.tree.map(lambda x: zeros(x.shape, x.dtype), common),
+            jax.tree.map(lambda x: zeros(x.shape[1:], x.dtype), worker_shapes),
+            jax.tree.map(lambda x: zeros(x.shape, x.dtype), device_shapes),
         )
 
     @call.def_vmap
-    def _(_lanes: int, batched: Sequence[Any], shared: PyTree, mine: PyTree, _: jax.Array):
-        if any(jax.tree.leaves(batched[0])):
+    def _(_lanes: int, batched: Sequence[Any], shared: PyTree, local: PyTree, _: jax.Array):
+        shared_batched, local_batched = batched[:2]
+        if any(jax.tree.leaves(shared_batched)):
             raise Refused(
                 "MeanUpdate needs a gradient_at that returns the same parameters for all workers, and it "
                 "returned each worker's own: write update(grads, state, *, key, value, objective) as a plain "
                 "function"
             )
-        every = jax.tree.map(lambda x, of: x if of else stacked(x), mine, batched[1])
-        each, common = block(shared, every)
-        return (each, common), (
-            jax.tree.map(lambda _: True, each),
-            jax.tree.map(lambda _: False, common),
-        )
 
-    return call(shared, mine, devices.vary(now.me))
+        stacked = jax.tree.map(
+            lambda x, is_batched: x if is_batched else broadcast_to_lanes(x), local, local_batched
+        )
+        per_worker, per_device = block(shared, stacked)
+        out_batched = (
+            jax.tree.map(lambda _: True, per_worker),
+            jax.tree.map(lambda _: False, per_device),
+        )
+        return (per_worker, per_device), out_batched
+
+    return call(shared, mine, devices.vary(scope.me))

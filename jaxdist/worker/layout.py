@@ -17,6 +17,7 @@ from jax.sharding import PartitionSpec, get_abstract_mesh
 
 from jaxdist.errors import Refused
 from jaxdist.worker.scope import AXIS, Layouts, current
+from jaxdist.worker.shapes import round_up
 
 # XLA chooses the layout of arrays with fewer entries, which may then be whole on every device.
 SMALL_SIZE = 1 << 12
@@ -33,8 +34,9 @@ def axes() -> dict[str, int]:
 
 def _automatic_axes() -> dict[str, int]:
     mesh = get_abstract_mesh()
-    is_inside = current().axis in mesh.manual_axes
-    return {name: mesh.shape[name] for name in mesh.auto_axes} if is_inside else {}
+    if current().axis not in mesh.manual_axes:
+        return {}
+    return {name: mesh.shape[name] for name in mesh.auto_axes}
 
 
 def device_count() -> int:
@@ -53,7 +55,8 @@ def names_of(spec: PartitionSpec, ndim: int) -> list[tuple[str, ...]]:
     >>> names_of(PartitionSpec(None, "fsdp"), 3)
     [(), ('fsdp',), ()]
     """
-    return [tuple(jax.tree.leaves(part)) for part in (*spec, *[None] * (ndim - len(spec)))]
+    padded_spec = list(spec) + [None] * (ndim - len(spec))
+    return [tuple(jax.tree.leaves(part)) for part in padded_spec]
 
 
 def spec_of(shape: tuple[int, ...]) -> PartitionSpec:
@@ -67,21 +70,31 @@ def spec_for(shape: tuple[int, ...], layouts: Layouts, axes: Mapping[str, int]) 
     An array mirrors a parameter if it has its shape, possibly with further leading dimensions or with another
     number of stacked layers. The result always divides the shape.
 
-    >>> known = (((12, 64, 256), PartitionSpec(None, "fsdp")),)
-    >>> spec_for((3, 64, 256), known, {"fsdp": 4}), spec_for((2, 4096), known, {"fsdp": 4})
+    >>> layouts = (((12, 64, 256), PartitionSpec(None, "fsdp")),)
+    >>> spec_for((3, 64, 256), layouts, {"fsdp": 4}), spec_for((2, 4096), layouts, {"fsdp": 4})
     (P(None, 'fsdp', None), P(None, 'fsdp'))
     """
-    known = [(of, names_of(spec, len(of))) for of, spec in layouts]
-    for of, names in known:
-        if of == tuple(shape):
-            return PartitionSpec(*(tuple(a for a in part if a in axes) for part in names))
+
+    def drop_other_axes(names: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(name for name in names if name in axes)
+
+    params = []
+    for param_shape, spec in layouts:
+        names = [drop_other_axes(part) for part in names_of(spec, len(param_shape))]
+        if param_shape == tuple(shape):
+            return PartitionSpec(*names)
+        params.append((param_shape, names))
+
     if math.prod(shape) < SMALL_SIZE:
         return PartitionSpec()
-    layers = [(of[1:], names[1:]) for of, names in known]
-    for of, names in sorted(known + layers, key=lambda pair: -len(pair[0])):
-        kept = [tuple(a for a in part if a in axes) for part in names]
-        if len(of) > 1 and of == tuple(shape[-len(of) :]) and any(kept):
-            return completed(shape, [*[()] * (len(shape) - len(of)), *kept], axes)
+
+    # The parameter, or single layer of one, that matches the most trailing dimensions decides.
+    layers = [(param_shape[1:], names[1:]) for param_shape, names in params]
+    for suffix, names in sorted(params + layers, key=lambda pair: -len(pair[0])):
+        ndim = len(suffix)
+        if ndim > 1 and suffix == tuple(shape[-ndim:]) and any(names):
+            unsplit = [()] * (len(shape) - ndim)
+            return completed(shape, [*unsplit, *names], axes)
     return completed(shape, [()] * len(shape), axes)
 
 
@@ -91,10 +104,16 @@ def completed(
     """Adds each mesh axis that `names` lacks to the longest dimension that it divides, if there is one."""
     names = [*names]
     for axis, size in axes.items():
-        shards = [size * math.prod(axes[a] for a in part) for part in names]
-        fits = [d for d, n in enumerate(shards) if shape[d] % n == 0]
-        if fits and not any(axis in part for part in names):
-            names[max(fits, key=lambda d: shape[d])] += (axis,)
+        if any(axis in part for part in names):
+            continue
+        divisible = []
+        for dimension, part in enumerate(names):
+            shards = size * math.prod(axes[name] for name in part)
+            if shape[dimension] % shards == 0:
+                divisible.append(dimension)
+        if divisible:
+            longest = max(divisible, key=lambda dimension: shape[dimension])
+            names[longest] += (axis,)
     return PartitionSpec(*names)
 
 
@@ -119,24 +138,29 @@ def with_length(x: jax.Array, length: int, axis: int = 0, *, fill: Any = 0) -> j
     Raises:
       Refused: the dimension is too long for XLA to find these entries.
     """
-    before = x.shape[axis]
-    if length == before:
+    old_length = x.shape[axis]
+    if length == old_length:
         return split(x, axis)
-    if axes() and max(length, before) > LONGEST:
+    if axes() and max(length, old_length) > LONGEST:
         raise Refused(
-            f"an array of {before:,} entries does not divide evenly among the workers, their "
+            f"an array of {old_length:,} entries does not divide evenly among the workers, their "
             f"{device_count()} devices each and the blocks of a compressor, and XLA can pad only "
             f"{LONGEST:,} entries; use powers of two for all three, or stack fewer layers in one array"
         )
-    if length < before:
-        return split(lax.slice_in_dim(split(x, axis), 0, length, axis=axis), axis)
-    widths = [(0, length - before if d == axis % x.ndim else 0, 0) for d in range(x.ndim)]
-    return split(lax.pad(split(x, axis), jnp.asarray(fill, x.dtype), widths), axis)
+
+    x = split(x, axis)
+    if length < old_length:
+        resized = lax.slice_in_dim(x, 0, length, axis=axis)
+    else:
+        padding = [(0, 0, 0)] * x.ndim
+        padding[axis] = (0, length - old_length, 0)
+        resized = lax.pad(x, jnp.asarray(fill, x.dtype), padding)
+    return split(resized, axis)
 
 
 def evened(x: jax.Array, axis: int = 0, *, fill: Any = 0) -> jax.Array:
     """Pads a dimension that is `split` to a multiple of the number of devices."""
-    return with_length(x, x.shape[axis] + -x.shape[axis] % device_count(), axis, fill=fill)
+    return with_length(x, round_up(x.shape[axis], device_count()), axis, fill=fill)
 
 
 def on_shards(function: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
@@ -155,15 +179,17 @@ def on_shards(function: Callable[..., Any], in_specs: Any, out_specs: Any) -> Ca
 def in_each_worker(function: Callable[..., Any], *trees: Any) -> Any:
     """Calls a function of the rows of all workers, in a resize, and keeps them split over devices."""
     for x in jax.tree.leaves(trees):
-        mesh = jax.typeof(x).sharding.mesh if isinstance(x, Tracer) else None
-        if mesh is not None and mesh.size > mesh.shape.get(AXIS, mesh.size):
-            whole = PartitionSpec()
+        if not isinstance(x, Tracer):
+            continue
+        mesh = jax.typeof(x).sharding.mesh
+        if AXIS in mesh.shape and mesh.size > mesh.shape[AXIS]:
+            replicated = PartitionSpec()
             return jax.shard_map(
                 function,
                 mesh=mesh,
                 axis_names={AXIS},
-                in_specs=whole,
-                out_specs=whole,
+                in_specs=replicated,
+                out_specs=replicated,
                 check_vma=False,
             )(*trees)
     return function(*trees)
@@ -186,12 +212,17 @@ def shard_by_shard(
         return function(x)
     if not is_split(x.size):
         return on_shards(function, PartitionSpec(), PartitionSpec())(x)
-    free = tuple(1 if d == whole else n for d, n in enumerate(x.shape))
+
+    splittable_shape = tuple(1 if d == whole else n for d, n in enumerate(x.shape))
     names = names_of(spec_of(x.shape), x.ndim)
-    spec = completed(free, [() if d == whole else part for d, part in enumerate(names)], axes())
-    longest, names = free.index(max(free)), names_of(spec, x.ndim)
-    if sum(map(len, names)) == len(axes()) or max(free) < device_count():
+    names = [() if d == whole else part for d, part in enumerate(names)]
+    spec = completed(splittable_shape, names, axes())
+    uses_all_axes = sum(len(part) for part in names_of(spec, x.ndim)) == len(axes())
+    if uses_all_axes or max(splittable_shape) < device_count():
         return on_shards(function, spec, spec)(x)
+
+    # Some mesh axis divides no dimension, so the longest dimension is padded.
+    longest = splittable_shape.index(max(splittable_shape))
     result = on_shards(function, along(longest), along(longest))(evened(x, longest))
     return with_length(result, x.shape[longest], longest)
 

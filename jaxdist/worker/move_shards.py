@@ -18,67 +18,88 @@ from jax.sharding import NamedSharding, PartitionSpec
 Box = tuple[tuple[int, int], ...]
 
 
-def moved(x: jax.Array, where: NamedSharding) -> jax.Array:
+def moved(x: jax.Array, sharding: NamedSharding) -> jax.Array:
     """The array with another sharding; a process holds only its own shards and one more.
 
     All processes must call this function.
     """
-    if (program := _on_devices(x.shape, x.dtype, x.sharding, where)) is not None:
-        return program(x)
-    wanted = {_box(i, x.shape) for i in where.addressable_devices_indices_map(x.shape).values()}
-    parts = {box: np.empty([end - start for start, end in box], x.dtype) for box in wanted}
-    for source, shard in _shards(x):
+    reshard = _compile_reshard(x.shape, x.dtype, x.sharding, sharding)
+    if reshard is not None:
+        return reshard(x)
+
+    local_indices = sharding.addressable_devices_indices_map(x.shape).values()
+    parts = {}
+    for box in {_to_box(index, x.shape) for index in local_indices}:
+        parts[box] = np.empty([end - start for start, end in box], x.dtype)
+
+    for source, shard in _fetch_shards(x):
         for target, part in parts.items():
             part[_overlap(target, source)] = shard[_overlap(source, target)]
-    return jax.make_array_from_callback(x.shape, where, lambda i: parts[_box(i, x.shape)])
+    return jax.make_array_from_callback(x.shape, sharding, lambda i: parts[_to_box(i, x.shape)])
 
 
 @lru_cache(64)
-def _on_devices(shape: tuple[int, ...], dtype: Any, source: Any, target: Any) -> Any:
+def _compile_reshard(
+    shape: tuple[int, ...], dtype: np.dtype, source: Any, target: Any
+) -> jax.stages.Compiled | None:
     """A program that changes the sharding, if the devices are the same and it needs only a few shards."""
     devices = [*source.mesh.devices.flat] if hasattr(source, "mesh") else []
     if devices != [*target.mesh.devices.flat]:
         return None
-    given = jax.ShapeDtypeStruct(shape, dtype, sharding=source)
+
+    argument = jax.ShapeDtypeStruct(shape, dtype, sharding=source)
     try:
-        program = jax.jit(lambda x: x, out_shardings=target).lower(given).compile()
+        program = jax.jit(lambda x: x, out_shardings=target).lower(argument).compile()
     except jax.errors.JaxRuntimeError:  # The compiler for TPUs rejects what does not fit.
         return None
+
     memory: Any = program.memory_analysis()
-    held = memory.argument_size_in_bytes + memory.output_size_in_bytes
-    return program if memory.temp_size_in_bytes <= 2 * held else None
+    shard_bytes = memory.argument_size_in_bytes + memory.output_size_in_bytes
+    return program if memory.temp_size_in_bytes <= 2 * shard_bytes else None
 
 
-def _box(index: Any, shape: tuple[int, ...]) -> Box:
+def _to_box(index: Any, shape: tuple[int, ...]) -> Box:
     return tuple(part.indices(n)[:2] for part, n in zip(index, shape, strict=True))
 
 
 def _overlap(box: Box, other: Box) -> tuple[slice, ...]:
     """The entries of a shard that another one has too."""
-    pairs = zip(box, other, strict=True)
-    return tuple(slice(max(start - at, 0), max(end - at, 0)) for (at, _), (start, end) in pairs)
+    slices = []
+    for (origin, _), (start, end) in zip(box, other, strict=True):
+        slices.append(slice(max(start - origin, 0), max(end - origin, 0)))
+    return tuple(slices)
 
 
-def _shards(x: jax.Array) -> Iterator[tuple[Box, np.ndarray]]:
+def _fetch_shards(x: jax.Array) -> Iterator[tuple[Box, np.ndarray]]:
     """Each distinct shard of an array, also those of other processes."""
     if x.is_fully_addressable or x.is_fully_replicated:
-        for box, shard in {_box(s.index, x.shape): s for s in x.addressable_shards}.items():
+        shards = {_to_box(shard.index, x.shape): shard for shard in x.addressable_shards}
+        for box, shard in shards.items():
             yield box, np.asarray(shard.data)
         return
-    where: Any = x.sharding
-    indices, devices = where.devices_indices_map(x.shape), where.mesh.devices.flat
-    for box, number in {_box(indices[d], x.shape): i for i, d in enumerate(devices)}.items():
-        yield box, np.asarray(_broadcast(where, x, number).addressable_data(0))
+
+    sharding: Any = x.sharding
+    indices = sharding.devices_indices_map(x.shape)
+    devices = sharding.mesh.devices.flat
+    owners = {_to_box(indices[device], x.shape): i for i, device in enumerate(devices)}
+    for box, owner in owners.items():
+        yield box, np.asarray(_broadcast(sharding, x, owner).addressable_data(0))
 
 
 @partial(jax.jit, static_argnums=0)
-def _broadcast(where: NamedSharding, x: jax.Array, device: Any) -> jax.Array:
+def _broadcast(sharding: NamedSharding, x: jax.Array, device: Any) -> jax.Array:
     """The shard of one device of the mesh, on all of them."""
-    axes, whole = where.mesh.axis_names, PartitionSpec()
+    axes = sharding.mesh.axis_names
+    replicated = PartitionSpec()
 
-    def of_device(shard: jax.Array, device: jax.Array) -> jax.Array:
-        mine = jnp.where(lax.axis_index(axes) == device, shard, jnp.zeros_like(shard))
-        return lax.psum(mine, axes).astype(shard.dtype)
+    def broadcast_shard(shard: jax.Array, device: jax.Array) -> jax.Array:
+        term = jnp.where(lax.axis_index(axes) == device, shard, jnp.zeros_like(shard))
+        return lax.psum(term, axes).astype(shard.dtype)
 
-    specs: Any = {"in_specs": (where.spec, whole), "out_specs": whole}
-    return jax.shard_map(of_device, mesh=where.mesh, **specs)(x, device)
+    broadcast = jax.shard_map(
+        broadcast_shard,
+        mesh=sharding.mesh,
+        in_specs=(sharding.spec, replicated),
+        out_specs=replicated,
+    )
+    return broadcast(x, device)

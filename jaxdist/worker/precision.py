@@ -28,6 +28,5 @@ def widened(tree: Any) -> Any:
     >>> widened([jnp.ones(2, jnp.bfloat16), 1])
     [Array([1., 1.], dtype=float32), Array(1, dtype=int32)]
     """
-    return jax.tree.map(
-        lambda x: x.astype(accumulation_dtype(x.dtype)), jax.tree.map(jnp.asarray, tree)
-    )
+    arrays = jax.tree.map(jnp.asarray, tree)
+    return jax.tree.map(lambda x: x.astype(accumulation_dtype(x.dtype)), arrays)

@@ -77,8 +77,8 @@ class Scope(NamedTuple):
     layouts: Layouts = ()
 
 
-_NOWHERE = Scope()
-_SCOPE: contextvars.ContextVar[Scope] = contextvars.ContextVar("scope", default=_NOWHERE)
+_DEFAULT_SCOPE = Scope()
+_SCOPE: contextvars.ContextVar[Scope] = contextvars.ContextVar("scope", default=_DEFAULT_SCOPE)
 # Part of the key of JAX's tracing caches. Without it JAX would reuse a branch of lax.cond that was traced
 # under another scope, together with the tracers that it closes over.
 _TRACE = jax.make_user_context(None)
@@ -90,7 +90,7 @@ def current() -> Scope:
 
 
 @contextlib.contextmanager
-def _replaced(changes: dict[str, Any]) -> Iterator[None]:
+def _override(**changes: Any) -> Iterator[None]:
     token = _SCOPE.set(current()._replace(**changes))
     try:
         yield
@@ -113,31 +113,40 @@ def enter(
     layouts: Layouts = (),
 ) -> Iterator[None]:
     """Sets how workers are placed on devices, while one step is traced."""
-    layout = {"me": index, "workers": workers, "lanes": lanes, "mapped": mapped}
-    layout |= {"axis": axis, "first": first, "layouts": layouts}
-    sending = {"reproducible": reproducible, "bucket_bytes": bucket_bytes, "link": link}
-    with _replaced({**layout, **sending}), _TRACE(object()):
+    placement = _override(
+        me=index,
+        workers=workers,
+        lanes=lanes,
+        mapped=mapped,
+        axis=axis,
+        first=first,
+        layouts=layouts,
+        reproducible=reproducible,
+        bucket_bytes=bucket_bytes,
+        link=link,
+    )
+    with placement, _TRACE(object()):
         yield
 
 
 @contextlib.contextmanager
 def with_axis(name: str) -> Iterator[None]:
     """Sets the name of the worker axis, for a `pmap`, `shard_map` or `vmap` of the user."""
-    with _replaced({"axis": name}), _TRACE(object()):
+    with _override(axis=name), _TRACE(object()):
         yield
 
 
 @contextlib.contextmanager
 def with_faults(faults: Masks) -> Iterator[None]:
     """Applies faults to everything that is traced inside."""
-    with _replaced({"faults": faults}), _TRACE(object()):
+    with _override(faults=faults), _TRACE(object()):
         yield
 
 
 @contextlib.contextmanager
 def forbid_communication() -> Iterator[None]:
     """Forbids communication inside the context; used for losses, which belong to one worker."""
-    with _replaced({"communicates": False}):
+    with _override(communicates=False):
         yield
 
 
@@ -147,7 +156,7 @@ def forbid_messages(error: str) -> Iterator[None]:
 
     Unlike under `forbid_communication`, a worker still knows its index and the number of workers.
     """
-    with _replaced({"forbidden": error}), _TRACE(object()):
+    with _override(forbidden=error), _TRACE(object()):
         yield
 
 
@@ -161,7 +170,7 @@ def with_worker_count(workers: int) -> Iterator[None]:
     ...     count()
     8
     """
-    with _replaced({"workers": workers}):
+    with _override(workers=workers):
         yield
 
 
@@ -186,8 +195,8 @@ def allowed(name: str) -> Scope:
     Raises:
       Refused: the primitive was called in a loss, or outside a worker axis.
     """
-    now = current()
-    if not now.communicates:
+    scope = current()
+    if not scope.communicates:
         raise Refused(
             f"jaxdist.worker.{name} was called inside loss_fn, but the loss of a worker may "
             f"not communicate; communicate in the algorithm's update, or return the value in aux "
@@ -197,11 +206,11 @@ def allowed(name: str) -> Scope:
     if not in_scope():
         raise Refused(
             f"jaxdist.worker.{name} was called outside a worker axis; call it from an algorithm's update or "
-            f"readout run by jd.execute, or inside jax.pmap(..., axis_name={now.axis!r}), whose name "
+            f"readout run by jd.execute, or inside jax.pmap(..., axis_name={scope.axis!r}), whose name "
             "jd.as_optax takes as axis_name; to find out what an "
             "algorithm sends: with jd.worker.with_worker_count(8): algorithm.bytes_per_step(params, step)"
         )
-    return now
+    return scope
 
 
 def is_reproducible() -> bool:
@@ -216,17 +225,17 @@ def bucket_bytes() -> int:
 
 def count() -> int:
     """The number of workers, including those that have dropped out, as a Python integer."""
-    now = current()
-    if now.workers and now.me is None:  # with_worker_count: nothing is traced
-        return now.workers
-    now = allowed("count")
-    return now.workers or lax.axis_size(now.axis)
+    scope = current()
+    if scope.workers and scope.me is None:  # with_worker_count: nothing is traced
+        return scope.workers
+    scope = allowed("count")
+    return scope.workers or lax.axis_size(scope.axis)
 
 
 def index() -> jax.Array:
     """This worker's index, an int32 scalar in `0 .. count() - 1`."""
-    now = allowed("index")
-    return lax.axis_index(now.axis) if now.me is None else now.me
+    scope = allowed("index")
+    return lax.axis_index(scope.axis) if scope.me is None else scope.me
 
 
 def global_index() -> jax.Array:

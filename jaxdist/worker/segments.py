@@ -18,6 +18,7 @@ from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 from jaxdist.worker import flat, layout
+from jaxdist.worker.shapes import ceil_div
 
 # The entries of a block, if that divides all lengths. Accelerators pad shorter rows.
 BLOCK = 128
@@ -29,11 +30,14 @@ def concatenated(arrays: Sequence[jax.Array], length: int) -> jax.Array:
     >>> concatenated([jnp.eye(2), jnp.ones(())], 6).tolist()
     [1.0, 0.0, 0.0, 1.0, 1.0, 0.0]
     """
-    vectors = [*map(flat.flatten, arrays)]
+    vectors = [flat.flatten(x) for x in arrays]
     if layout.is_split(length):
         return regrouped(vectors, [length])[0]
-    missing = length - sum(map(len, vectors))
-    return jnp.concatenate([*vectors, jnp.zeros(missing, vectors[0].dtype)] if missing else vectors)
+
+    padding = length - sum(len(x) for x in vectors)
+    if padding:
+        vectors.append(jnp.zeros(padding, vectors[0].dtype))
+    return jnp.concatenate(vectors)
 
 
 def cut(vector: jax.Array, sizes: Sequence[int]) -> list[jax.Array]:
@@ -68,52 +72,61 @@ def regrouped(
     Raises:
       Refused: there are too many blocks for positions in int32.
     """
-    lengths, devices, names = [*map(len, vectors)], layout.device_count(), tuple(layout.axes())
-    write_at = np.cumsum(lengths) - lengths if write_at is None else write_at
-    read_at = np.cumsum(sizes) - sizes if read_at is None else read_at
+    lengths = [len(x) for x in vectors]
+    devices = layout.device_count()
+    axis_names = tuple(layout.axes())
+    if write_at is None:
+        write_at = np.cumsum(lengths) - lengths
+    if read_at is None:
+        read_at = np.cumsum(sizes) - sizes
+
     # The longest arrays can be padded only as blocks, so their shards have to consist of whole blocks.
     shards = [n // devices for n in (*lengths, *sizes) if n > layout.LONGEST]
     block = math.gcd(BLOCK, *lengths, *sizes, *shards, *write_at.flat, *read_at.flat)
     end = int(max((write_at + lengths).max(), (read_at + sizes).max()))
 
-    def turns(size: int) -> int:
+    def count_turns(size: int) -> int:
         """The blocks that each device gets of an array, which is padded to send equally many to all."""
-        return max(-(-size // (block * devices**2)), 1) * devices
+        return max(ceil_div(size, block * devices**2), 1) * devices
 
-    if turns(end) + 2 * devices > layout.LONGEST:
+    buffer_length = count_turns(end) + 2 * devices
+    if buffer_length > layout.LONGEST:
         raise Refused(
             f"{end:,} entries are too many for one flat array on a worker's {devices} devices; use more "
             f"devices, or arrays whose sizes are multiples of {BLOCK} times the number of workers"
         )
 
-    def on_device(
-        me: jax.Array, writes: jax.Array, reads: jax.Array, *blocks: jax.Array
+    def regroup_on_device(
+        device: jax.Array, writes: jax.Array, reads: jax.Array, *blocks: jax.Array
     ) -> list[jax.Array]:
-        line = jnp.zeros((turns(end) + 2 * devices, 1, block), vectors[0].dtype)
-        for x, (turn, first) in zip(blocks, writes, strict=True):
-            sent = jnp.roll(x.reshape(-1, devices, block), first, 1)
-            mine = lax.all_to_all(sent, names, 1, 0, tiled=True)
-            line = lax.dynamic_update_slice_in_dim(
-                line, mine, jnp.where(me[0] < first, turn + 1, turn), 0
-            )
+        def find_start(turn: jax.Array, first_device: jax.Array) -> jax.Array:
+            # The devices before the one with an array's first block get their first block a turn later.
+            return jnp.where(device[0] < first_device, turn + 1, turn)
+
+        buffer = jnp.zeros((buffer_length, 1, block), vectors[0].dtype)
+        for x, (turn, first_device) in zip(blocks, writes, strict=True):
+            outgoing = jnp.roll(x.reshape(-1, devices, block), first_device, 1)
+            received = lax.all_to_all(outgoing, axis_names, 1, 0, tiled=True)
+            start = find_start(turn, first_device)
+            buffer = lax.dynamic_update_slice_in_dim(buffer, received, start, 0)
+
         segments = []
-        for size, (turn, first) in zip(sizes, reads, strict=True):
-            mine = lax.dynamic_slice_in_dim(
-                line, jnp.where(me[0] < first, turn + 1, turn), turns(size)
-            )
-            received = lax.all_to_all(mine, names, 0, 1, tiled=True)
-            segments.append(jnp.roll(received, -first, 1).reshape(-1, block))
+        for size, (turn, first_device) in zip(sizes, reads, strict=True):
+            start = find_start(turn, first_device)
+            outgoing = lax.dynamic_slice_in_dim(buffer, start, count_turns(size))
+            received = lax.all_to_all(outgoing, axis_names, 0, 1, tiled=True)
+            segments.append(jnp.roll(received, -first_device, 1).reshape(-1, block))
         return segments
 
-    blocks = [_to_blocks(x, turns(len(x)) * devices, block) for x in vectors]
-    places = [_places(at // block, devices, row) for at in (write_at, read_at)]
-    split, whole = layout.along(0), PartitionSpec()
-    move = layout.on_shards(on_device, (split, whole, whole, *[split] * len(blocks)), split)
-    made = move(layout.device_numbers(), *places, *blocks)
-    return [
-        flat.from_rows(layout.with_length(x, n // block) if x.size > layout.LONGEST else x, n)
-        for x, n in zip(made, sizes, strict=True)
-    ]
+    blocks = [_to_blocks(x, count_turns(len(x)) * devices, block) for x in vectors]
+    writes = _locate_blocks(write_at // block, devices, row)
+    reads = _locate_blocks(read_at // block, devices, row)
+
+    split = layout.along(0)
+    in_specs = (split, PartitionSpec(), PartitionSpec()) + (split,) * len(blocks)
+    move = layout.on_shards(regroup_on_device, in_specs, split)
+    segments = move(layout.device_numbers(), writes, reads, *blocks)
+    return [_from_blocks(x, size, block) for x, size in zip(segments, sizes, strict=True)]
 
 
 def side_by_side(
@@ -128,35 +141,45 @@ def side_by_side(
     >>> matrix.shape, [x.shape for x in restore(matrix[0])]
     ((3, 5), [(2, 2), ()])
     """
-    axes, even, specs = layout.axes(), [], []
+    axes = layout.axes()
+    operands = []
+    specs = []
     for x in stacks:
         shape = x.shape[1:]
-        spec = layout.completed(shape, layout.names_of(layout.spec_of(shape), len(shape)), axes)
-        divides = len(jax.tree.leaves([*spec])) == len(axes)
-        even.append(x if divides else layout.evened(jax.vmap(flat.flatten)(x), 1))
-        specs.append(spec if divides else layout.along(0))
+        names = layout.names_of(layout.spec_of(shape), len(shape))
+        spec = layout.completed(shape, names, axes)
+        uses_all_axes = len(jax.tree.leaves(list(spec))) == len(axes)
+        if uses_all_axes:
+            operands.append(x)
+            specs.append(spec)
+        else:
+            operands.append(layout.evened(jax.vmap(flat.flatten)(x), 1))
+            specs.append(layout.along(0))
+
+    # Tracing `join_shards` records these for `split_row`.
     shard_shapes: list[tuple[int, ...]] = []
 
-    def joined(*shards: jax.Array) -> jax.Array:
+    def join_shards(*shards: jax.Array) -> jax.Array:
         shard_shapes[:] = [x.shape[1:] for x in shards]
         return jnp.concatenate([x.reshape(len(x), -1) for x in shards], 1)
 
-    def parted(row: jax.Array) -> list[jax.Array]:
-        parts = lax.split(row, [*map(math.prod, shard_shapes)])
-        return [*map(jnp.reshape, parts, shard_shapes)]
+    def split_row(row: jax.Array) -> list[jax.Array]:
+        parts = lax.split(row, [math.prod(shape) for shape in shard_shapes])
+        return list(map(jnp.reshape, parts, shard_shapes))
+
+    def restore_shape(part: jax.Array, stack: jax.Array) -> jax.Array:
+        if part.shape == stack.shape[1:]:
+            return part
+        unpadded = layout.with_length(part, stack.size // len(stack))
+        return flat.unflatten(unpadded, stack.shape[1:])
 
     def restore(row: jax.Array) -> list[jax.Array]:
-        return [
-            y
-            if y.shape == x.shape[1:]
-            else flat.unflatten(layout.with_length(y, x.size // len(x)), x.shape[1:])
-            for x, y in zip(
-                stacks, layout.on_shards(parted, layout.along(0), specs)(row), strict=True
-            )
-        ]
+        parts = layout.on_shards(split_row, layout.along(0), specs)(row)
+        return [restore_shape(part, stack) for part, stack in zip(parts, stacks, strict=True)]
 
-    stacked = tuple(PartitionSpec(None, *spec) for spec in specs)
-    return layout.on_shards(joined, stacked, layout.along(1))(*even), restore
+    stack_specs = tuple(PartitionSpec(None, *spec) for spec in specs)
+    matrix = layout.on_shards(join_shards, stack_specs, layout.along(1))(*operands)
+    return matrix, restore
 
 
 def _to_blocks(vector: jax.Array, count: int, block: int) -> jax.Array:
@@ -166,7 +189,14 @@ def _to_blocks(vector: jax.Array, count: int, block: int) -> jax.Array:
     return layout.with_length(vector, count * block).reshape(count, block)
 
 
-def _places(blocks: np.ndarray, devices: int, row: jax.Array | None) -> jax.Array:
+def _from_blocks(blocks: jax.Array, size: int, block: int) -> jax.Array:
+    """The inverse of `_to_blocks`, for a vector of this size."""
+    if blocks.size > layout.LONGEST:
+        blocks = layout.with_length(blocks, size // block)
+    return flat.from_rows(blocks, size)
+
+
+def _locate_blocks(blocks: np.ndarray, devices: int, row: jax.Array | None) -> jax.Array:
     """The turn and the device of each of these blocks: `[blocks, 2]`."""
     places = jnp.asarray(np.stack(np.divmod(blocks, devices), -1), jnp.int32)
     return places[row] if blocks.ndim > 1 else places

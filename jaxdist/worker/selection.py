@@ -13,6 +13,10 @@ from jax import lax
 
 from jaxdist.errors import Refused
 from jaxdist.worker import layout
+from jaxdist.worker.shapes import ceil_div
+
+# The values of some entries of a flat array, and their indices.
+Entries = tuple[jax.Array, jax.Array]
 
 
 def largest(scores: jax.Array, count: int | jax.Array) -> jax.Array:
@@ -24,33 +28,42 @@ def largest(scores: jax.Array, count: int | jax.Array) -> jax.Array:
     [True, False, True, False]
     """
     check_size("selecting the largest entries", scores.size)
+
+    # The threshold is found bit by bit, so the scores become unsigned integers that sort in the same order.
     bits = 8 * scores.dtype.itemsize
     unsigned = jnp.dtype(f"uint{bits}").type
-    raw, sign = lax.bitcast_convert_type(scores, unsigned), unsigned(1 << bits - 1)
-    order, wanted = jnp.where(raw >= sign, ~raw, raw | sign), jnp.asarray(count).astype(jnp.int32)
+    raw = lax.bitcast_convert_type(scores, unsigned)
+    sign = unsigned(1 << (bits - 1))
+    order = jnp.where(raw >= sign, ~raw, raw | sign)
+    count = jnp.asarray(count).astype(jnp.int32)
     order = lax.optimization_barrier(order)  # XLA could round the scores differently for each use.
-    least = _bisect(lambda x: (order >= x).sum(dtype=jnp.int32) >= wanted, bits, unsigned)
-    is_tied, ties = order == least, wanted - (order > least).sum(dtype=jnp.int32)
+    threshold = _bisect(lambda x: (order >= x).sum(dtype=jnp.int32) >= count, bits, unsigned)
 
-    def tied_before(end: jax.Array) -> jax.Array:
+    # Entries that equal the threshold fill the remaining places.
+    is_tied = order == threshold
+    remaining = count - (order > threshold).sum(dtype=jnp.int32)
+
+    def is_tied_before(end: jax.Array) -> jax.Array:
         index = jnp.zeros(scores.shape, jnp.int32)
         for axis, length in enumerate(scores.shape):
             index = index * length + lax.broadcasted_iota(jnp.int32, scores.shape, axis)
         return is_tied & (index < end)
 
-    digits = scores.size.bit_length()
-    end = _bisect(lambda x: tied_before(x).sum(dtype=jnp.int32) <= ties, digits, jnp.int32)
-    return (order > least) | tied_before(end)
+    index_bits = scores.size.bit_length()
+    end = _bisect(
+        lambda x: is_tied_before(x).sum(dtype=jnp.int32) <= remaining, index_bits, jnp.int32
+    )
+    return (order > threshold) | is_tied_before(end)
 
 
 def _bisect(holds: Callable[[jax.Array], jax.Array], bits: int, dtype: Any) -> jax.Array:
     """The largest integer of so many bits up to which a condition holds."""
 
-    def with_bit(prefix: jax.Array, bit: jax.Array) -> tuple[jax.Array, None]:
+    def try_bit(prefix: jax.Array, bit: jax.Array) -> tuple[jax.Array, None]:
         return jnp.where(holds(prefix | bit), prefix | bit, prefix), None
 
     powers = jnp.ones(bits, dtype) << jnp.arange(bits, dtype=dtype)
-    return lax.scan(with_bit, jnp.zeros((), dtype), powers, reverse=True)[0]
+    return lax.scan(try_bit, jnp.zeros((), dtype), powers, reverse=True)[0]
 
 
 def check_size(what: str, size: int) -> None:
@@ -67,26 +80,34 @@ def top_entries(flat: jax.Array, count: int) -> tuple[jax.Array, jax.Array]:
     if not layout.is_split(flat.size):
         indices = lax.top_k(jnp.abs(flat), count)[1]
         return flat[indices], indices
-    devices, names = layout.device_count(), tuple(layout.axes())
-    each = -(-count // devices)
 
-    def of_device(piece: jax.Array, is_kept: jax.Array, device: jax.Array) -> Any:
-        me, kept = device[0], is_kept.sum(dtype=jnp.int32)
-        earlier = jnp.arange(devices, dtype=jnp.int32) < me
-        before = jnp.where(earlier, lax.all_gather(kept, names), 0).sum(dtype=jnp.int32)
-        places = jnp.flatnonzero(is_kept, size=min(count, len(piece))).astype(jnp.int32)
+    devices = layout.device_count()
+    axis_names = tuple(layout.axes())
+    slots = ceil_div(count, devices)  # The length of each device's piece of the result.
 
-        def fill(entries: Any, turn: jax.Array) -> tuple[Any, None]:
-            rank = (me - turn) % devices * each + jnp.arange(each, dtype=jnp.int32) - before
-            is_mine, at = (rank >= 0) & (rank < kept), places[jnp.clip(rank, 0, len(places) - 1)]
-            mine = piece[at], me * len(piece) + at
-            filled = jax.tree.map(lambda new, old: jnp.where(is_mine, new, old), mine, entries)
-            return _to_next(filled, names), None
+    def collect(piece: jax.Array, is_selected: jax.Array, device_number: jax.Array) -> Entries:
+        device = device_number[0]
+        local_count = is_selected.sum(dtype=jnp.int32)
+        is_earlier = jnp.arange(devices, dtype=jnp.int32) < device
+        all_counts = lax.all_gather(local_count, axis_names)
+        earlier_count = jnp.where(is_earlier, all_counts, 0).sum(dtype=jnp.int32)
+        selected = jnp.flatnonzero(is_selected, size=min(count, len(piece))).astype(jnp.int32)
 
-        empty = jnp.zeros(each, piece.dtype), jnp.zeros(each, jnp.int32)
-        return lax.scan(fill, empty, jnp.arange(devices, dtype=jnp.int32))[0]
+        def fill(entries: Entries, turn: jax.Array) -> tuple[Entries, None]:
+            """Writes this device's entries into the piece of the result that is passing by."""
+            owner = (device - turn) % devices
+            rank = owner * slots + jnp.arange(slots, dtype=jnp.int32) - earlier_count
+            is_local = (rank >= 0) & (rank < local_count)
+            positions = selected[jnp.clip(rank, 0, len(selected) - 1)]
+            local = (piece[positions], device * len(piece) + positions)
+            filled = jax.tree.map(lambda new, old: jnp.where(is_local, new, old), local, entries)
+            return _send_to_next(filled, axis_names), None
 
-    values, indices = _on_pieces(of_device, flat, largest(jnp.abs(flat), count))
+        empty = (jnp.zeros(slots, piece.dtype), jnp.zeros(slots, jnp.int32))
+        entries, _ = lax.scan(fill, empty, jnp.arange(devices, dtype=jnp.int32))
+        return entries
+
+    values, indices = _map_pieces(collect, flat, largest(jnp.abs(flat), count))
     return layout.with_length(values, count), layout.with_length(indices, count)
 
 
@@ -94,28 +115,32 @@ def from_entries(values: jax.Array, indices: jax.Array, size: int) -> jax.Array:
     """A flat array with the values at their indices, and zeros elsewhere."""
     if not layout.is_split(size):
         return jnp.zeros(size, values.dtype).at[indices].set(values)
-    devices, names = layout.device_count(), tuple(layout.axes())
-    length = -(-size // devices)
 
-    def of_device(values: jax.Array, indices: jax.Array, device: jax.Array) -> jax.Array:
-        def write(_: jax.Array, carried: Any) -> Any:
-            piece, (values, indices) = carried
-            at = piece.at[indices - device[0] * length]
-            piece = at.set(values, mode="drop", wrap_negative_indices=False)
-            return piece, _to_next((values, indices), names)
+    devices = layout.device_count()
+    axis_names = tuple(layout.axes())
+    length = ceil_div(size, devices)
+
+    def scatter(values: jax.Array, indices: jax.Array, device: jax.Array) -> jax.Array:
+        def write(_: jax.Array, carry: tuple[jax.Array, Entries]) -> tuple[jax.Array, Entries]:
+            piece, (values, indices) = carry
+            positions = indices - device[0] * length
+            piece = piece.at[positions].set(values, mode="drop", wrap_negative_indices=False)
+            return piece, _send_to_next((values, indices), axis_names)
 
         zeros = jnp.zeros(length, values.dtype)
-        return lax.fori_loop(0, devices, write, (zeros, (values, indices)))[0]
+        piece, _ = lax.fori_loop(0, devices, write, (zeros, (values, indices)))
+        return piece
 
-    return layout.with_length(_on_pieces(of_device, values, layout.evened(indices, fill=-1)), size)
+    padded = _map_pieces(scatter, values, layout.evened(indices, fill=-1))
+    return layout.with_length(padded, size)
 
 
-def _on_pieces(function: Callable[..., Any], *arrays: jax.Array) -> Any:
+def _map_pieces(function: Callable[..., Any], *arrays: jax.Array) -> Any:
     """Calls a function with each device's piece of flat arrays, and with the device's number, `[1]`."""
     mapped = layout.on_shards(function, layout.along(0), layout.along(0))
     return mapped(*map(layout.evened, arrays), layout.device_numbers())
 
 
-def _to_next(tree: Any, names: tuple[str, ...]) -> Any:
-    devices = lax.axis_size(names)
-    return lax.ppermute(tree, names, [(d, (d + 1) % devices) for d in range(devices)])
+def _send_to_next(entries: Entries, axis_names: tuple[str, ...]) -> Entries:
+    devices = lax.axis_size(axis_names)
+    return lax.ppermute(entries, axis_names, [(d, (d + 1) % devices) for d in range(devices)])

@@ -28,13 +28,15 @@ def isolated(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
 
     def call(*args: PyTree) -> PyTree:
         if current().reproducible:
-            return _in_turn(function, args)
-        return devices.untyped(function, args) if devices.is_typed() else function(*args)
+            return _call_sequentially(function, args)
+        if devices.is_typed():
+            return devices.untyped(function, args)
+        return function(*args)
 
     return call
 
 
-def _in_turn(function: Callable[..., PyTree], args: PyTree) -> PyTree:
+def _call_sequentially(function: Callable[..., PyTree], args: PyTree) -> PyTree:
     """The function of each worker of this device, one after the other."""
     program, result = jax.make_jaxpr(function, return_shape=True)(*args)
     run = jaxpr_as_fun(program)
@@ -45,46 +47,47 @@ def _in_turn(function: Callable[..., PyTree], args: PyTree) -> PyTree:
 
     @alone.def_vmap
     def _(_lanes: int, is_batched: list[bool], workers: jax.Array, *leaves: jax.Array) -> Any:
-        results = _looped(run, workers, leaves, is_batched[1:])
+        results = _loop_over_lanes(run, workers, leaves, is_batched[1:])
         return results, [True] * len(results)
 
-    return jax.tree.unflatten(
-        jax.tree.structure(result), alone(current().me, *jax.tree.leaves(args))
-    )
+    outputs = alone(current().me, *jax.tree.leaves(args))
+    return jax.tree.unflatten(jax.tree.structure(result), outputs)
 
 
-def _looped(
+def _loop_over_lanes(
     function: Callable[..., list[jax.Array]],
     workers: jax.Array,
     leaves: tuple[jax.Array, ...],
     is_stacked: list[bool],
 ) -> list[jax.Array]:
     """The stacked results of a loop over the workers of a device; unstacked arguments are shared by all."""
-    given = [_key_impl(x) for x in leaves]
-    made: list[Any] = []  # the generators of the results
+    # Random keys pass through the loop as their raw data.
+    arrays = [_unwrap_key(x) for x in leaves]
+    input_impls = [_key_impl(x) for x in leaves]
+    output_impls = []  # Tracing `call_worker` records these.
 
-    def of_worker(i: Any, *arrays: jax.Array) -> list[jax.Array]:
+    def call_worker(i: Any, *arrays: jax.Array) -> list[jax.Array]:
         row = [
             lax.dynamic_index_in_dim(x, i, keepdims=False) if stacked else x
             for x, stacked in zip(arrays, is_stacked, strict=True)
         ]
-        results = function(*map(_key_or_array, lax.optimization_barrier(row), given))
-        made[:] = map(_key_impl, results)
-        return lax.optimization_barrier([*map(_data, results)])
+        row = lax.optimization_barrier(row)
+        results = function(*map(_wrap_key, row, input_impls))
+        output_impls[:] = [_key_impl(x) for x in results]
+        return lax.optimization_barrier([_unwrap_key(x) for x in results])
 
     def body(i: Any, results: list[jax.Array]) -> list[jax.Array]:
         return [
-            lax.dynamic_update_index_in_dim(every, x, i, 0)
-            for every, x in zip(results, of_worker(i, *arrays), strict=True)
+            lax.dynamic_update_index_in_dim(stack, x, i, 0)
+            for stack, x in zip(results, call_worker(i, *arrays), strict=True)
         ]
 
-    arrays = [*map(_data, leaves)]
-    zeros = [
-        jnp.zeros((len(workers), *x.shape), x.dtype) for x in jax.eval_shape(of_worker, 0, *arrays)
-    ]
+    shapes = jax.eval_shape(call_worker, 0, *arrays)
+    zeros = [jnp.zeros((len(workers), *x.shape), x.dtype) for x in shapes]
     # No index is negative, which XLA does not know.
     length = jnp.where(workers[0] >= 0, len(workers), 0)
-    return [*map(_key_or_array, lax.fori_loop(0, length, body, zeros), made)]
+    results = lax.fori_loop(0, length, body, zeros)
+    return list(map(_wrap_key, results, output_impls))
 
 
 def _key_impl(x: jax.Array) -> Any:
@@ -92,9 +95,9 @@ def _key_impl(x: jax.Array) -> Any:
     return jax.random.key_impl(x) if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else None
 
 
-def _data(x: jax.Array) -> jax.Array:
+def _unwrap_key(x: jax.Array) -> jax.Array:
     return x if _key_impl(x) is None else jax.random.key_data(x)
 
 
-def _key_or_array(data: jax.Array, generator: Any) -> jax.Array:
-    return data if generator is None else jax.random.wrap_key_data(data, impl=generator)
+def _wrap_key(data: jax.Array, impl: Any) -> jax.Array:
+    return data if impl is None else jax.random.wrap_key_data(data, impl=impl)

@@ -1,4 +1,4 @@
-"""The shapes of a function's results, traced once for each shape of its argument, and sizes in bytes."""
+"""Shapes and sizes: a cached `jax.eval_shape`, sizes in bytes, and rounding for padding."""
 
 import functools
 from collections.abc import Callable, Hashable
@@ -21,15 +21,20 @@ def cached_eval_shape(function: Callable[..., Any], tree: Any, *others: Hashable
     ShapeDtypeStruct(shape=(1, 3), dtype=float32)
     """
     leaves, structure = jax.tree.flatten(tree)
-    kinds = tuple((x.shape, x.dtype) for x in leaves)
-    return _traced(function, others, structure, kinds, getattr(jax.config, X64))
+    leaf_types = tuple((x.shape, x.dtype) for x in leaves)
+    return _eval_shape(function, others, structure, leaf_types, getattr(jax.config, X64))
 
 
 @functools.lru_cache(maxsize=1024)
-def _traced(
-    function: Callable[..., Any], others: tuple[Any, ...], structure: Any, kinds: Any, _x64: bool
+def _eval_shape(
+    function: Callable[..., Any],
+    others: tuple[Any, ...],
+    structure: Any,
+    leaf_types: Any,
+    _x64: bool,
 ) -> Any:
-    tree = jax.tree.unflatten(structure, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
+    leaves = [jax.ShapeDtypeStruct(shape, dtype) for shape, dtype in leaf_types]
+    tree = jax.tree.unflatten(structure, leaves)
     return jax.eval_shape(lambda tree: function(tree, *others), tree)
 
 
@@ -40,3 +45,13 @@ def size_bytes(tree: Any) -> int:
     64
     """
     return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
+
+
+def ceil_div(size: int, divisor: int) -> int:
+    """The quotient, rounded up."""
+    return -(-size // divisor)
+
+
+def round_up(size: int, multiple: int) -> int:
+    """The smallest multiple of `multiple` that is at least `size`."""
+    return ceil_div(size, multiple) * multiple

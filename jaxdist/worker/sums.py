@@ -29,23 +29,23 @@ def mean(tree: PyTree, dtype: Any = None) -> PyTree:
     """
     workers = present_count()
 
-    def dtype_of(x: jax.Array) -> Any:
+    def result_dtype(x: jax.Array) -> Any:
         return x.dtype if jnp.issubdtype(x.dtype, jnp.inexact) else jnp.dtype(jnp.float32)
 
-    def term(x: jax.Array) -> jax.Array:
-        return _present_term(x.astype(dtype or accumulation_dtype(dtype_of(x))))
+    def to_term(x: jax.Array) -> jax.Array:
+        return _zero_if_dropped_out(x.astype(dtype or accumulation_dtype(result_dtype(x))))
 
     arrays = jax.tree.map(jnp.asarray, tree)
+    terms = jax.tree.map(to_term, arrays)
     if dtype is None:
-        means = _sum(jax.tree.map(term, arrays), "mean", over=workers)
-    else:  # only the sum is rounded to it, not the mean
-        wide = jax.tree.map(lambda x: accumulation_dtype(dtype_of(x)), arrays)
-        totals = jax.tree.map(
-            lax.convert_element_type, _sum(jax.tree.map(term, arrays), "mean"), wide
-        )
-        n = jnp.maximum(workers, 1)
-        means = jax.tree.map(lambda x: x / n.astype(x.dtype), totals)
-    return jax.tree.map(lambda x, mean: mean.astype(dtype_of(x)), arrays, means)
+        means = _sum(terms, "mean", over=workers)
+    else:
+        # Only the sum is rounded to `dtype`. The division has the full precision.
+        wide_dtypes = jax.tree.map(lambda x: accumulation_dtype(result_dtype(x)), arrays)
+        totals = jax.tree.map(lax.convert_element_type, _sum(terms, "mean"), wide_dtypes)
+        divisor = jnp.maximum(workers, 1)
+        means = jax.tree.map(lambda x: x / divisor.astype(x.dtype), totals)
+    return jax.tree.map(lambda x, mean: mean.astype(result_dtype(x)), arrays, means)
 
 
 def group_mean(tree: PyTree, groups: int) -> PyTree:
@@ -61,16 +61,18 @@ def group_mean(tree: PyTree, groups: int) -> PyTree:
     def lanes(block: jax.Array) -> jax.Array:
         # `unit` devices together hold a whole number of groups. Each adds its lanes into a row for each of
         # these groups.
-        unit = math.lcm(size, len(block)) // len(block)
-        run = math.gcd(size, len(block))  # lanes that are certainly in one group
-        runs = jax.vmap(ordered_sum)(block.reshape(-1, run, *block.shape[1:]))
-        row = (
-            (devices.index() % unit) * len(block) + jnp.arange(len(block), dtype=jnp.int32)
-        ) // size
-        rows = jax.ops.segment_sum(runs, row[::run], unit * len(block) // size)
-        return devices.sum_among(rows, unit)[row]
+        lane_count = len(block)
+        unit = math.lcm(size, lane_count) // lane_count
+        run_length = math.gcd(size, lane_count)  # So many lanes are certainly in one group.
+        run_sums = jax.vmap(ordered_sum)(block.reshape(-1, run_length, *block.shape[1:]))
 
-    terms = jax.tree.map(lambda x: _present_term(x.astype(accumulation_dtype(x.dtype))), tree)
+        first_lane = (devices.index() % unit) * lane_count
+        lane_groups = (first_lane + jnp.arange(lane_count, dtype=jnp.int32)) // size
+        groups_per_unit = unit * lane_count // size
+        group_sums = jax.ops.segment_sum(run_sums, lane_groups[::run_length], groups_per_unit)
+        return devices.sum_among(group_sums, unit)[lane_groups]
+
+    terms = jax.tree.map(_to_term, tree)
     if current().reproducible:
         totals = jax.tree.map(
             lambda x: ordered_sum(lax.dynamic_slice_in_dim(x, group * size, size)), gather(terms)
@@ -78,6 +80,7 @@ def group_mean(tree: PyTree, groups: int) -> PyTree:
     else:
         plain = partial(devices.sum_among, count=size)
         totals = communicate("group_mean", terms, plain=plain, lanes=lanes, shape=lambda x: x)
+
     members = jnp.maximum(present().reshape(groups, size).sum(1)[group], 1)
     return jax.tree.map(lambda x, t: (t / members.astype(t.dtype)).astype(x.dtype), tree, totals)
 
@@ -99,7 +102,7 @@ def integer_mean(x: jax.Array, *, active: jax.Array | None = None) -> jax.Array:
 
 def integer_terms(x: jax.Array, count: int | jax.Array) -> jax.Array:
     """The quotient and remainder of `x / count`, `[2, ...]`: a sum of `count` of them does not overflow."""
-    x = _counting(x)
+    x = _upcast_integers(x)
     n = jnp.asarray(count, x.dtype)
     return jnp.stack([x // n, x % n])
 
@@ -107,7 +110,9 @@ def integer_terms(x: jax.Array, count: int | jax.Array) -> jax.Array:
 def integer_mean_of(total: jax.Array, count: int | jax.Array, dtype: Any) -> jax.Array:
     """The rounded mean of `count` integers, from the sum of their `integer_terms`."""
     n = jnp.asarray(count, total.dtype)
-    return (total[0] + (2 * total[1] + n) // (2 * n)).astype(dtype)
+    quotients = total[0]
+    remainders = total[1]
+    return (quotients + (2 * remainders + n) // (2 * n)).astype(dtype)
 
 
 def sum(tree: PyTree) -> PyTree:
@@ -116,24 +121,24 @@ def sum(tree: PyTree) -> PyTree:
     Dtypes below float32 are accumulated in float32 and cast back. Integers and booleans are summed as
     integers of at least 32 bits, as in `jnp.sum`. Under `jd.faulty` it is the sum over the present workers.
     """
-
-    def term(x: jax.Array) -> jax.Array:
-        return _present_term(x.astype(accumulation_dtype(x.dtype)))
-
-    arrays = jax.tree.map(lambda x: _counting(jnp.asarray(x)), tree)
-    totals = _sum(jax.tree.map(term, arrays), "sum")
+    arrays = jax.tree.map(lambda x: _upcast_integers(jnp.asarray(x)), tree)
+    totals = _sum(jax.tree.map(_to_term, arrays), "sum")
     return jax.tree.map(lambda x, total: total.astype(x.dtype), arrays, totals)
 
 
-def _counting(x: jax.Array) -> jax.Array:
+def _upcast_integers(x: jax.Array) -> jax.Array:
     """Casts small integers and booleans to the dtype of their `jnp.sum`, to avoid overflow."""
     if jnp.issubdtype(x.dtype, jnp.inexact):
         return x
     return x.astype(jax.eval_shape(jnp.sum, x).dtype)
 
 
-def _present_term(x: jax.Array) -> jax.Array:
-    """This worker's term of a sum: zeros if it is absent."""
+def _to_term(x: jax.Array) -> jax.Array:
+    """This worker's term of a sum, in the dtype in which it is accumulated."""
+    return _zero_if_dropped_out(x.astype(accumulation_dtype(x.dtype)))
+
+
+def _zero_if_dropped_out(x: jax.Array) -> jax.Array:
     mask = alive()
     return x if mask is None else jnp.where(mask[index()], x, jnp.zeros_like(x))
 
@@ -141,26 +146,28 @@ def _present_term(x: jax.Array) -> jax.Array:
 def _sum(tree: PyTree, name: str, *, over: int | jax.Array = 1) -> PyTree:
     """The sum over all workers, divided by `over`: 1, or the number of workers or of present workers."""
     if not isinstance(over, int):
-        several = jnp.maximum(over, 1)
-        return jax.tree.map(lambda x: x / several.astype(x.dtype), _sum(tree, name))
+        divisor = jnp.maximum(over, 1)
+        return jax.tree.map(lambda x: x / divisor.astype(x.dtype), _sum(tree, name))
     if current().reproducible:
-        return jax.tree.map(lambda x: _quotient(ordered_sum(x), over), gather(tree, name))
+        return jax.tree.map(lambda x: _divide(ordered_sum(x), over), gather(tree, name))
 
     def alike(x: jax.Array, lanes: int) -> jax.Array:
-        return devices.sum(x * lanes) if over == 1 else _quotient(devices.sum(x), over // lanes)
+        if over == 1:
+            return devices.sum(x * lanes)
+        return _divide(devices.sum(x), over // lanes)
 
     return communicate(
         name,
         tree,
-        plain=lambda x: _quotient(devices.sum(x), over),
-        lanes=lambda block: _quotient(devices.sum(ordered_sum(block)), over),
+        plain=lambda x: _divide(devices.sum(x), over),
+        lanes=lambda block: _divide(devices.sum(ordered_sum(block)), over),
         shape=lambda x: x,
         common=True,
         alike=alike,
     )
 
 
-def _quotient(x: jax.Array, by: int) -> jax.Array:
+def _divide(x: jax.Array, by: int) -> jax.Array:
     return x if by == 1 else lax.div(x, x.dtype.type(by))
 
 
@@ -175,11 +182,13 @@ def ordered_sum(x: jax.Array) -> jax.Array:
     10.0
     """
     # NumPy-style indexing takes four times as long to trace, and this runs for every array.
-    part = lax.slice_in_dim
     while len(x) > 1:
         half = len(x) // 2
-        halves = lax.add(part(x, 0, half), part(x, half, 2 * half))
-        x = lax.concatenate([halves, part(x, 2 * half, len(x))], 0) if len(x) % 2 else halves
+        pair_sums = lax.add(lax.slice_in_dim(x, 0, half), lax.slice_in_dim(x, half, 2 * half))
+        if len(x) % 2:
+            x = lax.concatenate([pair_sums, lax.slice_in_dim(x, 2 * half, len(x))], 0)
+        else:
+            x = pair_sums
     return lax.squeeze(x, (0,))
 
 
@@ -202,26 +211,31 @@ def reduce_scatter(tree: PyTree, dtype: Any = None, *, axis: int = 0) -> PyTree:
 
 def _reduce_scatter(x: jax.Array, dtype: Any, axis: int) -> jax.Array:
     workers = count()
-    x = _counting(jnp.asarray(x))
+    x = _upcast_integers(jnp.asarray(x))
     if not -x.ndim <= axis < x.ndim or x.shape[axis] % workers:
         raise Refused(
             f"reduce_scatter was given shape {x.shape}; the size of its axis {axis} must be a multiple of "
             f"the {workers} workers: pad it"
         )
-    axis, size = axis % x.ndim, x.shape[axis] // workers
 
-    def parts(x: jax.Array, count: int) -> jax.Array:
+    axis %= x.ndim
+    size = x.shape[axis] // workers
+
+    def split_shards(x: jax.Array, count: int) -> jax.Array:
         split = x.reshape(*x.shape[:axis], count, size, *x.shape[axis + 1 :])
         return jnp.moveaxis(split, axis, 0)
 
-    wide = _present_term(x.astype(dtype or accumulation_dtype(x.dtype)))
+    term = _zero_if_dropped_out(x.astype(dtype or accumulation_dtype(x.dtype)))
     if current().reproducible or not x.size:  # XLA scatters no empty array
-        return ordered_sum(all_to_all(parts(wide, workers))).astype(x.dtype)
-    kept = communicate(
+        return ordered_sum(all_to_all(split_shards(term, workers))).astype(x.dtype)
+
+    shard = communicate(
         "reduce_scatter",
-        wide,
+        term,
         plain=lambda x: devices.reduce_scatter(x, axis),
-        lanes=lambda block: parts(devices.reduce_scatter(ordered_sum(block), axis), len(block)),
+        lanes=lambda block: split_shards(
+            devices.reduce_scatter(ordered_sum(block), axis), len(block)
+        ),
         shape=lambda x: lax.slice_in_dim(x, 0, size, axis=axis),
     )
-    return kept.astype(x.dtype)
+    return shard.astype(x.dtype)

@@ -58,11 +58,14 @@ def map_matrices(
       arrays: their matrices share the rounds.
       *others: small arrays, which every device gets.
     """
-    front, count = range(len(stack.batch)), stack.per_device * len(arrays)
-    moves = [(name, 1 + i) for i, d in enumerate(stack.matrix) for name in stack.names[d][::-1]]
+    front = range(len(stack.batch))
+    count = stack.per_device * len(arrays)
+    moves = []  # Each is the mesh axis of an all-to-all, and the dimension that it gathers.
+    for position, dimension in enumerate(stack.matrix, start=1):
+        moves += [(name, position) for name in reversed(stack.names[dimension])]
 
-    def of_shards(shards: list[jax.Array], others: Any) -> list[jax.Array]:
-        def one_round(x: jax.Array) -> jax.Array:
+    def map_shards(shards: list[jax.Array], others: Any) -> list[jax.Array]:
+        def run_round(x: jax.Array) -> jax.Array:
             for name, dimension in moves:
                 x = lax.all_to_all(x, name, 0, dimension, tiled=True)
             x = function(jnp.expand_dims(x[0], stack.batch), *others).reshape(x.shape)
@@ -70,16 +73,19 @@ def map_matrices(
                 x = lax.all_to_all(x, name, dimension, 0, tiled=True)
             return x
 
-        together = jnp.stack([jnp.moveaxis(x, stack.batch, front) for x in shards])
-        part = together.shape[-len(stack.matrix) :]
-        padding = [(0, -count % stack.devices), *[(0, 0)] * len(part)]
-        rounds = jnp.pad(together.reshape(count, *part), padding).reshape(-1, stack.devices, *part)
-        results = lax.map(one_round, rounds).reshape(-1, *part)[:count].reshape(together.shape)
+        stacked = jnp.stack([jnp.moveaxis(x, stack.batch, front) for x in shards])
+        shard_shape = stacked.shape[-len(stack.matrix) :]
+        padding = [(0, -count % stack.devices)] + [(0, 0)] * len(shard_shape)
+        padded = jnp.pad(stacked.reshape(count, *shard_shape), padding)
+        rounds = padded.reshape(-1, stack.devices, *shard_shape)
+
+        results = lax.map(run_round, rounds)
+        results = results.reshape(-1, *shard_shape)[:count].reshape(stacked.shape)
         return [jnp.moveaxis(x, front, stack.batch) for x in results]
 
     spec = PartitionSpec(*stack.names)
     return jax.shard_map(
-        of_shards,
+        map_shards,
         axis_names={*get_abstract_mesh().auto_axes},
         in_specs=(spec, PartitionSpec()),
         out_specs=spec,
