@@ -197,45 +197,64 @@ def run_with(
         check_function("after_update", at_step(untrained.after_update, 0, after=1), "model")
     seed = keys.check_seed(seed)
     checks.check_clock(execution.clock, execution.network, workers)
+
     algorithm = compose(algorithm, untrained, clock=execution.clock, network=execution.network)
     if mesh is None:
-        threads.size_pool()  # before JAX initializes its devices
-        count = workers if is_count(workers) else 1
-        mesh = state_sharding.default_mesh(
-            int(count), model_axes=execution.model_axes, by_process=by_process
-        )
+        mesh = _make_default_mesh(workers, execution, by_process=by_process)
     script.warn_if_alone()
     state_sharding.check_mesh(mesh, workers)
     workers = int(workers)
+
     execution = execution._replace(accumulate=check_count("accumulate", execution.accumulate))
     checks.warn_of_numbers(
         learning_rate=execution.learning_rate, gradient_norm=execution.gradient_norm
     )
     checks.check_metrics(execution.metrics)
+
     mesh = any_mesh.automatic(mesh)
     if isinstance(mesh, Mesh) and state_sharding.is_cpu_cluster(mesh):
         # With JAX 0.12 the collectives of CPU processes wait forever unless their programs have the same
         # source locations, and hosts may keep their files in different folders.
         jax.config.update("jax_traceback_in_locations_limit", 0)
+
     axes = WorkerAxes.of_mesh(mesh)
     traced = TracedLoss(loss_fn, axes)
     private = None
     if clipping is not None:
+        clip_norm, expected_batch_size = clipping
         # The size of a sample varies, so the private gradient has its own loop over microbatches.
         private = partial(
             private_gradient,
-            norm=clipping[0],
-            microbatch=clipping[1] // execution.accumulate,
+            norm=clip_norm,
+            microbatch=expected_batch_size // execution.accumulate,
             platform=mesh.devices.flat[0].platform,
             axes=axes,
         )
         execution = execution._replace(accumulate=1)
-    local = loss_for(traced, execution, untrained, private)
-    alone = workers == mesh.shape[worker.AXIS]
+
     spec = StepSpec(
-        algorithm, local, workers, alone, seed, execution, axes, traced, untrained, first
+        algorithm=algorithm,
+        loss=loss_for(traced, execution, untrained, private),
+        workers=workers,
+        alone=workers == mesh.shape[worker.AXIS],
+        seed=seed,
+        execution=execution,
+        axes=axes,
+        traced=traced,
+        untrained=untrained,
+        first=first,
     )
     return Trainer(loss_fn, spec, mesh, program.build(spec, mesh))
+
+
+def _make_default_mesh(workers: int, execution: Execution, *, by_process: bool) -> Mesh:
+    threads.size_pool()  # This has to happen before JAX initializes its devices.
+    count = (
+        int(workers) if is_count(workers) else 1
+    )  # `check_mesh` rejects an invalid number later.
+    return state_sharding.default_mesh(
+        count, model_axes=execution.model_axes, by_process=by_process
+    )
 
 
 def loss_for(
@@ -246,11 +265,15 @@ def loss_for(
 ) -> LocalLoss:
     """The loss and gradient of one worker with these options, from a function like `TracedLoss`."""
     examples = partial(axes_of_batch.examples, execution.batch_axes)
-    given = execution.compute_dtype
-    dtype, keep = given if isinstance(given, MixedPrecision) else (given, ())
+    if isinstance(execution.compute_dtype, MixedPrecision):
+        dtype, keep = execution.compute_dtype
+    else:
+        dtype = execution.compute_dtype
+        keep = ()
+
     return local_loss(
         loss,
-        parts=execution.accumulate,
+        microbatches=execution.accumulate,
         dtype=dtype,
         examples=examples,
         keep_dtype=as_tuple("keep", keep),

@@ -20,7 +20,7 @@ from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.keys import is_key
 
-SAMPLED = 4096  # elements by which two arrays are compared
+SAMPLE_SIZE = 4096  # elements by which two arrays are compared
 
 
 class Changing(NamedTuple):
@@ -32,7 +32,9 @@ class Changing(NamedTuple):
 
     def joined(self, frozen: PyTree) -> Params:
         """The split model with these frozen arrays."""
-        return self.layout.join(self.trained, frozen, self.mutable) if self.layout else self.trained
+        if not self.layout:
+            return self.trained
+        return self.layout.join(self.trained, frozen, self.mutable)
 
 
 def apart(model: Params) -> tuple[Changing, PyTree]:
@@ -45,9 +47,11 @@ def apart(model: Params) -> tuple[Changing, PyTree]:
 
 def is_in(tree: State | Params) -> bool:
     """Whether a state or a split model has frozen arrays."""
-    return bool(
-        jax.tree.leaves(frozen_entries(tree) if isinstance(tree, State) else apart(tree)[1])
-    )
+    if isinstance(tree, State):
+        frozen = frozen_entries(tree)
+    else:
+        _, frozen = apart(tree)
+    return bool(jax.tree.leaves(frozen))
 
 
 def sharing(read: Callable[[State], Params]) -> Callable[[State], Params]:
@@ -55,58 +59,64 @@ def sharing(read: Callable[[State], Params]) -> Callable[[State], Params]:
 
     If it reads the models of all workers, the frozen arrays have no worker axis.
     """
-    changing = jax.jit(lambda state: apart(read(state))[0])
+    read_changing = jax.jit(lambda state: apart(read(state))[0])
 
-    def shared(state: State) -> Params:
-        return changing(state).joined(frozen_entries(state)) if is_in(state) else read(state)
+    def read_sharing(state: State) -> Params:
+        if not is_in(state):
+            return read(state)
+        return read_changing(state).joined(frozen_entries(state))
 
-    return shared
+    return read_sharing
 
 
 def copied(model: Params) -> Params:
     """The same split model with its own copy of the frozen arrays."""
     changing, frozen = apart(model)
-    return changing.joined(_copy(frozen)) if jax.tree.leaves(frozen) else model
+    if not jax.tree.leaves(frozen):
+        return model
+    return changing.joined(_copy(frozen))
 
 
 _copy = jax.jit(partial(jax.tree.map, jnp.copy))
 
 
-def differ(given: list[Any], state: State) -> bool:
+def differ(arrays: list[Any], state: State) -> bool:
     """Whether the frozen arrays of a state are others than these, as after `--init-from` another model.
 
     It compares a random sample of each array, because the device may have no room for a second copy. An
     incomplete list, from a function that computes some of the arrays, counts as equal.
     """
-    held = jax.tree.leaves(frozen_entries(state))
-    if len(given) != len(held):
+    stored = jax.tree.leaves(frozen_entries(state))
+    if len(arrays) != len(stored):
         return False
-    pairs = [
-        (x, y) for x, y in zip(given, held, strict=True) if x is not y and y.size and not is_key(y)
-    ]
-    return not all(np.array_equal(_sample(x, y), _sample(y, y)) for x, y in pairs)
+
+    for x, y in zip(arrays, stored, strict=True):
+        if x is y or y.size == 0 or is_key(y):
+            continue
+        if not np.array_equal(_sample(x, like=y), _sample(y, like=y)):
+            return True
+    return False
 
 
 def _sample(x: Any, like: jax.Array) -> np.ndarray:
     """The bytes of some elements, in the dtype of another array."""
-    draw = np.random.default_rng(0)
-    places = tuple(draw.integers(0, length, SAMPLED, np.int32) for length in like.shape)
-    taken = (
-        whole_array(jax.jit(operator.getitem)(x, places))
-        if isinstance(x, jax.Array)
-        else np.asarray(x)[places]
-    )
-    return np.ravel(taken).astype(like.dtype).view(np.uint8)
+    rng = np.random.default_rng(0)
+    indices = tuple(rng.integers(0, length, SAMPLE_SIZE, np.int32) for length in like.shape)
+    if isinstance(x, jax.Array):
+        elements = whole_array(jax.jit(operator.getitem)(x, indices))
+    else:
+        elements = np.asarray(x)[indices]
+    return np.ravel(elements).astype(like.dtype).view(np.uint8)
 
 
 def donating_the_rest(
-    update: Callable[..., tuple[State, Any]], shardings_of: Callable[[State], Any]
+    update: Callable[..., tuple[State, Any]], get_shardings: Callable[[State], Any]
 ) -> Callable[..., tuple[State, Any]]:
     """Jits a function that updates a state, and donates all of the state but its frozen arrays.
 
     Args:
       update: `update(shardings, state, *args)` returns the new state and another result.
-      shardings_of: returns the static `shardings` of a state.
+      get_shardings: returns the static `shardings` of a state.
 
     Returns:
       A function of the state and `args`.
@@ -114,12 +124,12 @@ def donating_the_rest(
 
     @partial(jax.jit, static_argnums=0, donate_argnums=1)
     def stepped(shardings: Any, rest: State, frozen: PyTree, *args: Any) -> tuple[State, Any]:
-        new, result = update(shardings, with_frozen(rest, frozen), *args)
-        return with_frozen(new, {}), result
+        new_state, result = update(shardings, with_frozen(rest, frozen), *args)
+        return with_frozen(new_state, {}), result
 
     def call(state: State, *args: Any) -> tuple[State, Any]:
         frozen = frozen_entries(state)
-        new, result = stepped(shardings_of(state), with_frozen(state, {}), frozen, *args)
-        return with_frozen(new, frozen), result
+        new_state, result = stepped(get_shardings(state), with_frozen(state, {}), frozen, *args)
+        return with_frozen(new_state, frozen), result
 
     return call

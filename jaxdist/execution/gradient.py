@@ -18,6 +18,7 @@ from jaxdist.execution.loss.model_calls import (
     with_derivative,
     with_exact_teachers,
 )
+from jaxdist.execution.microbatches import average_over_microbatches
 from jaxdist.jaxprs.questions import (
     OWN_FOLDER,
     Answer,
@@ -25,11 +26,12 @@ from jaxdist.jaxprs.questions import (
     has_nonlinear_gradient,
 )
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker import layout
 from jaxdist.worker.precision import widened
 from jaxdist.worker.sequential_vmap import isolated
 
-Loss = Callable[[Params, PyTree, jax.Array], tuple[jax.Array, dict[str, Any]]]
+LossAndAux = tuple[jax.Array, dict[str, Any]]
+Loss = Callable[[Params, PyTree, jax.Array], LossAndAux]
+GradientFn = Callable[[Weights, Inputs, jax.Array], tuple[LossAndAux, Params]]
 
 
 class LocalLoss(NamedTuple):
@@ -48,21 +50,17 @@ class LocalLoss(NamedTuple):
     """
 
     value: Callable[[Weights, Inputs, jax.Array], jax.Array]
-    gradient: Callable[
-        [Weights, Inputs, jax.Array], tuple[tuple[jax.Array, dict[str, Any]], Params]
-    ]
-    mean_gradient: Callable[
-        [Weights, Inputs, jax.Array], tuple[tuple[jax.Array, dict[str, Any]], Params]
-    ]
+    gradient: GradientFn
+    mean_gradient: GradientFn
     cast: Callable[[Weights, Inputs], tuple[Weights, Inputs]]
-    unmapped_gradient: Callable[[Weights, Inputs, jax.Array], Any]
+    unmapped_gradient: GradientFn
     is_private: bool = False
 
 
 def local_loss(
     loss_of_inputs: Callable[[Weights, Inputs, jax.Array], Any],
     *,
-    parts: int,
+    microbatches: int,
     dtype: Any,
     examples: Callable[[PyTree], list[bool]],
     keep_dtype: tuple[Any, ...] = (),
@@ -73,7 +71,7 @@ def local_loss(
 
     Args:
       loss_of_inputs: `(weights, inputs, key) -> (loss, aux)`; see `TracedLoss`.
-      parts: number of microbatches. Loss, aux and gradient are averaged over them in float32 or wider.
+      microbatches: their number. Loss, aux and gradient are averaged over them in float32 or wider.
       dtype: dtype to which floating parameters and examples are cast; None: no cast.
       examples: `examples(batch)` -> for each leaf whether it holds examples. Leaves without examples are
         passed whole to every microbatch.
@@ -82,76 +80,106 @@ def local_loss(
       private: `private(loss, weights, inputs, key)` replaces the gradient; see `private_gradient`.
     """
 
-    def held(inputs: Inputs) -> list[bool]:
-        return [
-            *examples(inputs.batch),
-            *[False] * len(jax.tree.leaves((inputs.mutable, inputs.step))),
-        ]
+    def mark_examples(inputs: Inputs) -> list[bool]:
+        """For each leaf of the inputs, whether it holds examples."""
+        other_leaves = jax.tree.leaves((inputs.mutable, inputs.step))
+        return examples(inputs.batch) + [False] * len(other_leaves)
 
     def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
-        narrow = partial(_cast, dtype=dtype)
-        chosen = teachers(weights, inputs)
-        weights, inputs = cast_weights(narrow, weights, inputs, keep_dtype, chosen)
-        return weights, _map_chosen(held(inputs), narrow, inputs)
+        cast_array = partial(_cast, dtype=dtype)
+        teacher_indices = teachers(weights, inputs)
+        weights, inputs = cast_weights(cast_array, weights, inputs, keep_dtype, teacher_indices)
+        return weights, _map_marked(cast_array, inputs, mark_examples(inputs))
 
-    @partial(jax.jit, inline=True)  # traced once, whoever calls it
-    def microbatch_loss(weights: Weights, inputs: Inputs, key: jax.Array):
-        narrow = cast(weights, inputs)
+    @partial(jax.jit, inline=True)  # It is traced once, whoever calls it.
+    def microbatch_loss(weights: Weights, inputs: Inputs, key: jax.Array) -> LossAndAux:
+        compute_weights, compute_inputs = cast(weights, inputs)
         with worker.forbid_communication():
-            loss, aux = exact_tables.call(loss_of_inputs, weights, *narrow, key)
-        aux = with_exact_teachers(aux, inputs, narrow[1])
-        if parts > 1:
-            aux = _to_average(inputs.batch, aux)
+            loss, aux = exact_tables.call(
+                loss_of_inputs, weights, compute_weights, compute_inputs, key
+            )
+
+        aux = with_exact_teachers(aux, inputs, compute_inputs)
+        if microbatches > 1:
+            aux = _cast_for_averaging(inputs.batch, aux)
         return widened(loss), aux
 
-    def of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
-        """The mean loss of several workers, leaves `[workers, ...]`, and the loss and aux of each."""
-        losses, aux = jax.vmap(microbatch_loss, (None, 0, 0))(weights, inputs, keys)
-        return losses.mean(), (losses, aux)
+    def accumulate(
+        function: Callable[..., PyTree],
+        weights: Weights,
+        inputs: Inputs,
+        key: jax.Array,
+        *,
+        axis: int = 0,
+    ) -> PyTree:
+        """The mean of `function(weights, inputs, key)` over the microbatches."""
+        return average_over_microbatches(
+            partial(function, weights),
+            inputs,
+            key,
+            has_examples=mark_examples(inputs),
+            count=microbatches,
+            axis=axis,
+        )
 
-    def gradient(weights: Weights, inputs: Inputs, key: jax.Array):
-        of_part = partial(_value_and_grad(microbatch_loss), weights)
-        return _mean_of_microbatches(of_part, inputs, key, held(inputs), count=parts)
+    def gradient(weights: Weights, inputs: Inputs, key: jax.Array) -> tuple[LossAndAux, Params]:
+        return accumulate(_value_and_grad(microbatch_loss), weights, inputs, key)
 
-    of_one = isolated(partial(private, microbatch_loss) if private else gradient)
+    if private is None:
+        worker_gradient = isolated(gradient)
+    else:
+        worker_gradient = isolated(partial(private, microbatch_loss))
+
+    def loss_without_aux(weights: Weights, inputs: Inputs, key: jax.Array) -> jax.Array:
+        loss, _ = microbatch_loss(weights, inputs, key)
+        return loss
 
     def value(weights: Weights, inputs: Inputs, key: jax.Array) -> jax.Array:
-        if parts == 1 and not worker.is_reproducible():
-            return microbatch_loss(weights, inputs, key)[0]
+        if microbatches == 1 and not worker.is_reproducible():
+            return loss_without_aux(weights, inputs, key)
 
         def mean_loss(weights: Weights, inputs: Inputs, key: jax.Array) -> jax.Array:
-            def of_part(inputs: Inputs, key: jax.Array) -> jax.Array:
-                return microbatch_loss(weights, inputs, key)[0]
+            return accumulate(loss_without_aux, weights, inputs, key)
 
-            return _mean_of_microbatches(of_part, inputs, key, held(inputs), count=parts)
-
-        def value_and_grad(*given: Any) -> tuple[jax.Array, Params]:
-            (loss, _), grads = of_one(*given)
+        def value_and_grad(*args: Any) -> tuple[jax.Array, Params]:
+            (loss, _), grads = worker_gradient(*args)
             return loss, grads
 
         # JAX's derivative would keep all microbatches in memory, and give each the cotangent of a mean.
         return with_derivative(isolated(mean_loss), value_and_grad)(weights, inputs, key)
 
-    def gradient_of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
-        of_parts = partial(_mean_of_microbatches, held=held(inputs), count=parts, axis=1)
-        if not _has_linear_gradient(
-            lambda x, *rest: of_parts(partial(of_workers, x), *rest), weights, inputs, keys
-        ):
-            each, grads = jax.vmap(gradient, (None, 0, 0))(weights, inputs, keys)
-            return each, jax.tree.map(_mean_of_workers, grads)
-        (_, each), grads = of_parts(partial(_value_and_grad(of_workers), weights), inputs, keys)
-        return each, grads
+    def lanes_loss(weights: Weights, inputs: Inputs, keys: jax.Array):
+        """The mean loss of the workers of a device, leaves `[lanes, ...]`, and the loss and aux of each."""
+        losses, aux = jax.vmap(microbatch_loss, (None, 0, 0))(weights, inputs, keys)
+        return losses.mean(), (losses, aux)
 
-    of_device = _mean_gradient(of_one, gradient_of_workers)
-    return LocalLoss(value, of_one, of_device, cast, gradient, private is not None)
+    def lanes_gradient(weights: Weights, inputs: Inputs, keys: jax.Array):
+        """The loss and aux of each worker of a device, and the mean of their gradients."""
+        if _has_linear_gradient(partial(accumulate, lanes_loss, axis=1), weights, inputs, keys):
+            differentiate = _value_and_grad(lanes_loss)
+            (_, per_worker), grads = accumulate(differentiate, weights, inputs, keys, axis=1)
+            return per_worker, grads
+
+        per_worker, grads = jax.vmap(gradient, (None, 0, 0))(weights, inputs, keys)
+        return per_worker, jax.tree.map(_average_over_lanes, grads)
+
+    return LocalLoss(
+        value=value,
+        gradient=worker_gradient,
+        mean_gradient=_make_mean_gradient(worker_gradient, lanes_gradient),
+        cast=cast,
+        unmapped_gradient=gradient,
+        is_private=private is not None,
+    )
 
 
-def _to_average(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:
+def _cast_for_averaging(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:
     """The aux of a microbatch in the dtypes of its mean; integers among the mutable arrays stay integers."""
     metrics = jax.tree.map(jnp.asarray, {name: x for name, x in aux.items() if name != UPDATED})
     metrics = counters.others_as_floats(batch, metrics)
     if UPDATED not in aux:
         return metrics
+
     updated = {i: x.astype(jnp.float32) if x.dtype == bool else x for i, x in aux[UPDATED].items()}
     return {**metrics, UPDATED: updated}
 
@@ -159,21 +187,24 @@ def _to_average(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:
 def _value_and_grad(function: Callable[..., Any]) -> Callable[..., Any]:
     """`jax.value_and_grad` with respect to the trained weights, of a function that also returns aux."""
 
-    def of(weights: Weights, *args: Any) -> Any:
-        def of_trained(trained: Params) -> Any:
+    def differentiate(weights: Weights, *args: Any) -> Any:
+        def call_with_trained(trained: Params) -> Any:
             return function(Weights(trained, weights.frozen), *args)
 
-        return jax.value_and_grad(of_trained, has_aux=True)(weights.trained)
+        return jax.value_and_grad(call_with_trained, has_aux=True)(weights.trained)
 
-    return of
+    return differentiate
 
 
 def _has_linear_gradient(loss: Callable[..., Any], weights: Weights, *args: Any) -> bool:
     """Whether the gradient of the workers' mean loss is known to be the mean of their gradients."""
 
     def with_tangent(weights: Weights, *args: Any) -> Any:
-        at = (weights.trained,)
-        return jax.jvp(lambda x: loss(Weights(x, weights.frozen), *args), at, at, has_aux=True)
+        def compute_loss(trained: Params) -> Any:
+            return loss(Weights(trained, weights.frozen), *args)
+
+        primals = (weights.trained,)
+        return jax.jvp(compute_loss, primals, primals, has_aux=True)
 
     program = jax.make_jaxpr(loss)(weights, *args)
     answer = has_nonlinear_gradient(program)
@@ -186,95 +217,21 @@ def _has_linear_gradient(loss: Callable[..., Any], weights: Weights, *args: Any)
     return answer is Answer.NO
 
 
-def _mean_gradient(
-    of_one: Callable[..., Any], of_workers: Callable[..., Any]
-) -> Callable[..., Any]:
+def _make_mean_gradient(worker_gradient: GradientFn, lanes_gradient: GradientFn) -> GradientFn:
     """`LocalLoss.mean_gradient`, from the gradient of a worker and that of all workers of a device."""
 
-    def alone(weights: Weights, mine: PyTree):
-        values, grads = of_one(weights, *mine)
+    def alone(weights: Weights, arguments: PyTree):
+        values, grads = worker_gradient(weights, *arguments)
         return values, (grads, values)
 
-    def block(weights: Weights, mine: PyTree):
-        values, grads = of_workers(weights, *mine)
-        return values, (grads, jax.tree.map(_mean_of_workers, values))
+    def block(weights: Weights, arguments: PyTree):
+        values, grads = lanes_gradient(weights, *arguments)
+        return values, (grads, jax.tree.map(_average_over_lanes, values))
 
     def mean_gradient(weights: Weights, inputs: Inputs, key: jax.Array):
         return worker.together(alone, block, weights, (inputs, key))
 
     return mean_gradient
-
-
-Part = Callable[[list[Any], jax.Array], tuple[PyTree, jax.Array]]
-
-
-def _microbatches(
-    batch: PyTree, key: jax.Array, held: list[bool], *, count: int, axis: int = 0
-) -> tuple[PyTree, Part]:
-    """Splits a batch into microbatches for a scan.
-
-    Args:
-      batch: leaves with their examples along `axis`.
-      key: the key, or with `axis=1` one key per worker; folded with the index of the microbatch.
-      held: for each leaf whether it holds examples.
-      count: number of microbatches.
-      axis: 0 for one worker, 1 for leaves `[workers, examples, ...]`.
-
-    Returns:
-      The values to scan over, and a function from one of their elements to its microbatch and key.
-    """
-    leaves, structure = jax.tree.flatten(batch)
-
-    def split(x: jax.Array) -> jax.Array:
-        each = x.shape[axis] // count
-        x = jnp.moveaxis(x.reshape(*x.shape[:axis], count, each, *x.shape[axis + 1 :]), axis, 0)
-        if (devices := layout.axes().get("fsdp")) is None or each % devices:
-            return x
-        # Otherwise each microbatch stays on the few devices that hold its rows.
-        return lax.with_sharding_constraint(x, jax.P(*[None] * (axis + 1), "fsdp"))
-
-    def part(rows: list[Any], number: jax.Array) -> tuple[PyTree, jax.Array]:
-        remaining = iter(rows)
-        mine = [next(remaining) if of else x for x, of in zip(leaves, held, strict=True)]
-        fold = jax.random.fold_in if axis == 0 else jax.vmap(jax.random.fold_in, (0, None))
-        return jax.tree.unflatten(structure, mine), fold(key, number)
-
-    return ([split(x) for x, of in zip(leaves, held, strict=True) if of], jnp.arange(count)), part
-
-
-def _mean_of_microbatches(
-    of_part: Callable[[PyTree, jax.Array], PyTree],
-    batch: PyTree,
-    key: jax.Array,
-    held: list[bool],
-    *,
-    count: int,
-    axis: int = 0,
-) -> PyTree:
-    """The mean of `of_part(batch, key)` over all microbatches, in sequence, summed in float32 or wider.
-
-    The mean of integers is rounded to an integer.
-    """
-    if count == 1:
-        return of_part(batch, key)
-    over, part = _microbatches(batch, key, held, count=count, axis=axis)
-
-    def term(x: jax.Array) -> jax.Array:
-        return worker.integer_terms(x, count) if counters.is_integer(x) else widened(x)
-
-    def mean(total: jax.Array, x: jax.ShapeDtypeStruct) -> jax.Array:
-        if counters.is_integer(x):
-            return worker.integer_mean_of(total, count, x.dtype)
-        return (total / count).astype(x.dtype)
-
-    def add(sums: PyTree, element: Any) -> tuple[PyTree, None]:
-        new = of_part(*part(*element))
-        return jax.tree.map(lambda s, x: s + term(x), sums, new), None
-
-    shapes = jax.eval_shape(lambda element: of_part(*part(*element)), _first(over))
-    terms = jax.eval_shape(lambda tree: jax.tree.map(term, tree), shapes)
-    sums, _ = lax.scan(add, jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), terms), over)
-    return jax.tree.map(mean, sums, shapes)
 
 
 def where_active(
@@ -297,22 +254,22 @@ def where_active(
     return jax.tree.map(lambda x: jnp.where(active, x, jnp.zeros_like(x)), compute(point))
 
 
-def _map_chosen(chosen: list[bool], of: Callable[[Any], Any], tree: PyTree) -> PyTree:
-    """Applies `of` to the chosen leaves."""
+def _map_marked(
+    function: Callable[[jax.Array], jax.Array], tree: PyTree, marks: list[bool]
+) -> PyTree:
+    """Applies a function to the leaves whose mark is true."""
     leaves, structure = jax.tree.flatten(tree)
-    made = [of(x) if this else x for this, x in zip(chosen, leaves, strict=True)]
-    return jax.tree.unflatten(structure, made)
+    leaves = [function(x) if is_marked else x for x, is_marked in zip(leaves, marks, strict=True)]
+    return jax.tree.unflatten(structure, leaves)
 
 
-def _first(elements: PyTree) -> PyTree:
-    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), elements)
+def _cast(x: jax.Array, *, dtype: Any) -> jax.Array:
+    if dtype is None or not jnp.issubdtype(x.dtype, jnp.floating):
+        return x
+    return x.astype(dtype)
 
 
-def _cast(x: Any, *, dtype: Any) -> Any:
-    return x if dtype is None or not jnp.issubdtype(x.dtype, jnp.floating) else x.astype(dtype)
-
-
-def _mean_of_workers(x: jax.Array) -> jax.Array:
+def _average_over_lanes(x: jax.Array) -> jax.Array:
     dtype = x.dtype if jnp.issubdtype(x.dtype, jnp.inexact) else jnp.float32
     total = worker.ordered_sum(x.astype(worker.accumulation_dtype(dtype)))
     return (total / len(x)).astype(dtype)

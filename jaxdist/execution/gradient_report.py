@@ -24,51 +24,61 @@ def norm(grads: PyTree, *, sharded: bool = False) -> jax.Array:
     return jnp.sqrt(worker.sum(square) if sharded else square)
 
 
-def learning_rate(state: State, *, of_all: bool) -> dict[str, jax.Array]:
+def learning_rate(state: State, *, average: bool) -> dict[str, jax.Array]:
     """The last learning rate of an optimizer with `optax.inject_hyperparams`; empty if there is none.
 
-    A worker's own optimizer takes precedence over a shared one; `of_all` averages its rate over workers.
+    A worker's own optimizer takes precedence over a shared one; `average` averages its rate over workers.
     """
-    if mine := _rate(state.local):
-        return worker.mean(mine) if of_all else mine
-    return _rate(state.shared)
+    local_rate = _find_learning_rate(state.local)
+    if not local_rate:
+        return _find_learning_rate(state.shared)
+    return worker.mean(local_rate) if average else local_rate
 
 
-def skipped_steps(state: State, *, of_all: bool) -> dict[str, jax.Array]:
+def skipped_steps(state: State, *, average: bool) -> dict[str, jax.Array]:
     """How many steps `jd.skip_spikes` has skipped; empty if no optimizer has it. See `learning_rate`."""
 
     def total(x: jax.Array) -> jax.Array:
         # The personal parameters of a client pool have a count for each client.
         return (x.sum() if x.ndim else x).astype(jnp.float32)
 
-    mine, shared = ([*map(total, skipped_in(part))] for part in (state.local, state.shared))
-    counts = [*(worker.mean(mine) if of_all and mine else mine), *shared]
-    return {"skipped_steps": sum(counts[1:], start=counts[0])} if counts else {}
+    local_counts = [total(x) for x in skipped_in(state.local)]
+    shared_counts = [total(x) for x in skipped_in(state.shared)]
+    if average and local_counts:
+        local_counts = worker.mean(local_counts)
+
+    counts = local_counts + shared_counts
+    if not counts:
+        return {}
+    return {"skipped_steps": sum(counts[1:], start=counts[0])}
 
 
-def _rate(tree: PyTree) -> dict[str, jax.Array]:
-    optimizers = jax.tree.leaves(tree, is_leaf=lambda x: hasattr(x, "hyperparams"))
-    held = [optimizer.hyperparams for optimizer in optimizers if hasattr(optimizer, "hyperparams")]
-    rates = [
-        values[RATE] for values in held if jnp.shape(values.get(RATE, 0.0)) == () and RATE in values
-    ]
-    return {RATE: jnp.asarray(rates[0])} if rates else {}
+def _find_learning_rate(tree: PyTree) -> dict[str, jax.Array]:
+    for node in jax.tree.leaves(tree, is_leaf=lambda x: hasattr(x, "hyperparams")):
+        hyperparams = getattr(node, "hyperparams", {})
+        if RATE in hyperparams and jnp.shape(hyperparams[RATE]) == ():
+            return {RATE: jnp.asarray(hyperparams[RATE])}
+    return {}
 
 
 def finite(value: jax.Array, grads: PyTree) -> jax.Array:
     """Whether this worker's loss and each leaf of its gradient are finite, bool `[1 + leaves]`."""
 
     # A sum of squares is cheaper than testing every element, and the gradient norm needs it anyway. If it
-    # only overflows, `_finite` gives the answer. The workers of a device decide together, because a
-    # conditional of each would compute both branches.
-    def alone(_: Any, mine: Any) -> tuple[jax.Array, tuple[()]]:
-        return lax.cond(jnp.isfinite(_squared_norm(mine[1])), _known_finite, _finite, *mine), ()
+    # only overflows, `_flag_elementwise` gives the answer. The workers of a device decide together, because
+    # a conditional of each would compute both branches.
+    def alone(_: tuple[()], results: tuple[jax.Array, PyTree]) -> tuple[jax.Array, tuple[()]]:
+        value, grads = results
+        is_finite = jnp.isfinite(_squared_norm(grads))
+        return lax.cond(is_finite, _flag_loss_only, _flag_elementwise, value, grads), ()
 
-    def block(_: Any, mine: Any) -> tuple[jax.Array, tuple[()]]:
-        squares = jax.vmap(_squared_norm)(mine[1])
-        return lax.cond(jnp.isfinite(squares).all(), _known_finite, jax.vmap(_finite), *mine), ()
+    def block(_: tuple[()], results: tuple[jax.Array, PyTree]) -> tuple[jax.Array, tuple[()]]:
+        values, grads = results
+        is_finite = jnp.isfinite(jax.vmap(_squared_norm)(grads)).all()
+        return lax.cond(is_finite, _flag_loss_only, jax.vmap(_flag_elementwise), values, grads), ()
 
-    return worker.together(alone, block, (), (value, grads))[0]
+    flags, _ = worker.together(alone, block, (), (value, grads))
+    return flags
 
 
 def finite_or_skipped(finite: jax.Array, state: State, point: PyTree) -> jax.Array:
@@ -84,13 +94,13 @@ def finite_or_skipped(finite: jax.Array, state: State, point: PyTree) -> jax.Arr
     return finite | jnp.stack([_all_finite(x) for x in jax.tree.leaves(point)]).all()
 
 
-def _known_finite(value: jax.Array, grads: PyTree) -> jax.Array:
+def _flag_loss_only(value: jax.Array, grads: PyTree) -> jax.Array:
     """`finite` for a gradient that is known to be finite; `value` may hold the losses of several workers."""
     flags = jnp.ones((*value.shape, 1 + len(jax.tree.leaves(grads))), bool)
     return worker.vary(flags.at[..., 0].set(jnp.isfinite(value)))
 
 
-def _finite(value: jax.Array, grads: PyTree) -> jax.Array:
+def _flag_elementwise(value: jax.Array, grads: PyTree) -> jax.Array:
     """`finite`, computed by testing every element."""
     return jnp.stack([_all_finite(x) for x in (value, *jax.tree.leaves(grads))])
 
@@ -104,16 +114,17 @@ def _all_finite(x: jax.Array) -> jax.Array:
     """
     if jnp.iscomplexobj(x):
         return _all_finite(x.real) & _all_finite(x.imag)
-    bits = jnp.dtype(f"int{8 * x.dtype.itemsize}")
-    magnitudes, infinity = (
-        lax.bitcast_convert_type(jnp.abs(y), bits) for y in (x, jnp.asarray(jnp.inf, x.dtype))
-    )
-    return jnp.max(magnitudes, initial=0) < infinity
+
+    integer = jnp.dtype(f"int{8 * x.dtype.itemsize}")
+    infinity = jnp.asarray(jnp.inf, x.dtype)
+    magnitude_bits = lax.bitcast_convert_type(jnp.abs(x), integer)
+    infinity_bits = lax.bitcast_convert_type(jnp.abs(infinity), integer)
+    return jnp.max(magnitude_bits, initial=0) < infinity_bits
 
 
 def finite_of_each(
     value: jax.Array,
-    common: PyTree,
+    mean_grads: PyTree,
     gradient: Callable[..., Any],
     point: PyTree,
     batch: PyTree,
@@ -126,7 +137,7 @@ def finite_of_each(
 
     Args:
       value: this worker's loss.
-      common: the mean gradient, the same for all workers of a device.
+      mean_grads: the mean gradient, the same for all workers of a device.
       gradient: `gradient(point, batch, key)` -> `((loss, aux), grads)` of one worker.
       point: the parameters, the same for all workers.
       batch: this worker's batch.
@@ -134,23 +145,26 @@ def finite_of_each(
     """
 
     @sequential_vmap
-    def alone(point: PyTree, batch: PyTree, key: jax.Array) -> jax.Array:
+    def recompute(point: PyTree, batch: PyTree, key: jax.Array) -> jax.Array:
         (value, _), grads = gradient(point, batch, key)
-        return worker.vary(_finite(value, grads))
+        return worker.vary(_flag_elementwise(value, grads))
 
-    def fine(*_: Any) -> jax.Array:
-        return _known_finite(value, common)
+    def check_loss_only(*_: Any) -> jax.Array:
+        return _flag_loss_only(value, mean_grads)
 
-    # A sum of squares costs half as much as isfinite of every number. If the sum only overflows, `alone`
+    # A sum of squares costs half as much as isfinite of every number. If the sum only overflows, `recompute`
     # gives the exact answer.
-    return lax.cond(jnp.isfinite(_squared_norm(common)), fine, alone, point, batch, key)
+    is_finite = jnp.isfinite(_squared_norm(mean_grads))
+    return lax.cond(is_finite, check_loss_only, recompute, point, batch, key)
 
 
 def _squared_norm(grads: PyTree) -> jax.Array:
-    parts = [
-        y
-        for x in jax.tree.leaves(grads)
-        for y in ((x.real, x.imag) if jnp.iscomplexobj(x) else (x,))
-    ]
-    squares = (jnp.sum(jnp.square(x)).astype(jnp.float32) for x in widened(parts))
+    real_arrays = []
+    for x in jax.tree.leaves(grads):
+        if jnp.iscomplexobj(x):
+            real_arrays += [x.real, x.imag]
+        else:
+            real_arrays.append(x)
+
+    squares = (jnp.sum(jnp.square(x)).astype(jnp.float32) for x in widened(real_arrays))
     return sum(squares, start=jnp.float32(0))

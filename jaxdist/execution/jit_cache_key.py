@@ -60,33 +60,36 @@ def same(
     False
     """
     if not isinstance(function, jax.stages.Wrapped):
-        return _traced(on_split_model(function, axes) if axes else function, *args)
+        return _trace(function, axes, args)
+
     leaves, structure = jax.tree.flatten(args)
-    return _traced_once(function, axes, structure, tuple(map(_kind, leaves)))
-
-
-def _kind(x: Any) -> tuple[Any, Any]:
-    return np.shape(x), jax.numpy.result_type(x)
+    leaf_types = tuple((np.shape(x), jax.numpy.result_type(x)) for x in leaves)
+    return _trace_once(function, axes, structure, leaf_types)
 
 
 @functools.lru_cache(maxsize=64)
-def _traced_once(
-    function: Callable[..., Any], axes: WorkerAxes | None, structure: Any, kinds: Any
+def _trace_once(
+    function: Callable[..., Any], axes: WorkerAxes | None, structure: Any, leaf_types: Any
 ) -> SameFunction:
-    shapes = jax.tree.unflatten(structure, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
-    return _traced(on_split_model(function, axes) if axes else function, *shapes)
+    leaves = [jax.ShapeDtypeStruct(shape, dtype) for shape, dtype in leaf_types]
+    return _trace(function, axes, jax.tree.unflatten(structure, leaves))
 
 
-def _traced(function: Callable[..., Any], *args: Any) -> SameFunction:
+def _trace(
+    function: Callable[..., Any], axes: WorkerAxes | None, args: tuple[Any, ...]
+) -> SameFunction:
+    if axes:
+        function = on_split_model(function, axes)
+
     # A new lambda each time, because JAX caches traces by function.
     traced, shapes = jax.make_jaxpr(lambda *args: function(*args), return_shape=True)(*args)
     # The text of a jaxpr omits the values of its constants.
-    read = tuple(constants_in(traced))
-    key = str(traced), jax.tree.structure(shapes), tuple(map(_key, read))
-    return SameFunction(key, function, read)
+    constants = tuple(constants_in(traced))
+    key = str(traced), jax.tree.structure(shapes), tuple(map(_constant_key, constants))
+    return SameFunction(key, function, constants)
 
 
-def _key(x: Any) -> Any:
+def _constant_key(x: Any) -> Any:
     """The identity of a JAX array, which is immutable; the content of any other constant."""
     if isinstance(x, jax.Array):
         return id(x)

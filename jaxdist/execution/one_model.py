@@ -42,12 +42,15 @@ def as_in_a_step(
         try:
             program = mapped.trace(*args).jaxpr
         except Exception as error:  # An error that the mesh has not caused is raised again below.
-            reason = f"tracing it there fails ({' '.join(str(error).split()):.200})"
+            message = " ".join(str(error).split())
+            reason = f"tracing it there fails ({message:.200})"
         else:
             if mesh.size == 1 or calls_host(program) is Answer.NO:
                 return mapped(*args)
             reason = "it calls the host; remove its callbacks and jax.debug.print"
-        if (lost := _lost_outside(mesh)) and kernels(jax.make_jaxpr(function)(*args), "cpu"):
+
+        lost = _describe_mesh_features(mesh)
+        if lost and kernels(jax.make_jaxpr(function)(*args), "cpu"):
             warnings.warn(
                 f"an evaluation runs without {lost}, and may need much more memory than a step. It cannot "
                 f"run on the step's mesh, because {reason}",
@@ -60,15 +63,19 @@ def as_in_a_step(
 
 def mesh_of(params: Params) -> Mesh | None:
     """The mesh of parameters that come from a trainer; None for any others."""
-    first = next(iter(jax.tree.leaves(params)), None)
-    mesh = getattr(getattr(first, "sharding", None), "mesh", None)
-    return mesh if isinstance(mesh, Mesh) and worker.AXIS in mesh.auto_axes else None
+    first_leaf = next(iter(jax.tree.leaves(params)), None)
+    sharding = getattr(first_leaf, "sharding", None)
+    mesh = getattr(sharding, "mesh", None)
+    if isinstance(mesh, Mesh) and worker.AXIS in mesh.auto_axes:
+        return mesh
+    return None
 
 
-def _lost_outside(mesh: Mesh) -> str:
+def _describe_mesh_features(mesh: Mesh) -> str:
     """What a transformer has only inside this mesh. cuDNN's kernel works outside too."""
-    features = {
-        "the attention kernel": mesh.devices.flat[0].platform == "tpu",
-        "sharded activations": mesh.shape.get("fsdp", 1) > 1,
-    }
-    return " and ".join(name for name, is_lost in features.items() if is_lost)
+    features = []
+    if mesh.devices.flat[0].platform == "tpu":
+        features.append("the attention kernel")
+    if mesh.shape.get("fsdp", 1) > 1:
+        features.append("sharded activations")
+    return " and ".join(features)

@@ -97,7 +97,7 @@ def as_optax(
         check_real(params)
         state = algorithm.init(params)
         if devices.is_typed() and any(map(devices.is_varying, jax.tree.leaves(params))):
-            return _with_shared_types(state)._replace(local=worker.vary(state.local))
+            return _mark_shared(state)._replace(local=worker.vary(state.local))
         return state
 
     def update(
@@ -113,17 +113,20 @@ def as_optax(
             raise Refused(
                 "as_optax needs the parameters; write optimizer.update(grads, state, params)"
             )
+
         if reduced is None:
             _warn_if_reduced(updates, axis_name)
         elif reduced == "sum":
             updates = jax.tree.map(_mean_from_sum, updates)
+
         skipped = None if reduced else skipped_by_another(updates)
-        point_ids = {*map(id, jax.tree.leaves(algorithm.gradient_at(state)))}
-        is_shared = point_ids <= {*map(id, jax.tree.leaves(state.shared))}
+        is_shared = _has_shared_params(algorithm, state)
         if not is_shared:
             warn_if_chained()
-        old = state
-        state = _with_shared_types(state)
+
+        # The state takes over the caller's parameters, which may have changed since the last update.
+        old_state = state
+        state = _mark_shared(state)
         if worker.in_scope():  # A custom algorithm that sends nothing needs no axis.
             start = params
             if _needs_common_start(algorithm, state):
@@ -131,66 +134,82 @@ def as_optax(
             state = with_params(algorithm, state, start)
         if not (worker.in_scope() and holds_params(algorithm, state)):
             params = algorithm.gradient_at(state)  # A change then stays in the caller's copy.
+
         # As in `worker_step`: the same keys, and zero gradients from idle workers.
-        key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), state.step), UPDATE)
+        step_key = jax.random.fold_in(keys.key(seed), state.step)
+        key = jax.random.fold_in(step_key, UPDATE)
         if algorithm.active is not None:
             active = worker.vary(algorithm.active(state))
             updates, value = where_active(lambda x: x, (updates, value), active=active, alone=False)
-        new: State = algorithm.update(updates, state, key=key, value=value, objective=value_fn)
-        new = _varying_like(new, old)
-        change = jax.tree.map(jnp.subtract, algorithm.gradient_at(new), params)
-        return unless_skipped(skipped, (change, new), (optax.tree.zeros_like(change), old))
+        new_state: State = algorithm.update(
+            updates, state, key=key, value=value, objective=value_fn
+        )
+        new_state = _vary_like(new_state, old_state)
+
+        change = jax.tree.map(jnp.subtract, algorithm.gradient_at(new_state), params)
+        no_change = optax.tree.zeros_like(change)
+        return unless_skipped(skipped, (change, new_state), (no_change, old_state))
 
     def readout(state: State, params: Params | None = None) -> Params:
-        state = _with_shared_types(state)
-        state = state if params is None else with_params(algorithm, state, params)
+        state = _mark_shared(state)
+        if params is not None:
+            state = with_params(algorithm, state, params)
         return compose(algorithm, NOTHING).readout(state)
 
-    optimizer = Optimizer(_over_axis(init, axis_name), _over_axis(update, axis_name))
-    optimizer.readout = _over_axis(readout, axis_name)
+    optimizer = Optimizer(_bind_axis(init, axis_name), _bind_axis(update, axis_name))
+    optimizer.readout = _bind_axis(readout, axis_name)
     return optimizer
+
+
+def _has_shared_params(algorithm: Algorithm, state: State) -> bool:
+    """Whether the gradient is taken at arrays of the shared state, and so at one model for all workers."""
+    shared_ids = {id(x) for x in jax.tree.leaves(state.shared)}
+    return all(id(x) in shared_ids for x in jax.tree.leaves(algorithm.gradient_at(state)))
 
 
 def _needs_common_start(algorithm: Algorithm, state: State) -> bool:
     """Whether each worker makes a part of one global model from its own initial parameters."""
     if worker.count() == 1 or not holds_params(algorithm, state):
         return False
+
     nodes = jax.tree.leaves(state.local, lambda x: isinstance(x, ServerState))
     if any(isinstance(x, ServerState) for x in nodes):  # Each worker has a shard of the server.
         return True
+
     init_shared = jax.make_jaxpr(lambda params: algorithm.init(params).shared)
     _, is_read = pruned(init_shared(algorithm.gradient_at(state)))
     return any(is_read)
 
 
-def _over_axis(function: Callable[..., Any], axis: str) -> Callable[..., Any]:
+def _bind_axis(function: Callable[..., Any], axis: str) -> Callable[..., Any]:
     """Lets a function communicate over an axis, also that of a `jax.vmap`, which is not in any mesh."""
 
     @functools.wraps(function)
-    def called(*args: Any, **given: Any) -> Any:
+    def call(*args: Any, **kwargs: Any) -> Any:
         with scope.with_axis(axis):
             if not worker.in_scope() or axis in jax.sharding.get_abstract_mesh().manual_axes:
-                return function(*args, **given)
+                return function(*args, **kwargs)
             with scope.enter(
                 worker.index(), workers=worker.count(), lanes=1, mapped=False, axis=axis
             ):
-                return function(*args, **given)
+                return function(*args, **kwargs)
 
-    return called
+    return call
 
 
-def _with_shared_types(state: State) -> State:
+def _mark_shared(state: State) -> State:
     """Marks the step and the shared state as the same on all workers, also if the caller has stacked them."""
     if not devices.is_typed():
         return state
-    step, shared = jax.tree.map(
-        lambda x: devices.as_invariant([x])[0] if devices.is_varying(x) else x,
-        (state.step, state.shared),
-    )
+
+    def mark(x: jax.Array) -> jax.Array:
+        return devices.as_invariant([x])[0] if devices.is_varying(x) else x
+
+    step, shared = jax.tree.map(mark, (state.step, state.shared))
     return State(step, shared, state.local)
 
 
-def _varying_like(new: State, old: State) -> State:
+def _vary_like(new: State, old: State) -> State:
     """Lets the arrays vary over workers that did so before, as the carry of the caller's scan must."""
     if not devices.is_typed() or jax.tree.structure(new) != jax.tree.structure(old):
         return new
@@ -210,8 +229,10 @@ def _warn_if_reduced(grads: Params, axis: str) -> None:
     """Warns of a gradient that is not one worker's. Its type does not tell a sum from a mean."""
     if not devices.is_typed() or worker.count() == 1:
         return
-    leaves = [(path, x) for path, x in jax.tree.leaves_with_path(grads) if x.size]
-    if summed := [path for path, x in leaves if not devices.is_varying(x)]:
+
+    leaves = jax.tree.leaves_with_path(grads)
+    summed = [path for path, x in leaves if x.size and not devices.is_varying(x)]
+    if summed:
         warn(
             f"grads{jax.tree_util.keystr(summed[0])} does not vary over {axis!r}. jax.shard_map sums the "
             f"gradient of replicated parameters, so it may be {worker.count()} times too large: take it at "

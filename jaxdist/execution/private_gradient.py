@@ -22,9 +22,12 @@ from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.worker import layout
 from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import ceil_div
 
 # The most examples, and bytes of their gradients, that a device has at once. A CPU keeps them in cache.
-ON_CPU, ELSEWHERE = (16, 2**22), (1024, 2**30)
+CPU_LIMITS = (16, 2**22)
+ACCELERATOR_LIMITS = (1024, 2**30)
+
 NON_FINITE = "non_finite_gradients"  # The metric with the share of such examples in a sample.
 CLIPPED = "clipped_share"  # The metric with the share of clipped examples.
 SAMPLE_SIZE = "sampled_records"  # The metric by which those of the workers are weighted.
@@ -50,102 +53,129 @@ def private_gradient(
       microbatch: the most examples whose gradients are computed at once.
       platform: that of the devices.
     """
-    constrain = partial(mirrors.constrained, layouts=axes.layouts if layout.axes() else ())
-    microbatch = _microbatch_size(weights, microbatch, platform)
-    batch = inputs.batch if isinstance(inputs.batch, PoissonBatch) else _only_to_trace(inputs.batch)
+    layouts = axes.layouts if layout.axes() else ()
+    constrain = partial(mirrors.constrained, layouts=layouts)
+    microbatch = _choose_microbatch_size(weights, microbatch, platform)
+
+    batch = inputs.batch
+    if not isinstance(batch, PoissonBatch):
+        batch = _make_placeholder_sample(batch)
     # With a public key, one record would move the others to dropout masks that an observer knows.
     noise_key, loss_key = jax.random.wrap_key_data(batch.keys, impl=keys.IMPL)
 
-    def of_trained(trained: Params, example: PyTree, key: jax.Array) -> Any:
+    def example_loss(trained: Params, example: PyTree, key: jax.Array) -> Any:
         rows = jax.tree.map(lambda x: x[None], example)
         value, aux = loss(Weights(trained, weights.frozen), inputs._replace(batch=rows), key)
         return value, {name: x for name, x in aux.items() if name != UPDATED}
 
     # `jax_privacy.clipped_grad` does the same, but its sum makes a step on a CPU several times as slow.
-    def of_example(example: PyTree, key: jax.Array, is_padding: jax.Array) -> tuple[Params, Any]:
-        values, grads = jax.value_and_grad(of_trained, has_aux=True)(weights.trained, example, key)
-        grads, (value, aux) = widened(constrain(grads)), values
-        total = sum(jnp.sum(x).astype(jnp.float32) for x in jax.tree.leaves(grads))
+    def clipped_gradient(
+        example: PyTree, key: jax.Array, is_padding: jax.Array
+    ) -> tuple[Params, Any]:
+        differentiate = jax.value_and_grad(example_loss, has_aux=True)
+        (value, aux), grads = differentiate(weights.trained, example, key)
+        grads = widened(constrain(grads))
+        checksum = sum(jnp.sum(x).astype(jnp.float32) for x in jax.tree.leaves(grads))
+
         with warnings.catch_warnings():
             # jax-privacy 2.0 calls a name that optax has deprecated.
             warnings.filterwarnings("ignore", ".*global_norm", DeprecationWarning)
-            grads, length = jax_privacy().clipping.clip_pytree(grads, norm, return_zero=is_padding)
-        # That length leaves out NaN, and a gradient whose length overflows becomes zero.
-        values = value, {**aux, NON_FINITE: ~jnp.isfinite(total + length), CLIPPED: length > norm}
-        return grads, jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), values)
+            clip = jax_privacy().clipping.clip_pytree
+            grads, grad_norm = clip(grads, norm, return_zero=is_padding)
 
-    total, values = _summed(of_example, batch, loss_key, microbatch, constrain)
-    noisy = add_noise(
-        total, noise_key, deviation=norm * batch.noise_multiplier, constrain=constrain
+        # That norm leaves out NaN, and a gradient whose norm overflows becomes zero.
+        aux = {**aux, NON_FINITE: ~jnp.isfinite(checksum + grad_norm), CLIPPED: grad_norm > norm}
+        metrics = jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), (value, aux))
+        return grads, metrics
+
+    grad_sum, metric_sums = _sum_over_sample(
+        clipped_gradient, batch, loss_key, microbatch, constrain
     )
-    grads = jax.tree.map(
-        lambda g, x: (g / batch.expected_size.astype(g.dtype)).astype(x.dtype),
-        noisy,
-        weights.trained,
-    )
-    value, aux = jax.tree.map(lambda x: x / jnp.maximum(batch.size, 1).astype(x.dtype), values)
+    deviation = norm * batch.noise_multiplier
+    noisy_sum = add_noise(grad_sum, noise_key, deviation=deviation, constrain=constrain)
+
+    def normalize(total: jax.Array, param: jax.Array) -> jax.Array:
+        # The true size of the sample is private, so the divisor is its expected size.
+        return (total / batch.expected_size.astype(total.dtype)).astype(param.dtype)
+
+    grads = jax.tree.map(normalize, noisy_sum, weights.trained)
+    value, aux = jax.tree.map(lambda x: x / jnp.maximum(batch.size, 1).astype(x.dtype), metric_sums)
     aux[SAMPLE_SIZE] = batch.size.astype(jnp.float32)
+
     # Counters and keys advance without seeing a record or a secret.
     if jax.tree.leaves(inputs.mutable):
         blank = jax.tree.map(lambda x: jnp.zeros_like(x[:1]), batch.examples)
-        aux[UPDATED] = loss(weights, inputs._replace(batch=blank), key)[1].get(UPDATED, {})
+        _, blank_aux = loss(weights, inputs._replace(batch=blank), key)
+        aux[UPDATED] = blank_aux.get(UPDATED, {})
     return (value, aux), grads
 
 
-def _microbatch_size(weights: Weights, most: int, platform: str) -> int:
+def _choose_microbatch_size(weights: Weights, max_size: int, platform: str) -> int:
     devices = layout.device_count()
-    examples, room = ON_CPU if platform == "cpu" else ELSEWHERE
-    trained = optax.tree.size(weights.trained)
-    frozen = optax.tree.size(weights.frozen)
+    examples_per_device, bytes_per_device = CPU_LIMITS if platform == "cpu" else ACCELERATOR_LIMITS
+    trained_size = optax.tree.size(weights.trained)
+    frozen_size = optax.tree.size(weights.frozen)
+
     # Each microbatch reads all frozen weights, which is worth a byte of gradients for each of them.
-    room = max(devices * room, frozen)
-    fitting = max(min(room // (4 * trained), devices * examples), 1)
-    size = 2 ** int(math.log2(fitting))
+    budget_bytes = max(devices * bytes_per_device, frozen_size)
+    gradient_bytes = 4 * trained_size
+    capacity = min(budget_bytes // gradient_bytes, devices * examples_per_device)
+    size = 2 ** int(math.log2(max(capacity, 1)))
+
     # Each device gets an example, if its gradient is smaller than the device's share of the frozen weights.
-    if devices * trained <= frozen:
+    if devices * trained_size <= frozen_size:
         size = max(size, devices)
-    size = max(min(size, most), 1)
-    return size - size % devices or size
+
+    size = max(min(size, max_size), 1)
+    if size > devices:
+        size -= size % devices
+    return size
 
 
-def _summed(
-    of_example: Callable[..., Any],
+def _sum_over_sample(
+    clipped_gradient: Callable[..., Any],
     batch: PoissonBatch,
     key: jax.Array,
     size: int,
     constrain: Callable[[Params], Params],
 ) -> tuple[Params, Any]:
     """The sums of the clipped gradients and of the metrics of a sample, in microbatches of some size."""
-    count = math.ceil(len(jax.tree.leaves(batch.examples)[0]) / size)
+    padded_size = len(jax.tree.leaves(batch.examples)[0])
+    count = ceil_div(padded_size, size)
 
     def split(x: jax.Array) -> jax.Array:
-        x = jnp.pad(x, [(0, count * size - len(x)), *[(0, 0)] * (x.ndim - 1)])
-        x = x.reshape(count, size, *x.shape[1:])
-        if (devices := layout.axes().get("fsdp")) is None:
+        padding = [(0, count * size - len(x))] + [(0, 0)] * (x.ndim - 1)
+        x = jnp.pad(x, padding).reshape(count, size, *x.shape[1:])
+
+        devices = layout.axes().get("fsdp")
+        if devices is None:
             return x
-        return lax.with_sharding_constraint(x, jax.P(None, None if size % devices else "fsdp"))
+        example_axis = "fsdp" if size % devices == 0 else None
+        return lax.with_sharding_constraint(x, jax.P(None, example_axis))
 
     examples = jax.tree.map(split, batch.examples)
 
     @partial(jax.jit, inline=True)  # It is traced once for its shapes and for the loop.
     def of_microbatch(i: jax.Array) -> tuple[Params, Any]:
         is_padding = i * size + jnp.arange(size, dtype=i.dtype) >= batch.size
-        rows, of_rows = jax.tree.map(lambda x: x[i], examples), jax.random.fold_in(key, i)
-        each = jax.vmap(of_example)(rows, jax.random.split(of_rows, size), is_padding)
-        # Examples on several devices need one reduction, and not a tree of additions.
-        return jax.tree.map(partial(jnp.sum, axis=0) if layout.axes() else worker.ordered_sum, each)
+        rows = jax.tree.map(lambda x: x[i], examples)
+        row_keys = jax.random.split(jax.random.fold_in(key, i), size)
+        per_example = jax.vmap(clipped_gradient)(rows, row_keys, is_padding)
+        if layout.axes():
+            # Examples on several devices need one reduction, and not a tree of additions.
+            return jax.tree.map(partial(jnp.sum, axis=0), per_example)
+        return jax.tree.map(worker.ordered_sum, per_example)
 
     def add(i: jax.Array, sums: Any) -> tuple[Params, Any]:
-        total, values = optax.tree.add(sums, of_microbatch(i))
-        return constrain(total), values
+        grad_sum, metric_sums = optax.tree.add(sums, of_microbatch(i))
+        return constrain(grad_sum), metric_sums
 
     first = jnp.int32(0)
-    zeros = jax.tree.map(
-        lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(of_microbatch, first)
-    )
-    computed = batch.computed_size if layout.axes() else batch.size
+    shapes = jax.eval_shape(of_microbatch, first)
+    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+    example_count = batch.computed_size if layout.axes() else batch.size
     with jax.named_scope(f"{LOOP_SCOPE}{size}"):
-        return lax.fori_loop(first, -(-computed // size), add, worker.vary(zeros))
+        return lax.fori_loop(first, ceil_div(example_count, size), add, worker.vary(zeros))
 
 
 def _as_float(x: Any) -> jax.Array:
@@ -153,7 +183,7 @@ def _as_float(x: Any) -> jax.Array:
     return widened(x) if jnp.issubdtype(x.dtype, jnp.inexact) else x.astype(jnp.float32)
 
 
-def _only_to_trace(examples: PyTree) -> PoissonBatch:
+def _make_placeholder_sample(examples: PyTree) -> PoissonBatch:
     """Lets checks and plans trace the step with an ordinary batch. A step that ran with it would give NaN."""
     size = len(jax.tree.leaves(examples)[0])
     return PoissonBatch(

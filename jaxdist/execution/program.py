@@ -38,7 +38,7 @@ class SpreadStep(NamedTuple):
     """A jitted step for workers of several devices each, which keeps the shardings of the state.
 
     Attributes:
-      jitted: `jitted(where, state, batch)`; `where`, the shardings of the state's leaves, is static.
+      jitted: `jitted(shardings, state, batch)`; the shardings of the state's leaves are static.
       layout: returns these shardings for a state.
     """
 
@@ -58,7 +58,7 @@ class Programs(NamedTuple):
     """The jitted functions of a trainer; each compiles at its first call.
 
     Attributes:
-      start: `start(where, params)` -> the initial state with the static shardings `where`; with (), XLA
+      start: `start(shardings, params)` -> the initial state with these static shardings; with (), XLA
         chooses them.
       step: `step(state, batch)` -> the next state and metrics; donates `state`.
       steps: `step` over many batches, by a scan.
@@ -87,13 +87,16 @@ class Programs(NamedTuple):
 
 def mapping(spec: StepSpec, mesh: Mesh) -> Callable[..., Any]:
     """`worker_map.over_workers` with the mesh and the options of the run filled in."""
-    given = spec.execution.bucket_bytes
+    bucket_bytes = spec.execution.bucket_bytes
+    if bucket_bytes is None:
+        bucket_bytes = state_sharding.bucket_bytes(mesh)
+
     return partial(
         worker_map.over_workers,
         workers=spec.workers,
         mesh=mesh,
         reproducible=spec.execution.reproducible,
-        bucket_bytes=state_sharding.bucket_bytes(mesh) if given is None else given,
+        bucket_bytes=bucket_bytes,
         link=link_of(mesh),
         first=spec.first,
         layouts=lambda: mirrors.by_shape(layouts(spec, mesh)),
@@ -114,16 +117,16 @@ def link_of(mesh: Mesh) -> Link:
 
 def sharding_rule(spec: StepSpec, mesh: Mesh) -> state_sharding.Rule:
     """The sharding rule for leaves without annotation."""
-    given = spec.execution.sharding
-    return given if is_function(given) else state_sharding.default_rule(mesh)
+    if is_function(spec.execution.sharding):
+        return spec.execution.sharding
+    return state_sharding.default_rule(mesh)
 
 
 def annotations(spec: StepSpec, params: Params) -> Annotations:
     """The annotations of a split model, from the user or the model itself."""
-    given = spec.execution.sharding
-    return annotations_of.annotations(
-        params, None if is_function(given) else given, spec.axes.names
-    )
+    sharding = spec.execution.sharding
+    partition_specs = None if is_function(sharding) else sharding
+    return annotations_of.annotations(params, partition_specs, spec.axes.names)
 
 
 def param_shardings(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annotations) -> PyTree:
@@ -146,10 +149,12 @@ def put_model(spec: StepSpec, mesh: Mesh, params: Any, frozen_arrays: PyTree = N
     else:
         model = split(params, spec.untrained)
         params = sharded_init.traced(lambda: model)
-    where = param_shardings(spec, mesh, params.shapes, annotations(spec, model))
+
+    shardings = param_shardings(spec, mesh, params.shapes, annotations(spec, model))
     if frozen_arrays is not None:
-        where = frozen.apart(where)[0].joined(frozen_arrays)
-    return sharded_init.put_params(params, where, mesh)
+        changing, _ = frozen.apart(shardings)
+        shardings = changing.joined(frozen_arrays)
+    return sharded_init.put_params(params, shardings, mesh)
 
 
 def state_shardings(
@@ -161,7 +166,14 @@ def state_shardings(
 ) -> State:
     """The sharding of each leaf of a state, given as arrays or shapes."""
 
-    def of_part(name: str) -> PyTree:
+    def probe_part(name: str) -> tuple[Annotations, PyTree] | None:
+        result = probe()
+        if result is None:
+            return None
+        probe_layouts, probe_state = result
+        return probe_layouts, getattr(probe_state, name)
+
+    def shard_part(name: str) -> PyTree:
         return state_sharding.shardings(
             getattr(state, name),
             mesh,
@@ -169,10 +181,11 @@ def state_shardings(
             rule=sharding_rule(spec, mesh),
             local=name == "local",
             layouts=layouts(spec, mesh),
-            probe=lambda: (made := probe()) and (made[0], getattr(made[1], name)),
+            probe=partial(probe_part, name),
         )
 
-    return State._make((NamedSharding(mesh, PartitionSpec()), of_part("shared"), of_part("local")))
+    replicated = NamedSharding(mesh, PartitionSpec())
+    return State._make((replicated, shard_part("shared"), shard_part("local")))
 
 
 def check_algorithm_state(spec: StepSpec, mesh: Mesh, params: Params) -> None:
@@ -192,34 +205,34 @@ def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annota
       params: arrays or shapes.
       annotated: `annotations` of the parameters.
     """
-    begin = mapping(spec, mesh)(partial(initial_state, spec), (None,), STATE_AXES)
-    shapes = jax.eval_shape(begin, params)
+    init_workers = mapping(spec, mesh)(partial(initial_state, spec), (None,), STATE_AXES)
+    shapes = jax.eval_shape(init_workers, params)
 
     @cache
     def probe() -> tuple[Annotations, State] | None:
         try:
-            others, of_others = mirrors.told_apart(params, layouts(spec, mesh))
+            probe_params, probe_layouts = mirrors.told_apart(params, layouts(spec, mesh))
             with ignore_warnings():
-                return of_others, jax.eval_shape(begin, others)
+                return probe_layouts, jax.eval_shape(init_workers, probe_params)
         except Exception:  # An optimizer that was made for certain shapes may raise any exception.
             return None
 
     return with_shardings(shapes, state_shardings(spec, mesh, shapes, annotated, probe))
 
 
-def with_shardings(shapes: PyTree, where: PyTree) -> Any:
+def with_shardings(shapes: PyTree, shardings: PyTree) -> Any:
     """Adds shardings to shapes."""
     return jax.tree.map(
-        lambda x, s: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=s), shapes, where
+        lambda x, s: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=s), shapes, shardings
     )
 
 
-def constrain_shardings(state: State, where: tuple[NamedSharding, ...]) -> State:
+def constrain_shardings(state: State, shardings: tuple[NamedSharding, ...]) -> State:
     """Constrains every leaf to its sharding; on automatic axes the compiler would choose another."""
-    if not where:
+    if not shardings:
         return state
     leaves, structure = jax.tree.flatten(state)
-    return jax.tree.unflatten(structure, map(lax.with_sharding_constraint, leaves, where))
+    return jax.tree.unflatten(structure, map(lax.with_sharding_constraint, leaves, shardings))
 
 
 def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
@@ -228,19 +241,19 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
     A step that is not `tuned` lacks the rewrites that only make it faster, which a digest must not depend on.
     """
     over_workers = mapping(spec, mesh)
-    begin = over_workers(partial(initial_state, spec), (None,), STATE_AXES)
+    init_workers = over_workers(partial(initial_state, spec), (None,), STATE_AXES)
 
-    def start(where: tuple[NamedSharding, ...], params: Params) -> State:
-        return constrain_shardings(begin(params), where)
+    def start(shardings: tuple[NamedSharding, ...], params: Params) -> State:
+        return constrain_shardings(init_workers(params), shardings)
 
     @partial(jax.jit, static_argnums=0)
     def metric_of_workers(metric: Callable[..., Any], state: State, batch: PyTree) -> PyTree:
-        def of_worker(state: State, batch: PyTree) -> PyTree:
+        def evaluate_worker(state: State, batch: PyTree) -> PyTree:
             return isolated(metric)(evaluation_point(spec, state), batch)
 
-        return over_workers(of_worker, (STATE_AXES, None), 0)(state, batch)
+        return over_workers(evaluate_worker, (STATE_AXES, None), 0)(state, batch)
 
-    def reading(function: Callable[[State], Params], axis: int | None) -> Any:
+    def jit_reader(function: Callable[[State], Params], axis: int | None) -> Any:
         """A program that returns one model, or with the axis 0 that of each worker."""
         read = over_workers(function, (STATE_AXES,), axis)
         if not state_sharding.model_axes(mesh) or SPARE in mesh.axis_names:
@@ -249,18 +262,19 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
             lambda state: mirrors.constrained(read(state), spec.axes.layouts, mesh, local=axis == 0)
         )
 
-    step, sharing_step = _stepping(spec, mesh, partial(over_workers, tuned=tuned), scan=False)
-    steps, sharing_steps = _stepping(spec, mesh, partial(over_workers, tuned=tuned), scan=True)
+    over_tuned_workers = partial(over_workers, tuned=tuned)
+    step, sharing_step = _jit_step(spec, mesh, over_tuned_workers, scan=False)
+    steps, sharing_steps = _jit_step(spec, mesh, over_tuned_workers, scan=True)
     return Programs(
         start=jax.jit(start, static_argnums=0),
         step=step,
         steps=steps,
         sharing_step=sharing_step,
         sharing_steps=sharing_steps,
-        gradient_at=reading(partial(gradient_point, spec), 0),
-        evaluated_at=reading(partial(evaluation_point, spec), 0),
-        readout=frozen.sharing(reading(spec.algorithm.readout, None)),
-        restart_at=reading(spec.algorithm.restart_at or spec.algorithm.readout, None),
+        gradient_at=jit_reader(partial(gradient_point, spec), 0),
+        evaluated_at=jit_reader(partial(evaluation_point, spec), 0),
+        readout=frozen.sharing(jit_reader(spec.algorithm.readout, None)),
+        restart_at=jit_reader(spec.algorithm.restart_at or spec.algorithm.readout, None),
         metric_of_workers=metric_of_workers,
         metric_of_readout=jax.jit(
             lambda metric, *args: as_in_a_step(metric, mesh, spec.axes)(*args), static_argnums=0
@@ -268,19 +282,20 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
     )
 
 
-def _stepping(
+def _jit_step(
     spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, scan: bool
 ) -> tuple[Any, Any]:
     """A step of all workers, or a scan over many; once with the frozen arrays donated, and once shared."""
     one_worker = partial(step_of_any_variant, spec)
     mapped = over_workers(one_worker, (STATE_AXES, 0), (STATE_AXES, (0, None)), scan=scan)
+    leading = 1 if scan else 0
 
-    def stepped(where: Any, state: State, batch: PyTree) -> tuple[State, dict[str, Any]]:
+    def stepped(shardings: Any, state: State, batch: PyTree) -> tuple[State, dict[str, Any]]:
         state, (outputs, report) = mapped(state, batch)
         metrics = step_metrics(
-            spec, outputs, report, batch, over_workers=over_workers, leading=int(scan)
+            spec, outputs, report, batch, over_workers=over_workers, leading=leading
         )
-        return constrain_shardings(state, where), metrics
+        return constrain_shardings(state, shardings), metrics
 
     if not state_sharding.model_axes(mesh):
         donating = jax.jit(partial(stepped, ()), donate_argnums=0)

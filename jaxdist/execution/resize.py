@@ -83,27 +83,30 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
       0.70 -> 0.70 at step 1
       >>> state, _ = six.step(state, jnp.arange(6.0))
     """
-    wrong = {len(x) for x in jax.tree.leaves(state.local)} - {before.workers}
-    if wrong:
+    other_counts = {len(x) for x in jax.tree.leaves(state.local)} - {before.workers}
+    if other_counts:
         raise Refused(
-            f"the state has {wrong.pop()} workers and before has {before.workers}: expected the trainer that "
-            "made the state; write jd.resize(state, before, after)"
+            f"the state has {other_counts.pop()} workers and before has {before.workers}: expected the "
+            "trainer that made the state; write jd.resize(state, before, after)"
         )
+
     after.spec.axes.specs = {**before.spec.axes.specs, **after.spec.axes.specs}
-    resized = _resized(state, before, after, donate=donate)
+    resized = _resize_state(state, before, after, donate=donate)
     if donate:
         jax.tree.map(lambda x: x.delete(), state)
     return resized
 
 
-def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> Resized:
-    old, new = (trainer.algorithm.name for trainer in (before, after))
+def _resize_state(state: State, before: Trainer, after: Trainer, *, donate: bool) -> Resized:
+    old = before.algorithm.name
+    new = after.algorithm.name
     resizing = after.algorithm.resize
-    checked = partial(converted, before, after, _present(before, state))
+    convert = partial(converted, before, after, _find_present_workers(before, state))
     if old == new and resizing is not None:
-        made = resized_in_place(state, before, after, checked, donate=donate)
-        if made is not None:
-            return Resized(made, resizing.summary)
+        new_state = resized_in_place(state, before, after, convert, donate=donate)
+        if new_state is not None:
+            return Resized(new_state, resizing.summary)
+
     fresh = after.init(merge(restart_params(state, before, after)))
     if old != new:
         raise Refused(
@@ -112,6 +115,7 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
         )
     if resizing is None:
         return Resized(fresh, PARAMETERS_ONLY)
+
     size = size_bytes((state, fresh))
     if size >= LARGE_BYTES and model_axes(after.mesh):
         warnings.warn(
@@ -119,41 +123,45 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
             "states; it stays on the devices if Algorithm.resize can be traced for arrays of 1 MiB or more",
             stacklevel=4,
         )
-    made = checked(jax.tree.map(on_host, state), jax.tree.map(on_host, fresh))
-    return Resized(jax.tree.map(_put_like, made, fresh), resizing.summary)
+    new_state = convert(jax.tree.map(on_host, state), jax.tree.map(on_host, fresh))
+    return Resized(jax.tree.map(_put_like, new_state, fresh), resizing.summary)
 
 
-def _present(trainer: Trainer, state: State) -> np.ndarray | None:
+def _find_present_workers(trainer: Trainer, state: State) -> np.ndarray | None:
     """Which workers are present, bool `[workers]`. None means all."""
-    if (alive := trainer.algorithm.alive) is None:
+    alive = trainer.algorithm.alive
+    if alive is None:
         return None
     over_workers = program.mapping(trainer.spec, trainer.mesh)
-    return on_host(jax.jit(over_workers(alive, (program.STATE_AXES,), None))(state))
+    read_alive = jax.jit(over_workers(alive, (program.STATE_AXES,), None))
+    return on_host(read_alive(state))
 
 
 def converted(
     before: Trainer, after: Trainer, present: np.ndarray | None, state: State, fresh: State
 ) -> State:
     """Calls the algorithm's resize function; rejects a result whose arrays do not match those of `fresh`."""
-    name, resizing = after.algorithm.name, after.algorithm.resize
+    name = after.algorithm.name
+    resizing = after.algorithm.resize
     assert resizing is not None
+
     state = without_outliers(before.algorithm, state, present=present, workers=after.workers)
-    made = resizing.rule(state, fresh)
-    if _signature(made) != _signature(fresh):
+    new_state = resizing.rule(state, fresh)
+    if _signature(new_state) != _signature(fresh):
         raise Refused(
             f"before and after both run {name}, but their states hold different arrays: expected the same "
             "options; write after.init(before.readout(state)) to keep only the parameters"
         )
-    return made
+    return new_state
 
 
 def _signature(state: State) -> Any:
     return jax.tree.structure(state), [(x.shape, x.dtype) for x in jax.tree.leaves(state)]
 
 
-def _put_like(made: Any, like: jax.Array) -> jax.Array:
+def _put_like(array: Any, like: jax.Array) -> jax.Array:
     if is_key(like):
-        return put_global(made, like.sharding)
-    host = np.asarray(made)
+        return put_global(array, like.sharding)
+    host = np.asarray(array)
     # Copied, never aliased: the next step donates the array.
     return jax.make_array_from_callback(host.shape, like.sharding, lambda i: np.array(host[i]))

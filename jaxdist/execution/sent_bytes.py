@@ -26,35 +26,49 @@ def sent_bytes(trainer: Any, params: Params, *, is_site: bool = False) -> Sent:
       params: all parameters, or their shapes.
       is_site: whether the run is a site of `jd.Joint`, where even a single worker sends.
     """
-    algorithm, workers = trainer.algorithm, trainer.workers
+    algorithm = trainer.algorithm
+    workers = trainer.workers
     if has_no_peer(algorithm, workers) and not is_site:
         return lambda steps: [0] * len(steps)
     if algorithm.bytes_per_step is None:
         size = count_in_hlo(trainer, params)
         return lambda steps: [size] * len(steps)
-    # These NumPy arrays hold no memory, and their sizes are read ten times faster than those of JAX arrays.
-    shapes = jax.tree.map(
-        lambda x: x if keys.is_key(x) else np.broadcast_to(np.zeros((), x.dtype), x.shape), params
-    )
+
+    shapes = jax.tree.map(_make_placeholder, params)
     return lambda steps: bytes_at_steps(algorithm, shapes, steps, workers=workers)
+
+
+def _make_placeholder(x: jax.Array) -> jax.Array | np.ndarray:
+    """A NumPy array like `x` that holds no memory. Its size is read ten times faster than a JAX array's."""
+    if keys.is_key(x):
+        return x
+    return np.broadcast_to(np.zeros((), x.dtype), x.shape)
 
 
 class TotalBytes:
     """Sums `sent_bytes` from step 0. It keeps its last sum, so that a loop can ask at every step."""
 
-    _last: tuple[Params, Sent, int, int] | None = None
+    def __init__(self) -> None:
+        self._flat_shapes: object = None
+        self._sent: Sent | None = None
+        self._counted_steps = 0
+        self._total = 0
 
     def __call__(self, trainer: Any, shapes: Params, end: int) -> int | None:
         """The bytes of all steps before `end`, or None if they are unknown."""
-        flat, last = jax.tree.flatten(shapes), self._last
-        if last is None or last[0] != flat or last[2] > end:
-            last = flat, sent_bytes(trainer, shapes), 0, 0
-        _, sent, begin, total = last
-        if None in (each := sent(range(begin, end))):
+        flat_shapes = jax.tree.flatten(shapes)
+        if self._sent is None or self._flat_shapes != flat_shapes or self._counted_steps > end:
+            self._sent = sent_bytes(trainer, shapes)
+            self._flat_shapes = flat_shapes
+            self._counted_steps = 0
+            self._total = 0
+
+        per_step = self._sent(range(self._counted_steps, end))
+        if None in per_step:
             return None
-        total += sum(filter(None, each))
-        self._last = flat, sent, end, total
-        return total
+        self._total += sum(filter(None, per_step))
+        self._counted_steps = end
+        return self._total
 
 
 def count_in_hlo(trainer: Any, params: Params) -> int | None:
@@ -63,14 +77,15 @@ def count_in_hlo(trainer: Any, params: Params) -> int | None:
     Returns None if the update communicates in a branch or a loop, because the HLO does not show how often
     that happens.
     """
+
     state = trainer.abstract_state(params)
-    sends = audit.collectives(_lowered_update(trainer.algorithm, state, trainer.workers))
+    sends = audit.collectives(_lower_update(trainer.algorithm, state, trainer.workers))
     if any(operation.branch or operation.loop for operation in sends):
         return None
     return sum(operation.bytes for operation in sends)
 
 
-def _lowered_update(algorithm: Algorithm, state: State, workers: int) -> Any:
+def _lower_update(algorithm: Algorithm, state: State, workers: int) -> Any:
     """Lowers an update without the loss, for one device per worker; the devices need not exist."""
 
     def update(state: State) -> State:
@@ -78,8 +93,8 @@ def _lowered_update(algorithm: Algorithm, state: State, workers: int) -> Any:
         value = worker.vary(jnp.zeros((), jnp.result_type(float)))
         active = None if algorithm.active is None else worker.vary(algorithm.active(state))
         objective = jax.tree_util.Partial(lambda value, params: value, value)
-        given = {"key": keys.key(0), "value": value, "objective": objective}
-        new = algorithm.update(grads, state, **given)
+        new = algorithm.update(grads, state, key=keys.key(0), value=value, objective=objective)
+
         updated = partition.unchanged(state)
         updated = statistics.without_skipped(algorithm, state, new, updated, active=active)
         new = compose.with_statistics(algorithm, state, new, updated, active=active)

@@ -133,7 +133,12 @@ class StepOutputs(NamedTuple):
 class Gradient(NamedTuple):
     """What a worker computes from its batch.
 
-    `grads` and `terms`, the loss and aux for a mean, are means over a device if `_shares_gradient`.
+    Attributes:
+      loss: this worker's loss.
+      aux: its metrics.
+      updated: the new values of the model's mutable arrays, by their index.
+      grads: its gradient, or if `_shares_gradient` the mean over the workers of its device.
+      terms: the loss and aux that go into a mean over all workers; averaged like `grads`.
     """
 
     loss: jax.Array
@@ -169,8 +174,8 @@ def gradient_point(spec: StepSpec, state: State) -> Params:
 
 def evaluation_point(spec: StepSpec, state: State) -> Params:
     """The parameters at which this worker's model is evaluated, as a per-worker value."""
-    algorithm = spec.algorithm
-    return worker.vary((algorithm.evaluated_at or algorithm.gradient_at)(state))
+    read_params = spec.algorithm.evaluated_at or spec.algorithm.gradient_at
+    return worker.vary(read_params(state))
 
 
 def worker_step(
@@ -188,32 +193,41 @@ def worker_step(
     Returns:
       The next state, this worker's outputs, and the algorithm's report.
     """
-    algorithm, variant = spec.algorithm, {} if branch is None else {"branch": branch}
+    algorithm = spec.algorithm
     key = step_key(spec, state)
-    weights, inputs, loss_key, bits = prepare_loss(spec, state, batch, key)
+    weights, inputs, loss_key, key_masks = prepare_loss(spec, state, batch, key)
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
-    gradient = _gradient(spec, weights, inputs, loss_key, active)
-    updated = legacy_keys.flipped(gradient.updated, bits)
-    reduced = _reduced(spec, gradient, batch)
-    new = reduced.update(
+
+    gradient = _compute_gradient(spec, weights, inputs, loss_key, active)
+    updated = legacy_keys.flipped(gradient.updated, key_masks)
+    reduced = _reduce_gradient(spec, gradient, batch)
+
+    variant = {} if branch is None else {"branch": branch}
+    new_state = reduced.update(
         reduced.grads,
         state,
         key=jax.random.fold_in(key, UPDATE),
-        value=_withheld(gradient.loss) if spec.loss.is_private else gradient.loss,
-        objective=_objective(spec, weights.frozen, inputs, loss_key),
+        value=_withhold(gradient.loss) if spec.loss.is_private else gradient.loss,
+        objective=_make_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
     )
-    new = _with_model_state(spec, state, new, updated, active, batch)
-    observed = _optional_metrics(spec.execution, new, reduced)
-    observed = where_active(lambda x: x, observed, active=active, alone=False)
-    finite = _finite(spec, new, gradient, reduced, (weights, inputs, loss_key))
-    report = {} if algorithm.report is None else algorithm.report(new)
-    # An entry of aux replaces one of the same name in observed.
-    values = {**observed, "loss": gradient.loss, **gradient.aux}
+    new_state = _update_mutable(spec, state, new_state, updated, active, batch)
+
+    optional_metrics = _optional_metrics(spec.execution, new_state, reduced)
+    optional_metrics = where_active(lambda x: x, optional_metrics, active=active, alone=False)
+    finite = _flag_finite(spec, new_state, gradient, reduced, (weights, inputs, loss_key))
+    report = {} if algorithm.report is None else algorithm.report(new_state)
+
+    # An entry of aux replaces an optional metric of the same name.
     if reduced.means:
-        values, report = {}, {**observed, **reduced.means, **report}
-    outputs = StepOutputs(values, () if active is None else active, finite)
-    return State(new.step, new.shared, worker.vary(new.local)), (worker.vary(outputs), report)
+        values = {}
+        report = {**optional_metrics, **reduced.means, **report}
+    else:
+        values = {**optional_metrics, "loss": gradient.loss, **gradient.aux}
+    outputs = StepOutputs(values, active=() if active is None else active, finite=finite)
+
+    new_state = State(new_state.step, new_state.shared, worker.vary(new_state.local))
+    return new_state, (worker.vary(outputs), report)
 
 
 def step_key(spec: StepSpec, state: State) -> jax.Array:
@@ -227,23 +241,26 @@ def prepare_loss(
     """The three arguments of this worker's loss for a `step_key`, and the result of `legacy_keys.masks`."""
     loss_key = jax.random.fold_in(key, worker.global_index())
     weights, inputs = _loss_arguments(spec, state, batch)
-    inputs, bits = _with_keys_of_worker(spec, weights, inputs)
-    return weights, inputs, loss_key, bits
+    inputs, key_masks = _fold_worker_into_keys(spec, weights, inputs)
+    return weights, inputs, loss_key, key_masks
 
 
-def _withheld(loss: jax.Array) -> jax.Array:
+def _withhold(loss: jax.Array) -> jax.Array:
     """Under DP-SGD the loss has no noise, so an algorithm that uses it has to fail."""
     return jnp.full_like(loss, jnp.nan)
 
 
 def _shares_gradient(spec: StepSpec) -> bool:
     """Whether the workers of a device compute one gradient of all their examples."""
-    # That gradient sums the examples in an order that depends on the layout.
-    is_mean = isinstance(spec.algorithm.update, MeanUpdate)
-    return is_mean and not (spec.alone or spec.execution.reproducible or spec.loss.is_private)
+    if spec.execution.reproducible:
+        # That gradient sums the examples in an order that depends on the layout.
+        return False
+    if spec.alone or spec.loss.is_private:
+        return False
+    return isinstance(spec.algorithm.update, MeanUpdate)
 
 
-def _gradient(
+def _compute_gradient(
     spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array, active: jax.Array | None
 ) -> Gradient:
     """Evaluates the loss and its gradient, without communication. An idle worker gets zeros."""
@@ -257,34 +274,53 @@ def _gradient(
     (loss, aux), (grads, terms) = where_active(compute, weights, active=active, alone=spec.alone)
     if layout.axes():
         grads = mirrors.constrained(grads, spec.axes.layouts)
-    terms = terms[0], _metrics(terms[1])
-    return Gradient(loss, _metrics(aux), aux.get(UPDATED, {}), grads, terms)
+
+    loss_term, aux_terms = terms
+    return Gradient(
+        loss=loss,
+        aux=_without_mutable(aux),
+        updated=aux.get(UPDATED, {}),
+        grads=grads,
+        terms=(loss_term, _without_mutable(aux_terms)),
+    )
 
 
-def _reduced(spec: StepSpec, gradient: Gradient, batch: PyTree) -> Reduced:
+def _reduce_gradient(spec: StepSpec, gradient: Gradient, batch: PyTree) -> Reduced:
     """Averages the gradient over the workers, if the algorithm needs only its mean."""
     update = spec.algorithm.update
     if not isinstance(update, MeanUpdate):
-        return Reduced(update, gradient.grads, {})
+        return Reduced(update, gradient.grads, means={})
+
     if update.sharded or spec.algorithm.active is not None or spec.execution.metrics != "mean":
-        return Reduced(update.step, update.mean(gradient.grads), {}, update.sharded)
+        return Reduced(update.step, update.mean(gradient.grads), means={}, is_shard=update.sharded)
+
     # Between processes every message costs a round trip, so loss and aux are sent with the gradient.
     grads, (loss, aux) = reduction.mean((gradient.grads, gradient.terms))
     aux = counters.with_integer_means(counters.names(batch, gradient.aux), gradient.aux, aux)
-    return Reduced(update.step, grads, {"loss": loss, **aux})
+    return Reduced(update.step, grads, means={"loss": loss, **aux})
 
 
-def _finite(spec: StepSpec, new: State, gradient: Gradient, reduced: Reduced, given: Any) -> Any:
-    """`StepOutputs.finite`; `given` are the arguments of the loss."""
+def _flag_finite(
+    spec: StepSpec,
+    new: State,
+    gradient: Gradient,
+    reduced: Reduced,
+    loss_arguments: tuple[Weights, Inputs, jax.Array],
+) -> jax.Array | tuple[()]:
+    """Computes `StepOutputs.finite`."""
     if not spec.execution.finite:
         return ()
+
     if _shares_gradient(spec):
-        common = gradient.grads if reduced.is_shard else reduced.grads
-        finite = gradient_report.finite_of_each(gradient.loss, common, spec.loss.gradient, *given)
+        mean_grads = gradient.grads if reduced.is_shard else reduced.grads
+        finite = gradient_report.finite_of_each(
+            gradient.loss, mean_grads, spec.loss.gradient, *loss_arguments
+        )
     elif spec.loss.is_private:  # One record must not be able to end the run.
         finite = gradient_report.finite(jnp.zeros_like(gradient.loss), gradient.grads)
     else:
         finite = gradient_report.finite(gradient.loss, gradient.grads)
+
     if spec.execution.finite == "or skipped":
         return gradient_report.finite_or_skipped(finite, new, gradient_point(spec, new))
     return finite
@@ -293,12 +329,19 @@ def _finite(spec: StepSpec, new: State, gradient: Gradient, reduced: Reduced, gi
 def _loss_arguments(spec: StepSpec, state: State, batch: PyTree) -> tuple[Weights, Inputs]:
     weights = Weights(gradient_point(spec, state), partition.frozen_entries(state))
     step = state.step if spec.traced.takes_step else None
-    return weights, Inputs(
-        batch, partition.mutable_entries(state), partition.layout_of(state), step
-    )
+    inputs = Inputs(batch, partition.mutable_entries(state), partition.layout_of(state), step)
+    return weights, inputs
 
 
-def _with_model_state(
+def _loss_argument_shapes(
+    spec: StepSpec, weights: Weights, inputs: Inputs
+) -> tuple[Weights, Inputs]:
+    """The shapes with which the user's loss is traced: one microbatch, in the compute dtype."""
+    microbatch = inputs._replace(batch=microbatch_shapes(spec, inputs.batch))
+    return jax.eval_shape(spec.loss.cast, weights, microbatch)
+
+
+def _update_mutable(
     spec: StepSpec,
     old: State,
     new: State,
@@ -308,16 +351,16 @@ def _with_model_state(
 ) -> State:
     """The new state with the mutable arrays from the loss and from `after_update`."""
     algorithm = spec.algorithm
-    kept = statistics.without_skipped(algorithm, old, new, updated, active=active)
-    if kept is not updated:  # A loss scale has to fall in the very step that is skipped.
+    mutable = statistics.without_skipped(algorithm, old, new, updated, active=active)
+    if mutable is not updated:  # A loss scale has to fall in the very step that is skipped.
         weights, inputs = _loss_arguments(spec, old, batch)
-        given = jax.eval_shape(
-            spec.loss.cast, weights, inputs._replace(batch=microbatch_shapes(spec, batch))
-        )
-        kept = {**kept, **{i: updated[i] for i in loss_scales(spec.traced, *given)}}
-    changes = after_update.changes(spec.untrained.after_update, algorithm, new, kept, active)
+        scale_indices = loss_scales(spec.traced, *_loss_argument_shapes(spec, weights, inputs))
+        scales = {i: updated[i] for i in scale_indices}
+        mutable = {**mutable, **scales}
+
+    changes = after_update.changes(spec.untrained.after_update, algorithm, new, mutable, active)
     return compose.with_statistics(
-        algorithm, old, new, {**kept, **changes}, active=active, of_all=changes.keys()
+        algorithm, old, new, {**mutable, **changes}, active=active, of_all=changes.keys()
     )
 
 
@@ -326,27 +369,30 @@ def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
     if spec.loss.is_private:
         examples = rows.examples if isinstance(rows, PoissonBatch) else rows
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype), examples)
-    if (parts := spec.execution.accumulate) == 1:
+    if spec.execution.accumulate == 1:
         return rows
-    held = batch_axes.examples(spec.execution.batch_axes, rows)
-    return batch_axes.part(rows, parts=parts, held=held)
+
+    has_examples = batch_axes.examples(spec.execution.batch_axes, rows)
+    return batch_axes.part(rows, parts=spec.execution.accumulate, held=has_examples)
 
 
-def _with_keys_of_worker(
+def _fold_worker_into_keys(
     spec: StepSpec, weights: Weights, inputs: Inputs
 ) -> tuple[Inputs, dict[int, jax.Array]]:
     """The inputs with this worker's legacy keys, and the result of `legacy_keys.masks`."""
     if inputs.layout is None or not any(map(keys.may_be_raw_key, jax.tree.leaves(inputs.mutable))):
         return inputs, {}
-    part = inputs._replace(batch=microbatch_shapes(spec, inputs.batch))
-    bits = legacy_keys.masks(spec.traced, *jax.eval_shape(spec.loss.cast, weights, part))
+
+    key_masks = legacy_keys.masks(spec.traced, *_loss_argument_shapes(spec, weights, inputs))
     view = inputs.layout.mutable
-    mine = view.of(legacy_keys.flipped(view.arrays(inputs.mutable), bits))
-    return inputs._replace(mutable=mine), bits
+    arrays = legacy_keys.flipped(view.arrays(inputs.mutable), key_masks)
+    return inputs._replace(mutable=view.of(arrays)), key_masks
 
 
-def _objective(spec: StepSpec, *given: Any) -> jax.tree_util.Partial:
-    """The loss of one worker as a function of the trained parameters; `given` are arrays that it reads."""
+def _make_objective(
+    spec: StepSpec, frozen: PyTree, inputs: Inputs, key: jax.Array
+) -> jax.tree_util.Partial:
+    """The loss of one worker as a function of the trained parameters."""
 
     def value(frozen: PyTree, inputs: Inputs, key: jax.Array, params: Params) -> jax.Array:
         if spec.loss.is_private:
@@ -356,21 +402,21 @@ def _objective(spec: StepSpec, *given: Any) -> jax.tree_util.Partial:
             )
         return spec.loss.value(Weights(params, frozen), inputs, key)
 
-    return jax.tree_util.Partial(value, *given)
+    return jax.tree_util.Partial(value, frozen, inputs, key)
 
 
-def _optional_metrics(how: Execution, new: State, reduced: Reduced) -> dict[str, Any]:
+def _optional_metrics(execution: Execution, new: State, reduced: Reduced) -> dict[str, Any]:
     """The optional metrics of a step. They are the same for all workers if the loss is already averaged."""
-    of_all = bool(reduced.means)
-    observed: dict[str, Any] = gradient_report.skipped_steps(new, of_all=of_all)
-    if how.gradient_norm:
-        observed["gradient_norm"] = gradient_report.norm(reduced.grads, sharded=reduced.is_shard)
-    if how.learning_rate:
-        observed |= gradient_report.learning_rate(new, of_all=of_all)
-    return observed
+    average = bool(reduced.means)
+    metrics = gradient_report.skipped_steps(new, average=average)
+    if execution.gradient_norm:
+        metrics["gradient_norm"] = gradient_report.norm(reduced.grads, sharded=reduced.is_shard)
+    if execution.learning_rate:
+        metrics |= gradient_report.learning_rate(new, average=average)
+    return metrics
 
 
-def _metrics(aux: dict[str, Any]) -> dict[str, Any]:
+def _without_mutable(aux: dict[str, Any]) -> dict[str, Any]:
     return {name: x for name, x in aux.items() if name != UPDATED}
 
 
@@ -379,6 +425,7 @@ def step_of_any_variant(spec: StepSpec, state: State, batch: PyTree) -> Stepped:
     variants = spec.algorithm.variants
     if not spec.execution.overlap or variants is None:
         return worker_step(spec, state, batch)
+
     # Each branch sends and computes the gradient: XLA overlaps nothing across the border of a branch.
     steps = [partial(worker_step, spec, branch=branch) for branch in range(variants.size)]
     return lax.switch(variants.which(state.step), steps, state, batch)
@@ -409,25 +456,28 @@ def step_metrics(
         return {"workers": outputs.values, **report, **active, **flags}
     if not outputs.values:
         return {**report, **flags}
+
     # Averaging after the scan sends one message for all steps instead of one per step.
-    each = jax.tree.map(lambda x: jnp.moveaxis(x, leading, 0), (outputs.values, outputs.active))
-    mean = partial(_mean_of_active, counters.names(batch, outputs.values))
-    return {**over_workers(mean, (0, 0), None)(*each), **report, **flags}
+    per_worker = (outputs.values, outputs.active)
+    per_worker = jax.tree.map(lambda x: jnp.moveaxis(x, leading, 0), per_worker)
+    average = partial(_average_over_active, counters.names(batch, outputs.values))
+    means = over_workers(average, (0, 0), None)(*per_worker)
+    return {**means, **report, **flags}
 
 
-def _mean_of_active(
-    counted: Collection[str], values: dict[str, Any], active: Any
+def _average_over_active(
+    counter_names: Collection[str], values: dict[str, Any], active: Any
 ) -> dict[str, Any]:
-    """The means over the active workers; `counted` names the values that hold counters."""
+    """The means over the active workers; `active` is () if all of them are."""
     means = reduction.mean(values)
     if isinstance(active, tuple):
-        return counters.with_integer_means(counted, values, means)
+        return counters.with_integer_means(counter_names, values, means)
+
     # Idle workers report zeros, so the mean over all workers divided by the active share is the mean wanted.
     share = worker.mean(active.astype(means["loss"].dtype))
 
-    def of_active(m: jax.Array) -> jax.Array:
-        return m / jnp.expand_dims(share, range(share.ndim, m.ndim)).astype(m.dtype)
+    def rescale(mean: jax.Array) -> jax.Array:
+        return mean / jnp.expand_dims(share, range(share.ndim, mean.ndim)).astype(mean.dtype)
 
-    return counters.with_integer_means(
-        counted, values, jax.tree.map(of_active, means), active=active
-    )
+    means = jax.tree.map(rescale, means)
+    return counters.with_integer_means(counter_names, values, means, active=active)

@@ -47,6 +47,8 @@ from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
 
 Metrics = dict[str, Any]
+# The result of `signature_of`: the number of leading axes, the structure, and each leaf's shape and dtype.
+Signature = tuple[Any, ...]
 
 # XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs host
 # time, so every 8 steps the host waits for the 8 steps before those.
@@ -81,16 +83,22 @@ class Trainer:
     spec: StepSpec
     mesh: Mesh
     programs: program.Programs
-    # The only mutable fields: signatures that passed the checks, layouts of batches that need no transfer
-    # (True: the jitted call transfers them), the identity of the newest state, shardings, and the losses of
-    # steps in flight.
-    _checked: set[Any] = field(default_factory=set)
+
+    # The remaining fields are caches, and the only ones that change.
+    # The batches that have passed the checks.
+    _checked: set[Signature] = field(default_factory=set)
+    # The layouts of batches that go to the jitted step as they are, and whether these are on the host.
     _in_place: dict[Any, bool] = field(default_factory=dict)
+    # The ids of the fields of the state that the last step returned.
     _newest: list[int] = field(default_factory=list)
+    # The other checks and warnings that have been done, and are not repeated.
     _started: set[Any] = field(default_factory=set)
-    _shardings: dict[Any, PyTree] = field(default_factory=dict)
+    # The shardings of each kind of batch, and which workers' rows it has.
+    _shardings: dict[Signature, PyTree] = field(default_factory=dict)
+    # This is empty until the user has been warned that the shapes of batches change.
     _warned: list[bool] = field(default_factory=list)
-    _in_flight: list[Any] = field(default_factory=list)
+    # The losses of the steps that may still be running.
+    _in_flight: list[jax.Array] = field(default_factory=list)
 
     def __repr__(self) -> str:
         axes = " x ".join(f"{size} {name}" for name, size in self.mesh.shape.items())
@@ -113,12 +121,12 @@ class Trainer:
         return self.programs.step
 
     @cached_property
-    def _spread(self) -> bool:
+    def _is_spread(self) -> bool:
         """Whether a worker has several devices."""
         return bool(state_sharding.model_axes(self.mesh))
 
     @cached_property
-    def _bounded(self) -> bool:
+    def _limits_steps_in_flight(self) -> bool:
         """Whether the number of steps in flight is limited; see `STEPS_BETWEEN_WAITS`."""
         return self.mesh.size > 1 and self.mesh.devices.flat[0].platform == "cpu"
 
@@ -126,7 +134,9 @@ class Trainer:
     def _page_advisor(self) -> PageAdvisor | None:
         """What gives the steps huge pages, if they need that."""
         on_cpu = self.mesh.devices.flat[0].platform == "cpu"
-        return PageAdvisor() if on_cpu and huge_pages.need_request() else None
+        if on_cpu and huge_pages.need_request():
+            return PageAdvisor()
+        return None
 
     @under_any_mesh
     def init(self, params: Params | Callable[[], Params], *, share_frozen: bool = False) -> State:
@@ -146,27 +156,28 @@ class Trainer:
             return self._init_sharing(params)
         if isinstance(params, TracedParams):
             return self._init_in_place(params)
+
         params = checks.as_params(params, self.spec.untrained)
-        annotated = self._annotations(params)
+        annotated = self._annotate(params)
         self._check_state_once(params)
         self._check_close("params", params)
-        where = program.param_shardings(self.spec, self.mesh, params, annotated)
-        pinned = ()
-        if self._spread:  # else no sharding is pinned, which saves tracing the state
-            state = self._abstract_state(params, annotated)
-            pinned = tuple(x.sharding for x in jax.tree.leaves(state))
-        made = self.programs.start(pinned, jax.tree.map(put_global, params, where))
-        # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
-        return jax.block_until_ready(made)
 
-    def _annotations(self, params: Params) -> Annotations:
+        shardings = program.param_shardings(self.spec, self.mesh, params, annotated)
+        pinned = ()
+        if self._is_spread:  # Otherwise no sharding is pinned, which saves tracing the state.
+            pinned = _leaf_shardings(self._abstract_state(params, annotated))
+        state = self.programs.start(pinned, jax.tree.map(put_global, params, shardings))
+        # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
+        return jax.block_until_ready(state)
+
+    def _annotate(self, params: Params) -> Annotations:
         """The annotations of a split model; notes its layouts, and warns once of axes that the mesh lacks."""
         annotated = program.annotations(self.spec, params)
         types = {x.path: x.spec for x in annotated if x.spec is not None and x.is_type}
         self.spec.axes.specs = {**self.spec.axes.specs, **types}
-        if self._spread:
-            where = program.param_shardings(self.spec, self.mesh, params, annotated)
-            self.spec.axes.layouts = mirrors.layouts_of(params, where)
+        if self._is_spread:
+            shardings = program.param_shardings(self.spec, self.mesh, params, annotated)
+            self.spec.axes.layouts = mirrors.layouts_of(params, shardings)
         self._warn_once(replicated_note(annotated))
         return annotated
 
@@ -184,33 +195,37 @@ class Trainer:
     def _init_in_place(self, params: TracedParams) -> State:
         """The initial state, made by one program together with the parameters."""
         self._check_close("the function that makes params: number", params.inputs)
-        pinned = tuple(x.sharding for x in jax.tree.leaves(self.abstract_state(params)))
-        where = program.param_shardings(
-            self.spec, self.mesh, params.shapes, self._annotations(params.shapes)
-        )
+        pinned = _leaf_shardings(self.abstract_state(params))
+        annotated = self._annotate(params.shapes)
+        shardings = program.param_shardings(self.spec, self.mesh, params.shapes, annotated)
 
         def start(*constants: Any) -> State:
-            made = jax.lax.with_sharding_constraint(params.make(*constants), where)
-            return self.programs.start(pinned, made)
+            model = jax.lax.with_sharding_constraint(params.make(*constants), shardings)
+            return self.programs.start(pinned, model)
 
         constants = sharded_init.put_constants(params.constants, self.mesh)
         return jax.block_until_ready(jax.jit(start)(*constants))  # as in `init`
 
     def _init_sharing(self, params: Params | TracedParams) -> State:
         """The initial state around the frozen arrays of these parameters."""
-        is_traced = isinstance(params, TracedParams)
-        self._check_close(
-            "params", params.inputs if is_traced else split(params, self.spec.untrained)
-        )
-        pinned = tuple(x.sharding for x in jax.tree.leaves(self.abstract_state(params)))
-        start = partial(self.programs.start, pinned if self._spread else ())
+        if isinstance(params, TracedParams):
+            self._check_close("params", params.inputs)
+        else:
+            self._check_close("params", split(params, self.spec.untrained))
+
+        pinned = _leaf_shardings(self.abstract_state(params))
+        start = partial(self.programs.start, pinned if self._is_spread else ())
         model = program.put_model(self.spec, self.mesh, params)
-        rest = jax.jit(lambda model: with_frozen(start(model), {}))(model)
-        return jax.block_until_ready(with_frozen(rest, frozen.apart(model)[1]))
+        _, frozen_arrays = frozen.apart(model)
+
+        # The program would copy the frozen arrays if it returned them.
+        state = jax.jit(lambda model: with_frozen(start(model), {}))(model)
+        return jax.block_until_ready(with_frozen(state, frozen_arrays))
 
     def _check_close(self, name: str, tree: PyTree) -> None:
         """Rejects arrays that differ between processes, if the mesh spans all processes."""
-        if {x.process_index for x in self.mesh.devices.flat} == {*range(jax.process_count())}:
+        processes = {device.process_index for device in self.mesh.devices.flat}
+        if processes == set(range(jax.process_count())):
             equal_values.check_close(name, tree)
 
     @under_any_mesh
@@ -230,8 +245,9 @@ class Trainer:
             params = params.shapes
         if not isinstance(params, State):
             params = split(params, self.spec.untrained)
+
         shapes = sharded_init.param_shapes(params)
-        annotated = self._annotations(params)
+        annotated = self._annotate(params)
         self._check_state_once(shapes)
         return self._abstract_state(shapes, annotated)
 
@@ -290,6 +306,7 @@ class Trainer:
         checks.check_state(state)
         with silence_loss():
             self.check(state, batch)
+
         replayer = Replayer(self.spec, self.mesh, state, self.put_batch(batch))
         if worker is None:
             worker = replayer.find_diverged_worker() or 0
@@ -309,14 +326,19 @@ class Trainer:
         batch = _as_arrays(batch, leading)
         self._check_once(signature_of(batch, leading), state, batch, leading=leading)
 
-    def _check_once(self, signature: Any, state: State, batch: PyTree, *, leading: int) -> None:
+    def _check_once(
+        self, signature: Signature, state: State, batch: PyTree, *, leading: int
+    ) -> None:
         """Checks once per structure, shapes and dtypes, because the check traces the loss."""
-        if signature not in self._checked:
-            self._check_batch(batch, leading=leading)
-            if _of_one_worker(signature) not in map(_of_one_worker, self._checked):
-                self._check_loss(state, batch, leading=leading)
-            self._warn_of_other_shapes(signature)
-            self._checked.add(signature)
+        if signature in self._checked:
+            return
+
+        self._check_batch(batch, leading=leading)
+        checked_examples = [_example_signature(other) for other in self._checked]
+        if _example_signature(signature) not in checked_examples:
+            self._check_loss(state, batch, leading=leading)
+        self._warn_of_other_shapes(signature)
+        self._checked.add(signature)
 
     @under_any_mesh
     def gradient_at(self, state: State) -> Params:
@@ -341,7 +363,9 @@ class Trainer:
         """
         checks.check_state(state)
         model = self.programs.readout(state)
-        return merge(model if share_frozen else frozen.copied(model))
+        if not share_frozen:
+            model = frozen.copied(model)
+        return merge(model)
 
     @under_any_mesh
     def evaluate(
@@ -359,21 +383,28 @@ class Trainer:
         """
         check_function("metric", metric, "params", "batch")
         batch = convert_tensors(batch)
-        for path, x in jax.tree_util.tree_leaves_with_path(batch):
-            if not np.isscalar(x) or isinstance(x, str):
-                checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
-        if (known := ("evaluated", signature_of(batch))) not in self._started:
-            self._check_close("batch", batch)
-            self._started.add(known)
+        self._check_evaluation_batch(batch)
+
         replicated = NamedSharding(self.mesh, PartitionSpec())
         batch = put_batch(batch, jax.tree.map(lambda _: replicated, batch))
+
         checks.check_state(state)
         params = self.programs.readout(state)
         metric = same(metric, params, batch, axes=self.spec.axes)
         return EvaluationResult(
-            self.programs.metric_of_readout(metric, params, batch),
-            self.programs.metric_of_workers(metric, state, batch),
+            readout=self.programs.metric_of_readout(metric, params, batch),
+            workers=self.programs.metric_of_workers(metric, state, batch),
         )
+
+    def _check_evaluation_batch(self, batch: PyTree) -> None:
+        for path, x in jax.tree_util.tree_leaves_with_path(batch):
+            if not np.isscalar(x) or isinstance(x, str):
+                checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
+
+        cache_key = ("evaluated", signature_of(batch))
+        if cache_key not in self._started:
+            self._check_close("batch", batch)
+            self._started.add(cache_key)
 
     @under_any_mesh
     def lower(self, params: Params, batch: PyTree) -> Any:
@@ -391,9 +422,10 @@ class Trainer:
         batch = _as_arrays(batch, 0)
         self._check_batch(batch, leading=0)
         self._check_loss(state, batch, leading=0)
-        rows = jax.eval_shape(lambda tree: tree, batch)
-        where = self._batch_shardings(rows, leading=0)
-        return self.compiled.lower(state, program.with_shardings(rows, where))
+
+        shapes = jax.eval_shape(lambda tree: tree, batch)
+        shardings = self._batch_shardings(shapes, leading=0)
+        return self.compiled.lower(state, program.with_shardings(shapes, shardings))
 
     @under_any_mesh
     def bytes_sent(self, state: State) -> int | None:
@@ -404,9 +436,8 @@ class Trainer:
         algorithm that has no `bytes_per_step` and communicates in a branch or a loop.
         """
         checks.check_state(state)
-        return self._total_bytes(
-            self, jax.eval_shape(self.programs.readout, state), int(state.step)
-        )
+        param_shapes = jax.eval_shape(self.programs.readout, state)
+        return self._total_bytes(self, param_shapes, int(state.step))
 
     @cached_property
     def _total_bytes(self) -> TotalBytes:
@@ -421,11 +452,12 @@ class Trainer:
         batch = _as_arrays(batch, leading)
         return self._put_once(signature_of(batch, leading), batch, leading=leading)
 
-    def _put_once(self, signature: Any, batch: PyTree, *, leading: int) -> PyTree:
+    def _put_once(self, signature: Signature, batch: PyTree, *, leading: int) -> PyTree:
         if signature not in self._shardings:
             rows = rows_in(batch, self.local_workers, workers=self.workers, axis=leading)
             self._shardings[signature] = self._batch_shardings(batch, leading=leading), rows
-        return put_batch(batch, *self._shardings[signature])
+        shardings, rows = self._shardings[signature]
+        return put_batch(batch, shardings, rows)
 
     @cached_property
     def local_workers(self) -> tuple[int, ...]:
@@ -438,10 +470,14 @@ class Trainer:
 
     def _batch_shardings(self, batch: PyTree, *, leading: int) -> PyTree:
         leaves, structure = jax.tree.flatten(batch)
-        of_leaf = partial(examples_sharding, mesh=self.mesh, leading=leading, spread=self._spread)
-        holds = axes_of_batch.examples(self.spec.execution.batch_axes, batch)
-        where = [of_leaf(x, examples=of) for x, of in zip(leaves, holds, strict=True)]
-        return jax.tree.unflatten(structure, where)
+        example_flags = axes_of_batch.examples(self.spec.execution.batch_axes, batch)
+        shardings = [
+            examples_sharding(
+                x, mesh=self.mesh, leading=leading, spread=self._is_spread, examples=has_examples
+            )
+            for x, has_examples in zip(leaves, example_flags, strict=True)
+        ]
+        return jax.tree.unflatten(structure, shardings)
 
     def _run(
         self, compiled: Any, state: State, batch: PyTree, *, leading: int
@@ -451,34 +487,47 @@ class Trainer:
         if not self._is_newest(state):
             checks.check_state(state)
             state = checks.without_derivative(state)
+
         layout = layout_of(batch, leading)
-        if (on_host := self._in_place.get(layout)) is None:
+        on_host = self._in_place.get(layout)
+        if on_host is None:
             original_batch = batch
             batch = _as_arrays(batch, leading)
             signature = signature_of(batch, leading)
             self._check_once(signature, state, batch, leading=leading)
-            arrays = all(isinstance(x, np.ndarray) for x in jax.tree.leaves(batch))
-            on_host = arrays and self.mesh.size == 1
-            on_devices = batch if on_host else self._put_once(signature, batch, leading=leading)
-            if on_devices is original_batch:
+
+            # On a single device, the jitted call transfers NumPy arrays itself.
+            is_numpy = all(isinstance(x, np.ndarray) for x in jax.tree.leaves(batch))
+            on_host = is_numpy and self.mesh.size == 1
+            if not on_host:
+                batch = self._put_once(signature, batch, leading=leading)
+            if batch is original_batch:
                 self._in_place[layout] = on_host
-            batch = on_devices
+
         if debug_nans.is_requested(state):
             return self._run_with_nan_checks(state, batch, leading=leading)
+
         if on_host:
             compiled = partial(call_from_host, compiled)
         if self._page_advisor is None:
             state, metrics = compiled(state, batch)
         else:
             state, metrics = self._page_advisor.run(compiled, state, batch)
+
         self._newest[:] = map(id, state)
-        if self._bounded:
-            of_workers = self.spec.execution.metrics == "workers"
-            self._in_flight.append((metrics["workers"] if of_workers else metrics)["loss"])
-            if len(self._in_flight) == 2 * STEPS_BETWEEN_WAITS:
-                jax.block_until_ready(self._in_flight[STEPS_BETWEEN_WAITS - 1])
-                del self._in_flight[:STEPS_BETWEEN_WAITS]
+        if self._limits_steps_in_flight:
+            self._wait_for_older_steps(metrics)
         return state, metrics
+
+    def _wait_for_older_steps(self, metrics: Metrics) -> None:
+        """Records a step that was just dispatched, and waits if too many are in flight."""
+        if self.spec.execution.metrics == "workers":
+            metrics = metrics["workers"]
+        self._in_flight.append(metrics["loss"])
+
+        if len(self._in_flight) == 2 * STEPS_BETWEEN_WAITS:
+            jax.block_until_ready(self._in_flight[STEPS_BETWEEN_WAITS - 1])
+            del self._in_flight[:STEPS_BETWEEN_WAITS]
 
     def _run_with_nan_checks(
         self, state: State, batch: PyTree, *, leading: int
@@ -488,38 +537,56 @@ class Trainer:
 
     def _is_newest(self, state: Any) -> bool:
         """Whether this is what the last step returned, and was not donated since."""
-        is_it = isinstance(state, State) and [*map(id, state)] == self._newest
-        return is_it and not checks.is_deleted(state.step)
+        if not isinstance(state, State) or list(map(id, state)) != self._newest:
+            return False
+        return not checks.is_deleted(state.step)
 
     def _check_state_once(self, params: Params) -> None:
-        if (signature := signature_of(params)) not in self._started:
+        signature = signature_of(params)
+        if signature not in self._started:
             program.check_algorithm_state(self.spec, self.mesh, params)
             warn_of_missed_names(self.algorithm.inner, params)
             self._started.add(signature)
 
     def _check_batch(self, batch: PyTree, *, leading: int) -> None:
-        how = self.spec.execution
+        execution = self.spec.execution
         checks.check_batch(batch, workers=self.workers, leading=leading, held=self.local_workers)
-        cast = how.compute_dtype is not None
-        axes_of_batch.check(how.batch_axes, batch, leading=leading, parts=how.accumulate, cast=cast)
+        cast = execution.compute_dtype is not None
+        axes_of_batch.check(
+            execution.batch_axes, batch, leading=leading, parts=execution.accumulate, cast=cast
+        )
 
-    def _warn_of_other_shapes(self, signature: Any) -> None:
+    def _warn_of_other_shapes(self, signature: Signature) -> None:
         """Warns once if the shapes of the batch change, because every new shape compiles the step again."""
-        leading, structure, *leaves = signature
-        # The last call of `steps` may have fewer steps, and a batch the rows of `local_workers` only.
-        shapes = [(self.workers, *shape[leading + 1 :]) for shape, _ in leaves]
-        for other, tree, *others in self._checked:
-            before = [(self.workers, *shape[leading + 1 :]) for shape, _ in others]
-            if (other, tree) == (leading, structure) and before != shapes and not self._warned:
-                self._warned.append(True)
-                a, b = next(pair for pair in zip(before, shapes, strict=True) if pair[0] != pair[1])
-                warnings.warn(
-                    f"a leaf of the batch had shape {a} and now has {b}: every new shape compiles the step "
-                    "again, which can take minutes; pad the examples to one shape",
-                    stacklevel=6,
-                )
+        if self._warned:
+            return
+        change = self._find_changed_shape(signature)
+        if change is None:
+            return
 
-    def _reported(self, state: State) -> set[str]:
+        old_shape, new_shape = change
+        self._warned.append(True)
+        warnings.warn(
+            f"a leaf of the batch had shape {old_shape} and now has {new_shape}: every new shape compiles "
+            "the step again, which can take minutes; pad the examples to one shape",
+            stacklevel=6,
+        )
+
+    def _find_changed_shape(self, signature: Signature) -> tuple[tuple[int, ...], ...] | None:
+        """The old and the new shape of a leaf that differs from an earlier batch of the same structure."""
+        leading, structure, *leaves = signature
+        for old_leading, old_structure, *old_leaves in self._checked:
+            if old_leading != leading or old_structure != structure:
+                continue
+            for (old, _), (new, _) in zip(old_leaves, leaves, strict=True):
+                # The last call of `steps` may have fewer steps, and a batch the rows of `local_workers` only.
+                old_shape = (self.workers, *old[leading + 1 :])
+                new_shape = (self.workers, *new[leading + 1 :])
+                if old_shape != new_shape:
+                    return old_shape, new_shape
+        return None
+
+    def _reserved_metric_names(self, state: State) -> set[str]:
         """The names in the metrics that would overwrite an entry of aux."""
         spec = self.spec
         if spec.execution.metrics == "workers":
@@ -527,16 +594,23 @@ class Trainer:
         flags = {"finite"} if spec.execution.finite else set()
         if spec.algorithm.report is None:
             return flags
-        report = program.mapping(spec, self.mesh)(
-            spec.algorithm.report, (program.STATE_AXES,), None
-        )
+
+        over_workers = program.mapping(spec, self.mesh)
+        report = over_workers(spec.algorithm.report, (program.STATE_AXES,), None)
         return {*flags, *jax.eval_shape(report, state)}
 
     def _check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:
         params = worker_traces.without_axes(jax.eval_shape(self.programs.evaluated_at, state), 1)
         rows = worker_traces.without_axes(batch, leading + 1)
-        taken, is_private = self._reported(state), bool(privacy.bounds(state.shared, state.local))
-        worker_traces.check(self.spec, self.mesh, params, rows, taken=taken, is_private=is_private)
+        reserved = self._reserved_metric_names(state)
+        is_private = bool(privacy.bounds(state.shared, state.local))
+        worker_traces.check(
+            self.spec, self.mesh, params, rows, taken=reserved, is_private=is_private
+        )
+
+
+def _leaf_shardings(state: State) -> tuple[NamedSharding, ...]:
+    return tuple(x.sharding for x in jax.tree.leaves(state))
 
 
 def _as_arrays(batch: PyTree, leading: int) -> PyTree:
@@ -544,7 +618,7 @@ def _as_arrays(batch: PyTree, leading: int) -> PyTree:
     return repeat_scalars(convert_tensors(batch), leading_axes=leading + 1)
 
 
-def _of_one_worker(signature: Any) -> Any:
+def _example_signature(signature: Signature) -> tuple[Any, ...]:
     """Reduces the signature of a batch to that of one worker's examples in one step."""
     leading, structure, *leaves = signature
     return structure, [(shape[leading + 1 :], dtype) for shape, dtype in leaves]

@@ -67,14 +67,14 @@ def over_workers(
     """
     lanes = workers // mesh.shape[axis]
     # For reproducible bits, a worker that is alone on its device is vmapped too, like one of several.
-    by_vmap = lanes > 1 or reproducible
+    uses_vmap = lanes > 1 or reproducible
 
     def with_index(index: jax.Array, *args: Any) -> Any:
         with scope.enter(
             index,
             workers=workers,
             lanes=lanes,
-            mapped=by_vmap,
+            mapped=uses_vmap,
             reproducible=reproducible,
             bucket_bytes=bucket_bytes,
             link=link,
@@ -85,15 +85,15 @@ def over_workers(
             return one_worker(*args)
 
     def block(index: jax.Array, *args: Any) -> Any:
-        if by_vmap:
+        if uses_vmap:
             return jax.vmap(with_index, in_axes=(0, *in_axes), out_axes=out_axes)(index, *args)
-        alone = [_squeeze(a, axis) for a, axis in zip(args, in_axes, strict=True)]
-        return _unsqueeze(with_index(index[0], *alone), out_axes)
+        squeezed = [_squeeze(arg, in_axis) for arg, in_axis in zip(args, in_axes, strict=True)]
+        return _unsqueeze(with_index(index[0], *squeezed), out_axes)
 
     def many_blocks(index: jax.Array, state: State, batches: PyTree) -> Any:
         return lax.scan(lambda state, batch: block(index, state, batch), state, batches)
 
-    blocks = many_blocks if scan else block
+    one_device = many_blocks if scan else block
     if xla_rewrites.enabled(reproducible=reproducible):
         on_cpu = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
         spread = mesh.size > mesh.shape[axis]
@@ -108,19 +108,21 @@ def over_workers(
         # The form of a product depends on its shape, and so on the number of lanes.
         if tuned and cpu_products.IS_NEEDED and on_cpu and not spread and not reproducible:
             passes = [cpu_products.arrange_products]
-        blocks = xla_rewrites.rewritten(blocks, rules, passes=passes)
-    inputs, outputs = tuple(_specs(axes, axis) for axes in in_axes), _specs(out_axes, axis)
+        one_device = xla_rewrites.rewritten(one_device, rules, passes=passes)
+
+    in_specs = tuple(_to_partition_specs(axes, axis) for axes in in_axes)
+    out_specs = _to_partition_specs(out_axes, axis)
     if scan:
-        inputs, outputs = (
-            (inputs[0], _with_steps_axis(inputs[1])),
-            (outputs[0], _with_steps_axis(outputs[1])),
-        )
+        # The state comes first. Only the batches and the outputs have an axis of steps.
+        in_specs = (in_specs[0], _with_steps_axis(in_specs[1]))
+        out_specs = (out_specs[0], _with_steps_axis(out_specs[1]))
+
     mapped = jax.shard_map(
-        blocks,
+        one_device,
         mesh=mesh,
         axis_names={axis},
-        in_specs=(PartitionSpec(axis), *inputs),
-        out_specs=outputs,
+        in_specs=(PartitionSpec(axis), *in_specs),
+        out_specs=out_specs,
         # Varying-axis types would break most recurrent models; see `is_typed` in `worker/devices.py`.
         check_vma=False,
     )
@@ -145,7 +147,7 @@ def _check_no_nan(args: PyTree) -> None:
             )
 
 
-def _specs(axes: Any, name: str) -> Any:
+def _to_partition_specs(axes: Any, name: str) -> Any:
     def spec(axis: int | None) -> PartitionSpec:
         return PartitionSpec() if axis is None else PartitionSpec(name)
 

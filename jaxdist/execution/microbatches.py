@@ -1,0 +1,85 @@
+"""Gradient accumulation: averages a function over the microbatches of a batch, one after the other."""
+
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from jaxdist import worker
+from jaxdist.execution.loss import counters
+from jaxdist.type_aliases import PyTree
+from jaxdist.worker import layout
+from jaxdist.worker.precision import widened
+
+# One step of the scan: the leaves that hold examples, by their index, and the number of the microbatch.
+Microbatch = tuple[dict[int, jax.Array], jax.Array]
+
+
+def average_over_microbatches(
+    function: Callable[[PyTree, jax.Array], PyTree],
+    batch: PyTree,
+    key: jax.Array,
+    *,
+    has_examples: list[bool],
+    count: int,
+    axis: int = 0,
+) -> PyTree:
+    """The mean of `function(microbatch, key)`, summed in float32 or wider; that of integers is rounded.
+
+    Args:
+      function: returns a pytree of arrays.
+      batch: leaves with their examples along `axis`.
+      key: the key, or with `axis=1` one key per worker; folded with the number of the microbatch.
+      has_examples: for each leaf whether it holds examples. Other leaves go whole to every microbatch.
+      count: number of microbatches.
+      axis: 0 for one worker, 1 for leaves `[workers, examples, ...]`.
+    """
+    if count == 1:
+        return function(batch, key)
+
+    leaves, structure = jax.tree.flatten(batch)
+    split_leaves = {i: _split(x, count, axis) for i, x in enumerate(leaves) if has_examples[i]}
+    microbatches = (split_leaves, jnp.arange(count))
+    fold_in = jax.random.fold_in if axis == 0 else jax.vmap(jax.random.fold_in, (0, None))
+
+    def evaluate(microbatch: Microbatch) -> PyTree:
+        examples, number = microbatch
+        all_leaves = [examples.get(i, x) for i, x in enumerate(leaves)]
+        return function(jax.tree.unflatten(structure, all_leaves), fold_in(key, number))
+
+    def to_term(x: jax.Array) -> jax.Array:
+        if counters.is_integer(x):
+            return worker.integer_terms(x, count)
+        return widened(x)
+
+    def to_mean(total: jax.Array, result: jax.ShapeDtypeStruct) -> jax.Array:
+        if counters.is_integer(result):
+            return worker.integer_mean_of(total, count, result.dtype)
+        return (total / count).astype(result.dtype)
+
+    def add(totals: PyTree, microbatch: Microbatch) -> tuple[PyTree, None]:
+        results = evaluate(microbatch)
+        return jax.tree.map(lambda total, x: total + to_term(x), totals, results), None
+
+    input_shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), microbatches)
+    result_shapes = jax.eval_shape(evaluate, input_shapes)
+    term_shapes = jax.eval_shape(lambda results: jax.tree.map(to_term, results), result_shapes)
+    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), term_shapes)
+
+    totals, _ = lax.scan(add, zeros, microbatches)
+    return jax.tree.map(to_mean, totals, result_shapes)
+
+
+def _split(x: jax.Array, count: int, axis: int) -> jax.Array:
+    """Splits the examples along `axis` into microbatches, which are stacked along a new leading axis."""
+    size = x.shape[axis] // count
+    x = x.reshape(*x.shape[:axis], count, size, *x.shape[axis + 1 :])
+    x = jnp.moveaxis(x, axis, 0)
+
+    devices = layout.axes().get("fsdp")
+    if devices is None or size % devices:
+        return x
+    # Without this constraint, each microbatch stays on the few devices that hold its rows.
+    unsplit = [None] * (axis + 1)
+    return lax.with_sharding_constraint(x, jax.P(*unsplit, "fsdp"))
