@@ -88,11 +88,13 @@ def train(
             f"jd.train was given a {type(experiment).__name__}: expected a jd.Experiment; a config file "
             "defines a function that returns one: write jd.train(experiment(), workdir)"
         )
+
     coordinator.check_connected("jd.train")
-    first = coordinator.is_first()
     log = log_of(log, say, verbose=verbose)
-    log = log if first else lambda line: None
+    if not coordinator.is_first():
+        log = _discard
     signals.check_not_stopped(log)
+
     home.check_current()
     folder = _name_new_folder() if workdir is None else paths.folder(workdir)
     resume = choose_resume(resume, log)
@@ -104,6 +106,7 @@ def train(
             experiment = dataclasses.replace(experiment, task=task.for_stored_run(task))
         config = as_config(share_of_site(experiment))._replace(data_version=data_version)
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
+
     outcome = loop.train(config, folder, resume=resume, log=log)
     # The first process writes last, and the others may read `outcome.model` next.
     barriers.wait_for_all("end", outcome.step, folder=folder)
@@ -113,6 +116,10 @@ def train(
             call = f"jd.train(experiment, {str(folder)!r})"
         log(f"stopped after step {outcome.step} of {experiment.steps}: {call} resumes the run")
     return outcome
+
+
+def _discard(message: str) -> None:
+    """The log of every process but the first."""
 
 
 def _name_new_folder() -> Path:

@@ -2,7 +2,7 @@
 
 import contextlib
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from jaxdist.errors import Refused
 from jaxdist.processes import folder_lock, signals
@@ -26,6 +26,9 @@ from jaxdist.storage import paths, privacy_status
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import result_warnings
 from jaxdist.utils.terminal import printable
+
+if TYPE_CHECKING:  # These are imported only by the runs that need them, which keeps the start fast.
+    from jaxdist.run.privacy.hook import PrivacyHook
 
 
 def train(
@@ -64,10 +67,12 @@ def train(
         context = RunContext(folder, log, watch, assert_lock_held)
         if resume != "must" and overwrite.is_interrupted(folder):
             resume = "overwrite"
-        private = stack.enter_context(_privacy(config, context, init_from, resume))
-        hooks: list[Hook] = [private] if private else []
+
+        privacy_hook = stack.enter_context(_open_privacy_hook(config, context, init_from, resume))
+        hooks: list[Hook] = [privacy_hook] if privacy_hook else []
         site = None
-        if (joint := config.experiment.joint) is not None:
+        joint = config.experiment.joint
+        if joint is not None:
             from jaxdist.run.sites.site import joining
 
             site = stack.enter_context(
@@ -75,11 +80,13 @@ def train(
                     joint,
                     config,
                     context,
-                    lambda: private and private.budget,
+                    lambda: privacy_hook.budget if privacy_hook else None,
                     overwrites=resume == "overwrite",
                 )
             )
-            config, hooks = site.config, [site, *hooks]
+            config = site.config
+            hooks.insert(0, site)
+
         stop_requested = stack.enter_context(signals.stop_requested(log))
         store_programs = stack.enter_context(compiled_programs.cached_in(folder))
         stack.enter_context(run_folder.marking_divergence(folder))
@@ -90,28 +97,31 @@ def train(
             hooks,
             resume=resume,
             init_from=init_from,
-            after_removal=site and site.move_into_run_folder,
-            earlier_run=site and site.earlier_run,
+            after_removal=site.move_into_run_folder if site else None,
+            earlier_run=site.earlier_run if site else None,
         )
         stack.enter_context(warnings.recording())
         if run.is_complete:
             warnings.reissue_earlier()
+            hooks = []
+        elif run.experiment.callbacks:
+            hooks.append(CallbackHook(run))
 
         def after_write() -> None:
             store_programs()
             warnings.store()
 
-        if run.experiment.callbacks:
-            hooks.append(CallbackHook(run))
-        hooks = [] if run.is_complete else hooks
-        watch, seconds = throughput.phase_seconds(watch)
+        watch, read_phase_seconds = throughput.phase_seconds(watch)
         context = context._replace(watch=watch, stop_requested=stop_requested)
         with contextlib.ExitStack() as training:
             tracker = training.enter_context(tracking(run, context, hooks, after_write=after_write))
-            load = private.batches_of_run if private else input_pipeline.batches_of_run
-            batches = training.enter_context(load(run, loaded=watch.loaded))
+            open_batches = input_pipeline.batches_of_run
+            if privacy_hook:
+                open_batches = privacy_hook.batches_of_run
+            batches = training.enter_context(open_batches(run, loaded=watch.loaded))
             for hook in hooks:
                 training.enter_context(hook.running(run))
+
             loop = TrainingLoop(
                 run, context, run.trainer, tracker, batches, run.state, run.first_step, hooks
             )
@@ -120,9 +130,10 @@ def train(
         watch.enter("end", loop.step)
         result = outcome.finish_run(run, context, loop.state, loop.step, finished=tracker.is_over())
         store_programs()
+
     if loop.step > run.first_step:
-        log(throughput.phase_summary(tracker.seconds(), seconds()))
-    if private:
+        log(throughput.phase_summary(tracker.seconds(), read_phase_seconds()))
+    if privacy_hook:
         for line in privacy_status.read_statement(folder).splitlines():
             log(printable(line))
     for line in warnings.format_lines():
@@ -130,11 +141,12 @@ def train(
     return result
 
 
-def _privacy(
+def _open_privacy_hook(
     config: Config, context: RunContext, init_from: InitFrom, resume: Resume
-) -> contextlib.AbstractContextManager[Any]:
+) -> "contextlib.AbstractContextManager[PrivacyHook | None]":
     """The hook of a private run, or None."""
-    if (settings := config.experiment.privacy) is not None:
+    settings = config.experiment.privacy
+    if settings is not None:
         from jaxdist.run.privacy.hook import keeping_budget
 
         return keeping_budget(settings, config.experiment, context, init_from)

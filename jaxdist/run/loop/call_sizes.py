@@ -20,9 +20,11 @@ from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, intervals
 from jaxdist.run.metrics.throughput import traced_gradient
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.shapes import round_up
 
 # The default number of steps between two reports, and its limit.
-REPORT_STEPS, MOST_REPORT_STEPS = 10, 100
+REPORT_STEPS = 10
+MOST_REPORT_STEPS = 100
 # The longest time between two reports, so that the log shows a loss at least every ten seconds.
 REPORT_SECONDS = 5.0
 MEASURED_STEP = 2  # The first step after a start includes compilation.
@@ -38,7 +40,8 @@ MANY_PARAMETERS_ELSEWHERE = 3e8
 BYTES = 32 << 20
 # Limits for the steps of one call, because a run reports and stops between calls only. The second is for
 # streams that may take long to make a batch.
-MOST_STEPS, MOST_STEPS_OF_ANY_STREAM = 100, 10
+MOST_STEPS = 100
+MOST_STEPS_OF_ANY_STREAM = 10
 
 
 def default_steps_per_call(
@@ -56,23 +59,30 @@ def default_steps_per_call(
       stream: the stream of batches.
       batch: the batch of one step.
     """
-    most = MOST_STEPS if isinstance(stream, data.Stream) else MOST_STEPS_OF_ANY_STREAM
-    between = math.gcd(*intervals.values())
-    room = BYTES // max(sum(x.nbytes for x in jax.tree.leaves(batch)), 1)
-    size = max(
-        (k for k in range(1, min(between, room, most) + 1) if between % k == 0),
-        default=1,
-    )
-    if size == 1:
+    max_steps = MOST_STEPS if isinstance(stream, data.Stream) else MOST_STEPS_OF_ANY_STREAM
+    batch_bytes = sum(x.nbytes for x in jax.tree.leaves(batch))
+    max_batches = BYTES // max(batch_bytes, 1)
+
+    interval = math.gcd(*intervals.values())
+    candidates = range(1, min(interval, max_batches, max_steps) + 1)
+    size = max((k for k in candidates if interval % k == 0), default=1)
+    if size == 1 or _is_step_long(trainer, params, batch):
         return 1
+    return size
+
+
+def _is_step_long(trainer: Trainer, params: PyTree, batch: PyTree) -> bool:
+    """Whether a step may take so long that the cost of a call does not matter."""
     platform = trainer.mesh.devices.flat[0].platform
-    updated = sum(x.size for x in jax.tree.leaves(trained_part(params))) * trainer.workers
-    if updated > MANY_PARAMETERS.get(platform, MANY_PARAMETERS_ELSEWHERE):
-        return 1
+    parameter_count = sum(x.size for x in jax.tree.leaves(trained_part(params))) * trainer.workers
+    if parameter_count > MANY_PARAMETERS.get(platform, MANY_PARAMETERS_ELSEWHERE):
+        return True
+
     gradient = traced_gradient(trainer, params, batch)
-    work = jaxpr_flops.flops(gradient) * trainer.workers
-    is_long = work > LONG_STEP.get(platform, LONG_STEP_ELSEWHERE)
-    return 1 if is_long or has_unbounded_time(gradient) is not Answer.NO else size
+    flops = jaxpr_flops.flops(gradient) * trainer.workers
+    if flops > LONG_STEP.get(platform, LONG_STEP_ELSEWHERE):
+        return True
+    return has_unbounded_time(gradient) is not Answer.NO
 
 
 def steps_of_call(number: int, *, begin: int, end: int, size: int) -> range:
@@ -88,13 +98,20 @@ def steps_of_call(number: int, *, begin: int, end: int, size: int) -> range:
       >>> [list(steps_of_call(i, begin=3, end=9, size=4)) for i in range(3)]
       [[3], [4, 5, 6, 7], [8]]
     """
-    alone = min(-begin % size, end - begin)
-    whole = (end - begin - alone) // size
-    if alone <= number < alone + whole:
-        first = begin + alone + (number - alone) * size
+    leading_steps = min(-begin % size, end - begin)
+    if number < leading_steps:
+        return range(begin + number, begin + number + 1)
+
+    scans_begin = begin + leading_steps
+    scan_count = (end - scans_begin) // size
+    scan_number = number - leading_steps
+    if scan_number < scan_count:
+        first = scans_begin + scan_number * size
         return range(first, first + size)
-    first = begin + number + (whole * (size - 1) if number >= alone else 0)
-    return range(first, first + 1)
+
+    scans_end = scans_begin + scan_count * size
+    step = scans_end + (scan_number - scan_count)
+    return range(step, step + 1)
 
 
 class Cadence(NamedTuple):
@@ -115,14 +132,18 @@ def cadence(experiment: Experiment, trainer: Trainer, params: Any, batch: Any) -
     Short steps are grouped into one call, with one report after each call, because a report takes the host as
     long as several such steps.
     """
-    size, report = experiment.steps_per_call, report_every(experiment)
-    if experiment.profile is not None:  # a trace may start and end at any step
-        return Cadence(1, report)
+    report_steps = report_every(experiment)
+    if experiment.profile is not None:  # A trace may start and end at any step.
+        return Cadence(1, report_steps)
+
+    size = experiment.steps_per_call
     if size is None:
         size = default_steps_per_call(
             intervals(experiment), trainer, params, experiment.task.stream, batch
         )
-    return Cadence(size, report if experiment.report_every else -(-report // size) * size)
+    if not experiment.report_every:
+        report_steps = round_up(report_steps, size)
+    return Cadence(size, report_steps)
 
 
 def report_every(experiment: Experiment) -> int:
@@ -137,15 +158,21 @@ def report_every(experiment: Experiment) -> int:
     >>> report_every(jd.Experiment(algorithm=local, task=task, steps=100, workers=4))
     16
     """
+    period = _communication_period(experiment)
+    default = min(round_up(REPORT_STEPS, period), MOST_REPORT_STEPS)
+    return min(experiment.report_every or default, experiment.save_every)
+
+
+def _communication_period(experiment: Experiment) -> int:
+    """The period of the algorithm, or 1 if the workers communicate at every step."""
     synchronization = experiment.algorithm.synchronization
-    period = synchronization.period if synchronization else 1
-    if synchronization and all(
-        synchronization.exchange(synchronization.start + step, experiment.workers)
-        for step in range(period)
-    ):
-        period = 1  # the workers communicate at every step
-    usual = min(period * -(-REPORT_STEPS // period), MOST_REPORT_STEPS)
-    return min(experiment.report_every or usual, experiment.save_every)
+    if not synchronization:
+        return 1
+
+    steps = range(synchronization.start, synchronization.start + synchronization.period)
+    if all(synchronization.exchange(step, experiment.workers) for step in steps):
+        return 1
+    return synchronization.period
 
 
 def report_due(
@@ -165,18 +192,20 @@ def report_due(
       >>> [step for step in range(13) if due(step)]
       [0, 2, 4, 6, 8, 10, 12]
     """
-    before, period = 0.0, every
+    start_time = 0.0
+    period = every
 
-    def due(step: int) -> bool:
-        nonlocal before, period
+    def is_due(step: int) -> bool:
+        nonlocal start_time, period
         if step - begin == MEASURED_STEP - 1:
-            before = clock()
+            start_time = clock()
         elif step - begin == MEASURED_STEP:
-            lasted = coordinator.all_gather_json("seconds of a step", clock() - before)
-            slowest = max(seconds or 0.0 for seconds in lasted)
-            period = min(every, max(int(REPORT_SECONDS / max(slowest, 1e-9)), 1))
-            if period < every:  # show the first loss at once
+            durations = coordinator.all_gather_json("seconds of a step", clock() - start_time)
+            slowest = max(seconds or 0.0 for seconds in durations)
+            steps_in_time = int(REPORT_SECONDS / max(slowest, 1e-9))
+            period = min(every, max(steps_in_time, 1))
+            if period < every:  # The steps are slow, so the first loss is shown at once.
                 return True
         return step % period == 0
 
-    return due
+    return is_due

@@ -18,7 +18,8 @@ class CallbackHook:
     bytes_metric: str | None = None
 
     def __init__(self, run: PreparedRun) -> None:
-        self._trainer, self._callbacks = run.trainer, run.experiment.callbacks
+        self._trainer = run.trainer
+        self._callbacks = run.experiment.callbacks
         self._first_to_return: dict[str, int] = {}
 
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
@@ -37,7 +38,7 @@ class CallbackHook:
 
     def is_due(self, step: int) -> bool:
         """Whether any callback is due."""
-        return any(step % x.every == 0 for x in self._callbacks)
+        return any(step % callback.every == 0 for callback in self._callbacks)
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Calls the functions that are due, each with a model of its own."""
@@ -47,8 +48,10 @@ class CallbackHook:
                 continue
             with contextlib.chdir("."):  # The function must not move the run's folder.
                 result = function(self._trainer.readout(state, share_frozen=True), step)
+
             for name, value in _as_metrics(result).items():
-                if (first := self._first_to_return.setdefault(name, i)) != i:
+                first = self._first_to_return.setdefault(name, i)
+                if first != i:
                     raise Refused(
                         f"callbacks[{first}] and callbacks[{i}] both return the metric {name!r}: expected "
                         "different names; rename one of them"

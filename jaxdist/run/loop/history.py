@@ -15,7 +15,7 @@ from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
 
 History = list[dict[str, float]]
-Stay = Callable[[list[int]], Collection[int]]
+SelectCheckpoints = Callable[[list[int]], Collection[int]]
 
 
 def recorded_evaluations(experiment: Experiment, folder: Path, step: int) -> History:
@@ -26,32 +26,35 @@ def recorded_evaluations(experiment: Experiment, folder: Path, step: int) -> His
     votes_on_best = experiment.joint is not None and experiment.keep.best is not None
     if (experiment.stop is None and not votes_on_best) or not coordinator.is_first():
         return []
+
     evaluations = experiment.task.evaluations
     history = []
-    for line in stream_metrics(folder, wanted=may_be_evaluated):
-        if line["step"] <= step and is_evaluated(line):
+    for record in stream_metrics(folder, wanted=may_be_evaluated):
+        if record["step"] <= step and is_evaluated(record):
             # The loss may return metrics whose names have a slash, too.
-            known = {name: x for name, x in line.items() if name.split("/")[0] in evaluations}
-            history.append(evaluation_record(line["step"], known))
+            metrics = {name: x for name, x in record.items() if name.split("/")[0] in evaluations}
+            history.append(evaluation_record(record["step"], metrics))
     return history
 
 
-def evaluation_record(step: int, line: Mapping[str, Any]) -> dict[str, float]:
+def evaluation_record(step: int, record: Mapping[str, Any]) -> dict[str, float]:
     """The step and the evaluation metrics of a record.
 
     >>> evaluation_record(2, {"loss": 1.0, "test/auc": 0.5})
     {'step': 2, 'test/auc': 0.5}
     """
-    return {"step": step, **{name: value for name, value in line.items() if "/" in name}}
+    return {"step": step, **{name: value for name, value in record.items() if "/" in name}}
 
 
 def stops_early(experiment: Experiment, history: History) -> bool:
     """Whether `Experiment.stop` ends the run. Process 0 decides, because only it has all records."""
     if experiment.stop is None:
         return False
-    first = coordinator.is_first()
-    now = first and bool(experiment.stop(history, partial(better_of, experiment)))
-    return bool(coordinator.all_gather_json("stop", now)[0])
+
+    should_stop = False
+    if coordinator.is_first():
+        should_stop = bool(experiment.stop(history, partial(better_of, experiment)))
+    return bool(coordinator.all_gather_json("stop", should_stop)[0])
 
 
 def is_run_finished(experiment: Experiment, folder: Path) -> bool:
@@ -61,9 +64,11 @@ def is_run_finished(experiment: Experiment, folder: Path) -> bool:
         step = step_folders.latest(folder / CHECKPOINTS) or 0
     if step == 0 or step >= experiment.steps:
         return step > 0
+
     stopped = manifest.read_extra(folder / CHECKPOINTS / str(step)).get(STOPPED_EARLY)
     if stopped is not None:
         return stopped >= experiment.steps
+
     if experiment.stop is None:
         return False
     history = recorded_evaluations(experiment, folder, step)
@@ -78,8 +83,12 @@ def ranking(experiment: Experiment) -> dict[str, Any]:
 
 def unsaved_evaluations(experiment: Experiment) -> str:
     """A warning if `Keep.best` cannot see all evaluations; empty otherwise. Sites save their best step."""
-    evaluation = experiment.task.evaluations.get((experiment.keep.best or "").partition("/")[0])
-    every = evaluation and (evaluation.every or experiment.evaluate_every)
+    name, _, _ = (experiment.keep.best or "").partition("/")
+    evaluation = experiment.task.evaluations.get(name)
+    if evaluation is None:
+        return ""
+
+    every = evaluation.every or experiment.evaluate_every
     if not every or every % experiment.save_every == 0 or experiment.joint:
         return ""
     return (
@@ -88,7 +97,7 @@ def unsaved_evaluations(experiment: Experiment) -> str:
     )
 
 
-def retention(experiment: Experiment, saves: Path) -> Stay:
+def retention(experiment: Experiment, saves: Path) -> SelectCheckpoints:
     """Returns a function that selects the checkpoints to keep, according to `Experiment.keep`.
 
     Each checkpoint stores its evaluation, so the choice of the best does not depend on metrics.jsonl, which
@@ -99,22 +108,25 @@ def retention(experiment: Experiment, saves: Path) -> Stay:
     """
     keep = experiment.keep
     better = better_of(experiment, keep.best or "")
-    known: dict[int, dict[str, Any]] = {}
+    extras: dict[int, dict[str, Any]] = {}
 
-    def stay(steps: list[int]) -> Collection[int]:
+    def select_checkpoints(steps: list[int]) -> Collection[int]:
         if keep.best is None:
             return kept(keep, steps, scores={})
+
         try:
             for step in steps:
-                if step not in known:
-                    known[step] = manifest.read_extra(saves / str(step))
+                if step not in extras:
+                    extras[step] = manifest.read_extra(saves / str(step))
             scores = comparable_scores(
-                saves.parent, {step: known[step] for step in steps}, keep.best
+                saves.parent, {step: extras[step] for step in steps}, keep.best
             )
         except OSError:
             return steps  # The object store did not answer, so all are kept until the next save.
-        if chosen := known[steps[-1]].get(BEST_STEP):
-            return {chosen, *kept(keep, steps, scores={})}
+
+        best_step = extras[steps[-1]].get(BEST_STEP)
+        if best_step:
+            return {best_step, *kept(keep, steps, scores={})}
         return kept(keep, steps, scores=scores, better=better)
 
-    return stay
+    return select_checkpoints

@@ -51,36 +51,38 @@ def batches(
       >>> import jaxdist as jd, optax
       >>> task = jd.tasks.digits(2, batch_size=4)
       >>> trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), task.loss_fn, workers=2)
-      >>> with batches(task.stream, trainer, lambda number: range(3 * number, 3 * number + 3)) as made:
-      ...     steps, batch = next(made)
+      >>> with batches(task.stream, trainer, lambda number: range(3 * number, 3 * number + 3)) as calls:
+      ...     steps, batch = next(calls)
       ...     list(steps), batch["image"].shape
       ([0, 1, 2], (3, 2, 4, 8, 8, 1))
     """
 
     def load(make: Callable[[range], Parts], number: int) -> Parts:
-        began = time.monotonic()
+        start_time = time.monotonic()
         placed = make(call(number))
-        loaded(time.monotonic() - began)
+        loaded(time.monotonic() - start_time)
         return placed
 
     if not resident:
-        with data.prefetch(partial(load, local_batches(stream, trainer, observe)), 0) as placed:
+        loader = LocalLoader(stream, trainer, observe)
+        with data.prefetch(partial(load, loader.load), 0) as placed:
             yield itertools.chain.from_iterable(placed)
         return
+
     examples = replicate(stream, trainer)
+    selection = batch_loading.local_only(stream, trainer)
 
-    only = batch_loading.local_only(stream, trainer)
-
-    def rows(steps: range) -> Parts:
-        taken = stream.indices(steps[0], len(steps), **only).astype(np.int32)
-        several = len(steps) > 1
-        return [(steps, trainer.put_batch(taken if several else taken[0], leading=int(several)))]
+    def put_indices(steps: range) -> Parts:
+        indices = stream.indices(steps[0], len(steps), **selection).astype(np.int32)
+        if len(steps) == 1:
+            return [(steps, trainer.put_batch(indices[0], leading=0))]
+        return [(steps, trainer.put_batch(indices, leading=1))]
 
     # Only the transfer of indices is prefetched. The gather is a program, and all processes must start their
     # programs in the same order, which a second thread cannot guarantee.
-    with data.prefetch(partial(load, rows), 0) as placed:
+    with data.prefetch(partial(load, put_indices), 0) as placed:
         parts = itertools.chain.from_iterable(placed)
-        yield ((steps, gather(examples, taken, taken.sharding)) for steps, taken in parts)
+        yield ((steps, gather(examples, indices, indices.sharding)) for steps, indices in parts)
 
 
 @contextlib.contextmanager
@@ -88,8 +90,9 @@ def batches_of_run(
     run: PreparedRun, *, loaded: Callable[[float], None], stream: Any = None
 ) -> Iterator[Callable[[int], Iterator[tuple[range, Any]]]]:
     """Yields `batches_from(step)`, which starts prefetching at a step and stops the previous prefetcher."""
-    experiment, size = run.experiment, run.cadence.steps_per_call
-    stream, resident = stream or experiment.task.stream, experiment.resident
+    experiment = run.experiment
+    size = run.cadence.steps_per_call
+    stream = stream or experiment.task.stream
 
     def observe(parts: Parts) -> None:
         run.batch_digests.add(parts)
@@ -97,17 +100,17 @@ def batches_of_run(
             run.loaded_overlap.add(parts)
 
     # The prefetcher stops first, because its next batch would start the processes again.
-    with batch_loading.close_loaders(stream), contextlib.ExitStack() as opened:
+    with batch_loading.close_loaders(stream), contextlib.ExitStack() as prefetcher:
 
         def batches_from(step: int) -> Iterator[tuple[range, Any]]:
-            opened.close()
+            prefetcher.close()
             call = partial(call_sizes.steps_of_call, begin=step, end=experiment.steps, size=size)
-            return opened.enter_context(
+            return prefetcher.enter_context(
                 batches(
                     stream,
                     run.trainer,
                     call,
-                    resident=resident,
+                    resident=experiment.resident,
                     loaded=loaded,
                     observe=observe,
                 )
@@ -116,39 +119,47 @@ def batches_of_run(
         yield batches_from
 
 
-def local_batches(
-    stream: Any, trainer: Trainer, observe: Callable[[Parts], None] = lambda parts: None
-) -> Callable[[range], Parts]:
-    """Returns a function that loads this process's share of a call's batches onto the devices.
+class LocalLoader:
+    """Loads this process's share of the batches onto the devices.
 
     If a worker spans several processes, each loads only its share of the examples. The first batches are
     loaded whole, and their sharding determines that share.
     """
-    only, first = batch_loading.local_only(stream, trainer), []
-    several = jax.process_count() > 1 and batch_loading.accepts_keyword(stream, "examples")
 
-    def place(steps: range, batch: PyTree) -> PyTree:
-        leading = int(len(steps) > 1)
-        if "examples" in only:
-            return put_examples(batch, first[0], trainer, leading=leading)
-        placed = trainer.put_batch(batch, leading=leading)
-        if several and not first:
-            first.append(jax.tree.map(lambda x: _of_one_step(x, leading), placed))
-            if share := local_examples(first[0]):
-                only["examples"] = slice(*share[:2])
-        return placed
+    def __init__(
+        self, stream: Any, trainer: Trainer, observe: Callable[[Parts], None] = lambda parts: None
+    ) -> None:
+        self._stream = stream
+        self._trainer = trainer
+        self._observe = observe
+        # The keywords with which the stream returns only this process's workers and examples.
+        self._selection = batch_loading.local_only(stream, trainer)
+        self._can_select_examples = jax.process_count() > 1 and batch_loading.accepts_keyword(
+            stream, "examples"
+        )
+        self._whole_shapes: PyTree = None
 
-    # Nothing else refers to the arrays of a `Stream`, so XLA on CPU may use them without a copy.
-    alone = type(stream) is data.Stream
+    def load(self, steps: range) -> Parts:
+        """Reads the batches of one call, and puts them on the devices."""
+        parts = batch_loading.batches_of(self._stream, steps, **self._selection)
+        self._observe(parts)
+        if type(self._stream) is data.Stream:
+            # Nothing else refers to its arrays, so XLA on CPU may use them without a copy.
+            jax.tree.map(aligned_arrays.freeze, [batch for _, batch in parts])
+        return [(part_steps, self._put(part_steps, batch)) for part_steps, batch in parts]
 
-    def load(steps: range) -> Parts:
-        parts = batch_loading.batches_of(stream, steps, **only)
-        observe(parts)
-        if alone:
-            jax.tree.map(aligned_arrays.freeze, [x for _, x in parts])
-        return [(part, place(part, x)) for part, x in parts]
+    def _put(self, steps: range, batch: PyTree) -> PyTree:
+        leading = 1 if len(steps) > 1 else 0
+        if "examples" in self._selection:
+            return put_examples(batch, self._whole_shapes, self._trainer, leading=leading)
 
-    return load
+        batch = self._trainer.put_batch(batch, leading=leading)
+        if self._can_select_examples and self._whole_shapes is None:
+            self._whole_shapes = jax.tree.map(lambda x: _drop_steps_axis(x, leading), batch)
+            share = local_examples(self._whole_shapes)
+            if share:
+                self._selection["examples"] = slice(*share[:2])
+        return batch
 
 
 def put_examples(batch: PyTree, like: PyTree, trainer: Trainer, *, leading: int) -> PyTree:
@@ -159,39 +170,39 @@ def put_examples(batch: PyTree, like: PyTree, trainer: Trainer, *, leading: int)
       like: the shapes and shardings of the whole batch of a step.
       leading: the number of axes before that of the workers.
     """
-    where = jax.tree.map(lambda x: _sharding(x.sharding, leading), like)
+    sharding = jax.tree.map(lambda x: _add_steps_axis(x.sharding, leading), like)
     rows = Rows(leading, trainer.workers, trainer.local_workers, local_examples(like))
-    return put_batch(batch, where, rows)
+    return put_batch(batch, sharding, rows)
 
 
-def _of_one_step(x: jax.Array, leading: int) -> jax.ShapeDtypeStruct:
-    where: Any = x.sharding
-    spec = PartitionSpec(*where.spec[leading:])
+def _drop_steps_axis(x: jax.Array, leading: int) -> jax.ShapeDtypeStruct:
+    sharding: Any = x.sharding
+    spec = PartitionSpec(*sharding.spec[leading:])
     return jax.ShapeDtypeStruct(
-        x.shape[leading:], x.dtype, sharding=NamedSharding(where.mesh, spec)
+        x.shape[leading:], x.dtype, sharding=NamedSharding(sharding.mesh, spec)
     )
 
 
-def _sharding(where: Any, leading: int) -> NamedSharding:
-    return NamedSharding(where.mesh, PartitionSpec(*[None] * leading, *where.spec))
+def _add_steps_axis(sharding: Any, leading: int) -> NamedSharding:
+    return NamedSharding(sharding.mesh, PartitionSpec(*[None] * leading, *sharding.spec))
 
 
 def replicate(stream: data.Stream, trainer: Trainer) -> PyTree:
     """Copies all examples of a stream to every device."""
-    where = NamedSharding(trainer.mesh, PartitionSpec())
+    sharding = NamedSharding(trainer.mesh, PartitionSpec())
     # With several processes, device_put would first compare the arrays of all.
     return jax.tree.map(
-        lambda array: jax.make_array_from_callback(array.shape, where, array.__getitem__),
+        lambda array: jax.make_array_from_callback(array.shape, sharding, array.__getitem__),
         stream.examples,
     )
 
 
 @partial(jax.jit, static_argnums=2)
-def gather(examples: PyTree, rows: jax.Array, where: Sharding) -> PyTree:
+def gather(examples: PyTree, rows: jax.Array, sharding: Sharding) -> PyTree:
     """Gathers examples by index: rows int32 `[..., workers, batch]` give leaves `[..., workers, batch, ...]`.
 
     The indices must be valid; `jd.data.Stream` has checked them. They have the sharding of the batch, so no
     data moves between devices.
     """
-    taken = jax.tree.map(lambda x: x.at[rows].get(mode="promise_in_bounds"), examples)
-    return jax.lax.with_sharding_constraint(taken, where)
+    batch = jax.tree.map(lambda x: x.at[rows].get(mode="promise_in_bounds"), examples)
+    return jax.lax.with_sharding_constraint(batch, sharding)

@@ -3,6 +3,7 @@
 import contextlib
 import math
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -11,6 +12,7 @@ import jax
 
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel
+from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.model_calls import on_split_model, to_evaluate
 from jaxdist.processes import coordinator
@@ -65,10 +67,9 @@ class Shapes:
     @property
     def is_module(self) -> bool:
         """Whether the model is a module of Flax NNX."""
-        model = self.model
-        return (
-            model.layout.structure.is_module if isinstance(model, SplitModel) else is_module(model)
-        )
+        if isinstance(self.model, SplitModel):
+            return self.model.layout.structure.is_module
+        return is_module(self.model)
 
 
 class Outcome(NamedTuple):
@@ -95,12 +96,14 @@ class Outcome(NamedTuple):
         For an object with `predict`, write `jd.load_model(outcome.folder)`. Warns if the run was stopped
         before its end.
         """
-        return self._loaded(self.module and self.module.model)
+        return self._load_params(like=self.module.model if self.module else None)
 
     @property
     def params(self) -> Any:
         """The trained parameters in nested dicts, as from `jd.load_model`; for an NNX module, `model`."""
-        return self._loaded(self.module.model if self.module and self.module.is_module else None)
+        if self.module and self.module.is_module:
+            return self._load_params(like=self.module.model)
+        return self._load_params(like=None)
 
     @property
     def history(self) -> "DataFrame":
@@ -118,7 +121,7 @@ class Outcome(NamedTuple):
             self.module.check_not_overwritten(self.folder, self.step, wanted)
         return self.folder
 
-    def _loaded(self, like: Any) -> Any:
+    def _load_params(self, like: Any) -> Any:
         folder = self._check_folder("model")
         if not self.finished:
             warn(
@@ -139,7 +142,7 @@ class Outcome(NamedTuple):
 def finish_run(
     run: PreparedRun,
     context: RunContext,
-    state: Any,
+    state: State,
     step: int,
     *,
     finished: bool,
@@ -155,59 +158,94 @@ def finish_run(
       finished: whether the run is complete.
       draw: whether to draw the metrics.
     """
-    config, folder, log = run.config, context.folder, context.log
-    experiment, first = config.experiment, coordinator.is_first()
-    has_failed = run.is_complete and run.extra.get(saved_state.EVALUATION) == {}
-    if has_failed and lacks_last_evaluation(experiment, folder):
-        add_to_last_record(folder, run.evaluator.measure(state, list(experiment.task.evaluations)))
-    elif run.is_complete:
-        _warn_of_outdated_metrics(run, state)
-    if draw and first and (lines := read_sample(folder)):
-        # Imports matplotlib, which a restart need not wait for.
-        from jaxdist.run.reports import plots
-
-        better = directions(experiment.task.evaluations)
-        try:
-            plots.draw_run(lines, folder / PLOT, title=(config.path or folder).name, better=better)
-        except OSError as error:  # A plot is no reason to fail the run.
-            log(f"{PLOT} was not drawn: {error}")
-    if finished and experiment.task.samples is not None:
-        # Every process takes part, because the readout may be sharded over the devices of all.
-        made = on_split_model(experiment.task.samples, run.trainer.spec.axes)(
-            run.trainer.programs.readout(state), jax.random.key(experiment.seed)
-        )
-        if first:
-            try:
-                samples.write_samples(made, folder / "samples")
-            except (Refused, OSError) as error:  # the run is complete, and stays so
-                log(f"the samples were not saved: {error}")
-    if finished and draw and experiment.task.report is not None:
-        _report(run, context, state)
+    folder = context.folder
+    if run.is_complete:
+        _revisit_last_evaluation(run, folder, state)
+    if draw and coordinator.is_first():
+        _draw_metrics(run, context)
     if finished:
+        _save_samples(run, context, state)
+        if draw:
+            _write_report(run, context, state)
         _warn_of_steps_without_effect(run, state, step)
-    evaluated = deque(stream_metrics(folder, wanted=may_be_evaluated), maxlen=1)
-    last = evaluated.pop() if evaluated else {}
-    if finished and experiment.joint is not None and last.get("step") != step:
+
+    last = _take_last(stream_metrics(folder, wanted=may_be_evaluated))
+    if finished and run.experiment.joint is not None and last.get("step") != step:
         # A site that has resumed or joined at its last evaluation has it only in its checkpoint.
-        extra = manifest.read_extra(folder / saved_state.CHECKPOINTS / str(step))
-        newest = next(iter(deque(stream_metrics(folder), maxlen=1)), {})
-        training = {name: x for name, x in newest.items() if "/" not in name}
-        last = training and {**training, **extra.get(saved_state.EVALUATION, {}), "step": step}
+        last = _read_record_from_checkpoint(folder, step)
+
     module = Shapes(
-        jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)),
-        _read_manifest(folder, step),
-        _read_first_metrics(folder),
+        model=jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)),
+        manifest=_read_manifest(folder, step),
+        first_metrics=_read_first_metrics(folder),
     )
     return Outcome(step, finished, last, folder, module)
 
 
-def _warn_of_outdated_metrics(run: PreparedRun, state: Any) -> None:
+def _revisit_last_evaluation(run: PreparedRun, folder: Path, state: State) -> None:
+    """For a run that was complete already: repeats its last evaluation if that failed, or else checks it."""
+    has_failed = run.extra.get(saved_state.EVALUATION) == {}
+    if has_failed and lacks_last_evaluation(run.experiment, folder):
+        metrics = run.evaluator.measure(state, list(run.experiment.task.evaluations))
+        add_to_last_record(folder, metrics)
+    else:
+        _warn_of_outdated_metrics(run, state)
+
+
+def _draw_metrics(run: PreparedRun, context: RunContext) -> None:
+    records = read_sample(context.folder)
+    if not records:
+        return
+
+    # This imports matplotlib, which a restart need not wait for.
+    from jaxdist.run.reports import plots
+
+    title = (run.config.path or context.folder).name
+    better = directions(run.experiment.task.evaluations)
+    try:
+        plots.draw_run(records, context.folder / PLOT, title=title, better=better)
+    except OSError as error:  # A plot is no reason to fail the run.
+        context.log(f"{PLOT} was not drawn: {error}")
+
+
+def _save_samples(run: PreparedRun, context: RunContext, state: State) -> None:
+    experiment = run.experiment
+    if experiment.task.samples is None:
+        return
+
+    # Every process takes part, because the readout may be sharded over the devices of all.
+    generate = on_split_model(experiment.task.samples, run.trainer.spec.axes)
+    outputs = generate(run.trainer.programs.readout(state), jax.random.key(experiment.seed))
+    if coordinator.is_first():
+        try:
+            samples.write_samples(outputs, context.folder / "samples")
+        except (Refused, OSError) as error:  # The run is complete, and stays so.
+            context.log(f"the samples were not saved: {error}")
+
+
+def _take_last(records: Iterable[dict[str, Any]]) -> dict[str, Any]:
+    tail = deque(records, maxlen=1)
+    return tail.pop() if tail else {}
+
+
+def _read_record_from_checkpoint(folder: Path, step: int) -> dict[str, Any]:
+    """The newest training metrics, with the evaluation that the checkpoint of a step stores."""
+    extra = manifest.read_extra(folder / saved_state.CHECKPOINTS / str(step))
+    newest = _take_last(stream_metrics(folder))
+    training_metrics = {name: x for name, x in newest.items() if "/" not in name}
+    if not training_metrics:
+        return {}
+    return {**training_metrics, **extra.get(saved_state.EVALUATION, {}), "step": step}
+
+
+def _warn_of_outdated_metrics(run: PreparedRun, state: State) -> None:
     """Repeats the evaluations of a finished run whose data the fingerprint does not see, as of a loader."""
     evaluations = run.experiment.task.evaluations
     names = [name for name, x in evaluations.items() if not list_examples(x.batches)]
     recorded = run.extra.get(saved_state.EVALUATION)
     if not names or not recorded or run.experiment.joint is not None:
         return
+
     changes = [
         f"{name} was {recorded[name]:.4g} and is {value:.4g}"
         for name, value in run.evaluator.measure(state, names).items()
@@ -233,10 +271,11 @@ def _read_first_metrics(folder: Path) -> str:
     return f"{record.get('loss')} {record.get('seconds')}" if record else ""
 
 
-def _warn_of_steps_without_effect(run: PreparedRun, state: Any, step: int) -> None:
+def _warn_of_steps_without_effect(run: PreparedRun, state: State, step: int) -> None:
     pending = describe_pending_gradients(state)
     if pending:
         warn_in_first_process(pending)
+
     if run.model_checksum is None or step == run.first_step:
         return
     if checksum_model(run.trainer, state) == run.model_checksum:
@@ -246,26 +285,37 @@ def _warn_of_steps_without_effect(run: PreparedRun, state: Any, step: int) -> No
         )
 
 
-def _report(run: PreparedRun, context: RunContext, state: Any) -> None:
+def _write_report(run: PreparedRun, context: RunContext, state: State) -> None:
     """Logs and saves the task's report on the trained model.
 
     All processes take part in gathering the model.
     """
-    task, trainer = run.experiment.task, run.trainer
-    assert task.report is not None
+    task = run.experiment.task
+    if task.report is None:
+        return
+
+    trainer = run.trainer
     is_personal = bool(task.untrained.personal)
     read = trainer.programs.evaluated_at if is_personal else trainer.programs.readout
     params = jax.tree.map(on_host, read(state))
 
-    def params_of(worker: int) -> Any:
-        if not 0 <= (row := worker - trainer.spec.first) < trainer.workers:
+    def get_worker_params(worker: int) -> Any:
+        row = worker - trainer.spec.first
+        if not 0 <= row < trainer.workers:
             return None
-        return to_evaluate(jax.tree.map(lambda x: x[row], params) if is_personal else params)
+        if is_personal:
+            return to_evaluate(jax.tree.map(lambda x: x[row], params))
+        return to_evaluate(params)
 
-    if coordinator.is_first() and (made := task.report(params_of)):
-        for line in made["text"].splitlines():
-            context.log(printable(line))
-        try:
-            samples.write_samples(made, context.folder / QUALITY)
-        except (Refused, OSError) as error:  # the run is complete, and stays so
-            context.log(f"{QUALITY} was not saved: {error}")
+    if not coordinator.is_first():
+        return
+    report = task.report(get_worker_params)
+    if not report:
+        return
+
+    for line in report["text"].splitlines():
+        context.log(printable(line))
+    try:
+        samples.write_samples(report, context.folder / QUALITY)
+    except (Refused, OSError) as error:  # The run is complete, and stays so.
+        context.log(f"{QUALITY} was not saved: {error}")

@@ -63,6 +63,7 @@ def choose_resume(resume: Resume, log: Log, environment: Mapping[str, str] = os.
     if resume == "overwrite" and retries.is_restarted(environment):
         log("this is a restart, so it overwrites nothing")
         resume = "auto"
+
     resume = coordinator.broadcast_json("resume", resume)
     if resume == "overwrite" and "JOB_COMPLETION_INDEX" in environment:
         raise Refused(
@@ -87,6 +88,7 @@ def remove_run(context: RunContext) -> None:
     record = run_folder.existing_record(folder)
     if not record:
         return
+
     _warn_of_uncounted_epsilon(folder)
     saved_steps = step_folders.steps(folder / CHECKPOINTS)
     if saved_steps:
@@ -99,9 +101,11 @@ def remove_run(context: RunContext) -> None:
     for step in saved_steps:
         step_folders.discard(folder / CHECKPOINTS / str(step))
         context.heartbeat()
+
     for subfolder, pattern in WRITTEN.items():
         _remove_matches(folder / subfolder if subfolder else folder, pattern)
         context.heartbeat()
+
     for subfolder in ("samples", QUALITY):
         names = samples.list_written(folder / subfolder)
         if names is None and paths.children(folder / subfolder):
@@ -127,9 +131,9 @@ def _warn_of_uncounted_epsilon(folder: Path) -> None:
     saved_steps = manifest.saved(folder / CHECKPOINTS)
     if not saved_steps:
         return
-    budget = manifest.read_extra(folder / CHECKPOINTS / str(saved_steps[-1])).get(
-        privacy_status.PRIVACY
-    )
+
+    extra = manifest.read_extra(folder / CHECKPOINTS / str(saved_steps[-1]))
+    budget = extra.get(privacy_status.PRIVACY)
     if budget and not budget["file"]:
         warn(
             "the overwritten run was private and had no ledger, so what it has spent is forgotten; if "

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from jaxdist.algorithms.base import State
 from jaxdist.execution.sent_bytes import Sent
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.checks.loaded_overlap import LoadedOverlap
@@ -46,7 +47,7 @@ class PreparedRun(NamedTuple):
     params: Any
     evaluator: Evaluator
     meter: Meter
-    state: Any
+    state: State
     first_step: int
     origin: Origin
     extra: Mapping[str, Any]

@@ -108,28 +108,35 @@ def prepare(
     Raises:
       Refused: the run cannot be trained in this folder. Nothing was written, and no step was compiled.
     """
-    folder, watch = context.folder, context.watch
-    experiment, task = config.experiment, config.experiment.task
+    folder = context.folder
+    watch = context.watch
+    experiment = config.experiment
+    task = experiment.task
 
     # Check what can be checked from shapes.
     watch.enter("init", 0)
     record, resume = _read_record(config, context, resume)
     check_folder(folder, experiment.profile)
     trainer = compiled.trainer if compiled else trainer_of(experiment)
-    state, origin = None, ""
     if init_from.folder and experiment.joint and experiment.joint.continue_at:
         raise Refused("--init-from and continue_at both say where to start: leave out --init-from")
+
+    inherited_state = None
+    origin = ""
     if earlier_run is not None:
         source = earlier_run.folder
-    elif source := warm_start.source_of(folder, init_from.folder, resume=resume):
-        # This comes first, because parameters of other shapes would fail in the task, with a traceback.
-        state, origin = warm_start.inherit_state(
-            config, trainer, source, context, named=init_from.config
-        )
+    else:
+        source = warm_start.source_of(folder, init_from.folder, resume=resume)
+        if source:
+            # This comes first, because parameters of other shapes would fail in the task, with a traceback.
+            inherited_state, origin = warm_start.inherit_state(
+                config, trainer, source, context, named=init_from.config
+            )
+
     has_begun = bool(record and step_folders.steps(folder / saved_state.CHECKPOINTS))
-    is_restart = (
-        has_begun and not compiled and changed_runs.is_unchanged_restart(config, folder, record)
-    )
+    is_restart = False
+    if has_begun and not compiled:
+        is_restart = changed_runs.is_unchanged_restart(config, folder, record)
     # Only process 0 has the record.
     is_restart, is_new = coordinator.broadcast_json("restart", [is_restart, not has_begun])
     checked = check_start(
@@ -143,6 +150,7 @@ def prepare(
         has_begun=has_begun,
         is_finished=partial(is_run_finished, experiment, folder),
     )
+
     check_first_data(task.evaluations)
     overlapping = set()
     if is_new:
@@ -151,6 +159,7 @@ def prepare(
     loaded_overlap = LoadedOverlap(experiment, checked, overlapping)
     for hook in hooks:
         hook.check(checked.trained, is_new=not record)
+
     if compiled:
         evaluator = compiled.evaluations
     else:
@@ -164,14 +173,15 @@ def prepare(
     if earlier_run is not None:
         initial = earlier_run.restore(checked, differences.fingerprint)
         origin = f"continuing from step {initial.step} of {earlier_run.folder}"
-    elif state is not None:
-        initial = InitialState(state, int(state.step), Sums(began=int(state.step)), "other run")
+    elif inherited_state is not None:
+        step = int(inherited_state.step)
+        initial = InitialState(inherited_state, step, Sums(began=step), "other run")
     else:
         make = compiled.init if compiled else None
         initial = restore_or_init(context, trainer, checked.initial, make, resume=resume)
     initial = _apply_new_hyperparameters(initial, record, differences)
-    config = _with_true_base_model(config, context, checked, initial)
-    run = _with_state(config, context, checked, initial, evaluator=evaluator, meter=meter)
+    config = _mark_other_base_model(config, context, checked, initial)
+    run = _assemble_run(config, context, checked, initial, evaluator=evaluator, meter=meter)
     run = run._replace(loaded_overlap=loaded_overlap)
 
     if differences.error_unless_same_metrics and not _gives_recorded_metrics(run):
@@ -179,13 +189,42 @@ def prepare(
 
     # Warnings precede all writing, because a filter may turn them into errors.
     warn_of_settings(run)
+    _warn_of_changes(run, folder, differences)
+
+    # Write the folder. Every check that may reject the run has to come before this.
+    for hook in hooks:
+        hook.register(run, checked.trained)
+    if resume == "overwrite":
+        _remove_old_run(context, after_removal)
+    renewed_fields = changed_runs.renew_fields(
+        differences, config, record, step=run.first_step, is_finished=run.is_complete
+    )
+    renewed_fields |= renew_unused_steps(experiment, record)
+    _write_folder(run, context, source, record, renewed_fields)
+    if coordinator.is_first():
+        skips = any(hook.skips_steps for hook in hooks)
+        truncate_metrics(folder, run.first_step, run.sums.began, log=context.log, skips=skips)
+    if not paths.is_remote(folder):
+        watch.follow(folder)
+
+    _log_changes(run, context, differences, record)
+    log_start(run, context, checked, origin, is_swept=bool(compiled))
+    is_extended = bool(run.first_step) and run_folder.EXTENDED in renewed_fields
+    if coordinator.broadcast_json("extended", is_extended):
+        return run._replace(model_checksum=checksum_model(trainer, run.state))
+    return run
+
+
+def _warn_of_changes(run: PreparedRun, folder: Path, differences: changed_runs.Differences) -> None:
+    """Warns if the experiment is not, or may not be, the one with which the run began."""
     for doubt in differences.doubts:
         warn_in_first_process(doubt)
+
     if differences.caveat:
-        with result_warnings.report_to(
-            lambda message: None
-        ):  # It concerns this start, and not the run.
+        # It concerns only this start, so it is not stored with the warnings of the run.
+        with result_warnings.report_to(lambda message: None):
             warn_in_first_process(differences.caveat)
+
     if run.first_step and differences.describe_result():
         message = (
             f"changed after step {run.first_step}: {differences.describe_result()}. The steps so far were "
@@ -194,35 +233,17 @@ def prepare(
         if differences.of_length:
             message += (
                 ". If it comes from a schedule that depends on the steps, that jumps here. For the result of "
-                f"an uninterrupted run, {suggest_fixes(config, context.folder)}"
+                f"an uninterrupted run, {suggest_fixes(run.config, folder)}"
             )
         warn_in_first_process(message)
 
-    # Write the folder. Every check that may reject the run has to come before this.
-    for hook in hooks:
-        hook.register(run, checked.trained)
-    if resume == "overwrite":
-        with barriers.refusing_together("overwrite"):
-            if coordinator.is_first():
-                remove_run(context)
-                if after_removal is not None:
-                    after_removal()
-    renewed = changed_runs.renew_fields(
-        differences, config, record, step=run.first_step, is_finished=run.is_complete
-    )
-    renewed |= renew_unused_steps(experiment, record)
-    _write_folder(run, context, source, record, renewed)
-    if coordinator.is_first():
-        skips = any(hook.skips_steps for hook in hooks)
-        truncate_metrics(folder, run.first_step, run.sums.began, log=context.log, skips=skips)
-    if not paths.is_remote(folder):
-        watch.follow(folder)
-    _log_changes(run, context, differences, record)
-    log_start(run, context, checked, origin, is_swept=bool(compiled))
-    is_extended = bool(run.first_step) and run_folder.EXTENDED in renewed
-    if coordinator.broadcast_json("extended", is_extended):
-        return run._replace(model_checksum=checksum_model(trainer, run.state))
-    return run
+
+def _remove_old_run(context: RunContext, after_removal: Callable[[], None] | None) -> None:
+    with barriers.refusing_together("overwrite"):
+        if coordinator.is_first():
+            remove_run(context)
+            if after_removal is not None:
+                after_removal()
 
 
 def _read_record(
@@ -234,6 +255,7 @@ def _read_record(
             if coordinator.is_first():
                 run_folder.existing_record(context.folder)  # This rejects a folder of other files.
         return {}, resume
+
     record = read_matching_record(config, context.folder, context.log)
     has_remains = (
         not record and coordinator.is_first() and paths.exists(context.folder / run_folder.RECORD)
@@ -251,6 +273,7 @@ def _apply_new_hyperparameters(
     """Gives a restored state the injected hyperparameters that have changed since it was saved."""
     if initial.origin != "checkpoint":
         return initial
+
     values = {}
     for change in run_folder.recorded_changes(record):
         if change["step"] >= initial.step:  # That start was killed before it saved.
@@ -259,15 +282,17 @@ def _apply_new_hyperparameters(
     return initial._replace(state=replace_hyperparameters(initial.state, values))
 
 
-def _with_true_base_model(
+def _mark_other_base_model(
     config: Config, context: RunContext, checked: Checked, initial: InitialState
 ) -> Config:
     """Marks a run whose stored frozen weights are not those of the base model that its task names."""
     task = config.experiment.task
     if initial.origin == "init" or "base_model" not in task.metadata:
         return config
-    if not frozen.differ(existing_arrays(checked.initial, task.untrained)[1], initial.state):
+    _, base_arrays = existing_arrays(checked.initial, task.untrained)
+    if not frozen.differ(base_arrays, initial.state):
         return config
+
     warn_in_first_process(
         f"the frozen weights come from the {initial.origin}, and differ from those of "
         f"{task.metadata['base_model']}; the run can export a whole model, but no adapter"
@@ -276,7 +301,7 @@ def _with_true_base_model(
     return config._replace(experiment=dataclasses.replace(config.experiment, task=task))
 
 
-def _with_state(
+def _assemble_run(
     config: Config,
     context: RunContext,
     checked: Checked,
@@ -286,19 +311,28 @@ def _with_state(
     meter: Meter,
 ) -> PreparedRun:
     """Runs the checks that need the state, and chooses how many steps go into a call."""
-    experiment, trainer = config.experiment, checked.trainer
-    state, step = initial.state, initial.step
+    experiment = config.experiment
+    trainer = checked.trainer
+    state = initial.state
+    step = initial.step
+    extra = initial.extra or {}
     barriers.check_same_step(step)
+
+    # Without a checkpoint, any metrics in the folder are those of a run that is being replaced.
     history = []
-    if (
-        initial.origin == "checkpoint"
-    ):  # Otherwise any metrics are those of a run that is being replaced.
+    if initial.origin == "checkpoint":
         history = recorded_evaluations(experiment, context.folder, step)
-    stopped = (initial.extra or {}).get(saved_state.STOPPED_EARLY)
-    is_complete = step >= experiment.steps or (
-        stops_early(experiment, history) if stopped is None else stopped >= experiment.steps
-    )
-    pace = Cadence(1, 1)
+
+    stopped_early = extra.get(saved_state.STOPPED_EARLY)
+    if step >= experiment.steps:
+        is_complete = True
+    elif stopped_early is not None:
+        is_complete = stopped_early >= experiment.steps
+    else:
+        is_complete = stops_early(experiment, history)
+
+    call_cadence = Cadence(steps_per_call=1, report_every=1)
+
     if not is_complete:
         context.watch.enter("data", step)  # Some sources are read again from their start.
         stream = experiment.task.stream
@@ -306,7 +340,8 @@ def _with_state(
         context.watch.enter("compile", step)
         check_next_step(batch, trainer, state)
         # This traces the gradient, which can fail where the loss by itself does not.
-        pace = cadence(experiment, trainer, checked.params, checked.batch)
+        call_cadence = cadence(experiment, trainer, checked.params, checked.batch)
+
     to_save = () if is_complete else with_frozen(state, {})
     run_folder.check_disk_space(context.folder, to_save, kept=experiment.keep.newest)
     sent = sent_bytes(trainer, checked.params, is_site=experiment.joint is not None)
@@ -319,13 +354,13 @@ def _with_state(
         state=state,
         first_step=step,
         origin=initial.origin,
-        extra=initial.extra or {},
-        cadence=pace,
+        extra=extra,
+        cadence=call_cadence,
         bytes_sent=sent,
-        sums=_sums(initial, trainer, sent),
+        sums=_compute_totals(initial, trainer, sent),
         history=history,
         is_complete=is_complete,
-        batch_digests=BatchDigests(experiment, initial.extra or {}),
+        batch_digests=BatchDigests(experiment, extra),
         batch=jax.eval_shape(lambda batch: batch, checked.batch),
     )
 
@@ -339,13 +374,14 @@ def _log_changes(
     """Logs a change of the experiment, and re-exports a complete run's model, since no save will do so."""
     if run.is_complete and coordinator.is_first():
         # A fingerprint does not cover `predict` and the metadata, which may have been edited.
-        is_edited = differences.has_new_code or not run.config.source
-        is_edited = is_edited and run_folder.FINGERPRINT in record and not differences.doubts
-        write = write_programs if is_edited else renew_programs
+        may_be_edited = differences.has_new_code or not run.config.source
+        is_verified = run_folder.FINGERPRINT in record and not differences.doubts
+        write = write_programs if may_be_edited and is_verified else renew_programs
         if write(context.folder, run.experiment.task, run.trainer, run.state):
             context.log(
                 f"the programs of the stored model were written again, with JAX {jax.__version__}"
             )
+
     if differences.harmless:
         when = "since the run has ended" if run.is_complete else f"after step {run.first_step}"
         context.log(f"adjusted {when}: {describe_changes(differences.harmless)}")
@@ -353,12 +389,15 @@ def _log_changes(
         context.log(note)
 
 
-def _sums(first: InitialState, trainer: Trainer, sent: Sent) -> Sums:
+def _compute_totals(initial: InitialState, trainer: Trainer, sent: Sent) -> Sums:
     """The totals so far. Earlier releases recorded 0 bytes for an algorithm that does not declare them."""
     if trainer.algorithm.bytes_per_step is not None:
-        return first.sums
-    (size,) = sent([first.step])
-    return first.sums._replace(bytes_sent=size and size * (first.step - first.sums.began))
+        return initial.sums
+
+    (step_bytes,) = sent([initial.step])
+    if step_bytes is None:
+        return initial.sums._replace(bytes_sent=None)
+    return initial.sums._replace(bytes_sent=step_bytes * (initial.step - initial.sums.began))
 
 
 def _write_folder(
@@ -366,33 +405,41 @@ def _write_folder(
     context: RunContext,
     source: Path | None,
     record: dict[str, Any],
-    renewed: dict[str, Any],
+    renewed_fields: dict[str, Any],
 ) -> None:
     """Writes the run's record and an inherited state, and sets later checkpoints aside."""
-    config, folder, begin = run.config, context.folder, run.first_step
-    experiment, saves = config.experiment, folder / saved_state.CHECKPOINTS
+    config = run.config
+    experiment = run.experiment
+    folder = context.folder
+
     # Without a config file the data's fingerprint is among the options, and a different one has been rejected
     # already.
-    compared = config.path is not None and coordinator.is_first()
-    data = handshake.data_fingerprint(experiment.task.stream) if compared else ""
-    if record.get("data", data) != data and not handshake.is_hash_of_whole_batch(
-        record["data"], experiment.task.stream
-    ):
+    stream = experiment.task.stream
+    fingerprint = ""
+    if config.path is not None and coordinator.is_first():
+        fingerprint = handshake.data_fingerprint(stream)
+    recorded = record.get("data", fingerprint)
+    if recorded != fingerprint and not handshake.is_hash_of_whole_batch(recorded, stream):
         warn_in_first_process(
             "the first batch differs from the one that this run began with: the model may have seen test "
             "data"
         )
-    fields = record_fields(config) | {"data": data, "init_from": source and str(source)}
+
+    init_from = str(source) if source else None
+    fields = record_fields(config) | {"data": fingerprint, "init_from": init_from}
     fields[loaded_models.FIELD] = loaded_models.list_digests()
     fields["better"] = directions(experiment.task.evaluations)
-    run_folder.write_record(folder, fields, before=record, renewed=renewed)
+    run_folder.write_record(folder, fields, before=record, renewed=renewed_fields)
+
     saved_state.write_frozen(context, run.state)
     if run.origin == "other run":
         with saved_state.saving(
             context, algorithm=experiment.algorithm.name, asynchronously=False
         ) as saver:
-            saver.save(begin, with_frozen(run.state, {}), {**run.extra, **run.sums.as_extra()})
-    for message in step_folders.set_aside(saves, after=begin):
+            extra = {**run.extra, **run.sums.as_extra()}
+            saver.save(run.first_step, with_frozen(run.state, {}), extra)
+
+    for message in step_folders.set_aside(folder / saved_state.CHECKPOINTS, after=run.first_step):
         context.log(message)
 
 

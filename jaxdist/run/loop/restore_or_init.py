@@ -62,6 +62,12 @@ def restore_or_init(
     """
     folder = context.folder
     state = make(initial) if make else trainer.abstract_state(initial)
+
+    def find_reusable_arrays() -> Any:
+        if not memory.has_many_bytes(state):
+            return {}
+        return _find_frozen_on_devices(trainer, initial)
+
     restored = None
     if resume != "overwrite":
         restored = role_migration.read(
@@ -70,8 +76,9 @@ def restore_or_init(
             state,
             heartbeat=context.heartbeat,
             resumes=True,
-            held=lambda: _frozen_of(trainer, initial) if memory.has_many_bytes(state) else {},
+            held=find_reusable_arrays,
         )
+
     if resume == "must" and restored is None:
         raise Refused(f"--resume must: {folder} has no checkpoint; write --resume auto")
     if resume == "never" and restored is not None:
@@ -79,24 +86,30 @@ def restore_or_init(
             f"--resume never: {folder} has a checkpoint of step {restored.step}; choose another folder, or "
             "write --resume overwrite"
         )
+
     if restored is None:
-        state = state if make else trainer.init(initial, share_frozen=True)
+        if make is None:
+            state = trainer.init(initial, share_frozen=True)
         return InitialState(state, 0, metric_records.NOTHING)
-    if (step := int(restored.state.step)) != restored.step:
+
+    step = int(restored.state.step)
+    if step != restored.step:
         raise Refused(
             f"{folder}/checkpoints/{restored.step} holds the state of step {step}: expected that of step "
             f"{restored.step}; rename the folder to {step}"
         )
-    for line in restored.refused:
-        context.log(line)
+
+    for message in restored.refused:
+        context.log(message)
     sums = metric_records.sums(restored.extra, folder, restored.step)
     return InitialState(restored.state, restored.step, sums, "checkpoint", restored.extra)
 
 
-def _frozen_of(trainer: Trainer, initial: Any) -> Any:
+def _find_frozen_on_devices(trainer: Trainer, initial: Any) -> Any:
     """The frozen arrays of the initial parameters if they take device memory already, and else none."""
     _, arrays = sharded_init.existing_arrays(initial, trainer.spec.untrained)
     is_cpu = trainer.mesh.devices.flat[0].platform == "cpu"
     if not any(is_cpu or isinstance(x, jax.Array) for x in arrays):
         return {}
-    return frozen.apart(program.put_model(trainer.spec, trainer.mesh, initial))[1]
+    _, frozen_arrays = frozen.apart(program.put_model(trainer.spec, trainer.mesh, initial))
+    return frozen_arrays

@@ -31,10 +31,16 @@ def write_samples(samples: Any, folder: Path) -> None:
             f"Task.samples returned a {type(samples).__name__}: expected a dict of names and samples; "
             'write return {"text": text}'
         )
-    files = [file for name, value in samples.items() for file in encoded(name, value)]
+
+    files = []
+    for name, value in samples.items():
+        files += encode_sample(name, value)
+
     paths.make(folder)
-    names = {*(list_written(folder) or ()), *(name for name, _ in files)}
+    names = {name for name, _ in files}
+    names.update(list_written(folder) or ())
     paths.replace(locate_list(folder), "\n".join(sorted(names)))
+
     for name, data in files:
         with paths.explain_os_errors(folder, name):
             paths.write(folder / name, data)
@@ -52,7 +58,7 @@ def list_written(folder: Path) -> list[str] | None:
     return paths.read(locate_list(folder)).decode("utf-8", "replace").splitlines()
 
 
-def encoded(name: str, value: Any) -> Iterator[tuple[str, bytes]]:
+def encode_sample(name: str, value: Any) -> Iterator[tuple[str, bytes]]:
     """Encodes a sample; yields the names and the data of its files.
 
     A str is saved as UTF-8 text. An array `[height, width]` or `[height, width, 1, 3 or 4]`, uint8 or floats
@@ -60,45 +66,50 @@ def encoded(name: str, value: Any) -> Iterator[tuple[str, bytes]]:
     `[samples, channels]`, int16 or floats from -1 to 1, and its sample rate. Floats out of range are clipped.
     The files of a list are numbered.
 
-    >>> [(file, data[:4]) for file, data in encoded("digit", [np.zeros((2, 2)), "seven"])]
+    >>> [(file, data[:4]) for file, data in encode_sample("digit", [np.zeros((2, 2)), "seven"])]
     [('digit_0.png', b'\\x89PNG'), ('digit_1.txt', b'seve')]
     """
     if not isinstance(name, str) or not name.isprintable() or "/" in name or name[:1] in ("", "."):
         raise Refused(
             f'the sample {name!r}: expected a file name without its extension; write "text"'
         )
+
     if isinstance(value, list):
         for number, item in enumerate(value):
-            yield from encoded(f"{name}_{number}", item)
+            yield from encode_sample(f"{name}_{number}", item)
     elif isinstance(value, str):
         yield f"{name}.txt", value.encode("utf-8", "replace")
     elif isinstance(value, tuple) and len(value) == 2:
-        yield f"{name}.wav", _wav(name, *jax.device_get(value))
+        yield f"{name}.wav", _encode_wav(name, *jax.device_get(value))
     else:
-        yield f"{name}.png", _png(name, np.asarray(jax.device_get(value)))
+        yield f"{name}.png", _encode_png(name, np.asarray(jax.device_get(value)))
 
 
-def _png(name: str, pixels: np.ndarray) -> bytes:
-    channels = pixels.shape[2:] in ((), (1,), (3,), (4,))
-    is_image = 2 <= pixels.ndim <= 3 and channels and pixels.size
+def _encode_png(name: str, pixels: np.ndarray) -> bytes:
+    has_valid_channels = pixels.shape[2:] in ((), (1,), (3,), (4,))
+    is_image = 2 <= pixels.ndim <= 3 and has_valid_channels and pixels.size > 0
     if not is_image or pixels.dtype.name not in ("uint8", *_FLOATS):
         raise Refused(
             f"the sample {name!r} is {pixels.dtype}{list(pixels.shape)}: expected a str, an image "
             "[height, width] or [height, width, 1, 3 or 4] of uint8 or floats from 0 to 1, audio "
             "(array, rate), or a list of these"
         )
+
     if pixels.dtype != np.uint8:
-        pixels = np.round(255 * np.clip(np.nan_to_num(pixels.astype(np.float32)), 0, 1)).astype(
-            np.uint8
-        )
+        intensities = np.clip(np.nan_to_num(pixels.astype(np.float32)), 0, 1)
+        pixels = np.round(255 * intensities).astype(np.uint8)
+    if pixels.shape[2:] == (1,):
+        pixels = pixels.squeeze(2)
+
     file = io.BytesIO()
-    Image.fromarray(pixels.squeeze(2) if pixels.shape[2:] == (1,) else pixels).save(file, "PNG")
+    Image.fromarray(pixels).save(file, "PNG")
     return file.getvalue()
 
 
-def _wav(name: str, sound: Any, rate: Any) -> bytes:
-    wanted, rate = np.asarray(sound), np.asarray(rate)
-    frames = wanted[:, None] if wanted.ndim == 1 else wanted
+def _encode_wav(name: str, audio: Any, rate: Any) -> bytes:
+    audio = np.asarray(audio)
+    rate = np.asarray(rate)
+    frames = audio[:, None] if audio.ndim == 1 else audio
     # A WAV header has 16 bits for the bytes of a frame, and 32 bits for the bytes of a second.
     fits = (
         frames.ndim == 2
@@ -109,18 +120,19 @@ def _wav(name: str, sound: Any, rate: Any) -> bytes:
     )
     if not fits or frames.dtype.name not in ("int16", *_FLOATS):
         raise Refused(
-            f"the sample {name!r} is a pair of {wanted.dtype}{list(wanted.shape)} and {rate!r}: expected "
+            f"the sample {name!r} is a pair of {audio.dtype}{list(audio.shape)} and {rate!r}: expected "
             "audio [samples] or [samples, channels] of int16 or floats from -1 to 1, and its sample rate; "
             "write (audio, 16000)"
         )
+
     if frames.dtype != np.int16:
-        frames = np.round(32767 * np.clip(np.nan_to_num(frames.astype(np.float32)), -1, 1)).astype(
-            np.int16
-        )
+        amplitudes = np.clip(np.nan_to_num(frames.astype(np.float32)), -1, 1)
+        frames = np.round(32767 * amplitudes).astype(np.int16)
+
     file = io.BytesIO()
-    with wave.open(file, "wb") as out:
-        out.setnchannels(frames.shape[1])
-        out.setsampwidth(2)
-        out.setframerate(int(rate))
-        out.writeframes(frames.astype("<i2").tobytes())
+    with wave.open(file, "wb") as wav:
+        wav.setnchannels(frames.shape[1])
+        wav.setsampwidth(2)
+        wav.setframerate(int(rate))
+        wav.writeframes(frames.astype("<i2").tobytes())
     return file.getvalue()

@@ -30,7 +30,8 @@ class StackedTracker:
     """
 
     def __init__(self, trackers: Sequence[Tracker], unstack: Callable[[State, int], State]) -> None:
-        self._active, self._unstack = dict(enumerate(trackers)), unstack
+        self._active = dict(enumerate(trackers))  # The key is the run's row in the stacked arrays.
+        self._unstack = unstack
 
     def is_over(self) -> bool:
         """Whether all runs have dropped out."""
@@ -63,26 +64,31 @@ class StackedTracker:
         """Fetches the metrics of all runs at once, and records them in each."""
         metrics = jax.device_get(calls)
         for row, tracker in [*self._active.items()]:
-            with self._ending_if_diverged(row):
+            with self._drop_if_diverged(row):
                 tracker.report(jax.tree.map(lambda x, row=row: x[row], metrics), last_step)
         calls.clear()
 
     def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
         """Evaluates one run after the other."""
         for row, tracker in [*self._active.items()]:
-            with self._ending_if_diverged(row):
+            with self._drop_if_diverged(row):
                 tracker.evaluate(self._unstack(state, row), step, names)
 
     def save(self, state: State, step: int) -> None:
         """Saves the runs that are due. If none is due, the loop is stopping, and all are saved."""
-        due = {row: x for row, x in self._active.items() if x.is_save_due(step)}
-        for row, tracker in (due or {**self._active}).items():
-            with self._ending_if_diverged(row):
-                tracker.save(mine := self._unstack(state, row), step)
+        rows = [row for row, tracker in self._active.items() if tracker.is_save_due(step)]
+        if not rows:
+            rows = list(self._active)
+
+        for row in rows:
+            tracker = self._active[row]
+            with self._drop_if_diverged(row):
+                run_state = self._unstack(state, row)
+                tracker.save(run_state, step)
                 if tracker.is_over():
                     # A plot takes as long as hundreds of small steps, and `jaxdist compare` draws all runs.
                     outcome.finish_run(
-                        tracker.run, tracker.context, mine, step, finished=True, draw=False
+                        tracker.run, tracker.context, run_state, step, finished=True, draw=False
                     )
                     del self._active[row]
 
@@ -92,7 +98,7 @@ class StackedTracker:
             tracker.wait_for_saves()
 
     @contextlib.contextmanager
-    def _ending_if_diverged(self, row: int) -> Iterator[None]:
+    def _drop_if_diverged(self, row: int) -> Iterator[None]:
         try:
             yield
         except NotFinite as error:

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import jax
@@ -36,27 +36,47 @@ def log_start(
     is_swept: bool,
 ) -> None:
     """Logs what a run is about to do. A sweep logs once what its runs have in common."""
-    config, experiment = run.config, run.experiment
-    flags = config.keywords if config.path else ()
-    common, on = [], ""
+    messages = [origin]
+    workers = f"{run.experiment.workers} workers"
     if not is_swept:
-        epochs = data_summary.epochs(experiment.task, experiment.steps)
-        common = [*data_summary.lines(experiment.task, flags), epochs]
-        if not run.is_complete:
-            kernel = attention_of(run.trainer, checked.params, checked.batch)
-            padding = experiment.task.metadata.get("padding_parameters", 0)
-            common += [parameter_counts(checked.params, padding), kernel and f"attention: {kernel}"]
-        on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
-    for line in filter(None, (origin, *common, *_notes(run, checked))):
-        context.log(line)
-    where = f"{experiment.workers} workers{on}, in {context.folder}"
-    kind = "already complete" if run.is_complete else "resuming" if run.first_step else "fresh run"
-    context.log(f"{kind}: step {run.first_step} of {experiment.steps}, {where}")
+        messages += _describe_task(run, checked)
+        workers += f" on {state_sharding.devices_of(run.trainer.mesh)}"
+    messages += _list_notes(run, checked)
+    for message in filter(None, messages):
+        context.log(message)
+
+    if run.is_complete:
+        status = "already complete"
+    elif run.first_step:
+        status = "resuming"
+    else:
+        status = "fresh run"
+    progress = f"step {run.first_step} of {run.experiment.steps}"
+    context.log(f"{status}: {progress}, {workers}, in {context.folder}")
+
+
+def _describe_task(run: PreparedRun, checked: Checked) -> Iterator[str]:
+    """Messages about the data and the model."""
+    task = run.experiment.task
+    yield from data_summary.lines(task, _get_flags(run))
+    yield data_summary.epochs(task, run.experiment.steps)
+    if run.is_complete:
+        return
+
+    yield parameter_counts(checked.params, task.metadata.get("padding_parameters", 0))
+    kernel = attention_of(run.trainer, checked.params, checked.batch)
+    if kernel:
+        yield f"attention: {kernel}"
+
+
+def _get_flags(run: PreparedRun) -> Collection[str]:
+    """The options that a message may name as flags; a run without a config file has none."""
+    return run.config.keywords if run.config.path else ()
 
 
 def warn_of_settings(run: PreparedRun) -> None:
     """Warns of the settings that affect the result in a way that the user may not expect."""
-    flags = run.config.keywords if run.config.path else ()
+    flags = _get_flags(run)
     for message in filter(None, _list_warnings(run)):
         warn_in_first_process(flag_names.as_flags(message, flags))
 
@@ -88,39 +108,42 @@ def _describe_slow_average(run: PreparedRun) -> str:
     )
 
 
-def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
+def _list_notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
     """Notes on the memory that a run needs, and on settings that waste work."""
-    yield redundant_reads(run.experiment.task.stream, run.trainer)
-    if not run.is_complete:
-        kept = run.experiment.keep.newest + 1
-        yield memory.announcement(
-            run.trainer,
-            run.state,
-            checked.initial,
-            kept=kept,
-            metadata=run.experiment.task.metadata,
-        )
-        how, devices = run.experiment.execution, run.trainer.mesh.shape.get("fsdp", 1)
-        if line := batch_axes.uneven_shares(
-            how.batch_axes, checked.batch, parts=how.accumulate, devices=devices
-        ):
-            flags = run.config.keywords if run.config.path else ()
-            yield flag_names.as_flags(line, flags)
-    if why := getattr(run.experiment.task.stream, "not_resumable", ""):
-        yield f"this run cannot be resumed if it is stopped: {why}"
     task = run.experiment.task
-    if task.untrained.personal and (
-        names := [name for name, x in task.evaluations.items() if not x.per_worker]
-    ):
+    yield redundant_reads(task.stream, run.trainer)
+
+    if not run.is_complete:
+        checkpoints = run.experiment.keep.newest + 1
+        yield memory.announcement(
+            run.trainer, run.state, checked.initial, kept=checkpoints, metadata=task.metadata
+        )
+
+        execution = run.experiment.execution
+        devices = run.trainer.mesh.shape.get("fsdp", 1)
+        note = batch_axes.uneven_shares(
+            execution.batch_axes, checked.batch, parts=execution.accumulate, devices=devices
+        )
+        if note:
+            yield flag_names.as_flags(note, _get_flags(run))
+
+    reason = getattr(task.stream, "not_resumable", "")
+    if reason:
+        yield f"this run cannot be resumed if it is stopped: {reason}"
+
+    names = [name for name, evaluation in task.evaluations.items() if not evaluation.per_worker]
+    if task.untrained.personal and names:
         yield (
             f"{', '.join(names)}: evaluated with the mean of the workers' personal parameters; for each "
             "worker's model on its examples write per_worker=True"
         )
+
     if run.bytes_sent([run.first_step]) == [None]:
         yield (
             "the bytes that a worker sends are not recorded, because the algorithm sends them in a branch "
             "or a loop; write Algorithm(..., bytes_per_step=lambda params, step: ...)"
         )
+
     if state_sharding.model_axes(run.trainer.mesh) and is_materialized(checked.initial):
         yield (
             "every process makes all initial parameters, because the task's init(key) does not draw them "
@@ -143,7 +166,9 @@ def parameter_counts(params: Any, padding: int = 0) -> str:
     counts: Counter[Role] = Counter()
     for entry, x in entries_of(params):
         counts[entry.role] += x.size
+
     personal = counts[Role.PERSONAL]
     trained = f"{counts[Role.TRAINED] + personal - padding:,} trained"
-    trained += f" ({personal:,} of them personal)" if personal else ""
+    if personal:
+        trained += f" ({personal:,} of them personal)"
     return f"parameters: {trained}, {counts[Role.FROZEN]:,} frozen, {counts[Role.MUTABLE]:,} of model state"

@@ -60,7 +60,9 @@ def tracking(
     """
     if is_large(run.trainer, run.state):
         host_memory.release()  # The initial parameters are no longer needed.
-    experiment, folder = run.experiment, context.folder
+
+    experiment = run.experiment
+    folder = context.folder
     for_writers = Run(
         folder, run.first_step, experiment.steps, run.config.keywords, context.assert_lock_held
     )
@@ -91,25 +93,38 @@ class Tracker:
         saver: Saver,
         after_write: Callable[[], None],
     ) -> None:
-        self.run, self.context = run, context
-        self._hooks, self._recorder, self._saver = hooks, recorder, saver
+        self.run = run
+        self.context = context
+        self._hooks = hooks
+        self._recorder = recorder
+        self._saver = saver
         self._after_write = after_write
-        self._is_over, self._is_best, self._is_saved = run.is_complete, False, False
+
+        # These three describe the state at the current step.
+        self._is_over = run.is_complete
+        self._is_best = False
+        self._is_saved = False
+
         self._finite_check = worker_metrics.finite_check(run.trainer)
         evaluations = (f"{name}/" for name in run.experiment.task.evaluations)
-        self._reserved = {*worker_metrics.RESERVED_NAMES, *run.experiment.schedules, *evaluations}
+        self._reserved_names = {
+            *worker_metrics.RESERVED_NAMES,
+            *run.experiment.schedules,
+            *evaluations,
+        }
         self._is_rate_paused = is_paused_by_spikes(run.experiment.schedules, run.state)
         self._has_warned_of_rate = False
         self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
+
         # Evaluation results and hook metrics, by step, held until the training metrics of that step are
         # reported.
-        self._evaluated: dict[int, Mapping[str, float]] = {}
-        self._added: dict[int, Mapping[str, float]] = {}
+        self._pending_evaluations: dict[int, Mapping[str, float]] = {}
+        self._pending_hook_metrics: dict[int, Mapping[str, float]] = {}
         # The newest evaluation, by its step, which a checkpoint of that step stores.
-        self._newest: dict[int, Mapping[str, float]] = {}
+        self._newest_evaluation: dict[int, Mapping[str, float]] = {}
         # An empty sample has no loss, and needs a record even if no step has come before it.
         self._last_loss: float | None = 0.0 if run.experiment.privacy else None
-        self._warned: set[str] = set()
+        self._warned_metrics: set[str] = set()
 
     def seconds(self) -> float:
         """The wall time in the newest metrics record, which reports show."""
@@ -132,75 +147,104 @@ class Tracker:
         if has_skipped:
             self._recorder.restart_rates()
         self._is_over = step == self.run.experiment.steps
-        self._is_best = self._is_saved = False
+        self._is_best = False
+        self._is_saved = False
         self._recorder.reach(step)
 
     def add_metrics(self, step: int, metrics: Mapping[str, float]) -> None:
         """Adds metrics to the record of a step that has not been reported yet."""
-        self._added[step] = {**self._added.get(step, {}), **metrics}
+        earlier = self._pending_hook_metrics.get(step, {})
+        self._pending_hook_metrics[step] = {**earlier, **metrics}
 
     def report(self, calls: dict[int, Metrics], last_step: int) -> None:
         """Records every step of the calls, which are keyed by their first step, and clears them."""
         # A step to which a hook has skipped has an evaluation, but no training metrics.
         first_step = min(calls, default=last_step + 1)
-        skipped: list[StepRecord] = [(step, {}, 0) for step in self._evaluated if step < first_step]
-        for step, metrics, sent in itertools.chain(skipped, self._records(calls, last_step)):
-            metrics = {**metrics, **self._added.pop(step, {}), **self._evaluated.pop(step, {})}
-            if self._bytes_metric:
-                sent = int(metrics.get(self._bytes_metric, 0))
-            metrics = self._finite(step, metrics)
-            # A step that the optimizer skips may have no finite loss. Its record then repeats the previous
-            # loss.
-            self._last_loss = metrics.get("loss", self._last_loss)
-            if self._last_loss is not None:
-                self._recorder.write(step, {**metrics, "loss": self._last_loss}, sent)
-            elif values := [f"{name} {x:.4g}" for name, x in metrics.items() if "/" in name]:
-                self.context.log(f"step {step}, which has no loss to record: {', '.join(values)}")
+        skipped: list[StepRecord] = [
+            (step, {}, 0) for step in self._pending_evaluations if step < first_step
+        ]
+        records = itertools.chain(skipped, self._fetch_records(calls, last_step))
+        for step, metrics, sent_bytes in records:
+            self._write_record(step, metrics, sent_bytes)
+
         calls.clear()
         self._after_write()
+
+    def _write_record(self, step: int, metrics: dict[str, float], sent_bytes: int | None) -> None:
+        """Writes the training metrics of a step, together with those of hooks and evaluations."""
+        hook_metrics = self._pending_hook_metrics.pop(step, {})
+        evaluation = self._pending_evaluations.pop(step, {})
+        metrics = {**metrics, **hook_metrics, **evaluation}
+        if self._bytes_metric:
+            sent_bytes = int(metrics.get(self._bytes_metric, 0))
+        metrics = self._drop_non_finite(step, metrics)
+
+        # A step that the optimizer skips may have no finite loss. Its record then repeats the previous loss.
+        self._last_loss = metrics.get("loss", self._last_loss)
+        if self._last_loss is not None:
+            self._recorder.write(step, {**metrics, "loss": self._last_loss}, sent_bytes)
+            return
+
+        results = [f"{name} {x:.4g}" for name, x in metrics.items() if "/" in name]
+        if results:
+            self.context.log(f"step {step}, which has no loss to record: {', '.join(results)}")
 
     def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
         """Runs the evaluations with these names, and applies the stopping criterion."""
         # A hook that has run the evaluations of this step has measured the consensus distance too.
-        known = self._newest.get(step, {})
-        if DISTANCE not in known:
-            self._note(step, {**self.run.evaluator.measure(state, names), **known})
-        if self.run.experiment.joint is None:  # Sites decide this together.
-            self._is_over = self._is_over or stops_early(self.run.experiment, self.run.history)
+        hook_metrics = self._newest_evaluation.get(step, {})
+        if DISTANCE not in hook_metrics:
+            metrics = self.run.evaluator.measure(state, names)
+            self._record_evaluation(step, {**metrics, **hook_metrics})
+
+        is_site = self.run.experiment.joint is not None  # Sites decide together when to stop.
+        if not is_site and not self._is_over:
+            self._is_over = stops_early(self.run.experiment, self.run.history)
 
     def take_over(self, result: HookResult) -> None:
         """Notes what a hook has evaluated and decided."""
         if result.evaluation:
-            self._note(result.step, result.evaluation)
-        self._is_over = (self._is_over or result.is_over) and not result.is_stopped
-        self._is_best |= result.is_best
+            self._record_evaluation(result.step, result.evaluation)
+
+        if result.is_stopped:
+            self._is_over = False
+        elif result.is_over:
+            self._is_over = True
+        if result.is_best:
+            self._is_best = True
+
         is_outdated = (result.is_best or result.is_over) and result.step == self.run.first_step
         if is_outdated and coordinator.is_first():
             # This step was saved while the hook was waiting, and is about to be saved again.
             step_folders.discard(self.context.folder / saved_state.CHECKPOINTS / str(result.step))
 
-    def _note(self, step: int, metrics: Mapping[str, float]) -> None:
-        metrics = self._finite(step, metrics)
-        self._evaluated[step], self._newest = metrics, {step: metrics}
+    def _record_evaluation(self, step: int, metrics: Mapping[str, float]) -> None:
+        metrics = self._drop_non_finite(step, metrics)
+        self._pending_evaluations[step] = metrics
+        self._newest_evaluation = {step: metrics}
         self.run.history.append(evaluation_record(step, metrics))
 
     def save(self, state: State, step: int) -> None:
         """Syncs the metrics to disk, and then writes a checkpoint if the parameters are finite."""
-        trainer, task = self.run.trainer, self.run.experiment.task
+        trainer = self.run.trainer
+        task = self.run.experiment.task
         finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
-        with self._suggesting_replay():
+        with self._suggest_replay():
             worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
         self._warn_of_paused_rate(state)
+
         self._recorder.sync()
         extra = {
             **self._recorder.sums().as_extra(),
-            saved_state.EVALUATION: self._newest.get(step, {}),
+            saved_state.EVALUATION: self._newest_evaluation.get(step, {}),
             IS_LAST: self._is_over,
         }
         for hook in self._hooks:
             extra |= hook.checkpoint_extra(step)
-        extra |= stream_extra(task.stream, step) | ranking(self.run.experiment)
+        extra |= stream_extra(task.stream, step)
+        extra |= ranking(self.run.experiment)
         extra |= self.run.batch_digests.as_extra(step)
+
         self._saver.save(step, with_frozen(state, {}), extra)
         self._is_saved = True
         if coordinator.is_first():
@@ -213,18 +257,15 @@ class Tracker:
         """Returns when all checkpoints are on disk."""
         self._saver.wait()
 
-    def _finite(self, step: int, metrics: Mapping[str, float]) -> dict[str, float]:
-        if (
-            metrics.get(NON_FINITE)
-            and self.run.experiment.privacy
-            and NON_FINITE not in self._warned
-        ):
-            self._warned.add(NON_FINITE)
+    def _drop_non_finite(self, step: int, metrics: Mapping[str, float]) -> dict[str, float]:
+        has_non_finite_records = bool(self.run.experiment.privacy and metrics.get(NON_FINITE))
+        if has_non_finite_records and NON_FINITE not in self._warned_metrics:
+            self._warned_metrics.add(NON_FINITE)
             warn_in_first_process(
                 f"step {step}: {metrics[NON_FINITE]:.1%} of the sampled records have gradients that "
                 f"are not finite, and those numbers count as zero; check the loss, and watch {NON_FINITE}"
             )
-        return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned)
+        return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned_metrics)
 
     def _warn_of_paused_rate(self, state: State) -> None:
         message = describe_paused_rate(self.run.experiment.schedules, state)
@@ -232,19 +273,25 @@ class Tracker:
             self._has_warned_of_rate = True
             warn_in_first_process(message)
 
-    def _records(self, calls: Mapping[int, Metrics], last_step: int) -> Iterator[StepRecord]:
+    def _fetch_records(self, calls: Mapping[int, Metrics], last_step: int) -> Iterator[StepRecord]:
         """Fetches the metrics of some calls, and adds the values of the schedules and the bytes sent."""
         if not calls:
             return
-        run, first_step, capacity = self.run, min(calls), self.run.cadence.report_every
+
+        run = self.run
+        first_step = min(calls)
+        capacity = run.cadence.report_every
         schedules = run.experiment.schedules
         rates = at_steps(schedules, range(first_step, last_step + 1), capacity=capacity)
         skipped = 0
         sent = run.bytes_sent(range(first_step - 1, last_step))
-        with self._suggesting_replay():
-            for step, metrics in worker_metrics.step_records(
-                calls, run.trainer, run.params, capacity=capacity, taken=self._reserved
-            ):
+
+        with self._suggest_replay():
+            records = worker_metrics.step_records(
+                calls, run.trainer, run.params, capacity=capacity, taken=self._reserved_names
+            )
+            for step, metrics in records:
+                # The optimizer's schedule pauses in a skipped step, which shifts all later learning rates.
                 skipped_before = skipped
                 skipped = round(metrics.get("skipped_steps", 0)) if self._is_rate_paused else 0
                 if skipped != skipped_before:
@@ -254,7 +301,7 @@ class Tracker:
                 yield step, {**metrics, **rates[step]}, sent[step - first_step]
 
     @contextlib.contextmanager
-    def _suggesting_replay(self) -> Iterator[None]:
+    def _suggest_replay(self) -> Iterator[None]:
         """Adds the batch, and the call that finds the cause, to the error of a run that has diverged."""
         try:
             yield

@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import jax
 
@@ -50,24 +51,28 @@ class TrainingLoop:
     hooks: Sequence[Hook] = ()
     _is_stopped: bool = False
     # The metrics that are still on the devices, by the first step of their call.
-    _pending: dict[int, Metrics] = field(default_factory=dict)
+    _pending_metrics: dict[int, Metrics] = field(default_factory=dict)
 
     def train(self) -> None:
         """Trains until the run is over or is asked to stop. The last step is always saved."""
-        watch, tracker = self.context.watch, self.tracker
+        watch = self.context.watch
+        tracker = self.tracker
         is_report_due = call_sizes.report_due(self.run.cadence.report_every, self.step)
+
         for hook in self.hooks:
             self._call_hook(hook, hook.on_start)
             if not self._is_stopped and tracker.must_save():
                 self._evaluate_and_save(range(self.step, self.step + 1))
         if not (self._is_stopped or tracker.is_over()):
-            self._rehearse()
+            self._rehearse_evaluations()
+
         with Profiler(self.context.folder, self.run.experiment.profile) as profiler:
-            batches, first_step = self.batches_from(self.step), self.step
+            first_step = self.step
+            batches = self.batches_from(first_step)
             while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
                 profiler.before_step(self.step, self.state)
                 watch.enter("data", self.step)
-                with self._saving_after_error("the next batch could not be loaded"):
+                with self._save_on_error("the next batch could not be loaded"):
                     steps, batch = next(batches)
 
                 watch.enter("step" if self.step > first_step else "compile", self.step)
@@ -79,29 +84,34 @@ class TrainingLoop:
                         self.state, metrics = self.trainer.steps(self.state, batch)
 
                 # The devices work on this call while the host waits for the one before and reports it.
-                jax.block_until_ready([*self._pending.values()][-1:])
+                if self._pending_metrics:
+                    jax.block_until_ready(self._pending_metrics[max(self._pending_metrics)])
                 if is_report_due(self.step):
                     watch.enter("report", self.step)
-                    tracker.report(self._pending, self.step)
+                    tracker.report(self._pending_metrics, self.step)
+
                 self.step += len(steps)
                 tracker.reach(self.step)
-                self._pending[steps[0] + 1] = metrics
+                self._pending_metrics[steps[0] + 1] = metrics
 
                 for hook in self.hooks:
-                    if hook.is_due(self.step) and self._call_hook(hook, hook.after_step):
-                        batches = self.batches_from(self.step)
+                    if hook.is_due(self.step):
+                        has_skipped = self._call_hook(hook, hook.after_step)
+                        if has_skipped:
+                            batches = self.batches_from(self.step)
                 if not self._is_stopped:
                     self._evaluate_and_save(range(steps[-1] + 1, self.step + 1))
 
             if self._is_stopped or not tracker.is_over():
                 self._save_unfinished()
 
-    def _save_unfinished(self) -> None:  # The last step would make the run look complete.
+    def _save_unfinished(self) -> None:
+        # A checkpoint of the last step would make the run look complete.
         if self.run.first_step < self.step < self.run.experiment.steps:
             self._save()
 
     @contextlib.contextmanager
-    def _saving_after_error(self, problem: str) -> Iterator[None]:
+    def _save_on_error(self, problem: str) -> Iterator[None]:
         """Saves the state if a block fails that leaves it intact, so that a bad example costs no training.
 
         Other processes would not take part in that save, and sites and sweeps save only in step.
@@ -120,49 +130,59 @@ class TrainingLoop:
                     self.context.log(f"step {self.step} is saved, but {problem}")
             raise
 
-    def _rehearse(self) -> None:
+    def _rehearse_evaluations(self) -> None:
         """Tries the evaluations of a large model at once, because a host without memory kills the process."""
         if isinstance(self.trainer, Trainer) and memory.has_many_bytes(self.state):
             self._barrier("compile")
-            if reason := memory.shortage(lambda: self.run.evaluator.rehearse(self.state)):
+            reason = memory.shortage(lambda: self.run.evaluator.rehearse(self.state))
+            if reason:
                 raise NoMemory(f"no step was taken, because the evaluation {reason}")
 
-    def _evaluate_and_save(self, passed: range) -> None:
+    def _evaluate_and_save(self, steps: range) -> None:
         """Runs the evaluations and saves that are due at this step or at steps a hook has skipped."""
-        due = evaluations_due(self.run.evaluator, passed, self.run.experiment.steps)
-        if due is not None:
+        names = evaluations_due(self.run.evaluator, steps, self.run.experiment.steps)
+        if names is not None:
             self._barrier("evaluate")
-            with self._saving_after_error("its evaluation has failed"):
-                reason = memory.shortage(lambda: self.tracker.evaluate(self.state, self.step, due))
+            with self._save_on_error("its evaluation has failed"):
+                evaluate = partial(self.tracker.evaluate, self.state, self.step, names)
+                reason = memory.shortage(evaluate)
             if reason:
                 self._save()
                 self.tracker.wait_for_saves()
                 raise NoMemory(f"step {self.step} is saved, but its evaluation {reason}")
-        if any(map(self.tracker.is_save_due, passed)):
+
+        if any(map(self.tracker.is_save_due, steps)):
             self._save()
 
     def _save(self) -> None:
         self._barrier("save")
-        self.tracker.report(self._pending, self.step)
+        self.tracker.report(self._pending_metrics, self.step)
         self.tracker.save(self.state, self.step)
 
     def _call_hook(
         self, hook: Hook, method: Callable[[State, int, StopRequested], HookResult]
     ) -> bool:
         """Hands the state to a hook, and returns whether the hook has skipped ahead."""
-        if self._is_stopped:  # by an earlier hook
+        if self._is_stopped:  # An earlier hook was interrupted.
             return False
+
         self._barrier(hook.phase)
         # After the last step a stop request is ignored, or the run could never be completed.
         is_last = self.step == self.run.experiment.steps
         stop = (lambda: False) if is_last else self.context.stop_requested
         result = method(self.state, self.step, stop)
+
         self.tracker.add_metrics(self.step, result.metrics)
-        if has_skipped := result.step > self.step:
-            self.tracker.report(self._pending, self.step)
+        has_skipped = result.step > self.step
+        if has_skipped:
+            self.tracker.report(self._pending_metrics, self.step)
             self.tracker.reach(result.step, has_skipped=True)
-        self.state, self.step, self._is_stopped = result.state, result.step, result.is_stopped
+
+        self.state = result.state
+        self.step = result.step
+        self._is_stopped = result.is_stopped
         self.tracker.take_over(result)
+
         if result.error:
             self._save_unfinished()
             self.tracker.wait_for_saves()

@@ -17,7 +17,7 @@ from jaxdist.run.loop import samples
 
 
 def made(value):
-    (name, data), *others = samples.encoded("x", value)
+    (name, data), *others = samples.encode_sample("x", value)
     assert not others
     return name, data
 
