@@ -29,10 +29,13 @@ Steps = Counter[Mechanism]
 
 def epsilon_of(steps: Steps, delta: float, *, points: float = POINTS) -> float:
     """An upper bound on the epsilon of some steps, for adding or removing the contribution of one record."""
-    if not (steps := +steps):
+    steps = +steps  # This drops the mechanisms that have no steps.
+    if not steps:
         return 0.0
+
     grid = _choose_grid(steps, points)
-    return _epsilon((*sorted(steps.items()),), delta * (1 - OVERFLOW * steps.total()), grid)
+    delta_after_truncation = delta * (1 - OVERFLOW * steps.total())
+    return _compose_epsilon(tuple(sorted(steps.items())), delta_after_truncation, grid)
 
 
 def _choose_grid(steps: Steps, points: float) -> float:
@@ -46,14 +49,16 @@ def _choose_grid(steps: Steps, points: float) -> float:
 
 
 @functools.lru_cache(maxsize=16)
-def _epsilon(steps: tuple[tuple[Mechanism, int], ...], delta: float, grid: float) -> float:
-    each = (_distribution(x, grid).self_compose(n) for x, n in steps)
-    composed = functools.reduce(lambda a, b: a.compose(b), each)
+def _compose_epsilon(steps: tuple[tuple[Mechanism, int], ...], delta: float, grid: float) -> float:
+    distributions = (
+        _loss_distribution(mechanism, grid).self_compose(count) for mechanism, count in steps
+    )
+    composed = functools.reduce(lambda a, b: a.compose(b), distributions)
     return float(composed.get_epsilon_for_delta(delta))
 
 
 @functools.lru_cache(maxsize=64)
-def _distribution(mechanism: Mechanism, grid: float) -> Any:
+def _loss_distribution(mechanism: Mechanism, grid: float) -> Any:
     from dp_accounting.pld import privacy_loss_distribution
 
     return privacy_loss_distribution.from_gaussian_mechanism(
@@ -73,23 +78,33 @@ def calibrate(rate: float, count: int, *, epsilon: float, delta: float, spent: S
     high = max(rate * math.sqrt(count) / epsilon, 1.0)
     while not is_enough(high):
         high *= 2
-    while (low := high / 1.5) > LEAST_NOISE and is_enough(low):
+
+    low = high / 1.5
+    while low > LEAST_NOISE and is_enough(low):
         high = low
+        low = high / 1.5
+
     while high > 1.001 * low:
         middle = (low + high) / 2
-        low, high = (low, middle) if is_enough(middle) else (middle, high)
+        if is_enough(middle):
+            high = middle
+        else:
+            low = middle
     return Mechanism(rate, high)
 
 
 def affordable(
-    mechanism: Mechanism, most: int, *, epsilon: float, delta: float, spent: Steps
+    mechanism: Mechanism, max_steps: int, *, epsilon: float, delta: float, spent: Steps
 ) -> int:
-    """How many further steps, up to `most`, keep `spent` within `epsilon`; -1 if it is above already."""
+    """How many further steps, up to `max_steps`, keep `spent` within `epsilon`; -1 if it is above already."""
 
     def is_above(count: int) -> bool:
         return epsilon_of(spent + Counter({mechanism: count}), delta) > epsilon
 
-    return bisect.bisect_left(range(most), True, key=is_above) - 1 if is_above(most) else most
+    if not is_above(max_steps):
+        return max_steps
+    first_above = bisect.bisect_left(range(max_steps), True, key=is_above)
+    return first_above - 1
 
 
 def is_within(steps: Steps, *, epsilon: float, delta: float) -> bool:

@@ -39,42 +39,56 @@ class Budget:
         """Enters the steps of the state in the ledger, and returns whether the state may be released."""
         if self.steps_left < 0:
             return False
+
         ledger = self.ledger._replace(entries=merged(self.ledger.entries, self.seen))
         self.write(ledger)
         self.ledger = ledger
         return True
 
 
-def plan(wanted: Entry, ledger: Ledger, seen: Entries, *, remaining: int) -> tuple[Entry, int]:
+def plan(request: Entry, ledger: Ledger, seen: Entries, *, remaining: int) -> tuple[Entry, int]:
     """Chooses the noise of a new start, and returns its entry with the number of steps that it can afford.
 
     Args:
-      wanted: the entry, without its noise.
+      request: the entry, without its noise.
       ledger: what has been spent.
       seen: the steps that the state has seen.
       remaining: the steps until the end of the training.
     """
-    entries, delta, epsilon = merged(ledger.entries, seen), ledger.delta, wanted.planned_epsilon
-    spent, rate = steps_in(entries, wanted.training), wanted.sampling_rate
+    entries = merged(ledger.entries, seen)
+    spent = steps_in(entries, request.training)
+    rate = request.sampling_rate
+    epsilon = request.planned_epsilon
+    delta = ledger.delta
+
     # The noise stays as it was, so that it does not depend on when the site was interrupted.
-    same = [x for x in entries.values() if x._replace(steps=0, noise_multiplier=0.0) == wanted]
-    if same:
-        mechanism = Mechanism(rate, same[0].noise_multiplier)
+    earlier_starts = [
+        x for x in entries.values() if x._replace(steps=0, noise_multiplier=0.0) == request
+    ]
+    if earlier_starts:
+        mechanism = Mechanism(rate, earlier_starts[0].noise_multiplier)
     elif accounting.epsilon_of(spent, delta) > 0.99 * epsilon:  # The rest would buy only noise.
         mechanism = accounting.calibrate(
-            rate, wanted.planned_steps, epsilon=epsilon, delta=delta, spent=Counter()
+            rate, request.planned_steps, epsilon=epsilon, delta=delta, spent=Counter()
         )
     else:
         mechanism = accounting.calibrate(rate, remaining, epsilon=epsilon, delta=delta, spent=spent)
-    entry = wanted._replace(noise_multiplier=mechanism.noise_multiplier)
+    entry = request._replace(noise_multiplier=mechanism.noise_multiplier)
+
+    # Both this training and the whole ledger have a limit.
     limits = [(epsilon, spent), (ledger.total_epsilon, steps_in(entries))]
 
     # Release 0.4 has calibrated on the finest grid, and its trainings must reach their last step.
-    if same and spent.total() + remaining <= wanted.planned_steps:
+    if earlier_starts and spent.total() + remaining <= request.planned_steps:
         rest = Counter({mechanism: remaining})
-        if all(accounting.is_within(x + rest, epsilon=limit, delta=delta) for limit, x in limits):
+        if all(
+            accounting.is_within(steps + rest, epsilon=limit, delta=delta)
+            for limit, steps in limits
+        ):
             return entry, remaining
-    return entry, min(
-        accounting.affordable(mechanism, remaining, epsilon=limit, delta=delta, spent=x)
-        for limit, x in limits
+
+    affordable_steps = min(
+        accounting.affordable(mechanism, remaining, epsilon=limit, delta=delta, spent=steps)
+        for limit, steps in limits
     )
+    return entry, affordable_steps

@@ -36,15 +36,17 @@ Entries = Mapping[str, Entry]  # By the random name of the start.
 
 def merged(first: Entries, second: Entries) -> Entries:
     """The steps that are in either."""
-    return dict(sorted([*first.items(), *second.items()], key=lambda item: item[1].steps))
+    # If a start is in both, its entry with more steps comes later, and replaces the other.
+    by_steps = sorted([*first.items(), *second.items()], key=lambda item: item[1].steps)
+    return dict(by_steps)
 
 
 def steps_in(entries: Entries, training: str | None = None) -> Steps:
     """The steps of one training, or of all."""
     steps: Steps = Counter()
-    for x in entries.values():
-        if training in (None, x.training):
-            steps[Mechanism(x.sampling_rate, x.noise_multiplier)] += x.steps
+    for entry in entries.values():
+        if training in (None, entry.training):
+            steps[Mechanism(entry.sampling_rate, entry.noise_multiplier)] += entry.steps
     return steps
 
 
@@ -57,7 +59,8 @@ class Ledger(NamedTuple):
 
     def to_json(self) -> dict[str, Any]:
         """The same as a JSON-serializable dict."""
-        return self._asdict() | {"entries": {name: x._asdict() for name, x in self.entries.items()}}
+        entries = {name: entry._asdict() for name, entry in self.entries.items()}
+        return self._asdict() | {"entries": entries}
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> "Ledger":
@@ -74,20 +77,25 @@ class LedgerFile:
     """
 
     def __init__(self, path: Path, assert_lock_held: Callable[[], None]) -> None:
-        self._path, self._assert_lock_held, self.ledger = path, assert_lock_held, read(path)
+        self._path = path
+        self._assert_lock_held = assert_lock_held
+        self.ledger = read(path)
 
     def write(self, ledger: Ledger) -> None:
         """Returns when the new ledger would survive a crash of the host."""
-        path, fields = self._path, {"format": FORMAT, **ledger.to_json()}
+        path = self._path
         if read(path) != self.ledger:
             raise Refused(
                 f"the ledger {path} was removed or replaced during the training, so nothing more is "
                 "released: put its newest version back, and resume"
             )
+
+        fields = {"format": FORMAT, **ledger.to_json()}
+        text = json.dumps(fields | {"sha256": _checksum(fields)}, indent=1)
         try:
             self._assert_lock_held()
             with atomic.replacing(path) as file:
-                file.write(json.dumps(fields | {"sha256": _checksum(fields)}, indent=1).encode())
+                file.write(text.encode())
             atomic.sync_folder(path.parent)
         except OSError as error:
             raise Refused(
@@ -105,6 +113,7 @@ def locked(path: Path) -> Iterator[LedgerFile]:
         try:
             assert_lock_held = stack.enter_context(lock)
         except Refused as error:
+            # The lock's message is written for a run folder, whose advice does not fit a ledger.
             cause = str(error).removeprefix("--workdir ").removesuffix("choose another")
             raise Refused(f"the ledger {cause.removesuffix(', or ').removesuffix('; ')}") from None
         yield LedgerFile(path, assert_lock_held)

@@ -43,7 +43,8 @@ class PoissonBatch(NamedTuple):
 
 def shards_of(stream: Stream) -> list[np.ndarray]:
     """The examples of each worker; a site has only some shards of its stream."""
-    return [stream.shards[i] for i in (stream.visit(0) if stream.visit else range(stream.workers))]
+    indices = stream.visit(0) if stream.visit else range(stream.workers)
+    return [stream.shards[i] for i in indices]
 
 
 def count_records(stream: Stream) -> int:
@@ -114,37 +115,50 @@ class PoissonStream:
         self._read = records.read
         self._secret = secret
         self._in_lockstep = in_lockstep
-        self._shards, self._rate = shards_of(stream), sampling_rate(stream)
-        sizes = np.array([*map(len, self._shards)], np.float64)
+        self._shards = shards_of(stream)
+        self._rate = sampling_rate(stream)
+
+        sizes = np.array([len(shard) for shard in self._shards], np.float64)
         if stream.is_iid:
             generator = self._make_generator("shards", 0, 0)
             rows = generator.permutation(np.concatenate(self._shards))
             self._shards = np.split(rows, np.cumsum(sizes[:-1], dtype=int))
         self._capacity = capacity(int(sizes.max()), self._rate, delta)
-        self._expected = self._rate * (np.full_like(sizes, sizes.mean()) if shares_noise else sizes)
-        self._noise = noise_multiplier / math.sqrt(self.workers if shares_noise else 1)
+
+        if shares_noise:
+            self._expected_sizes = self._rate * np.full_like(sizes, sizes.mean())
+            self._noise_multiplier = noise_multiplier / math.sqrt(self.workers)
+        else:
+            self._expected_sizes = self._rate * sizes
+            self._noise_multiplier = noise_multiplier
+
         self._samplers: dict[int, tuple[np.random.Generator, Iterator[np.ndarray]]] = {}
         self._lock = threading.Lock()
 
     def batch(self, step: int, *, workers: Sequence[int] | None = None) -> PoissonBatch:
         """The batch of a step, for all workers or for some."""
-        chosen = [*(range(self.workers) if workers is None else workers)]
-        drawn = range(self.workers) if self._in_lockstep else chosen
+        if workers is None:
+            workers = range(self.workers)
+        workers = list(workers)
+
+        sampled_workers = range(self.workers) if self._in_lockstep else workers
         with self._lock:
-            samples = {worker: self._sample(step, worker) for worker in drawn}
-        sizes = np.array([len(samples[worker]) for worker in chosen], np.int32)
+            samples = {worker: self._draw_sample(step, worker) for worker in sampled_workers}
+
+        sizes = np.array([len(samples[worker]) for worker in workers], np.int32)
         largest = max(map(len, samples.values()))
-        examples = [self._read_sample(step, worker, samples[worker]) for worker in chosen]
+        examples = [self._read_sample(step, worker, samples[worker]) for worker in workers]
         return PoissonBatch(
             jax.tree.map(self._stack_with_padding, *examples),
             size=sizes,
             computed_size=np.full_like(sizes, largest) if self._in_lockstep else sizes,
-            expected_size=self._expected[chosen].astype(np.float32),
-            noise_multiplier=np.full(len(chosen), self._noise, np.float32),
-            keys=np.stack(
-                [self._bits("keys", step, x).view(np.uint32).reshape(2, 2) for x in chosen]
-            ),
+            expected_size=self._expected_sizes[workers].astype(np.float32),
+            noise_multiplier=np.full(len(workers), self._noise_multiplier, np.float32),
+            keys=np.stack([self._derive_keys(step, worker) for worker in workers]),
         )
+
+    def _derive_keys(self, step: int, worker: int) -> np.ndarray:
+        return self._derive_bits("keys", step, worker).view(np.uint32).reshape(2, 2)
 
     def _read_sample(self, step: int, worker: int, sample: np.ndarray) -> PyTree:
         # An empty sample takes its shapes from the first record, which counts as padding.
@@ -158,26 +172,26 @@ class PoissonStream:
         return stacked
 
     def _make_generator(self, purpose: str, step: int, worker: int) -> np.random.Generator:
-        return np.random.Generator(np.random.Philox(key=self._bits(purpose, step, worker)))
+        return np.random.Generator(np.random.Philox(key=self._derive_bits(purpose, step, worker)))
 
-    def _sample(self, step: int, worker: int) -> np.ndarray:
+    def _draw_sample(self, step: int, worker: int) -> np.ndarray:
         # The library's iterator begins by shuffling all examples, so it is kept, and reseeded at each step.
         if worker not in self._samplers:
             generator = self._make_generator("order", 0, worker)
             strategy = jax_privacy().batch_selection.CyclicPoissonSampling(
                 self._rate, iterations=sys.maxsize, truncated_batch_size=self._capacity
             )
-            next(samples := strategy.batch_iterator(len(self._shards[worker]), generator))
+            samples = strategy.batch_iterator(len(self._shards[worker]), generator)
+            next(samples)
             self._samplers[worker] = generator, samples
+
         generator, samples = self._samplers[worker]
-        generator.bit_generator.state = np.random.Philox(
-            key=self._bits("sample", step, worker)
-        ).state
+        reseeded = np.random.Philox(key=self._derive_bits("sample", step, worker))
+        generator.bit_generator.state = reseeded.state
         return next(samples)
 
-    def _bits(self, purpose: str, step: int, worker: int) -> np.ndarray:
+    def _derive_bits(self, purpose: str, step: int, worker: int) -> np.ndarray:
         """128 bits from which neither the secret nor any other bits follow."""
         name = f"{purpose} {step} {worker}".encode()
-        return np.frombuffer(
-            hashlib.blake2b(name, key=self._secret, digest_size=16).digest(), np.uint64
-        )
+        digest = hashlib.blake2b(name, key=self._secret, digest_size=16).digest()
+        return np.frombuffer(digest, np.uint64)

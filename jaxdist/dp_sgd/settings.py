@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from jaxdist.errors import Refused
 
 # The accountant is accurate within these bounds.
-EPSILONS, DELTAS = (0.01, 100.0), (1e-12, 0.1)
+EPSILONS = (0.01, 100.0)
+DELTAS = (1e-12, 0.1)
 DEFAULT_DELTA = 1e-5
 
 
@@ -58,12 +59,15 @@ class DPSGD:
     total_epsilon: float | None = None
 
     def __post_init__(self) -> None:
-        self._check("epsilon", *EPSILONS, example=3)
-        self._check("delta", *DELTAS, example=1e-5)
+        self._check_range("epsilon", *EPSILONS, example=3)
+        self._check_range("delta", *DELTAS, example=1e-5)
         if self.clip_norm is not None:
-            self._check("clip_norm", 1e-9, 1e9, example=1)
+            self._check_range("clip_norm", 1e-9, 1e9, example=1)
         if self.total_epsilon is not None:
-            self._check("total_epsilon", self.epsilon, EPSILONS[1], example=math.ceil(self.epsilon))
+            self._check_range(
+                "total_epsilon", self.epsilon, EPSILONS[1], example=math.ceil(self.epsilon)
+            )
+
         is_path = isinstance(self.ledger, str | os.PathLike) and "://" not in str(self.ledger)
         if self.ledger is not None and not (is_path and str(self.ledger)):
             raise Refused(
@@ -90,13 +94,14 @@ class DPSGD:
                 ledger=ledger,
                 total_epsilon=total_epsilon,
             )
+
         # Runs of release 0.4 have recorded its default norm of 1, also without privacy.
         has_norm = clip_norm not in (None, 1)
         if has_norm or delta != DEFAULT_DELTA or ledger is not None or total_epsilon is not None:
             raise Refused("differential privacy is off without its epsilon: write --epsilon 3")
         return None
 
-    def _check(self, name: str, least: float, most: float, *, example: float) -> None:
+    def _check_range(self, name: str, least: float, most: float, *, example: float) -> None:
         value = getattr(self, name)
         is_number = isinstance(value, numbers.Real) and not isinstance(value, bool)
         if not (is_number and least <= float(value) <= most):

@@ -30,9 +30,8 @@ from jaxdist.worker.precision import widened
 
 CHUNK_RECORDS = 128
 MOST_RECORDS = 16_384
-SHARE_OF_TRAINING = (
-    0.1  # The check takes about this share of the gradients that the training has taken.
-)
+# The check takes about this share of the gradients that the training has taken.
+SHARE_OF_TRAINING = 0.1
 LEAST_PULL = 2.0  # Less than that of two misclassified records is chance.
 LEAST_BALANCE = 0.75
 
@@ -81,10 +80,15 @@ def compute_balance(pulls: np.ndarray, lengths: np.ndarray, norm: float) -> floa
     """
     is_finite = np.isfinite(lengths)
     scales = norm / np.maximum(lengths[is_finite], norm)
+
+    # The axes are the direction, the record and the output.
     sides = np.maximum([pulls[is_finite], -pulls[is_finite]], 0)
-    sides = sides[..., sides.sum(1).min(0) >= LEAST_PULL]
-    kept = (sides * scales[:, None]).sum(1) / sides.sum(1)
-    return float(np.min(kept.min(0) / kept.max(0), initial=1))
+    has_enough_pull = sides.sum(1).min(0) >= LEAST_PULL
+    sides = sides[..., has_enough_pull]
+
+    remaining_shares = (sides * scales[:, None]).sum(1) / sides.sum(1)
+    balances = remaining_shares.min(0) / remaining_shares.max(0)
+    return float(np.min(balances, initial=1))
 
 
 def _sample_gradients(
@@ -92,8 +96,9 @@ def _sample_gradients(
 ) -> tuple[np.ndarray, np.ndarray]:
     records = records_of(experiment.task.stream)
     indices = np.concatenate(sampling.shards_of(records.order))
-    trained = experiment.steps * records.workers * records.order.batch_size
-    count = min(max(int(SHARE_OF_TRAINING * trained), CHUNK_RECORDS), MOST_RECORDS, len(indices))
+    training_gradients = experiment.steps * records.workers * records.order.batch_size
+    count = max(int(SHARE_OF_TRAINING * training_gradients), CHUNK_RECORDS)
+    count = min(count, MOST_RECORDS, len(indices))
     size = min(count, CHUNK_RECORDS)
     generator = np.random.default_rng(0)
     chunks = generator.choice(indices, (count // size, size), replace=False)
@@ -124,7 +129,7 @@ def _build_program(trainer: Trainer, intercept: str) -> Callable[[State, PyTree]
     def measure_chunk(params: Params, step: jax.Array, examples: PyTree) -> jax.Array:
         return lax.map(partial(measure_example, params, step), examples)
 
-    inside = as_in_a_step(measure_chunk, trainer.mesh, trainer.spec.axes)
+    measure = as_in_a_step(measure_chunk, trainer.mesh, trainer.spec.axes)
     return jax.jit(
-        lambda state, examples: inside(trainer.programs.readout(state), state.step, examples)
+        lambda state, examples: measure(trainer.programs.readout(state), state.step, examples)
     )

@@ -40,6 +40,7 @@ def keeping_budget(
             "differential privacy cannot be combined with --init-from, because the other run may have seen "
             "the same records; load public weights in Task.init"
         )
+
     jax_privacy()
     check_finite(records_of(experiment.task.stream).order)
     with contextlib.ExitStack() as stack:
@@ -62,17 +63,20 @@ class PrivacyHook:
     bytes_metric: str | None = None
 
     def __init__(self, settings: DPSGD, experiment: Experiment, context: RunContext) -> None:
-        self._settings, self._experiment, self._context = settings, experiment, context
+        self._settings = settings
+        self._experiment = experiment
+        self._context = context
         self._records = records_of(experiment.task.stream)
         self._is_site = experiment.joint is not None
-        self._path = earlier_steps.ledger_path(settings, experiment.joint, context.folder)
-        self._file: ledger.LedgerFile | None = None
-        self._on_first = partial(on_first_process, context.heartbeat)
+        self._ledger_path = earlier_steps.ledger_path(settings, experiment.joint, context.folder)
+        self._ledger_file: ledger.LedgerFile | None = None
+        self._on_first_process = partial(on_first_process, context.heartbeat)
         self._status: dict[str, Any] = {}
 
     def open_ledger(self, stack: contextlib.ExitStack) -> None:
         """Holds the ledger until the stack is closed."""
-        self._file = self._path and stack.enter_context(ledger.locked(self._path))
+        if self._ledger_path is not None:
+            self._ledger_file = stack.enter_context(ledger.locked(self._ledger_path))
 
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
         """Rejects an optimizer that reads the loss."""
@@ -87,47 +91,56 @@ class PrivacyHook:
             )
         if run.is_complete:
             return
+
         self._config = run.config
         self._terms = planning.inherit_terms(run.config, run.extra)
         self._trainer = run.trainer
+
         task = self._experiment.task
-        self._has_intercept = bool(task.intercept) and clipping_bias.check_intercept(
-            shapes, task.intercept
-        )
+        self._has_intercept = False
+        if task.intercept:
+            self._has_intercept = clipping_bias.check_intercept(shapes, task.intercept)
         if run.origin == "init" and not is_marked_as_mean(task.loss_fn):
             model_checks.check_examples_are_separate(run.trainer, run.state, self._records)
+
         self._steps_per_call = run.cadence.steps_per_call
-        known, seen, start, steps = self._on_first(partial(self._plan, run))
-        seen = {name: Entry(*x) for name, x in seen.items()}
-        self.budget = budget.Budget(Ledger.from_json(known), seen, start, steps, self._write)
+        ledger_json, seen_json, start, steps_left = self._on_first_process(partial(self._plan, run))
+        seen = {name: Entry(*fields) for name, fields in seen_json.items()}
+        self.budget = budget.Budget(
+            Ledger.from_json(ledger_json), seen, start, steps_left, self._write_ledger
+        )
         self._entry = seen[start]
 
     def _plan(self, run: PreparedRun) -> list[Any]:
-        stored = self._file and self._file.ledger
-        training, known, seen = earlier_steps.of_run(run, self._settings, self._path, stored)
-        entry, covered = planning.plan_start(
-            run.config, planning.Start(training, known, seen, run.first_step, self._path)
-        )
-        start = planning.name_start(self._experiment)
-        return [known.to_json(), {**seen, start: entry}, start, covered]
+        """The first four fields of the `Budget`, as JSON for the other processes."""
+        stored = self._ledger_file.ledger if self._ledger_file else None
+        training, spent, seen = earlier_steps.of_run(run, self._settings, self._ledger_path, stored)
+        start = planning.Start(training, spent, seen, run.first_step, self._ledger_path)
+        entry, steps_left = planning.plan_start(run.config, start)
+
+        name = planning.name_start(self._experiment)
+        return [spent.to_json(), {**seen, name: entry}, name, steps_left]
 
     @contextlib.contextmanager
     def running(self, run: PreparedRun) -> Iterator[None]:
         """Says what the run spends."""
-        entry, log = self._entry, self._context.log
-        log(
+        log = self._context.log
+        summary = (
             f"differential privacy: {sampling.count_records(self._records.order):,} records, sampling "
-            f"rate {entry.sampling_rate:.4g}, noise multiplier {entry.noise_multiplier:.4g}"
-            + f", ledger {self._path}"
-            * bool(self._path)
+            f"rate {self._entry.sampling_rate:.4g}, noise multiplier {self._entry.noise_multiplier:.4g}"
         )
+        if self._ledger_path:
+            summary += f", ledger {self._ledger_path}"
+        log(summary)
         for line in planning.describe_repeated_noise(self._experiment):
             log(line)
-        self._on_first(lambda: self._write(self.budget.ledger))
+
+        self._on_first_process(lambda: self._write_ledger(self.budget.ledger))
         if self._status.get("ledger_epsilon"):
             log(
                 f"{describe(self._status)}; the rest covers {max(self.budget.steps_left, 0):,} steps"
             )
+
         try:
             yield
         finally:
@@ -140,45 +153,47 @@ class PrivacyHook:
     ) -> Iterator[Callable[[int], Iterator[Any]]]:
         """`input_pipeline.batches_of_run` with a new secret, which stays in the memory of the processes."""
 
-        def counted(step: int) -> Iterator[tuple[range, Any]]:
+        def count_steps_from(step: int) -> Iterator[tuple[range, Any]]:
             for steps, batch in batches_from(step):
                 self.budget.take(len(steps))
                 yield steps, batch
 
         update = run.trainer.algorithm.update
         is_exact_mean = isinstance(update, MeanUpdate) and update.dtype is None
+        secret_hex = coordinator.broadcast_json("secret", sampling.new_secret().hex())
         stream = sampling.PoissonStream(
             self._records,
-            bytes.fromhex(coordinator.broadcast_json("secret", sampling.new_secret().hex())),
+            bytes.fromhex(secret_hex),
             noise_multiplier=math.nan if run.is_complete else self._entry.noise_multiplier,
             delta=self._settings.delta,
             shares_noise=is_exact_mean and run.trainer.algorithm.active is None,
             in_lockstep=run.trainer.mesh.size > run.trainer.mesh.shape[AXIS],
         )
         with input_pipeline.batches_of_run(run, stream=stream, **options) as batches_from:
-            yield counted
+            yield count_steps_from
 
     def on_start(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Ends a run that cannot afford its next call. A site has its protocol for that."""
         if self._is_site or self._covers_next_call(step):
             return HookResult(state, step)
         return HookResult(
-            state, step, is_stopped=True, error=planning.describe_spent_budget(self._path)
+            state, step, is_stopped=True, error=planning.describe_spent_budget(self._ledger_path)
         )
 
     def is_due(self, step: int) -> bool:
         """Whether to record epsilon, or the budget ends here."""
         is_evaluated = step % self._experiment.evaluate_every == 0 or step == self._experiment.steps
-        return is_evaluated or self._is_called_back(step) or not self._covers_next_call(step)
+        return is_evaluated or self._is_callback_due(step) or not self._covers_next_call(step)
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Records epsilon: at a site that of its messages, and otherwise that of the present model."""
-        if self._is_called_back(step) and not self._is_site:
-            self._on_first(self.budget.spend)
-        entries = ledger.merged(
-            self.budget.ledger.entries, {} if self._is_site else self.budget.seen
-        )
-        epsilon = self._epsilon(entries, self._entry.training)
+        if self._is_callback_due(step) and not self._is_site:
+            self._on_first_process(self.budget.spend)
+
+        seen = {} if self._is_site else self.budget.seen
+        entries = ledger.merged(self.budget.ledger.entries, seen)
+        epsilon = self._compute_epsilon(entries, self._entry.training)
+
         if step < self._experiment.steps and step % self._experiment.evaluate_every == 0:
             self._context.log(f"step {step}: epsilon {epsilon:.3g} of {self._settings.epsilon:g}")
         if step == self._experiment.steps and self._has_intercept:
@@ -188,24 +203,24 @@ class PrivacyHook:
     def checkpoint_extra(self, step: int) -> dict[str, Any]:
         """The steps that this state has seen, and those that were in the ledger."""
         if not self._is_site:
-            self._on_first(self.budget.spend)
-        return {PRIVACY: earlier_steps.as_extra(self.budget, self._path) | self._terms}
+            self._on_first_process(self.budget.spend)
+        return {PRIVACY: earlier_steps.as_extra(self.budget, self._ledger_path) | self._terms}
 
-    def _is_called_back(self, step: int) -> bool:
-        return any(step % x.every == 0 for x in self._experiment.callbacks)
+    def _is_callback_due(self, step: int) -> bool:
+        return any(step % callback.every == 0 for callback in self._experiment.callbacks)
 
     def _covers_next_call(self, step: int) -> bool:
         end = self._experiment.steps
         call = call_sizes.steps_of_call(0, begin=step, end=end, size=self._steps_per_call)
         return self._is_site or step == end or len(call) <= self.budget.steps_left
 
-    def _epsilon(self, entries: Entries, training: str | None = None) -> float:
+    def _compute_epsilon(self, entries: Entries, training: str | None = None) -> float:
         return accounting.epsilon_of(steps_in(entries, training), self._settings.delta)
 
-    def _write(self, known: Ledger) -> None:
-        if self._file:
-            self._file.write(known)
-        self._status = (
-            planning.compute_status(self._config, known, self._entry.training) | self._terms
-        )
+    def _write_ledger(self, new_ledger: Ledger) -> None:
+        if self._ledger_file:
+            self._ledger_file.write(new_ledger)
+
+        status = planning.compute_status(self._config, new_ledger, self._entry.training)
+        self._status = status | self._terms
         paths.replace(self._context.folder / STATUS_FILE, json.dumps(self._status, indent=1))

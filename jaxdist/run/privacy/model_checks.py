@@ -21,12 +21,14 @@ from jaxdist.run.sites.model_probe import filled
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 
-PAIRS, TOLERANCE = 32, 1e-3
+PAIRS = 32
+TOLERANCE = 1e-3
 
 
 def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
     """Rejects an optimizer that needs the loss, which has no noise."""
-    if (inner := algorithm.inner) is None:
+    inner = algorithm.inner
+    if inner is None:
         return
 
     def update(params: Params, loss: jax.Array) -> PyTree:
@@ -53,52 +55,58 @@ def check_examples_are_separate(trainer: Trainer, state: Any, records: RecordStr
     """
     rows = sampling.shards_of(records.order)[0]
     generator = np.random.default_rng(0)
-    chosen = generator.choice(rows, 2 * PAIRS, replace=len(rows) < 2 * PAIRS)
-    examples = records.read(chosen, generator)
+    indices = generator.choice(rows, 2 * PAIRS, replace=len(rows) < 2 * PAIRS)
+    examples = records.read(indices, generator)
+
     a, b = np.arange(2 * PAIRS).reshape(2, PAIRS)
     pairs = np.concatenate([np.stack(x, 1) for x in ((a, a), (b, b), (a, b), (b, a))])
     loss = loss_of(trainer.loss_fn, trainer.spec.axes)
 
-    def of_batch(params: Params, batch: PyTree, key: jax.Array) -> jax.Array:
+    def compute_loss(params: Params, batch: PyTree, key: jax.Array) -> jax.Array:
         weights, inputs = loss_arguments(params, batch)
         weights = weights._replace(trained=jax.tree.map(filled, weights.trained))
-        given = trainer.spec.loss.cast(weights, inputs._replace(step=jnp.int32(0)))
-        return loss(*given, key)[0]
+        arguments = trainer.spec.loss.cast(weights, inputs._replace(step=jnp.int32(0)))
+        return loss(*arguments, key)[0]
 
-    def of_pairs(params: Params, batches: PyTree) -> jax.Array:
+    def compute_all_losses(params: Params, batches: PyTree) -> jax.Array:
         singles = jax.tree.map(lambda x: x[: 2 * PAIRS, :1], batches)
-        alone = lax.map(
-            lambda x: of_batch(params, *x), (singles, jax.random.split(keys.key(0), 2 * PAIRS))
-        )
-        return jnp.concatenate(
-            [lax.map(partial(of_batch, params, key=keys.key(0)), batches), alone]
-        )
+        single_keys = jax.random.split(keys.key(0), 2 * PAIRS)
+        single_losses = lax.map(lambda x: compute_loss(params, *x), (singles, single_keys))
+        pair_losses = lax.map(partial(compute_loss, params, key=keys.key(0)), batches)
+        return jnp.concatenate([pair_losses, single_losses])
 
-    inside = as_in_a_step(of_pairs, trainer.mesh, trainer.spec.axes)
-    program = jax.jit(lambda state, batches: inside(trainer.programs.readout(state), batches))
+    compute_in_mesh = as_in_a_step(compute_all_losses, trainer.mesh, trainer.spec.axes)
+    program = jax.jit(
+        lambda state, batches: compute_in_mesh(trainer.programs.readout(state), batches)
+    )
     losses = whole_array(program(state, jax.tree.map(lambda x: x[pairs], examples)))
     _check_losses(losses)
 
 
 def _check_losses(losses: np.ndarray) -> None:
-    aa, bb, ab, ba, *alone = losses.astype(np.float64).reshape(6, PAIRS)
-    if not np.isfinite(alone).any():
+    aa, bb, ab, ba, *singles = losses.astype(np.float64).reshape(6, PAIRS)
+    if not np.isfinite(singles).any():
         raise Refused(
             "the loss is not finite for single examples, whose gradients differential privacy needs; if it "
             "divides by the deviation of a batch, use LayerNorm or GroupNorm"
         )
+
     with np.errstate(invalid="ignore"):
         rounding = max(TOLERANCE, 2 * float(jnp.finfo(losses.dtype).eps)) * (abs(aa) + abs(bb))
-        interaction, spread = abs(ab + ba - aa - bb) - rounding, abs(aa - bb)
+        interaction = abs(ab + ba - aa - bb) - rounding
+        spread = abs(aa - bb)
+
     # A Cox loss, or one on a normalized batch, is the same for all single records.
-    of_singles, of_pairs = (np.ma.masked_invalid(x).ptp() for x in (alone, [aa, bb, ab, ba]))
-    needs_others = of_pairs > of_singles / TOLERANCE + np.nanmax(rounding, initial=0)
+    single_range = np.ma.masked_invalid(singles).ptp()
+    pair_range = np.ma.masked_invalid([aa, bb, ab, ba]).ptp()
+    needs_others = pair_range > single_range / TOLERANCE + np.nanmax(rounding, initial=0)
     if needs_others or np.mean(interaction > spread) > 0.5:
         raise Refused(
             "differential privacy cannot be combined with a loss in which the examples of a batch affect "
             "each other, as with batch statistics, mixup, a contrastive loss or a Cox loss; write a mean "
             "over examples, and use LayerNorm or GroupNorm"
         )
+
     if (interaction > 0).any():
         warn_in_first_process(
             "the loss of a batch is not the mean of those of its records, which differential "

@@ -37,9 +37,11 @@ def fill_in_clip_norm(config: Config) -> Config:
     experiment = config.experiment
     if experiment.privacy is None or experiment.privacy.clip_norm is not None:
         return config
+
     norm = get_clip_norm(experiment)
     if config.data_version == data_versions.FIRST:
         norm = RELEASED_CLIP_NORM
+
     if not config.source:
         config = config._replace(keywords=config.keywords | {"privacy": {"clip_norm": norm}})
     privacy = dataclasses.replace(experiment.privacy, clip_norm=norm)
@@ -55,9 +57,16 @@ def plan_start(config: Config, start: Start) -> tuple[Entry, int]:
     experiment = config.experiment
     assert experiment.privacy is not None
     rate = sampling.sampling_rate(records_of(experiment.task.stream).order)
-    wanted = Entry(start.training, 0, rate, 0.0, experiment.privacy.epsilon, experiment.steps)
+    request = Entry(
+        training=start.training,
+        steps=0,
+        sampling_rate=rate,
+        noise_multiplier=0.0,
+        planned_epsilon=experiment.privacy.epsilon,
+        planned_steps=experiment.steps,
+    )
     remaining = experiment.steps - start.step
-    entry, covered = budget.plan(wanted, start.ledger, start.seen, remaining=remaining)
+    entry, covered = budget.plan(request, start.ledger, start.seen, remaining=remaining)
 
     if experiment.joint is None:
         if not start.step and covered < remaining:
@@ -85,11 +94,10 @@ def name_start(experiment: Experiment) -> str:
 def describe_repeated_noise(experiment: Experiment) -> Iterator[str]:
     """Yields a line if fewer workers would give the same guarantee with less noise."""
     if experiment.workers > 1 and not isinstance(experiment.algorithm.update, MeanUpdate):
-        fix = (
-            "give each site one worker"
-            if experiment.joint
-            else "write --workers 1, or use all_reduce"
-        )
+        if experiment.joint:
+            fix = "give each site one worker"
+        else:
+            fix = "write --workers 1, or use all_reduce"
         yield f"each of the {experiment.workers} workers here adds the whole noise; to learn more, {fix}"
 
 
@@ -101,11 +109,13 @@ def describe_shortfall(start: Start, entry: Entry, covered: int) -> str:
     before = accounting.epsilon_of(steps_in(ledger.entries), ledger.delta)
     after = accounting.epsilon_of(steps_in(planned), ledger.delta)
     total = math.ceil(10 * after) / 10
-    fix = f"write a smaller epsilon, or, if these data may reveal more, total_epsilon={total:g}"
-    if before > 0.99 * ledger.total_epsilon:
-        fix = f"if these data may reveal more, write total_epsilon={total:g}"
+
     if start.step:
         fix = _suggest_larger_budget(start.path)
+    elif before > 0.99 * ledger.total_epsilon:
+        fix = f"if these data may reveal more, write total_epsilon={total:g}"
+    else:
+        fix = f"write a smaller epsilon, or, if these data may reveal more, total_epsilon={total:g}"
     return (
         f"the ledger {start.path or 'of this run'} has spent epsilon {before:.3g} of "
         f"{ledger.total_epsilon:g}, and the rest covers {max(covered, 0):,} of {remaining:,} steps; {fix}"

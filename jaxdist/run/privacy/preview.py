@@ -25,27 +25,29 @@ def preview_statement(config: Config, folder: Path | None) -> str:
     experiment = config.experiment
     if experiment.privacy is None:
         return ""
+
     jax_privacy()
     joint = experiment.joint
     step, extra = _read_start(folder, joint)
     terms = planning.inherit_terms(config, extra)
+
     path = earlier_steps.ledger_path(experiment.privacy, joint, folder)
     stored = ledger.read(path) if path else None
-    training, known, seen = earlier_steps.merge_checkpoint(extra, experiment.privacy, path, stored)
+    training, spent, seen = earlier_steps.merge_checkpoint(extra, experiment.privacy, path, stored)
     # A site does not repeat the steps that it has sent, unless a continuation has undone them.
     if joint is not None and joint.continue_at is None:
-        step = max(step, ledger.steps_in(known.entries, training).total())
+        step = max(step, ledger.steps_in(spent.entries, training).total())
 
     if step < experiment.steps:
-        start = planning.Start(training, known, seen, step, path)
+        start = planning.Start(training, spent, seen, step, path)
         entry, covered = planning.plan_start(config, start)
         if covered <= 0:
             raise Refused(planning.describe_shortfall(start, entry, covered))
         if step + covered < experiment.steps:
             warn(as_flags(planning.describe_shortfall(start, entry, covered), config.keywords))
         planned = {**seen, "": entry._replace(steps=covered)}
-        known = known._replace(entries=ledger.merged(known.entries, planned))
-    return format_statement(planning.compute_status(config, known, training) | terms)
+        spent = spent._replace(entries=ledger.merged(spent.entries, planned))
+    return format_statement(planning.compute_status(config, spent, training) | terms)
 
 
 def list_remarks(config: Config, folder: Path | None) -> list[str]:
