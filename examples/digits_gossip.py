@@ -30,17 +30,17 @@ def main() -> None:
 
     model = jd.models.MLP()
 
-    def logits_of(params, image):
+    def compute_logits(params, image):
         # Pixels are integers from 0 to 16.
         return model.apply({"params": params}, image.astype(jnp.float32) / 16)
 
     def loss_fn(params, batch, key):
-        logits = logits_of(params, batch["image"])
+        logits = compute_logits(params, batch["image"])
         losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
         return losses.mean(), {}
 
     def accuracy(params, batch):
-        logits = logits_of(params, batch["image"])
+        logits = compute_logits(params, batch["image"])
         return jnp.mean(jnp.argmax(logits, -1) == batch["label"])
 
     topology = jd.topology.one_peer_exponential(args.workers)
@@ -48,31 +48,32 @@ def main() -> None:
     trainer = jd.execute(algorithm, loss_fn, workers=args.workers, seed=0)
     params = model.init(jax.random.key(0), jnp.zeros((1, 8, 8, 1)))["params"]
     state = trainer.init(params)
-    jd.processes.print_once(
-        f"{topology}; {trainer.mesh.size} x {trainer.mesh.devices.flat[0].device_kind}"
-    )
+    device_kind = trainer.mesh.devices.flat[0].device_kind
+    jd.processes.print_once(f"{topology}; {trainer.mesh.size} x {device_kind}")
 
-    began = time.monotonic()
+    start_time = time.monotonic()
     for step in range(args.steps):
         state, metrics = trainer.step(state, stream.batch(step))
         if (step + 1) % 100 == 0:
             jd.processes.print_once(f"step {step + 1:4d}  loss {float(metrics['loss']):.4f}")
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - start_time
 
     test = {"image": digits.test_images, "label": digits.test_labels}
-    measured = trainer.evaluate(state, accuracy, test)
-    spread = jax.tree.map(
+    accuracies = trainer.evaluate(state, accuracy, test)
+
+    # The consensus distance says how far the workers' models are from their mean.
+    squared_distances = jax.tree.map(
         lambda x, mean: jnp.sum((x - mean[None]) ** 2) / args.workers,
         trainer.gradient_at(state),
         trainer.readout(state),
     )
-    sent = sum(algorithm.bytes_per_step(params, step) for step in range(args.steps))
-    jd.processes.print_once(f"test accuracy          {float(measured.readout):.4f}")
-    jd.processes.print_once(f"  of the worst worker  {float(measured.workers.min()):.4f}")
-    jd.processes.print_once(
-        f"consensus distance     {float(jnp.sqrt(sum(jax.tree.leaves(spread)))):.2e}"
-    )
-    jd.processes.print_once(f"bytes sent per worker  {sent:,}")
+    distance = jnp.sqrt(sum(jax.tree.leaves(squared_distances)))
+    bytes_sent = sum(algorithm.bytes_per_step(params, step) for step in range(args.steps))
+
+    jd.processes.print_once(f"test accuracy          {float(accuracies.readout):.4f}")
+    jd.processes.print_once(f"  of the worst worker  {float(accuracies.workers.min()):.4f}")
+    jd.processes.print_once(f"consensus distance     {float(distance):.2e}")
+    jd.processes.print_once(f"bytes sent per worker  {bytes_sent:,}")
     jd.processes.print_once(f"seconds                {seconds:.1f}")
 
 

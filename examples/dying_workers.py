@@ -21,8 +21,9 @@ import jaxdist as jd
 def main(*, workers: int = 8, steps: int = 200) -> None:
     """Trains without and with failures, and prints both accuracies."""
     task = jd.tasks.digits(workers)
-    test = jd.data.digits.load()
+    digits = jd.data.digits.load()
     gossip = jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(workers))
+
     # Every worker misses a fifth of the steps, and three never come back.
     failing = jd.faulty(gossip, jd.faults.worker_loss(0.2, seed=0))
     failing = jd.faulty(failing, jd.faults.workers_lost([1, 2, 3], start=steps // 2))
@@ -32,10 +33,10 @@ def main(*, workers: int = 8, steps: int = 200) -> None:
         state = trainer.init(task.init(jax.random.key(0)))
         for step in range(steps):
             state, _ = trainer.step(state, task.stream.batch(step))
-        answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
-        jd.processes.print_once(
-            f"{name:11}  test accuracy {(answers == test.test_labels).mean():.3f}"
-        )
+
+        predictions = task.predict(trainer.readout(state), digits.test_images).argmax(-1)
+        accuracy = (predictions == digits.test_labels).mean()
+        jd.processes.print_once(f"{name:11}  test accuracy {accuracy:.3f}")
 
 
 if __name__ == "__main__":

@@ -23,23 +23,29 @@ def main(*, seconds: int = 300) -> None:
     """Trains both algorithms for the same simulated time and prints their accuracies."""
     clock = jd.clock.speeds([1.0] * 7 + [0.1])  # gradients a second
     task = jd.tasks.digits(8)
-    test = jd.data.digits.load()
+    digits = jd.data.digits.load()
+
     # The server takes a step for each gradient, not for the mean of eight: it needs an eighth of the rate.
     algorithms = {
         "all_reduce": jd.timed(jd.all_reduce(optax.sgd(0.4)), clock),
         "downpour": jd.downpour(optax.sgd(0.05), clock=clock),
     }
+
     for name, algorithm in algorithms.items():
         trainer = jd.execute(algorithm, task.loss_fn, workers=8)
         state = trainer.init(task.init(jax.random.key(0)))
-        step, now = 0, 0.0
-        while now < seconds:
+
+        step = 0
+        elapsed = 0.0
+        while elapsed < seconds:
             state, metrics = trainer.step(state, task.stream.batch(step))
-            step, now = step + 1, float(metrics["simulated_seconds"])
-        answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
-        accuracy = (answers == test.test_labels).mean()
+            elapsed = float(metrics["simulated_seconds"])
+            step += 1
+
+        predictions = task.predict(trainer.readout(state), digits.test_images).argmax(-1)
+        accuracy = (predictions == digits.test_labels).mean()
         jd.processes.print_once(
-            f"{name:10}  {step:3d} steps in {now:.0f} s  test accuracy {accuracy:.3f}"
+            f"{name:10}  {step:3d} steps in {elapsed:.0f} s  test accuracy {accuracy:.3f}"
         )
 
 

@@ -23,7 +23,7 @@ import tyro
 import jaxdist as jd
 
 
-def with_pmap(task, optimizer, *, workers: int, steps: int) -> list[float]:
+def train_with_pmap(task, optimizer, *, workers: int, steps: int) -> list[float]:
     """The classic loop: each device has a part of the batch, and `pmean` averages the gradients."""
     devices = jax.local_devices()[: math.gcd(workers, jax.local_device_count())]
 
@@ -35,19 +35,22 @@ def with_pmap(task, optimizer, *, workers: int, steps: int) -> list[float]:
 
     mapped = jax.pmap(train_step, "device", in_axes=(None, None, 0), out_axes=None, devices=devices)
     params = task.init(jax.random.key(0))
-    opt_state, losses = optimizer.init(params), []
+    opt_state = optimizer.init(params)
+
+    losses = []
     for step in range(steps):
         batch = task.stream.batch(step)  # leaves [workers, 32, ...]
-        parts = jax.tree.map(lambda x: x.reshape(len(devices), -1, *x.shape[2:]), batch)
-        params, opt_state, loss = mapped(params, opt_state, parts)
+        device_batches = jax.tree.map(lambda x: x.reshape(len(devices), -1, *x.shape[2:]), batch)
+        params, opt_state, loss = mapped(params, opt_state, device_batches)
         losses.append(float(loss))
     return losses
 
 
-def with_jaxdist(task, optimizer, *, workers: int, steps: int) -> list[float]:
+def train_with_jaxdist(task, optimizer, *, workers: int, steps: int) -> list[float]:
     """The same training: jaxdist replicates the model, averages the gradients and compiles the step."""
     trainer = jd.execute(jd.all_reduce(optimizer), task.loss_fn, workers=workers)
     state = trainer.init(task.init(jax.random.key(0)))
+
     losses = []
     for step in range(steps):
         state, metrics = trainer.step(state, task.stream.batch(step))
@@ -57,12 +60,14 @@ def with_jaxdist(task, optimizer, *, workers: int, steps: int) -> list[float]:
 
 def main(*, workers: int = 8, steps: int = 100) -> None:
     """Trains twice and prints the losses side by side."""
-    task, optimizer = jd.tasks.digits(workers), optax.sgd(0.1, momentum=0.9)
-    classic = with_pmap(task, optimizer, workers=workers, steps=steps)
-    ours = with_jaxdist(task, optimizer, workers=workers, steps=steps)
+    task = jd.tasks.digits(workers)
+    optimizer = optax.sgd(0.1, momentum=0.9)
+    pmap_losses = train_with_pmap(task, optimizer, workers=workers, steps=steps)
+    jaxdist_losses = train_with_jaxdist(task, optimizer, workers=workers, steps=steps)
+
     jd.processes.print_once("step    pmap  jaxdist")
     for step in range(0, steps, max(steps // 4, 1)):
-        jd.processes.print_once(f"{step:4d}  {classic[step]:.4f}   {ours[step]:.4f}")
+        jd.processes.print_once(f"{step:4d}  {pmap_losses[step]:.4f}   {jaxdist_losses[step]:.4f}")
 
 
 if __name__ == "__main__":

@@ -13,7 +13,13 @@ import optax
 
 import jaxdist as jd
 
-WORKERS, CELLS, EPISODES, HORIZON, UPDATES = 4, 7, 128, 16, 8
+WORKERS = 4
+CELLS = 7
+EPISODES = 128  # in one rollout of a worker
+HORIZON = 16  # the steps of an episode
+UPDATES = 8  # from each rollout
+ITERATIONS = 40
+
 algorithm = jd.diloco(optax.sgd(2.0), optax.sgd(0.7, momentum=0.5), period=UPDATES)
 optimizer = jd.as_optax(algorithm, axis_name="actor")
 
@@ -22,11 +28,14 @@ def rollout(logits, key):
     """Cells, actions and rewards, each `[HORIZON, EPISODES]`."""
 
     def move(cell, key):
-        action = jax.random.categorical(key, logits[cell])
-        following = jnp.clip(cell + 2 * action - 1, 0, CELLS - 1)
-        return following, (cell, action, jnp.float32(abs(following - CELLS // 2) <= 1))
+        action = jax.random.categorical(key, logits[cell])  # 0 is left, and 1 is right.
+        next_cell = jnp.clip(cell + 2 * action - 1, 0, CELLS - 1)
+        reward = jnp.float32(abs(next_cell - CELLS // 2) <= 1)
+        return next_cell, (cell, action, reward)
 
-    return jax.lax.scan(move, jnp.arange(EPISODES) % CELLS, jax.random.split(key, HORIZON))[1]
+    first_cells = jnp.arange(EPISODES) % CELLS
+    _, trajectory = jax.lax.scan(move, first_cells, jax.random.split(key, HORIZON))
+    return trajectory
 
 
 def clipped_loss(logits, old_logits, cell, action, advantage):
@@ -35,35 +44,42 @@ def clipped_loss(logits, old_logits, cell, action, advantage):
     return -jnp.minimum(ratio * advantage, ratio.clip(0.8, 1.2) * advantage).mean()
 
 
-def iteration(carry, key):
+def run_iteration(carry, key):
     """One rollout, and an update for each of its minibatches."""
-    old_logits = carry[0]
+    old_logits, _ = carry
     cell, action, reward = rollout(old_logits, key)
     returns = jax.lax.cumsum(reward, reverse=True)
     advantage = returns - returns.mean(1, keepdims=True)
 
     def update(carry, minibatch):
-        logits, state = carry
+        logits, opt_state = carry
         grads = jax.grad(clipped_loss)(logits, old_logits, *minibatch)
-        updates, state = optimizer.update(grads, state, logits)
-        return (optax.apply_updates(logits, updates), state), None
+        updates, opt_state = optimizer.update(grads, opt_state, logits)
+        return (optax.apply_updates(logits, updates), opt_state), None
 
     minibatches = [x.T.reshape(UPDATES, -1) for x in (cell, action, advantage)]
-    return jax.lax.scan(update, carry, minibatches)[0], reward.mean()
+    carry, _ = jax.lax.scan(update, carry, minibatches)
+    return carry, reward.mean()
 
 
 def train(key):
-    """The whole training of one worker."""
-    logits, keys = jnp.zeros((CELLS, 2)), jax.random.split(key, 41)
-    (_, state), rewards = jax.lax.scan(iteration, (logits, optimizer.init(logits)), keys[1:])
-    return rewards[0], rollout(optimizer.readout(state), keys[0])[2].mean()
+    """Trains one worker, and returns the mean reward of its first rollout and of the trained policy."""
+    keys = jax.random.split(key, 1 + ITERATIONS)
+    logits = jnp.zeros((CELLS, 2))  # The policy is a table.
+    opt_state = optimizer.init(logits)
+    (logits, opt_state), rewards = jax.lax.scan(run_iteration, (logits, opt_state), keys[1:])
+
+    _, _, final_rewards = rollout(optimizer.readout(opt_state), keys[0])
+    return rewards[0], final_rewards.mean()
 
 
 if __name__ == "__main__":
     jd.processes.initialize()  # connects the hosts of a TPU slice; does nothing on a laptop
+
     # With a device for each worker, write jax.pmap(train, axis_name="actor").
-    of_all = jax.jit(jax.vmap(train, axis_name="actor"))
-    first, last = map(jnp.mean, of_all(jax.random.split(jax.random.key(0), WORKERS)))
+    train_all = jax.jit(jax.vmap(train, axis_name="actor"))
+    first_rewards, final_rewards = train_all(jax.random.split(jax.random.key(0), WORKERS))
     jd.processes.print_once(
-        f"reward per step: {first:.2f} in the first rollout, {last:.2f} with the trained policy"
+        f"reward per step: {first_rewards.mean():.2f} in the first rollout, "
+        f"{final_rewards.mean():.2f} with the trained policy"
     )

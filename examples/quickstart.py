@@ -19,17 +19,18 @@ import jaxdist as jd
 def main(*, workers: int = 8, steps: int = 200) -> None:
     """Trains the workers and prints the accuracy."""
     task = jd.tasks.digits(workers)  # data, model and loss
-    algorithm = jd.gossip(
-        optax.sgd(0.1, momentum=0.9), jd.topology.one_peer_exponential(workers)
-    )  # or jd.all_reduce(optax.sgd(0.1, momentum=0.9))
+    optimizer = optax.sgd(0.1, momentum=0.9)
+    topology = jd.topology.one_peer_exponential(workers)
+    algorithm = jd.gossip(optimizer, topology)  # or jd.all_reduce(optimizer)
+
     trainer = jd.execute(algorithm, task.loss_fn, workers=workers)
     state = trainer.init(task.init(jax.random.key(0)))
     for step in range(steps):
         state, metrics = trainer.step(state, task.stream.batch(step))
 
-    test = jd.data.digits.load()
-    answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
-    accuracy = (answers == test.test_labels).mean()
+    digits = jd.data.digits.load()
+    predictions = task.predict(trainer.readout(state), digits.test_images).argmax(-1)
+    accuracy = (predictions == digits.test_labels).mean()
     jd.processes.print_once(f"loss {metrics['loss']:.3f}, test accuracy {accuracy:.3f}")
 
 

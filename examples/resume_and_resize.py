@@ -22,7 +22,7 @@ import tyro
 import jaxdist as jd
 
 
-def trainer_of(workers: int):
+def make_task_and_trainer(workers: int):
     """The task for a number of workers, and its trainer."""
     task = jd.tasks.digits(workers)
     algorithm = jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(workers))
@@ -31,11 +31,13 @@ def trainer_of(workers: int):
 
 def train(task, trainer, state, *, steps: int):
     """Continues from the state's step, and prints the accuracy."""
-    for step in range(int(state.step), int(state.step) + steps):
+    first_step = int(state.step)
+    for step in range(first_step, first_step + steps):
         state, _ = trainer.step(state, task.stream.batch(step))
-    test = jd.data.digits.load()
-    answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
-    accuracy = (answers == test.test_labels).mean()
+
+    digits = jd.data.digits.load()
+    predictions = task.predict(trainer.readout(state), digits.test_images).argmax(-1)
+    accuracy = (predictions == digits.test_labels).mean()
     jd.processes.print_once(
         f"step {int(state.step)}, {trainer.workers} workers: test accuracy {accuracy:.3f}"
     )
@@ -52,9 +54,10 @@ def save_and_restore(trainer, state, params, folder: str):
 
 def main(*, before: int = 16, after: int = 8, steps: int = 100, folder: str | None = None) -> None:
     """Trains, saves, restores, changes the number of workers, and continues."""
-    task, trainer = trainer_of(before)
+    task, trainer = make_task_and_trainer(before)
     params = task.init(jax.random.key(0))
     state = train(task, trainer, trainer.init(params), steps=steps)
+
     if folder is not None:
         state = save_and_restore(trainer, state, params, folder)
     elif jax.process_count() == 1:
@@ -63,10 +66,10 @@ def main(*, before: int = 16, after: int = 8, steps: int = 100, folder: str | No
     else:
         jd.processes.print_once("Without --folder, no checkpoint is saved.", file=sys.stderr)
 
-    task, resized = trainer_of(after)
-    state, summary = jd.resize(state, trainer, resized)
+    task, new_trainer = make_task_and_trainer(after)
+    state, summary = jd.resize(state, trainer, new_trainer)
     jd.processes.print_once(summary)
-    train(task, resized, state, steps=steps)
+    train(task, new_trainer, state, steps=steps)
 
 
 if __name__ == "__main__":

@@ -25,17 +25,20 @@ def main(*, seeds: int = 5, workers: int = 8, steps: int = 100) -> None:
     task = jd.tasks.digits(workers)
     algorithm = jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(workers))
     trainer = jd.execute(algorithm, task.loss_fn, workers=workers)
-    batches = jax.tree.map(lambda *x: np.stack(x), *map(task.stream.batch, range(steps)))
-    test = jd.data.digits.load()
 
-    def accuracy_of(seed, batches):
+    step_batches = [task.stream.batch(step) for step in range(steps)]
+    batches = jax.tree.map(lambda *leaves: np.stack(leaves), *step_batches)  # [steps, workers, ...]
+    digits = jd.data.digits.load()
+
+    def train_and_evaluate(seed, batches):
         state = trainer.init(task.init(jax.random.key(seed)))
         state, _ = trainer.steps(state, batches)
-        answers = task.predict(trainer.readout(state), test.test_images).argmax(-1)
-        return (answers == test.test_labels).mean()
+        predictions = task.predict(trainer.readout(state), digits.test_images).argmax(-1)
+        return (predictions == digits.test_labels).mean()
 
     # Mapped over seeds; all of them see the same batches.
-    accuracies = jax.jit(jax.vmap(accuracy_of, in_axes=(0, None)))(jnp.arange(seeds), batches)
+    train_all = jax.jit(jax.vmap(train_and_evaluate, in_axes=(0, None)))
+    accuracies = train_all(jnp.arange(seeds), batches)
     jd.processes.print_once("test accuracies", *(f"{x:.3f}" for x in accuracies))
     jd.processes.print_once(
         f"mean {accuracies.mean():.3f}, standard deviation {accuracies.std(ddof=1):.3f}"

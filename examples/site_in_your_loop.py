@@ -37,10 +37,13 @@ def train_step(model, optimizer, images, labels):
 
 def train(number: int, *, folder: str, steps: int) -> str:
     """The loop of one site."""
-    digits, rngs = jd.data.digits.load(), nnx.Rngs(0)
-    images, test = (x.reshape(-1, 64) / 16 for x in (digits.train_images, digits.test_images))
+    digits = jd.data.digits.load()
+    images = digits.train_images.reshape(-1, 64) / 16
+    test_images = digits.test_images.reshape(-1, 64) / 16
     labels = digits.train_labels
-    mine = np.flatnonzero(labels // 5 == number)
+    site_rows = np.flatnonzero(labels // 5 == number)
+
+    rngs = nnx.Rngs(0)
     model = nnx.Sequential(nnx.Linear(64, 64, rngs=rngs), nnx.relu, nnx.Linear(64, 10, rngs=rngs))
     optimizer = nnx.Optimizer(model, optax.sgd(0.2), wrt=nnx.Param)
 
@@ -49,21 +52,27 @@ def train(number: int, *, folder: str, steps: int) -> str:
     site = jd.Site(joint, diloco, steps=steps, log=partial(print, file=sys.stderr))
     site.join(model, optimizer)  # NNX objects are updated in place.
     for step in site:
-        rows = np.random.default_rng(step).choice(mine, 32)
+        rows = np.random.default_rng(step).choice(site_rows, 32)
         train_step(model, optimizer, images[rows], labels[rows])
         site.sync(model, optimizer)
 
-    accuracy = (model(test).argmax(-1) == digits.test_labels).mean()
+    accuracy = (model(test_images).argmax(-1) == digits.test_labels).mean()
     seen = f"the digits {5 * number} to {5 * number + 4}"
     return f"site {number} has trained on {seen}: test accuracy {accuracy:.2f} on all digits"
 
 
 def run_both_sites(steps: int) -> None:
     """Runs this script twice, as two machines would. Only one program can use a TPU, so both get the CPU."""
-    alone = {"JAX_PLATFORMS": "cpu", "JAX_NUM_PROCESSES": "1", "JAX_COORDINATOR_ADDRESS": ""}
+    single_process = {
+        "JAX_PLATFORMS": "cpu",
+        "JAX_NUM_PROCESSES": "1",
+        "JAX_COORDINATOR_ADDRESS": "",
+    }
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, __file__, f"--folder={folder}", f"--steps={steps}"]
-        start = partial(subprocess.Popen, env=os.environ | alone, stdout=subprocess.PIPE, text=True)
+        start = partial(
+            subprocess.Popen, env=os.environ | single_process, stdout=subprocess.PIPE, text=True
+        )
         sites = [start([*command, f"--site={number}"]) for number in range(2)]
         for site in sites:
             output, _ = site.communicate()

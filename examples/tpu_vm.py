@@ -176,9 +176,10 @@ class Pipeline:
             note(f"{options.name} exists already")
             return
 
-        nodes = (
-            f"--node-id={options.name}" if options.slices == 1 else f"--node-count={options.slices}"
-        )
+        if options.slices == 1:
+            nodes = f"--node-id={options.name}"
+        else:
+            nodes = f"--node-count={options.slices}"
         command = self.tpu.make_command("queued-resources", "create", options.name, nodes)
         command += [f"--accelerator-type={options.accelerator}"]
         command += [f"--runtime-version={options.runtime}", "--labels=created-by=jaxdist"]
@@ -242,9 +243,9 @@ class Pipeline:
         """Protects what a job has changed among its data, such as a checkpoint, unless only data are sent."""
         if not any(job and job["has_outputs"] for job in self.jobs.values()):
             return
-        folders = {
-            path.name: path.parent for path in map(Path, map(os.path.abspath, self.options.data))
-        }
+
+        data_paths = [Path(os.path.abspath(path)) for path in self.options.data]
+        folders = {path.name: path.parent for path in data_paths}
         outputs = {
             record["output"] for record in self.tpu.call_job_program("list-outputs", *folders)
         }
@@ -606,10 +607,9 @@ def list_own_code(program: Path) -> list[Path]:
     while unread:
         text = unread.pop().read_text(errors="replace")
         for package in re.findall(r"(?m)^\s*(?:from|import)\s+(\w+)", text):
-            if (program.parent / package).is_dir() and not ROOT.is_relative_to(
-                program.parent / package
-            ):
-                new_files = set((program.parent / package).rglob("*.py")) - files
+            folder = program.parent / package
+            if folder.is_dir() and not ROOT.is_relative_to(folder):
+                new_files = set(folder.rglob("*.py")) - files
                 files |= new_files
                 unread += new_files
     return sorted(files)
@@ -640,9 +640,11 @@ def check(options: argparse.Namespace) -> None:
     """Rejects options that would fail only when the TPU already costs money."""
     if options.slices < 1:
         raise SystemExit(f"--slices {options.slices}: expected 1 or more")
-    for path in options.data if "data" in options.stages and not options.dry_run else ():
-        if not os.path.exists(path):
-            raise SystemExit(f"--data {path}: expected a file or a folder on this machine")
+    if "data" in options.stages and not options.dry_run:
+        for path in options.data:
+            if not os.path.exists(path):
+                raise SystemExit(f"--data {path}: expected a file or a folder on this machine")
+
     paths_by_name: dict[str, str] = {}
     for path in map(os.path.abspath, options.data):
         other = paths_by_name.setdefault(os.path.basename(path), path)
@@ -650,6 +652,7 @@ def check(options: argparse.Namespace) -> None:
             raise SystemExit(
                 f"--data {other} {path}: both would have the same name on the hosts; name a folder above them"
             )
+
     if "train" in options.stages:
         check_job(options)
     if not options.dry_run and not shutil.which("gcloud"):

@@ -44,21 +44,26 @@ class Shared(NamedTuple):
 def clipped_mean(inner: optax.GradientTransformation, *, norm: float) -> jd.Algorithm:
     """With gradients g_i and an optax optimizer: x <- x + inner(mean_i(g_i min(1, norm / |g_i|)))."""
 
+    def init(params):
+        return jd.State(step=jnp.int32(0), shared=Shared(params, inner.init(params)), local=())
+
     def update(grads, state, *, key, value, objective):
         scale = jnp.minimum(1.0, norm / optax.tree.norm(grads))
-        mean = jd.worker.mean(jax.tree.map(lambda g: scale * g, grads))
+        clipped = jax.tree.map(lambda g: scale * g, grads)
+        mean = jd.worker.mean(clipped)  # This is the only communication.
+
         updates, inner_state = inner.update(mean, state.shared.inner, state.shared.params)
         params = optax.apply_updates(state.shared.params, updates)
-        return jd.State(state.step + 1, Shared(params, inner_state), ())
+        return jd.State(step=state.step + 1, shared=Shared(params, inner_state), local=())
 
     return jd.Algorithm(
         name="clipped_mean",
-        init=lambda params: jd.State(jnp.int32(0), Shared(params, inner.init(params)), ()),
+        init=init,
         gradient_at=lambda state: state.shared.params,
         update=update,
         readout=lambda state: state.shared.params,
         bytes_per_step=lambda params, step: sum(x.nbytes for x in jax.tree.leaves(params)),
-        rooms=(Shared, tuple),
+        rooms=(Shared, tuple),  # the types of the shared and the local state
     )
 
 
@@ -66,6 +71,7 @@ def main(*, steps: int = 100) -> None:
     """Checks the algorithm, and trains with it."""
     algorithm = clipped_mean(optax.sgd(0.1, momentum=0.9), norm=1.0)
     jd.processes.print_once(jd.testing.check(algorithm, workers=8))
+
     task = jd.tasks.digits(8)
     trainer = jd.execute(algorithm, task.loss_fn, workers=8)
     state = trainer.init(task.init(jax.random.key(0)))

@@ -22,54 +22,62 @@ from flax import linen, nnx
 import jaxdist as jd
 
 
-def in_plain_jax(key):
+def make_jax_model(key):
     """A dict of arrays, and a function."""
-    keys = jax.random.split(key)
+    hidden_key, out_key = jax.random.split(key)
     params = {
-        "hidden": jax.random.normal(keys[0], (64, 32)) / 8,
-        "out": jax.random.normal(keys[1], (32, 10)) / 8,
+        "hidden": jax.random.normal(hidden_key, (64, 32)) / 8,
+        "out": jax.random.normal(out_key, (32, 10)) / 8,
     }
-    return params, lambda params, x: jax.nn.relu(x @ params["hidden"]) @ params["out"]
+
+    def apply_fn(params, x):
+        return jax.nn.relu(x @ params["hidden"]) @ params["out"]
+
+    return params, apply_fn
 
 
-def in_linen(key):
+def make_linen_model(key):
     """The method `apply` of a Linen module is a pure function already."""
     model = linen.Sequential([linen.Dense(32), linen.relu, linen.Dense(10)])
     return model.init(key, jnp.zeros((1, 64))), model.apply
 
 
-def in_nnx(key):
+def make_nnx_model(key):
     """An NNX module contains its parameters: pass the module itself, and call it in the loss."""
     rngs = nnx.Rngs(key)
     model = nnx.Sequential(nnx.Linear(64, 32, rngs=rngs), nnx.relu, nnx.Linear(32, 10, rngs=rngs))
     return model, lambda model, x: model(x)
 
 
-def accuracy_of(params, logits, *, workers: int, steps: int) -> float:
+def train_and_evaluate(params, apply_fn, *, workers: int, steps: int) -> float:
     """Trains a model on the digits and returns its test accuracy."""
-    data = jd.data.digits.load()
-    images = data.train_images.reshape(-1, 64) / np.float32(16)
-    shards = jd.data.split.iid(data.train_labels, workers, seed=0)
-    examples = {"image": images, "label": data.train_labels}
+    digits = jd.data.digits.load()
+    images = digits.train_images.reshape(-1, 64) / np.float32(16)
+    shards = jd.data.split.iid(digits.train_labels, workers, seed=0)
+    examples = {"image": images, "label": digits.train_labels}
     stream = jd.data.Stream(examples, shards, batch_size=32, seed=0)
 
     def loss_fn(params, batch, key):
-        scores = logits(params, batch["image"])
-        losses = optax.softmax_cross_entropy_with_integer_labels(scores, batch["label"])
+        logits = apply_fn(params, batch["image"])
+        losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
         return losses.mean(), {}
 
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1, momentum=0.9)), loss_fn, workers=workers)
     state = trainer.init(params)
     for step in range(steps):
         state, _ = trainer.step(state, stream.batch(step))
-    answers = logits(trainer.readout(state), data.test_images.reshape(-1, 64) / 16).argmax(-1)
-    return (answers == data.test_labels).mean()
+
+    test_images = digits.test_images.reshape(-1, 64) / 16
+    predictions = apply_fn(trainer.readout(state), test_images).argmax(-1)
+    return (predictions == digits.test_labels).mean()
 
 
 def main(*, workers: int = 8, steps: int = 100) -> None:
     """Trains the three models and prints their accuracies."""
-    for name, make in {"plain JAX": in_plain_jax, "Linen": in_linen, "NNX": in_nnx}.items():
-        accuracy = accuracy_of(*make(jax.random.key(0)), workers=workers, steps=steps)
+    models = {"plain JAX": make_jax_model, "Linen": make_linen_model, "NNX": make_nnx_model}
+    for name, make_model in models.items():
+        params, apply_fn = make_model(jax.random.key(0))
+        accuracy = train_and_evaluate(params, apply_fn, workers=workers, steps=steps)
         jd.processes.print_once(f"{name:9}  test accuracy {accuracy:.3f}")
 
 
