@@ -109,7 +109,7 @@ from jaxdist.execution.sharding import device_order
 
 make = xla_client.make_cpu_client
 xla_client.make_cpu_client = lambda **x: make(**{**x, "node_id": 1 - x["node_id"]})
-device_order._along_links = lambda groups: groups[::2] + groups[1::2]
+device_order._order_along_links = lambda groups: groups[::2] + groups[1::2]
 code = main(["train", os.environ["CONFIG"], "--workdir", os.environ["RUN"], "--steps", os.environ["STEPS"]])
 print(jd.execute(jd.all_reduce(optax.sgd(1.0)), lambda w, x, key: w, workers=4).local_workers)
 sys.exit(code)

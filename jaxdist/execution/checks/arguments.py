@@ -99,7 +99,7 @@ def as_params(params: Params, untrained: Untrained = NOTHING) -> Params:
             "'batch_stats': train_state.batch_stats}, and write mutable='batch_stats'"
         )
 
-    def of(path: Any, x: Any) -> jax.Array:
+    def to_trainable_array(path: Any, x: Any) -> jax.Array:
         try:
             array = jnp.asarray(x)
         except (TypeError, ValueError) as error:
@@ -120,12 +120,18 @@ def as_params(params: Params, untrained: Untrained = NOTHING) -> Params:
         raise Refused(
             f"params={params!r} holds no arrays; pass the parameters of the model to trainer.init"
         )
-    trained, *others = model.parts() if isinstance(model, SplitModel) else (model,)
-    arrays = jax.tree_util.tree_map_with_path(of, trained)
+
+    if isinstance(model, SplitModel):
+        trained, *untrained_parts = model.parts()
+    else:
+        trained = model
+        untrained_parts = []
+
+    arrays = jax.tree_util.tree_map_with_path(to_trainable_array, trained)
     check_real(arrays)
-    return (
-        model.layout.join(arrays, *jax.tree.map(_without_weak_type, others)) if others else arrays
-    )
+    if not untrained_parts:
+        return arrays
+    return model.layout.join(arrays, *jax.tree.map(_without_weak_type, untrained_parts))
 
 
 def _without_weak_type(x: Any) -> jax.Array:
@@ -154,9 +160,9 @@ def without_derivative(state: State) -> State:
     """Returns the state, wrapped so that differentiating with respect to it raises an error."""
     if not any(isinstance(x, Tracer) for x in jax.tree.leaves(state)):
         return state
-    same = jax.custom_jvp(lambda state: state)
-    same.defjvp(_refuse_derivative)
-    return same(state)
+    identity = jax.custom_jvp(lambda state: state)
+    identity.defjvp(_refuse_derivative)
+    return identity(state)
 
 
 def _refuse_derivative(*_: Any) -> Any:
@@ -180,33 +186,40 @@ def check_batch(batch: PyTree, *, workers: int, leading: int, held: Collection[i
       leading: number of axes before the worker axis.
       held: the workers of this process, if the batch may contain only their rows.
     """
-    counts = {workers, len(held) or workers}
-    seen = {np.shape(x)[leading] for x in jax.tree.leaves(batch) if np.ndim(x) > leading}
+    allowed_counts = {workers, len(held) or workers}
+    row_counts = {np.shape(x)[leading] for x in jax.tree.leaves(batch) if np.ndim(x) > leading}
     axes = "[steps, workers, ...]" if leading else "[workers, ...]"
-    leaves = jax.tree_util.tree_flatten_with_path(batch)[0]
+    leaves = jax.tree.leaves_with_path(batch)
     if not leaves:
         raise Refused(f"the batch {batch!r} holds no arrays: expected leaves {axes}")
+
     for path, x in leaves:
         name = f"batch{jax.tree_util.keystr(path)}"
         check_numbers(name, x)
         shape = np.shape(x)
-        if len(shape) <= leading or shape[leading] not in counts or len(seen) > 1:
-            each = (*shape[:leading], workers, -1, *shape[leading + 1 :])
-            helper = "" if leading else f", as jd.data.shard_batch(batch, {workers}) does"
-            fix = (
-                f"reshape the examples, a multiple of {workers}, to {each}{helper}"
-                if len(shape) > leading
-                else f"give each worker its own: np.stack([x] * {workers}, {leading})"
-            )
+        if len(shape) <= leading or shape[leading] not in allowed_counts or len(row_counts) > 1:
             raise Refused(
                 f"{name} has shape {shape}, but its leading axes must be {axes} with {workers} workers; "
-                f"{fix}"
+                f"{_suggest_worker_axis(shape, workers, leading)}"
             )
-    if leading and len({np.shape(x)[0] for _, x in leaves}) > 1:
+
+    step_counts = {np.shape(x)[0] for _, x in leaves}
+    if leading and len(step_counts) > 1:
         raise Refused(
             f"the leaves of the batches have different numbers of steps: "
-            f"{sorted({np.shape(x)[0] for _, x in leaves})}; stack every leaf to {axes}"
+            f"{sorted(step_counts)}; stack every leaf to {axes}"
         )
+
+
+def _suggest_worker_axis(shape: tuple[int, ...], workers: int, leading: int) -> str:
+    if len(shape) <= leading:
+        return f"give each worker its own: np.stack([x] * {workers}, {leading})"
+
+    new_shape = (*shape[:leading], workers, -1, *shape[leading + 1 :])
+    fix = f"reshape the examples, a multiple of {workers}, to {new_shape}"
+    if not leading:
+        fix += f", as jd.data.shard_batch(batch, {workers}) does"
+    return fix
 
 
 def check_numbers(name: str, x: Any) -> None:
@@ -215,9 +228,12 @@ def check_numbers(name: str, x: Any) -> None:
         if getattr(x.dtype, "kind", "") in {*"OSUMm"}:
             raise Refused(f"{name} has type {x.dtype}: expected numbers; encode it first")
         return
+
     kind = type(x).__name__
     if isinstance(x, bool | int | float | complex | str):
-        what, fix = f"the {kind} {x!r}", "np.asarray(rows)"
+        what = f"the {kind} {x!r}"
+        fix = "np.asarray(rows)"
     else:
-        what, fix = f"a {kind}", "np.asarray(...)"
+        what = f"a {kind}"
+        fix = "np.asarray(...)"
     raise Refused(f"{name} is {what}: expected an array of NumPy or JAX; write {fix}")

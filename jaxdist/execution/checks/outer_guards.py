@@ -17,20 +17,27 @@ from jaxdist.type_aliases import Params
 from jaxdist.utils.result_warnings import warn
 from jaxdist.worker import scope
 
-FINITE, SPIKES = "apply_if_finite", "skip_spikes"
-MULTI_STEPS, CHAIN = "MultiSteps", "chain"
+FINITE = "apply_if_finite"
+SPIKES = "skip_spikes"
+MULTI_STEPS = "MultiSteps"
+CHAIN = "chain"
 
 
-def _callers(*names: str) -> Iterator[tuple[str, dict[str, Any]]]:
+def _find_callers(*names: str) -> Iterator[tuple[str, dict[str, Any]]]:
     """An optax transformation is told nothing of those around it, so only the call stack shows them."""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if (name := frame.f_code.co_qualname.split(".")[0]) in names:
+        name = frame.f_code.co_qualname.split(".")[0]
+        if name in names:
             yield name, frame.f_locals
+
+
+def _has_later_transformation(chain_variables: dict[str, Any]) -> bool:
+    return chain_variables.get("fn") in chain_variables.get("update_fns", ())[:-1]
 
 
 def warn_if_chained() -> None:
     """Warns of a later transformation in `optax.chain`, for updates that also synchronize the workers."""
-    if any(x.get("fn") in x.get("update_fns", ())[:-1] for _, x in _callers(CHAIN)):
+    if any(_has_later_transformation(variables) for _, variables in _find_callers(CHAIN)):
         warn(
             "optax.chain changes the updates of jd.as_optax, which also contain the averaging of the "
             "workers; put the learning rate and other transformations inside the algorithm",
@@ -44,17 +51,20 @@ def skipped_by_another(grads: Params) -> jax.Array | None:
     Under `jax.vmap` a worker that skips still runs the update, so the others can learn of it. On its own
     device it does not.
     """
-    guards = {
-        name
-        for name, variables in _callers(FINITE, SPIKES, MULTI_STEPS)
-        if name != MULTI_STEPS or jax.tree.leaves(getattr(variables.get("state"), "skip_state", ()))
-    }
+    guards = set()
+    for name, variables in _find_callers(FINITE, SPIKES, MULTI_STEPS):
+        # `optax.MultiSteps` is a guard only if it has a function that skips updates.
+        skip_state = getattr(variables.get("state"), "skip_state", ())
+        if name != MULTI_STEPS or jax.tree.leaves(skip_state):
+            guards.add(name)
     if not guards or not worker.in_scope() or worker.count() == 1:
         return None
+
     is_vmap = scope.current().axis not in jax.sharding.get_abstract_mesh().manual_axes
     if is_vmap and guards == {FINITE}:
         is_finite = all_finite(grads)
         return is_finite & (worker.sum((~is_finite).astype(jnp.int32)) > 0)
+
     warn(
         f"{max(guards)} around jd.as_optax lets one worker skip an exchange in which the others take part, "
         f"which hangs or spoils their models; put it inside: jd.all_reduce({max(guards)}(...)), or write "

@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Callable
+from itertools import compress
 from typing import Any
 
 import jax
@@ -48,27 +49,34 @@ def check_state_by_tracing(
         def zeros(shape: tuple[int, ...], dtype: Any) -> jax.Array:
             return lax.broadcast((index * 0).astype(dtype), shape)
 
-        def varying(x: jax.Array) -> jax.Array:
+        def make_per_worker(x: jax.Array) -> jax.Array:
             # Functions of jax.numpy take ten times as long to trace, and there is one call for each array.
             return lax.add(x, zeros(x.shape, x.dtype))
 
-        point, update = algorithm.gradient_at(state), algorithm.update
-        alike = not any(worker.are_per_worker(jax.tree.leaves(point)))
-        if isinstance(update, MeanUpdate) and not update.sharded and alike:
+        def make_local(x: jax.Array) -> jax.Array:
+            if jnp.issubdtype(x.dtype, jnp.number):
+                return make_per_worker(x)
+            return worker.vary(x)  # Nothing can be added to a key or a boolean.
+
+        update = algorithm.update
+        point = algorithm.gradient_at(state)
+        is_shared = not any(worker.are_per_worker(jax.tree.leaves(point)))
+        if isinstance(update, MeanUpdate) and not update.sharded and is_shared:
             # The mean gradient is shared too, and tracing the mean would double the time of this check.
-            update, grads = update.step, point
+            update = update.step
+            grads = point
         else:
-            grads = jax.tree.map(varying, point)
+            grads = jax.tree.map(make_per_worker, point)
+
         value = index.astype(worker.accumulation_dtype(jnp.result_type(float)))
         new = update(
             grads,
-            State(
-                state.step, state.shared, jax.tree.map(_varying_unless_key(varying), state.local)
-            ),
+            State(state.step, state.shared, jax.tree.map(make_local, state.local)),
             key=keys.key(0),
             value=value,
             objective=jax.tree_util.Partial(_stand_in_loss, value),
         )
+
         _check_shared("update", new, lanes)
         _check_types(state, new)
         _check_not_per_worker("readout", algorithm.readout(new), lanes, "worker.mean(...) it")
@@ -112,21 +120,12 @@ def _trace_hidden(trace: Callable[[str], None]) -> None:
         ) from error
 
 
-def _varying_unless_key(
-    varying: Callable[[jax.Array], jax.Array],
-) -> Callable[[jax.Array], jax.Array]:
-    def of(x: jax.Array) -> jax.Array:
-        plain = jnp.issubdtype(x.dtype, jnp.number)
-        return varying(x) if plain else worker.vary(x)
-
-    return of
-
-
 def _check_shared(where: str, state: Any, lanes: int) -> None:
     if not isinstance(state, State):
         raise Refused(
             f"the algorithm's {where} returned {type(state).__name__}, expected State(step, shared, local)"
         )
+
     step = state.step
     if getattr(step, "shape", None) != () or step.dtype != jnp.int32:
         raise Refused(
@@ -145,27 +144,25 @@ def _check_not_per_worker(where: str, tree: PyTree, lanes: int, fix: str) -> Non
     if lanes == 1:  # with a single worker every value is shared
         return
     leaves = jax.tree_util.tree_leaves_with_path(tree)
-    differ = worker.are_per_worker([x for _, x in leaves])
-    private = [
-        jax.tree_util.keystr(path) for (path, _), of in zip(leaves, differ, strict=True) if of
-    ]
-    if private:
+    is_per_worker = worker.are_per_worker([x for _, x in leaves])
+    per_worker_paths = [jax.tree_util.keystr(path) for path, _ in compress(leaves, is_per_worker)]
+    if per_worker_paths:
         raise Refused(
             f"the algorithm's {where} returned a per-worker value where all workers share one copy: "
-            f"{', '.join(private)}; {fix}"
+            f"{', '.join(per_worker_paths)}; {fix}"
         )
 
 
 def _check_types(old: State, new: State) -> None:
-    before, after = (
-        jax.tree_util.tree_flatten_with_path(jax.tree.map(jnp.asarray, s)) for s in (old, new)
-    )
-    if before[1] != after[1]:
+    old_leaves, old_structure = jax.tree.flatten_with_path(jax.tree.map(jnp.asarray, old))
+    new_leaves, new_structure = jax.tree.flatten_with_path(jax.tree.map(jnp.asarray, new))
+    if old_structure != new_structure:
         raise Refused(
-            f"the algorithm's update changed the structure of the state from {before[1]} to {after[1]}; "
-            "return the same pytree that init returns"
+            f"the algorithm's update changed the structure of the state from {old_structure} to "
+            f"{new_structure}; return the same pytree that init returns"
         )
-    for (path, a), (_, b) in zip(before[0], after[0], strict=True):
+
+    for (path, a), (_, b) in zip(old_leaves, new_leaves, strict=True):
         if a.shape != b.shape or a.dtype != b.dtype:
             raise Refused(
                 f"the algorithm's update turned state{jax.tree_util.keystr(path)} from {a.dtype}"

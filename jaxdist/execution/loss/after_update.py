@@ -49,29 +49,35 @@ def changes(
     """
     if function is None:
         return {}
+
     mutable = new.shared.layout.mutable.arrays(partition.mutable_entries(new))
     for i, x in updated.items():
-        value = (wrapped_like if is_key(mutable[i]) else cast_like)(mutable[i], x)
-        mutable[i] = value if active is None else optax.tree.where(active, value, mutable[i])
+        convert = wrapped_like if is_key(mutable[i]) else cast_like
+        value = convert(mutable[i], x)
+        if active is not None:
+            value = optax.tree.where(active, value, mutable[i])
+        mutable[i] = value
+
     model = partition.model_of(new, algorithm.gradient_at(new), mutable)
-    return isolated(partial(_changes, function))(model, new.step)
+    return isolated(partial(_collect_changes, function))(model, new.step)
 
 
 def teachers(function: Callable[..., Any] | None, weights: Weights, inputs: Inputs) -> list[int]:
     """The indices of the mutable arrays that the function computes from trained weights of their shape."""
-    if function is None or (layout := inputs.layout) is None:
+    layout = inputs.layout
+    if function is None or layout is None:
         return []
 
-    def changed(weights: Weights, mutable: Any) -> dict[int, jax.Array]:
-        return _changes(function, layout.join(*weights, mutable), jnp.int32(0))
+    def apply_function(weights: Weights, mutable: Any) -> dict[int, jax.Array]:
+        return _collect_changes(function, layout.join(*weights, mutable), jnp.int32(0))
 
-    program, result = jax.make_jaxpr(changed, return_shape=True)(weights, inputs.mutable)
+    program, result = jax.make_jaxpr(apply_function, return_shape=True)(weights, inputs.mutable)
     trained = jax.tree.leaves(weights.trained)
-    shapes, given = (
-        {x.shape for x in trained},
-        [i < len(trained) for i in range(len(program.in_avals))],
-    )
-    derived = compress(sorted(result), propagate(program, given, lambda _, x: any(x), empty=False))
+    is_trained = [i < len(trained) for i in range(len(program.in_avals))]
+    is_derived = propagate(program, is_trained, lambda _, operands: any(operands), empty=False)
+    derived = compress(sorted(result), is_derived)
+
+    shapes = {x.shape for x in trained}
     return [i for i in derived if result[i].shape in shapes and not layout.entries[i].is_state]
 
 
@@ -90,13 +96,17 @@ def check(
             "after_update and jd.privacy cannot be combined: a copy of a client's weights would reach the "
             "readout without noise; leave out one of them"
         )
-    has_state = isinstance(params, SplitModel) and params.layout.mutable.indices
-    step = jax.ShapeDtypeStruct((), jnp.int32)
-    if not has_state or not (changed := jax.eval_shape(partial(_changes, function), params, step)):
+
+    changed = {}
+    if isinstance(params, SplitModel) and params.layout.mutable.indices:
+        step = jax.ShapeDtypeStruct((), jnp.int32)
+        changed = jax.eval_shape(partial(_collect_changes, function), params, step)
+    if not changed:
         raise Refused(
             "after_update changes no mutable array: expected it to return the model with new values for "
             "some; name them, as in mutable='target'"
         )
+
     for i, entry in enumerate(params.layout.entries):
         is_named = entry.is_optional and not entry.is_state
         if is_named and i not in changed and i not in updated:
@@ -108,26 +118,34 @@ def check(
             return
 
 
-def _changes(
+def _collect_changes(
     function: Callable[..., Any], params: SplitModel, step: jax.Array
 ) -> dict[int, jax.Array]:
     """The arrays that the function changes, by their index in the model."""
-    model, entries = merge(params), params.layout.entries
+    model = merge(params)
+    entries = params.layout.entries
     before = attributes_of(model)
     # A jitted function would return new objects also for the arrays that it leaves alone.
     with worker.forbid_communication(), manual_axes.patch_libraries(), jax.disable_jit():
         result = at_step(function, step, after=1)(model)
-    arrays = {text_of(x.path): x.value for x in flatten(model if result is None else result).leaves}
-    if other := arrays.keys() ^ {text_of(entry.path) for entry in entries}:
+    if result is None:  # The function has changed a module in place.
+        result = model
+
+    arrays = {text_of(leaf.path): leaf.value for leaf in flatten(result).leaves}
+    other = arrays.keys() ^ {text_of(entry.path) for entry in entries}
+    if other:
         raise Refused(
             f"the result of after_update and the model differ at {min(other)!r}: expected the whole model; "
             "write return {**model, 'target': target}"
         )
-    if lost := [path for path, x in attributes_of(model).items() if before.get(path, x) != x]:
+
+    lost = [path for path, x in attributes_of(model).items() if before.get(path, x) != x]
+    if lost:
         raise Refused(
             f"after_update sets {lost[0]!r}, a Python number, which the next step would not see; make it an "
             "nnx.Variable(jnp.float32(...))"
         )
+
     changed = {}
     for i, (entry, old) in enumerate(zip(entries, params.arrays, strict=True)):
         path = text_of(entry.path)

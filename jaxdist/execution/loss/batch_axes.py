@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.shapes import round_up
 
 
 def examples(axes: PyTree, batch: PyTree) -> list[bool]:
@@ -31,18 +32,28 @@ def examples(axes: PyTree, batch: PyTree) -> list[bool]:
     """
     if isinstance(batch, PoissonBatch):
         axes = PoissonBatch(axes, None, None, None, None, None)
+
     # One level of the batch, in the order of JAX: a dict by its sorted keys, an OrderedDict as it is.
     parts = jax.tree_util.tree_leaves_with_path(batch, is_leaf=lambda x: x is not batch)
-    held = [(_name(path[0]), part) for path, part in parts if path]
-    if isinstance(axes, Mapping) and held:
-        if unknown := sorted({*map(str, axes)} - {str(name) for name, _ in held}):
+    children = [(_key_name(path[0]), child) for path, child in parts if path]
+    flags: list[bool] = []
+
+    if isinstance(axes, Mapping) and children:
+        names = sorted(str(name) for name, _ in children)
+        unknown = sorted(set(map(str, axes)) - set(names))
+        if unknown:
             raise Refused(
-                f"batch_axes names {unknown}, and the batch holds {sorted(str(name) for name, _ in held)}: "
-                "name leaves of the batch"
+                f"batch_axes names {unknown}, and the batch holds {names}: name leaves of the batch"
             )
-        return [x for name, part in held for x in examples(axes.get(name, 0), part)]
-    if isinstance(axes, tuple | list) and type(axes) is type(batch) and len(axes) == len(held):
-        return [x for axis, (_, part) in zip(axes, held, strict=True) for x in examples(axis, part)]
+        for name, child in children:
+            flags += examples(axes.get(name, 0), child)
+        return flags
+
+    if isinstance(axes, tuple | list) and type(axes) is type(batch) and len(axes) == len(children):
+        for axis, (_, child) in zip(axes, children, strict=True):
+            flags += examples(axis, child)
+        return flags
+
     if axes is not None and (isinstance(axes, bool) or axes != 0):
         raise Refused(
             f"batch_axes={axes!r} where the batch is {jax.tree.structure(batch)}: expected 0 for leaves "
@@ -52,7 +63,7 @@ def examples(axes: PyTree, batch: PyTree) -> list[bool]:
     return [axes is not None] * len(jax.tree.leaves(batch))
 
 
-def _name(key: Any) -> Any:
+def _key_name(key: Any) -> Any:
     """The key of a dict, the name of a field, or the index in a sequence."""
     return next(getattr(key, kind) for kind in ("key", "name", "idx") if hasattr(key, kind))
 
@@ -60,11 +71,11 @@ def _name(key: Any) -> Any:
 def part(batch: PyTree, *, parts: int, held: list[bool]) -> PyTree:
     """The shapes of one microbatch of a worker; leaves without examples are not split."""
     leaves, structure = jax.tree.flatten(batch)
-    made = [
+    shapes = [
         jax.ShapeDtypeStruct((x.shape[0] // parts, *x.shape[1:]), x.dtype) if split else x
         for x, split in zip(leaves, held, strict=True)
     ]
-    return jax.tree.unflatten(structure, made)
+    return jax.tree.unflatten(structure, shapes)
 
 
 def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) -> None:
@@ -80,14 +91,11 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
     Raises:
       Refused: leaves have different numbers of examples, or a number that `parts` does not divide.
     """
-    held = examples(axes, batch)
-    paths = jax.tree_util.tree_flatten_with_path(batch)[0]
-    leaves = [
-        (f"batch{jax.tree_util.keystr(path)}", jnp.shape(x)[leading + 1 :])
-        for (path, x), of in zip(paths, held, strict=True)
-        if of
-        and (parts > 1 or (cast and _is_floating(x)))  # other leaves are neither split nor cast
-    ]
+    leaves = []
+    for path, x in compress(jax.tree.leaves_with_path(batch), examples(axes, batch)):
+        if parts > 1 or (cast and _is_floating(x)):  # Other leaves are neither split nor cast.
+            leaves.append((f"batch{jax.tree_util.keystr(path)}", jnp.shape(x)[leading + 1 :]))
+
     sizes = {shape[:1] for _, shape in leaves}
     if len(sizes) > 1 or () in sizes:
         what = f"accumulate={parts} splits" if parts > 1 else "compute_dtype casts"
@@ -96,6 +104,7 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
             f"{what} the examples of a worker, but leaves have different numbers of examples: {shapes}; "
             "mark leaves that hold no examples: batch_axes={'NAME': None}"
         )
+
     for name, shape in leaves:
         if shape[0] % parts:
             raise Refused(
@@ -118,10 +127,14 @@ def uneven_shares(axes: PyTree, batch: PyTree, *, parts: int, devices: int) -> s
     count = min((shape[1] for shape in shapes if len(shape) > 1), default=0)
     if devices == 1 or count % multiple == 0:
         return ""
-    what, fix = f"{count} examples", f"a batch size of {count + -count % multiple}"
+
+    what = f"{count} examples"
     if parts > 1:
         what = f"with accumulate={parts}, microbatches of {count // parts} of the {what}"
-    if fewer := [n for n in range(1, parts) if count % (n * devices) == 0]:
+
+    fix = f"a batch size of {round_up(count, multiple)}"
+    fewer = [n for n in range(1, parts) if count % (n * devices) == 0]
+    if fewer:
         fix = f"accumulate={fewer[-1]}, or {fix}"
     return (
         f"{what} cannot be shared by the {devices} devices of a worker (fsdp), which then exchange "
@@ -142,11 +155,12 @@ def check_returned(axes: PyTree, batch: PyTree, aux: Mapping[str, Any]) -> None:
     """
     if not isinstance(batch, Mapping):
         return
+
     named = {*axes} if isinstance(axes, Mapping) else set()
     for name in sorted({*batch} & {*aux} - named):
-        same = jax.tree.structure(batch[name]) == jax.tree.structure(aux[name])
+        has_same_structure = jax.tree.structure(batch[name]) == jax.tree.structure(aux[name])
         pairs = zip(jax.tree.leaves(batch[name]), jax.tree.leaves(aux[name]), strict=False)
-        if same and axes is not None and all(a.shape == b.shape for a, b in pairs):
+        if has_same_structure and axes is not None and all(a.shape == b.shape for a, b in pairs):
             raise Refused(
                 f"batch[{name!r}] comes back in aux with the same shapes: it may hold statistics, which "
                 "accumulate must not split and compute_dtype must not cast; write "

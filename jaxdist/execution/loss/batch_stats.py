@@ -23,29 +23,31 @@ def written_statistics() -> Iterator[list[Any]]:
     """Collects the running statistics that models of Flax write in the block."""
     written: list[Any] = []
 
-    def of_nnx(variable: Any, value: Any, **_: Any) -> None:
+    def record_nnx(variable: Any, value: Any, **_: Any) -> None:
         written.append(value)
 
-    def of_linen(scope: Any, collection: str, name: str, value: Any) -> None:
+    def record_linen(scope: Any, collection: str, name: str, value: Any) -> None:
         if collection == STATISTICS:
             written.append(value)
 
     with contextlib.ExitStack() as stack:
         # A library that is not imported cannot be in use. Flax's own hooks for this are deprecated.
-        if nnx := sys.modules.get("flax.nnx"):
-            stack.enter_context(spy_on(nnx.BatchStat, "set_value", of_nnx))
-        if scope := sys.modules.get("flax.core.scope"):
-            stack.enter_context(spy_on(scope.Scope, "put_variable", of_linen))
+        nnx = sys.modules.get("flax.nnx")
+        if nnx:
+            stack.enter_context(spy_on(nnx.BatchStat, "set_value", record_nnx))
+        scope = sys.modules.get("flax.core.scope")
+        if scope:
+            stack.enter_context(spy_on(scope.Scope, "put_variable", record_linen))
         yield written
 
 
-def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree) -> None:
+def check_returned(name: str, written: list[Any], preserved: PyTree, trained: PyTree) -> None:
     """Rejects statistics that the loss `name` has written, unless they are kept.
 
     Args:
       name: the name of the loss function, for messages.
       written: the result of `written_statistics`.
-      kept: what the loss returns, and statistics that are frozen.
+      preserved: what the loss returns, and statistics that are frozen.
       trained: the parameters that are trained, which must not have the statistics.
     """
     if written and isinstance(trained, Mapping) and STATISTICS in trained:
@@ -53,10 +55,13 @@ def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree)
             f"{name} updates {STATISTICS!r}, which is a collection of the parameters and would be trained "
             f'as weights; write mutable=["{STATISTICS}"], and return the updates in aux under this name'
         )
-    returned = {jnp.shape(x) for x in jax.tree.leaves(kept)}
-    if not all(
-        any(_is_slice(jnp.shape(x), shape) for shape in returned) for x in jax.tree.leaves(written)
-    ):
+
+    preserved_shapes = {jnp.shape(x) for x in jax.tree.leaves(preserved)}
+
+    def is_preserved(x: Any) -> bool:
+        return any(_is_slice(jnp.shape(x), shape) for shape in preserved_shapes)
+
+    if not all(is_preserved(x) for x in jax.tree.leaves(written)):
         raise Refused(
             f"{name} updates the running statistics of a BatchNorm, and drops them, so that evaluations "
             f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '

@@ -39,13 +39,15 @@ def warn_of_compared_examples(
       holds_examples: for each leaf of the batch, whether its first axis counts examples.
       parts: the number of microbatches.
     """
-    given, rows = mark_examples(trace, weights, holds_examples)
+    input_axes, rows = mark_examples(trace, weights, holds_examples)
     if rows < 2:  # An axis of length 1 cannot be followed through a reshape.
         return
 
     is_loss = [place == 0 for place in range(len(trace.program.out_avals))]
     program, is_read = pruned(trace.program, is_loss)
-    if _compares_examples(program, [x for x, read in zip(given, is_read, strict=True) if read]):
+    if _compares_examples(
+        program, [x for x, read in zip(input_axes, is_read, strict=True) if read]
+    ):
         warn(
             f"{trace.name} compares the examples of its batch with each other, as a contrastive loss does, "
             f"but with accumulate={parts} it sees only the {rows} of a microbatch instead of {parts * rows}; "
@@ -66,7 +68,7 @@ def mark_examples(
     return axes, rows
 
 
-def _compares_examples(program: ClosedJaxpr, given: Sequence[ExampleAxes]) -> bool:
+def _compares_examples(program: ClosedJaxpr, input_axes: Sequence[ExampleAxes]) -> bool:
     comparisons: list[Any] = []
 
     def follow(body: ClosedJaxpr, operands: Sequence[ExampleAxes]) -> list[ExampleAxes]:
@@ -89,7 +91,7 @@ def _compares_examples(program: ClosedJaxpr, given: Sequence[ExampleAxes]) -> bo
             comparisons.append(equation)
         return [follow_axes(equation, operands, x.aval) for x in equation.outvars]
 
-    follow(program, given)
+    follow(program, input_axes)
     return bool(comparisons)
 
 
@@ -141,15 +143,15 @@ def follow_axes(equation: Any, operands: Sequence[ExampleAxes], result: Any) -> 
 
     shape = list(getattr(result, "shape", ()))
     keeps_axes = name in ELEMENTWISE or name in OF_ANY_DTYPE
-    found: ExampleAxes = {}
+    result_axes: ExampleAxes = {}
     for axes, operand in zip(operands, equation.invars, strict=True):
         if not axes or operand.aval.ndim != len(shape):
             continue
         if keeps_axes:
-            found |= {axis: rows for axis, rows in axes.items() if shape[axis] > 1}
+            result_axes |= {axis: rows for axis, rows in axes.items() if shape[axis] > 1}
         elif 0 in axes and operand.aval.shape[0] == shape[0]:  # as in convolutions and kernels
-            found[0] = axes[0]
-    return found
+            result_axes[0] = axes[0]
+    return result_axes
 
 
 def _select_axes(axes: ExampleAxes, order: Sequence[int], start: int = 0) -> ExampleAxes:
@@ -158,40 +160,42 @@ def _select_axes(axes: ExampleAxes, order: Sequence[int], start: int = 0) -> Exa
 
 
 def _remove_axes(axes: ExampleAxes, removed: Sequence[int]) -> ExampleAxes:
-    kept = [axis for axis in range(max(axes, default=0) + 1) if axis not in removed]
-    return _select_axes(axes, kept)
+    remaining = [axis for axis in range(max(axes, default=0) + 1) if axis not in removed]
+    return _select_axes(axes, remaining)
 
 
 def _follow_reshape(axes: ExampleAxes, old: Sequence[int], new: Sequence[int]) -> ExampleAxes:
-    found: ExampleAxes = {}
+    result_axes: ExampleAxes = {}
     for axis, rows in axes.items():
         examples = old[axis] // rows
         for place, length in enumerate(new):
             begins_alike = math.prod(new[:place]) == math.prod(old[:axis])
             if begins_alike and examples > 1 and length % examples == 0:
-                found[place] = length // examples
-    return found
+                result_axes[place] = length // examples
+    return result_axes
 
 
 def _follow_product(equation: Any, left: ExampleAxes, right: ExampleAxes) -> ExampleAxes:
     """A `dot_general` has its batch axes first, and then the free axes of each operand."""
     contracted, batched = equation.params["dimension_numbers"]
-    found: ExampleAxes = {}
+    result_axes: ExampleAxes = {}
     start = len(batched[0])
     for side, axes in enumerate((left, right)):
         bound = {*contracted[side], *batched[side]}
         free = [axis for axis in range(equation.invars[side].aval.ndim) if axis not in bound]
-        found |= _select_axes(axes, batched[side]) | _select_axes(axes, free, start)
+        result_axes |= _select_axes(axes, batched[side]) | _select_axes(axes, free, start)
         start += len(free)
-    return found
+    return result_axes
 
 
 def _follow_gather(equation: Any, table: ExampleAxes, indices: ExampleAxes) -> ExampleAxes:
     """A `gather` has the axes of its slices at `offset_dims`, and those of its indices elsewhere."""
     numbers = equation.params["dimension_numbers"]
     shape = equation.outvars[0].aval.shape
-    of_slices = _remove_axes(table, [*numbers.collapsed_slice_dims, *numbers.operand_batching_dims])
-    found = {numbers.offset_dims[axis]: rows for axis, rows in of_slices.items()}
+    slice_axes = _remove_axes(
+        table, [*numbers.collapsed_slice_dims, *numbers.operand_batching_dims]
+    )
+    result_axes = {numbers.offset_dims[axis]: rows for axis, rows in slice_axes.items()}
     others = [axis for axis in range(len(shape)) if axis not in numbers.offset_dims]
-    found |= {place: indices[axis] for axis, place in enumerate(others) if axis in indices}
-    return {axis: rows for axis, rows in found.items() if shape[axis] > 1}
+    result_axes |= {place: indices[axis] for axis, place in enumerate(others) if axis in indices}
+    return {axis: rows for axis, rows in result_axes.items() if shape[axis] > 1}

@@ -27,25 +27,29 @@ def names(batch: PyTree, aux: Mapping[str, Any]) -> list[str]:
     ['stats']
     """
 
-    def have_counters(given: PyTree, returned: PyTree) -> bool:
-        if jax.tree.structure(given) != jax.tree.structure(returned):
+    def have_counters(in_batch: PyTree, in_aux: PyTree) -> bool:
+        if jax.tree.structure(in_batch) != jax.tree.structure(in_aux):
             return False
-        pairs = zip(jax.tree.leaves(given), jax.tree.leaves(returned), strict=True)
+        pairs = zip(jax.tree.leaves(in_batch), jax.tree.leaves(in_aux), strict=True)
         integers = [(a, b) for a, b in pairs if is_integer(b)]
         return bool(integers) and all((a.shape, a.dtype) == (b.shape, b.dtype) for a, b in integers)
 
-    common = {*batch} & {*aux} if isinstance(batch, Mapping) else set()
+    if not isinstance(batch, Mapping):
+        return []
+    common = set(batch) & set(aux)
     return sorted(name for name in common if have_counters(batch[name], aux[name]))
 
 
 def others_as_floats(batch: PyTree, aux: Mapping[str, Any]) -> dict[str, Any]:
     """Casts the integers and booleans in aux to float32, the dtype of their mean; counters keep theirs."""
-    kept = names(batch, aux)
+    counter_names = names(batch, aux)
 
     def as_float(x: Any) -> jax.Array:
         return x if jnp.issubdtype(x.dtype, jnp.inexact) else x.astype(jnp.float32)
 
-    return {name: x if name in kept else jax.tree.map(as_float, x) for name, x in aux.items()}
+    return {
+        name: x if name in counter_names else jax.tree.map(as_float, x) for name, x in aux.items()
+    }
 
 
 def with_integer_means(

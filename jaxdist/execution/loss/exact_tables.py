@@ -40,42 +40,53 @@ class Value(NamedTuple):
 
 def call(loss: Callable[..., Any], stored: Weights, cast: Weights, inputs: Inputs, key: Any) -> Any:
     """`loss(cast, inputs, key)`, with the tables of the `stored` weights."""
-    if (layout := inputs.layout) is None:
+    layout = inputs.layout
+    if layout is None:
         return loss(cast, inputs, key)
-    before, after = (layout.frozen.arrays(x.frozen) for x in (stored, cast))
-    rounded = {
-        position: i
-        for position, i in enumerate(layout.frozen.indices, len(jax.tree.leaves(cast.trained)))
-        if columns(after[i]) < EMBEDDING_WIDTH
-        and after[i].dtype.itemsize < before[i].dtype.itemsize
-    }
+
+    exact = layout.frozen.arrays(stored.frozen)
+    narrow = layout.frozen.arrays(cast.frozen)
+    rounded = {}  # The index in the model of each possible table, by its position among the arguments.
+    for position, i in enumerate(layout.frozen.indices, start=len(jax.tree.leaves(cast.trained))):
+        if (
+            columns(narrow[i]) < EMBEDDING_WIDTH
+            and narrow[i].dtype.itemsize < exact[i].dtype.itemsize
+        ):
+            rounded[position] = i
     if not rounded:
         return loss(cast, inputs, key)
+
     program, result = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(cast, inputs, key)
-    if not (tables := looked_up(program, rounded)):
+    tables = looked_up(program, rounded)
+    if not tables:
         return loss(cast, inputs, key)
-    given = [Value(x, is_constant=is_index(x)) for x in jax.tree.leaves((cast, inputs, key))]
+
+    arguments = [Value(x, is_constant=is_index(x)) for x in jax.tree.leaves((cast, inputs, key))]
     for position in tables:
         i = rounded[position]
-        given[position] = Value(before[i], text_of(layout.entries[i].path))
-    results = map(_rounded, _evaluate(program, given), program.jaxpr.outvars)
+        arguments[position] = Value(exact[i], text_of(layout.entries[i].path))
+    results = map(_round, _evaluate(program, arguments), program.jaxpr.outvars)
     return jax.tree.structure(result).unflatten(results)
 
 
-def _evaluate(program: ClosedJaxpr, given: Sequence[Value]) -> list[Value]:
+def _evaluate(program: ClosedJaxpr, arguments: Sequence[Value]) -> list[Value]:
     def apply(equation: Any, operands: list[Value]) -> list[Value]:
-        return _exactly(equation, operands) or [
-            Value(x, is_constant=all(y.is_constant for y in operands))
-            for x in run_equation(program, equation, [*map(_rounded, operands, equation.invars)])
-        ]
+        exact_results = _apply_exactly(equation, operands)
+        if exact_results:
+            return exact_results
 
-    return interpret(program, given, apply, lambda x, _: Value(x, is_constant=True))
+        results = run_equation(program, equation, list(map(_round, operands, equation.invars)))
+        is_constant = all(operand.is_constant for operand in operands)
+        return [Value(x, is_constant=is_constant) for x in results]
+
+    return interpret(program, arguments, apply, lambda x, _: Value(x, is_constant=True))
 
 
-def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
+def _apply_exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
     """The results in the dtype of a table; None if the operands have to be rounded first."""
     primitive = equation.primitive
-    if (first := next((x for x in operands if x.table), None)) is None:
+    first = next((x for x in operands if x.table), None)
+    if first is None:
         return None
     if primitive.name == "jit":
         return _evaluate(equation.params["jaxpr"], operands)
@@ -83,6 +94,7 @@ def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
         dtype = equation.params["new_dtype"]
         is_narrow = _is_float(equation.outvars[0].aval) and dtype.itemsize < 4
         return [first if is_narrow else Value(first.array.astype(dtype))]
+
     pairs = [(x, _is_float(atom.aval)) for x, atom in zip(operands, equation.invars, strict=True)]
     is_alone = all(x.table or x.is_constant for x, is_float in pairs if is_float)
     if is_alone and primitive.name in {*OF_ANY_DTYPE, "dot_general"}:
@@ -95,6 +107,7 @@ def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
         ]
         results = jax.tree.leaves(primitive.bind(*wide, **options))
         return [Value(x, first.table if _is_float(x) else "") for x in results]
+
     if is_alone or nested(equation) or not is_known(equation):
         warn(
             f"compute_dtype rounds the table {first.table!r} where the loss passes it to {primitive.name}; "
@@ -104,7 +117,7 @@ def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
     return None
 
 
-def _rounded(x: Value, atom: Any) -> Any:
+def _round(x: Value, atom: Any) -> Any:
     return lax.convert_element_type(x.array, atom.aval.dtype) if x.table else x.array
 
 
@@ -124,16 +137,24 @@ def is_index(x: Any) -> bool:
 
 def looked_up(program: Any, candidates: Collection[int]) -> set[int]:
     """Those of some arguments of a jaxpr, by their position, that it indexes or subtracts from constants."""
-    given: list[Sources] = [
-        frozenset([i]) if i in candidates else frozenset() if is_index(x) else None
-        for i, x in enumerate(program.in_avals)
-    ]
+    arguments: list[Sources] = []
+    for position, x in enumerate(program.in_avals):
+        if position in candidates:
+            arguments.append(frozenset([position]))
+        elif is_index(x):
+            arguments.append(frozenset())
+        else:
+            arguments.append(None)
+
     tables: set[int] = set()
-    for equation, sources in uses_of(program, given):
-        name = equation.primitive.name
-        if name in ("gather", "sub") or (
-            name in ("slice", "dynamic_slice")
-            and equation.outvars[0].aval.size <= columns(equation.invars[0].aval)
-        ):
+    for equation, sources in uses_of(program, arguments):
+        if _is_table_use(equation):
             tables |= sources
     return tables
+
+
+def _is_table_use(equation: Any) -> bool:
+    name = equation.primitive.name
+    if name in ("slice", "dynamic_slice"):  # A lookup takes at most one row.
+        return equation.outvars[0].aval.size <= columns(equation.invars[0].aval)
+    return name in ("gather", "sub")

@@ -27,10 +27,12 @@ def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[in
     assert inputs.layout is not None, "only a split model has mutable arrays"
     with worker.forbid_communication():
         program = jax.make_jaxpr(lambda *x: loss(*x))(weights, inputs, keys.key(0))
-    arrays, me = inputs.layout.mutable.arrays(inputs.mutable), worker.global_index()
-    key = jax.random.fold_in(keys.key(0), me)
+
+    arrays = inputs.layout.mutable.arrays(inputs.mutable)
+    index = worker.global_index()
+    key = jax.random.fold_in(keys.key(0), index)
     return {
-        i: jnp.where(me == 0, 0, jax.random.bits(key, arrays[i].shape, jnp.uint32))
+        i: jnp.where(index == 0, 0, jax.random.bits(key, arrays[i].shape, jnp.uint32))
         for i, is_certain in legacy_keys(program, weights, inputs).items()
         if is_certain
     }
@@ -47,23 +49,33 @@ def legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> dict[int, boo
     It is if the array is only used as a key, the loss replaces it, and nothing else that it draws differs
     between workers. Otherwise it may be a counter, or workers may share these numbers on purpose.
     """
-    if (layout := inputs.layout) is None:
+    layout = inputs.layout
+    if layout is None:
         return {}
-    given: list[Sources] = [frozenset()] * len(jax.tree.leaves(weights))
-    given += [None] * len(jax.tree.leaves(inputs.batch))
+
+    # None marks an argument that differs between workers, and {i} one that may be the legacy key i.
+    arguments: list[Sources] = [frozenset()] * len(jax.tree.leaves(weights))
+    arguments += [None] * len(jax.tree.leaves(inputs.batch))
     positions = {}
     for i, x in layout.mutable.arrays(inputs.mutable).items():
-        positions[i] = len(given)
-        given.append(None if is_key(x) else frozenset([i] * may_be_raw_key(x)))
-    given += [frozenset()] * (len(program.in_avals) - len(given) - 1) + [None]  # The key is last.
-    if not any(given):
+        positions[i] = len(arguments)
+        if is_key(x):
+            arguments.append(None)
+        elif may_be_raw_key(x):
+            arguments.append(frozenset([i]))
+        else:
+            arguments.append(frozenset())
+    arguments += [frozenset()] * (len(program.in_avals) - len(arguments) - 1)
+    arguments.append(None)  # The key of the loss is last.
+    if not any(arguments):
         return {}
-    differing = [frozenset([0] * (sources is None)) for sources in given]
-    has_others = bool(_drawn_from(program, differing))
-    returned = _returned(program, given)
+
+    differing = [frozenset([0]) if sources is None else frozenset() for sources in arguments]
+    has_others = bool(_find_drawn_sources(program, differing))
+    returned = _find_returned_sources(program, arguments)
     return {
         i: not has_others and i in returned and _is_only_wrapped(program, positions[i])
-        for i in sorted(_drawn_from(program, given))
+        for i in sorted(_find_drawn_sources(program, arguments))
     }
 
 
@@ -82,13 +94,20 @@ def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
 
 def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -> None:
     """Warns if the loss draws from a carried key alone, with which every microbatch begins."""
-    if (layout := inputs.layout) is None:
+    layout = inputs.layout
+    if layout is None:
         return
-    given: list[Sources] = [None] * len(jax.tree.leaves((weights, inputs.batch)))
+
+    arguments: list[Sources] = [None] * len(jax.tree.leaves((weights, inputs.batch)))
     for i, x in layout.mutable.arrays(inputs.mutable).items():
-        given.append(frozenset([i] * (is_key(x) or may_be_raw_key(x))))
-    given += [None] * (len(program.in_avals) - len(given))
-    if any(given) and (drawn := _drawn_from(program, given)):
+        may_be_key = is_key(x) or may_be_raw_key(x)
+        arguments.append(frozenset([i]) if may_be_key else frozenset())
+    arguments += [None] * (len(program.in_avals) - len(arguments))
+    if not any(arguments):
+        return
+
+    drawn = _find_drawn_sources(program, arguments)
+    if drawn:
         warn(
             f"the loss draws from {text_of(layout.entries[min(drawn)].path)!r}, so with accumulate all "
             "microbatches of a step draw the same numbers; draw from the key that the loss is given",
@@ -96,23 +115,28 @@ def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -
         )
 
 
-def _drawn_from(program: Any, given: Sequence[Sources]) -> set[int]:
-    uses = uses_of(program, given)
+def _find_drawn_sources(program: Any, arguments: Sequence[Sources]) -> set[int]:
+    uses = uses_of(program, arguments)
     return {i for x, sources in uses if x.primitive.name == "random_bits" for i in sources}
 
 
-def _returned(program: Any, given: Sequence[Sources]) -> set[int]:
+def _find_returned_sources(program: Any, arguments: Sequence[Sources]) -> set[int]:
     """The sources that a result with the type of a key depends on."""
     _, needed = pruned(program, [*map(may_be_raw_key, program.out_avals)])
-    return {i for sources in compress(given, needed) for i in sources or ()}
+    return {i for sources in compress(arguments, needed) for i in sources or ()}
 
 
 def _is_only_wrapped(program: Any, position: int) -> bool:
     """Whether an argument is neither returned as it is, nor read as anything but a key."""
     variable = program.jaxpr.invars[position]
-    return not any(x is variable for x in program.jaxpr.outvars) and all(
-        name_of(equation) in ("jit", "scan") and _is_only_wrapped(nested(equation)[0], i)
-        for equation in equations(program, None)
-        for i, x in enumerate(equation.invars)
-        if x is variable and name_of(equation) != "random_wrap"
-    )
+    if any(x is variable for x in program.jaxpr.outvars):
+        return False
+
+    for equation in equations(program, None):
+        name = name_of(equation)
+        for i, operand in enumerate(equation.invars):
+            if operand is not variable or name == "random_wrap":
+                continue
+            if name not in ("jit", "scan") or not _is_only_wrapped(nested(equation)[0], i):
+                return False
+    return True

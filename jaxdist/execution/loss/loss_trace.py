@@ -79,23 +79,25 @@ def check_loss(
       The shapes of aux.
     """
     name, program, result, written = trace
-    pair = isinstance(result, tuple) and len(result) == 2
-    if not pair or not isinstance(result[1], dict):
+    is_pair = isinstance(result, tuple) and len(result) == 2
+    if not is_pair or not isinstance(result[1], dict):
         raise Refused(
             f"{name} returned {_as_text(result)}, expected a scalar loss and a dict; "
             "write return loss, {}"
         )
+
     # Keras and JAX's legacy keys store the state of a random generator as uint32.
     if not any(x.dtype == jnp.uint32 for x in jax.tree.leaves(inputs.mutable)):
         _warn_of_constant_randomness(name, program)
     loss, aux = result
     _check_names(name, aux, taken)
+
     # If the model has statistics, those among the metrics were returned under a wrong path.
-    has_statistics = inputs.layout and any(
-        x.is_optional and x.is_state for x in inputs.layout.entries
-    )
-    kept = aux.get(UPDATED) if has_statistics else aux
-    check_returned(name, written, (kept, _frozen_state(weights, inputs)), weights.trained)
+    entries = inputs.layout.entries if inputs.layout else ()
+    has_statistics = any(entry.is_optional and entry.is_state for entry in entries)
+    preserved = aux.get(UPDATED) if has_statistics else aux
+    check_returned(name, written, (preserved, _frozen_state(weights, inputs)), weights.trained)
+
     if getattr(loss, "shape", None) != () or not jnp.issubdtype(loss.dtype, jnp.floating):
         raise Refused(
             f"{name} returned a loss of {_as_text(loss)}, expected one floating-point number, shape (); "
@@ -133,8 +135,12 @@ def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: 
     """Rejects model state that depends on a client's examples, or on the weights trained on them."""
     wanted = {key: jax.tree.map(lambda _, k=key: k == UPDATED, x) for key, x in aux.items()}
     _, needed = pruned(program, [False, *jax.tree.leaves(wanted)])
-    trained, _, batch = (len(jax.tree.leaves(x)) for x in (*weights, inputs.batch))
-    if any(needed[:trained]) or any(needed[len(jax.tree.leaves(weights)) :][:batch]):
+
+    # The arguments of the program begin with the trained weights, the frozen ones and the batch.
+    trained_end = len(jax.tree.leaves(weights.trained))
+    batch_start = len(jax.tree.leaves(weights))
+    batch_end = batch_start + len(jax.tree.leaves(inputs.batch))
+    if any(needed[:trained_end]) or any(needed[batch_start:batch_end]):
         raise Refused(
             f"differential privacy cannot be combined with model state that {name} computes from the "
             "examples, such as the statistics of a BatchNorm: it would reach the readout without clipping or "
@@ -162,11 +168,12 @@ def _without_communication(name: str) -> Iterator[None]:
 
 def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
     """The frozen arrays that are statistics or other variables, whose updates are dropped on purpose."""
-    if (layout := inputs.layout) is None:
+    layout = inputs.layout
+    if layout is None:
         return []
     arrays = layout.frozen.arrays(weights.frozen).items()
     entries = [(layout.entries[i], x) for i, x in arrays]
-    return [x for at, x in entries if STATISTICS in at.path or at.is_state]
+    return [x for entry, x in entries if STATISTICS in entry.path or entry.is_state]
 
 
 def _warn_of_constant_randomness(name: str, program: Any) -> None:
@@ -201,10 +208,10 @@ def _check_aux(name: str, aux: dict[Any, Any]) -> None:
                 f"the aux of {name} has the key {key!r}: expected strings; write {{'accuracy': value}}"
             )
     for path, x in jax.tree_util.tree_leaves_with_path(aux):
-        array = isinstance(x, jax.Array | np.ndarray | np.generic)
-        plain = isinstance(x, bool | int | float | complex)
-        if not plain and not (array and _has_mean(x.dtype)):
-            what = x.dtype if array else type(x).__name__
+        is_array = isinstance(x, jax.Array | np.ndarray | np.generic)
+        is_scalar = isinstance(x, bool | int | float | complex)
+        if not is_scalar and not (is_array and _has_mean(x.dtype)):
+            what = x.dtype if is_array else type(x).__name__
             raise Refused(
                 f"aux{jax.tree_util.keystr(path)} of {name} is {what}, which has no mean over workers: "
                 "expected arrays of numbers; leave it out"

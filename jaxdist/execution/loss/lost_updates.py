@@ -26,16 +26,18 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
     @functools.wraps(loss_fn)
     def loss(model: Any, *args: Any, **options: Any) -> Any:
         flat = flatten(model)
-        flat = flat._replace(entries=layout.entries) if layout else flat
+        if layout:
+            flat = flat._replace(entries=layout.entries)
         before = attributes_of(model)
-        with _written_variables() as written, _linen_collections() as collections:
+        with _watch_nnx_writes() as written, _watch_linen_collections() as collections:
             result = loss_fn(model, *args, **options)
+
         aux = result[-1] if isinstance(result, tuple) and result else None
         returned = by_path(aux) if isinstance(aux, Mapping) else {}
         messages = [
-            *_of_arrays(flat, written, collections, returned),
-            *_of_returned_module_state(flat, model, layout, aux),
-            *_of_attributes(before, attributes_of(model)),
+            *_describe_arrays(flat, written, collections, returned),
+            *_describe_returned_module_state(flat, model, layout, aux),
+            *_describe_attributes(before, attributes_of(model)),
         ]
         if messages:
             warn(messages[0], stacklevel=2)
@@ -45,11 +47,14 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
 
 
 @contextlib.contextmanager
-def _written_variables() -> Iterator[set[int]]:
+def _watch_nnx_writes() -> Iterator[set[int]]:
     """Collects the ids of the NNX weights that are assigned. Transforms of NNX replace all their arrays."""
     written: set[int] = set()
 
-    def of_update(node: Any, *states: Any) -> None:
+    def record_write(variable: Any, *_: Any, **__: Any) -> None:
+        written.add(id(variable))
+
+    def record_update(node: Any, *states: Any) -> None:
         names = {name_of(leaf.path) for state in states for leaf in leaves_of(state)}
         written.update(
             id(x.box)
@@ -58,29 +63,30 @@ def _written_variables() -> Iterator[set[int]]:
         )
 
     with contextlib.ExitStack() as stack:
-        if nnx := sys.modules.get("flax.nnx"):
-            stack.enter_context(
-                spy_on(nnx.Param, "set_value", lambda x, *_, **__: written.add(id(x)))
-            )
-            stack.enter_context(spy_on(nnx, "update", of_update))
+        nnx = sys.modules.get("flax.nnx")
+        if nnx:
+            stack.enter_context(spy_on(nnx.Param, "set_value", record_write))
+            stack.enter_context(spy_on(nnx, "update", record_update))
         yield written
 
 
 @contextlib.contextmanager
-def _linen_collections() -> Iterator[list[tuple[str, Any]]]:
+def _watch_linen_collections() -> Iterator[list[tuple[str, Any]]]:
     """Collects the arrays that Linen models get, each with the name of its collection."""
     arrays: list[tuple[str, Any]] = []
 
-    def of_scope(scope: Any, variables: Any = None, *_: Any, **__: Any) -> None:
+    def record_scope(scope: Any, variables: Any = None, *_: Any, **__: Any) -> None:
         for name in variables or ():
             arrays.extend((name, x) for x in jax.tree.leaves(variables[name]))
 
-    scope = sys.modules.get("flax.core.scope")
-    with spy_on(scope.Scope, "__init__", of_scope) if scope else contextlib.nullcontext():
+    with contextlib.ExitStack() as stack:
+        scope = sys.modules.get("flax.core.scope")
+        if scope:
+            stack.enter_context(spy_on(scope.Scope, "__init__", record_scope))
         yield arrays
 
 
-def _of_arrays(
+def _describe_arrays(
     flat: Flat, written: set[int], collections: list[tuple[str, Any]], returned: Mapping[str, Any]
 ) -> Iterator[str]:
     # If nothing is trained under "params", the other collections are trained on purpose, as with LoRA.
@@ -90,6 +96,7 @@ def _of_arrays(
         for name, x in collections
         if has_weights and name != WEIGHTS
     }
+
     for entry, leaf in zip(flat.entries, flat.leaves, strict=True):
         path = text_of(entry.path)
         is_plain = entry.module is None and leaf.box is None and leaf.owner is None
@@ -101,25 +108,27 @@ def _of_arrays(
             )
         if entry.role == Role.MUTABLE or entry.is_state:
             continue
+
         fix = f"if the loss is to update it, write mutable={path!r}"
         if id(leaf.box) in written:
             yield f"the loss writes to the weight {path!r}, which is {entry.role.value}, {UNSEEN}; {fix}"
         if entry.role == Role.FROZEN:
             continue
+
         # A scalar under the name of a weight is usually a metric, such as a temperature.
         new = returned.get(path, leaf.value)
         if new is not leaf.value and getattr(new, "shape", ()) == jnp.shape(leaf.value) != ():
             yield f"the loss returns a value for {path!r}, which is trained, {UNSEEN}; {fix}"
+
         kind = kinds.get(id(leaf.value))
-        if is_instance(leaf.box, "flax.nnx", "Variable") and not is_instance(
-            leaf.box, "flax.nnx", "Param"
-        ):
+        is_variable = is_instance(leaf.box, "flax.nnx", "Variable")
+        if is_variable and not is_instance(leaf.box, "flax.nnx", "Param"):
             kind = f"a {type(leaf.box).__name__} and not an nnx.Param"
         if kind:
             yield f"{path!r} is trained, although it is {kind}; {fix}, and if it is constant, frozen={path!r}"
 
 
-def _of_returned_module_state(
+def _describe_returned_module_state(
     before: Flat, model: Any, layout: Layout | None, aux: Any
 ) -> Iterator[str]:
     """Finds the mutable arrays of NNX modules that the loss leaves unchanged, and returns as metrics."""
@@ -138,7 +147,9 @@ def _of_returned_module_state(
         if leaf.value.shape or any(f"{path}/".startswith(f"{name}/") for name in layout.named):
             candidates.append(leaf)
 
-    after = {leaf.path: leaf.value for leaf in flatten(model).leaves} if candidates else {}
+    if not candidates:
+        return
+    after = {leaf.path: leaf.value for leaf in flatten(model).leaves}
     for leaf in candidates:
         if after.get(leaf.path) is leaf.value:
             yield (
@@ -160,7 +171,9 @@ def attributes_of(model: Any) -> dict[str, Any]:
         is_record = isinstance(x, nnx.Intermediate | nnx.Perturbation | nnx.RngState)
         if isinstance(x, nnx.Variable | jax.Array) and not is_record:
             attributes[text_of(path)] = None
-        for name, value in vars(x).items() if is_module(x) else ():
+        if not is_module(x):
+            continue
+        for name, value in vars(x).items():
             if type(value) in (int, float):
                 attributes[text_of((*path, name))] = repr(value)
             elif isinstance(value, jax.Array):
@@ -168,7 +181,7 @@ def attributes_of(model: Any) -> dict[str, Any]:
     return {path.lstrip("/"): x for path, x in attributes.items()}
 
 
-def _of_attributes(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
+def _describe_attributes(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
     for path, value in after.items():
         is_new_array = value is None and path not in before
         if is_new_array or before.get(path, value) != value:

@@ -34,15 +34,16 @@ class Dependence(enum.IntEnum):
 Rule = Callable[[Any, Sequence[Dependence]], Dependence]
 
 
-def _of_updates(
+def _classify_updates(
     trace: LossTrace, weights: Weights, inputs: Inputs, examples: Dependence, rule: Rule
 ) -> dict[int, Dependence]:
     """The dependence of each updated array, given that of the examples and a rule for an equation."""
-    given = [Dependence.NONE] * len(jax.tree.leaves(weights))
-    given += [examples] * len(jax.tree.leaves(inputs.batch))
-    given += [Dependence.NONE] * (len(trace.program.in_avals) - len(given))
-    results = propagate(trace.program, given, rule, empty=Dependence.NONE, join=max)
-    return jax.tree.structure(trace.result).unflatten(results)[1].get(UPDATED, {})
+    arguments = [Dependence.NONE] * len(jax.tree.leaves(weights))
+    arguments += [examples] * len(jax.tree.leaves(inputs.batch))
+    arguments += [Dependence.NONE] * (len(trace.program.in_avals) - len(arguments))
+    results = propagate(trace.program, arguments, rule, empty=Dependence.NONE, join=max)
+    _, aux = jax.tree.structure(trace.result).unflatten(results)
+    return aux.get(UPDATED, {})
 
 
 def _mark_finite_tests(equation: Any, operands: Sequence[Dependence]) -> Dependence:
@@ -54,13 +55,13 @@ def loss_scales(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> s
     """The arrays that see of the examples only whether something is finite, as a dynamic loss scale does."""
     traced = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(weights, inputs, keys.key(0))
     trace = LossTrace("", *traced, [])
-    updates = _of_updates(trace, weights, inputs, Dependence.OTHER, _mark_finite_tests)
+    updates = _classify_updates(trace, weights, inputs, Dependence.OTHER, _mark_finite_tests)
     return {i for i, x in updates.items() if x == Dependence.MEAN}
 
 
 def find_counts(trace: LossTrace, weights: Weights, inputs: Inputs) -> list[int]:
     """The mutable integers and booleans that depend on the examples, other than keys and loss scales."""
-    updates = _of_updates(trace, weights, inputs, Dependence.OTHER, _mark_finite_tests)
+    updates = _classify_updates(trace, weights, inputs, Dependence.OTHER, _mark_finite_tests)
     shapes = trace.result[1].get(UPDATED, {})
     return [
         i
@@ -73,22 +74,24 @@ def find_counts(trace: LossTrace, weights: Weights, inputs: Inputs) -> list[int]
 
 def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -> None:
     """Warns of the mutable arrays whose updates are not means over the examples of this microbatch."""
-    if (layout := inputs.layout) is None:
+    layout = inputs.layout
+    if layout is None:
         return
     rows = [x.shape[0] for x in jax.tree.leaves(inputs.batch) if x.shape and x.shape[0] > 1]
 
     def rule(equation: Any, operands: Sequence[Dependence]) -> Dependence:
         name = equation.primitive.name
         if any(operands):
-            return _of_primitive(name, operands)
+            return _classify_primitive(name, operands)
         numbers = [x.val for x in equation.invars if isinstance(x, Literal) and not np.ndim(x.val)]
         counts_examples = name == "add" and any(float(np.real(x)) in rows for x in numbers)
         return Dependence.TOTAL if counts_examples else Dependence.NONE
 
-    updates = _of_updates(trace, weights, inputs, Dependence.MEAN, rule)
-    if spoiled := [
+    updates = _classify_updates(trace, weights, inputs, Dependence.MEAN, rule)
+    spoiled = [
         repr(text_of(layout.entries[i].path)) for i, x in updates.items() if x > Dependence.MEAN
-    ]:
+    ]
+    if spoiled:
         warn(
             f"the update of {', '.join(spoiled[:5])} is not a mean over the examples, but with accumulate "
             "the next state is the mean of the microbatches' updates; to apply them in turn, write "
@@ -109,7 +112,7 @@ def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -
         )
 
 
-def _of_primitive(name: str, operands: Sequence[Dependence]) -> Dependence:
+def _classify_primitive(name: str, operands: Sequence[Dependence]) -> Dependence:
     if name in SUMS:
         return Dependence.TOTAL
     # A total as the divisor is the count of a masked mean.

@@ -71,29 +71,33 @@ def cast_weights(
 
     `teachers` are the indices of the mutable arrays that are weights too.
     """
-    layout, kept = inputs.layout, set()
+    layout = inputs.layout
+    exempt_ids = set()
     if layout is not None:
         frozen = layout.frozen.arrays(weights.frozen)
-        kept = {id(x) for i, x in frozen.items() if layout.entries[i].is_state}
+        exempt_ids = {id(x) for i, x in frozen.items() if layout.entries[i].is_state}
     for selector in keep:
         flat = flatten(merge(_split_model(weights, inputs)))
-        kept |= {id(flat.leaves[i].value) for i in selectors.select("keep", selector, flat)}
+        exempt_ids |= {id(flat.leaves[i].value) for i in selectors.select("keep", selector, flat)}
+
     if layout is not None and teachers:
         arrays = layout.mutable.arrays(inputs.mutable)
-        arrays |= {i: cast(arrays[i]) for i in teachers if id(arrays[i]) not in kept}
+        arrays |= {i: cast(arrays[i]) for i in teachers if id(arrays[i]) not in exempt_ids}
         inputs = inputs._replace(mutable=layout.mutable.of(arrays))
-    return jax.tree.map(lambda x: x if id(x) in kept else cast(x), weights), inputs
+    return jax.tree.map(lambda x: x if id(x) in exempt_ids else cast(x), weights), inputs
 
 
 def with_exact_teachers(aux: dict[str, Any], stored: Inputs, cast: Inputs) -> dict[str, Any]:
     """Undoes the cast of mutable weights that the loss returns unchanged, as transforms of NNX do."""
     if stored.layout is None or UPDATED not in aux:
         return aux
-    exact, given = (stored.layout.mutable.arrays(x.mutable) for x in (stored, cast))
+
+    exact = stored.layout.mutable.arrays(stored.mutable)
+    rounded = stored.layout.mutable.arrays(cast.mutable)
     restored = {
-        i: jnp.where(x == given[i].astype(x.dtype), exact[i], x.astype(exact[i].dtype))
+        i: jnp.where(x == rounded[i].astype(x.dtype), exact[i], x.astype(exact[i].dtype))
         for i, x in aux[UPDATED].items()
-        if given[i].dtype != exact[i].dtype
+        if rounded[i].dtype != exact[i].dtype
     }
     return {**aux, UPDATED: aux[UPDATED] | restored}
 
@@ -104,27 +108,32 @@ def loss_of(
     """The loss as a function of `Weights` and `Inputs`; `aux[UPDATED]` has the new mutable arrays."""
     name = getattr(loss_fn, "__name__", "the loss")
 
-    def of_params(params: Params, given: tuple[PyTree, Any], key: jax.Array) -> Any:
-        batch, function = given[0], at_step(loss_fn, given[1])
+    def call_with_model(params: Params, batch_and_step: tuple[PyTree, Any], key: jax.Array) -> Any:
+        batch, step = batch_and_step
+        function = at_step(loss_fn, step)
         if not isinstance(params, SplitModel):
             return _call(function, params, batch, key)
-        layout, arrays = params.layout, params.arrays
-        model = layout.structure.merge(_with_new_streams(layout, arrays, key))
+
+        layout = params.layout
+        arrays = params.arrays
+        model = layout.structure.merge(_reseed_streams(layout, arrays, key))
         holders = state_updates.holders_in(model)
         result = _call(function, model, batch, key)
         if not (isinstance(result, tuple) and result and isinstance(result[-1], Mapping)):
             return result
+
         *value, aux = result
         updates = {x: aux[x] for x in aux if state_updates.is_update(layout, x, aux[x])}
         metrics = {x: aux[x] for x in aux if x not in updates}
-        if updated := state_updates.collected(name, layout, arrays, updates, holders):
+        updated = state_updates.collected(name, layout, arrays, updates, holders)
+        if updated:
             metrics[UPDATED] = updated
         return *value, metrics
 
     @wraps(loss_fn)
     def loss(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        explicit = _in_context(of_params, axes.explicit)
-        function = of_params if sees_mesh else _in_context(of_params, _without_mesh)
+        explicit = _in_context(call_with_model, axes.explicit)
+        function = call_with_model if sees_mesh else _in_context(call_with_model, _without_mesh)
         return axes.call(
             function,
             _split_model(weights, inputs),
@@ -159,7 +168,8 @@ def with_derivative(value: Callable[..., Any], value_and_grad: Callable[..., Any
 
     def backward(grads: Params, cotangents: Any) -> Any:
         scale = jax.tree.leaves(cotangents)[0]
-        return Weights(jax.tree.map(lambda g: g * scale.astype(g.dtype), grads), None), None, None
+        scaled = jax.tree.map(lambda g: g * scale.astype(g.dtype), grads)
+        return Weights(scaled, None), None, None
 
     loss = jax.custom_vjp(value)
     loss.defvjp(value_and_grad, backward)
@@ -172,16 +182,16 @@ def _in_context(loss: Callable[..., Any], wrap: Callable[..., Any]) -> Callable[
     def with_gradient(params: Params, batch: PyTree, key: jax.Array) -> Any:
         (trained, frozen), inputs = loss_arguments(params, batch)
 
-        def of_weights(trained: Params) -> Any:
+        def compute_loss(trained: Params) -> Any:
             return loss(_split_model(Weights(trained, frozen), inputs), batch, key)
 
-        return jax.value_and_grad(of_weights, has_aux=True)(trained)
+        return jax.value_and_grad(compute_loss, has_aux=True)(trained)
 
     def call(function: Any, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
         return wrap(function)(_split_model(weights, inputs), inputs.batch, key)
 
-    of_parts = with_derivative(lambda *x: call(loss, *x), lambda *x: call(with_gradient, *x))
-    return lambda params, batch, key: of_parts(*loss_arguments(params, batch), key)
+    differentiable = with_derivative(lambda *x: call(loss, *x), lambda *x: call(with_gradient, *x))
+    return lambda params, batch, key: differentiable(*loss_arguments(params, batch), key)
 
 
 def of_trained(
@@ -195,8 +205,9 @@ def of_trained(
     """
     weights, inputs = loss_arguments(params, batch)
 
-    def loss(trained: Params, given: tuple[PyTree, Inputs], key: jax.Array) -> Any:
-        frozen, inputs = given[0], given[1]._replace(step=jnp.int32(0))
+    def loss(trained: Params, untrained: tuple[PyTree, Inputs], key: jax.Array) -> Any:
+        frozen, inputs = untrained
+        inputs = inputs._replace(step=jnp.int32(0))
         return loss_of(loss_fn, axes)(Weights(trained, frozen), inputs, key)
 
     return loss, weights.trained, (weights.frozen, inputs)
@@ -205,12 +216,12 @@ def of_trained(
 def on_split_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> Callable[..., Any]:
     """Converts a function of a model into one of the split model, which is merged in evaluation mode."""
 
-    def of_params(params: Params, *args: Any) -> Any:
+    def call_with_model(params: Params, *args: Any) -> Any:
         return _call(function, to_evaluate(params), *args)
 
     @wraps(function)
     def call(params: Params, *args: Any) -> Any:
-        return axes.call(of_params, params, *args)
+        return axes.call(call_with_model, params, *args)
 
     return call
 
@@ -226,6 +237,7 @@ def to_evaluate(params: Params) -> Any:
         model = structure._replace(slots=(*slots,)).merge(params.arrays)
     else:
         model = jax.tree.map(lambda x: x, params)
+
     for module in filter(is_module, jax.tree.leaves(model, is_module)):
         nnx_modules.set_evaluation_mode(module)
     return model
@@ -236,7 +248,7 @@ def _call(function: Callable[..., Any], model: Any, *args: Any) -> Any:
         return function(annotations.without_foreign_constraints(model), *args)
 
 
-def _with_new_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list[Any]:
+def _reseed_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list[Any]:
     """Folds the key of the loss into the NNX streams, so that they differ by step, worker and microbatch."""
     streams = {i: x for i, x in enumerate(arrays) if layout.entries[i].is_stream and is_key(x)}
     if not streams:

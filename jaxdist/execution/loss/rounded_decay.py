@@ -24,8 +24,8 @@ def warn_of_rounded_decay(trace: LossTrace, layout: Layout | None) -> None:
     """Warns of a mutable array whose update uses `1 - decay`, where that is exactly 0 in half precision."""
     if layout is None or UPDATED not in trace.result[1]:
         return
-    given = [_OTHER] * len(trace.program.in_avals)
-    results = interpret(trace.program, given, _classify_results, _classify_constant)
+    arguments = [_OTHER] * len(trace.program.in_avals)
+    results = interpret(trace.program, arguments, _classify_results, _classify_constant)
     updates = jax.tree.structure(trace.result).unflatten(results)[1][UPDATED]
     paths = [text_of(layout.entries[i].path) for i, kind in updates.items() if kind == _SPOILED]
     if paths:
@@ -46,7 +46,9 @@ def _classify_results(equation: Any, operands: list[int]) -> list[int]:
     inside = bodies(equation, operands)
     if inside:
         ends = [interpret(*body, _classify_results, _classify_constant) for body in inside]
-        return [*map(max, zip(*ends, strict=True))] if name_of(equation) == "cond" else ends[-1]
+        if name_of(equation) == "cond":
+            return [max(kinds) for kinds in zip(*ends, strict=True)]
+        return ends[-1]
     if _SPOILED in operands:
         return [_SPOILED] * len(equation.outvars)
 

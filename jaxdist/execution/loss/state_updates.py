@@ -36,14 +36,14 @@ def holders_in(model: Any) -> list[Leaf]:
     return [leaf for leaf in leaves_of(model, is_holder) if is_holder(leaf.value)]
 
 
-def _held(layout: Layout, holders: list[Leaf]) -> dict[str, Any]:
+def _read_holders(layout: Layout, holders: list[Leaf]) -> dict[str, Any]:
     """The arrays that the `holders_in` a model have now, by path."""
-    held = by_path({text_of(x.path): x.value for x in holders if not is_module(x.value)})
+    in_place = by_path({text_of(x.path): x.value for x in holders if not is_module(x.value)})
     if any(layout.entries[i].module is not None for i in layout.mutable.indices):
         places = layout.structure.modules
         for leaf in nnx_modules.arrays_of([x.value for x in holders if is_module(x.value)]):
-            held[text_of((*places[leaf.path[0]], *leaf.path[1:]))] = leaf.value
-    return held
+            in_place[text_of((*places[leaf.path[0]], *leaf.path[1:]))] = leaf.value
+    return in_place
 
 
 def collected(
@@ -57,22 +57,32 @@ def collected(
     Raises:
       Refused: an array is missing, unknown, or has another shape.
     """
-    returned, held = by_path(updates), _held(layout, holders)
-    known = {text_of(path) for entry in layout.entries for path in entry.paths}
-    known |= {text_of(slot.path) for slot in layout.structure.slots}
-    if unknown := sorted(returned.keys() - known):
+    returned = by_path(updates)
+    in_place = _read_holders(layout, holders)
+
+    model_paths = {text_of(path) for entry in layout.entries for path in entry.paths}
+    model_paths |= {text_of(slot.path) for slot in layout.structure.slots}
+    unknown = sorted(returned.keys() - model_paths)
+    if unknown:
         raise Refused(
             f"{loss} returns {unknown[0]!r} among the updates of mutable arrays, but the model has no such "
             "array; return the arrays that it was given, and metrics under other names"
         )
+
     updated = {}
     for i in layout.mutable.indices:
-        entry, old = layout.entries[i], arrays[i]
-        paths, in_module = [*map(text_of, entry.paths)], entry.module is not None
+        entry = layout.entries[i]
+        old = arrays[i]
+        paths = [text_of(path) for path in entry.paths]
+        in_module = entry.module is not None
+
         new = [returned[x] for x in paths if x in returned]
-        new += [held[x] for x in paths if x in held and (in_module or held[x] is not old)]
+        new += [
+            in_place[x] for x in paths if x in in_place and (in_module or in_place[x] is not old)
+        ]
         if not new and not entry.is_optional:
-            raise Refused(_missing(loss, entry.path, updates, in_module=in_module))
+            raise Refused(_describe_missing(loss, entry.path, updates, in_module=in_module))
+
         # A mean of equal numbers may round or overflow.
         if (not new or new[0] is old) and entry.may_be_constant and not is_key(old):
             continue
@@ -96,6 +106,7 @@ def checked(function: str, path: str, old: jax.Array, new: Any) -> jax.Array:
         )
     if is_key(old):
         return jax.random.key_data(new)
+
     with jax.numpy_dtype_promotion("standard"):
         wide = jnp.result_type(old.dtype, new)
     # With 64-bit types enabled, a NumPy constant widens any result.
@@ -108,7 +119,7 @@ def checked(function: str, path: str, old: jax.Array, new: Any) -> jax.Array:
     return new
 
 
-def _missing(
+def _describe_missing(
     loss: str, path: tuple[Any, ...], updates: Mapping[Any, Any], *, in_module: bool
 ) -> str:
     if in_module:

@@ -15,12 +15,12 @@ def takes_step(function: Any, *, after: int = 3) -> bool:
     >>> takes_step(lambda w, x, key, step: 0), takes_step(lambda w, x, key, step=0.1: 0)
     (True, False)
     """
-    return any(
-        x.name == "step"
-        and (x.default is x.empty or after < 3)
-        and (i >= after or x.kind == x.KEYWORD_ONLY)
-        for i, x in enumerate(_parameters(function))
-    )
+    for position, parameter in enumerate(_parameters(function)):
+        if parameter.name == "step":
+            is_further = position >= after or parameter.kind == parameter.KEYWORD_ONLY
+            may_be_step_size = after >= 3 and parameter.default is not parameter.empty
+            return is_further and not may_be_step_size
+    return False
 
 
 def at_step(function: Any, step: Any, *, after: int = 3) -> Any:

@@ -84,9 +84,8 @@ def _follow(program: Any, arguments: Sequence[Value], rows: int) -> list[Value]:
         name = name_of(equation)
         if name in CALLS:
             return _follow(*bodies(equation, operands)[0], rows)
-        if bodies(equation, operands) or not any(
-            x.axes or x.is_total or x.nonlinearity for x in operands
-        ):
+        depends_on_examples = any(x.axes or x.is_total or x.nonlinearity for x in operands)
+        if bodies(equation, operands) or not depends_on_examples:
             return [Value({}) for _ in equation.outvars]
         results = [_follow_sums(equation, operands, x.aval, rows) for x in equation.outvars]
         return [_follow_totals(equation, operands, result) for result in results]
@@ -123,19 +122,22 @@ def _follow_sums(equation: Any, operands: Sequence[Value], result: Any, rows: in
     if name not in LINEAR:
         return Value(axes)
     adds_examples = name == "reduce_sum" and bool(operands[0].axes) and not axes
-    return Value(axes, (is_sum or (adds_examples and not is_divided)) and not axes, is_divided)
+    if adds_examples and not is_divided:
+        is_sum = True
+    return Value(axes, is_sum and not axes, is_divided)
 
 
 def _may_divide_by_examples(equation: Any, operands: Sequence[Value], rows: int) -> bool:
     """Whether a product or a quotient has a factor that is, or may be, one over the number of examples."""
     is_quotient = name_of(equation) == "div"
-    for atom in equation.invars[1:] if is_quotient else equation.invars:
+    factors = equation.invars[1:] if is_quotient else equation.invars
+    for atom in factors:
         if is_literal(atom) and not np.ndim(atom.val):
             number = abs(complex(atom.val))
             divisor = number if is_quotient else 1 / (number or math.inf)
             multiple = divisor / rows
-            return 0.5 < multiple < math.inf and math.isclose(
-                multiple, round(multiple), rel_tol=1e-2
-            )
+            if not 0.5 < multiple < math.inf:
+                return False
+            return math.isclose(multiple, round(multiple), rel_tol=1e-2)
     # A factor that is computed, such as the count of a mask, may be anything.
     return not all(operand.axes for operand in operands)

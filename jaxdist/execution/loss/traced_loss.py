@@ -32,14 +32,16 @@ class TracedLoss:
 
     def __init__(self, loss_fn: Callable[..., Any], axes: WorkerAxes) -> None:
         self._function = loss_of(loss_fn, axes)
-        self._loss_fn, self._axes = loss_fn, axes
+        self._loss_fn = loss_fn
+        self._axes = axes
         self.takes_step = takes_step(loss_fn)
         self._traces: dict[Any, LossTrace] = {}
 
     def trace(self, weights: Weights, inputs: Inputs) -> LossTrace:
         """The trace for these shapes; call it outside the map over workers, with the mesh of a worker."""
         key = jax.eval_shape(lambda: new_key(0))
-        if (signature := _signature(weights, inputs, key)) not in self._traces:
+        signature = _signature(weights, inputs, key)
+        if signature not in self._traces:
             loss = loss_of(with_warnings(self._loss_fn, inputs.layout), self._axes)
             trace = trace_loss(loss, weights, inputs, key)
             if fails_under_mesh(trace, weights, inputs):

@@ -47,11 +47,14 @@ def loss_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> Loss
 def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> ClosedJaxpr:
     """The jaxpr of one worker's gradient; the arguments are those of `loss_trace`."""
     loss_trace(spec, mesh, params, rows)
-    with jax.sharding.use_abstract_mesh(of_worker := mesh_of_worker(mesh)):
-        arguments = _on_mesh(of_worker, _arguments(spec, params, rows))
-        return jax.make_jaxpr(lambda x, y: spec.loss.unmapped_gradient(x, y, keys.key(0)))(
-            *arguments
-        )
+
+    def gradient(weights: Weights, inputs: Inputs) -> Any:
+        return spec.loss.unmapped_gradient(weights, inputs, keys.key(0))
+
+    worker_mesh = mesh_of_worker(mesh)
+    with jax.sharding.use_abstract_mesh(worker_mesh):
+        arguments = _on_mesh(worker_mesh, _make_arguments(spec, params, rows))
+        return jax.make_jaxpr(gradient)(*arguments)
 
 
 def check(
@@ -64,56 +67,60 @@ def check(
     is_private: bool,
 ) -> None:
     """Rejects an invalid loss; the arguments are those of `loss_trace` and of `check_loss`."""
-    how, is_private = spec.execution, is_private or spec.loss.is_private
+    execution = spec.execution
+    is_private = is_private or spec.loss.is_private
     if spec.loss.is_private:
         loss_trace(spec, mesh, params, rows)
 
-    def aux_of(batch: PyTree) -> dict[str, Any]:
+    def check_with_batch(batch: PyTree) -> dict[str, Any]:
         # A loss may use the axes over which its worker is spread, as in the step.
         with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
-            given = _cast_arguments(spec, params, batch)
-            trace = spec.traced.trace(*given)
+            arguments = _cast_arguments(spec, params, batch)
+            trace = spec.traced.trace(*arguments)
             if spec.workers > 1 or spec.first:
-                legacy_keys.warn_of_legacy_keys(trace.program, *given)
-            if how.accumulate > 1:
-                legacy_keys.warn_of_equal_microbatches(trace.program, *given)
-            return check_loss(trace, *given, taken=taken, is_private=is_private)
+                legacy_keys.warn_of_legacy_keys(trace.program, *arguments)
+            if execution.accumulate > 1:
+                legacy_keys.warn_of_equal_microbatches(trace.program, *arguments)
+            return check_loss(trace, *arguments, taken=taken, is_private=is_private)
 
     try:
-        aux = aux_of(microbatch_shapes(spec, rows))
+        aux = check_with_batch(microbatch_shapes(spec, rows))
     except Exception:
-        if how.accumulate > 1:  # the cause may be statistics in the batch, which were split
-            batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
+        if execution.accumulate > 1:  # The cause may be that statistics in the batch were split.
+            batch_axes.check_returned(execution.batch_axes, rows, check_with_batch(rows))
         raise
+
     trace = loss_trace(spec, mesh, params, rows)
     updated = trace.result[1].get(UPDATED, {})
-    if how.compute_dtype is not None:
+    if execution.compute_dtype is not None:
         warn_of_rounded_decay(trace, loss_arguments(params, rows)[1].layout)
-    if how.accumulate > 1:
+    if execution.accumulate > 1:
         weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
         warn_of_averaged_state(trace, weights, inputs)
-        holds_examples = batch_axes.examples(how.batch_axes, rows)
-        warn_of_compared_examples(trace, weights, holds_examples, parts=how.accumulate)
-        warn_of_summed_examples(trace, weights, holds_examples, parts=how.accumulate)
+        holds_examples = batch_axes.examples(execution.batch_axes, rows)
+        warn_of_compared_examples(trace, weights, holds_examples, parts=execution.accumulate)
+        warn_of_summed_examples(trace, weights, holds_examples, parts=execution.accumulate)
+
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
-    is_changed = how.accumulate > 1 or how.compute_dtype is not None
+
+    is_changed = execution.accumulate > 1 or execution.compute_dtype is not None
     if is_changed and isinstance(rows, Mapping) and rows.keys() & aux.keys():
-        batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
+        batch_axes.check_returned(execution.batch_axes, rows, check_with_batch(rows))
 
 
-def _arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
+def _make_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
     weights, inputs = loss_arguments(params, batch)
-    return weights, inputs._replace(
-        step=jax.ShapeDtypeStruct((), "int32") if spec.traced.takes_step else None
-    )
+    if spec.traced.takes_step:
+        inputs = inputs._replace(step=jax.ShapeDtypeStruct((), "int32"))
+    return weights, inputs
 
 
 def _cast_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
-    given = _arguments(spec, params, batch)
+    arguments = _make_arguments(spec, params, batch)
     if spec.execution.compute_dtype is not None:
-        given = jax.eval_shape(spec.loss.cast, *given)
-    return _on_mesh(jax.sharding.get_abstract_mesh(), given)
+        arguments = jax.eval_shape(spec.loss.cast, *arguments)
+    return _on_mesh(jax.sharding.get_abstract_mesh(), arguments)
 
 
 def _on_mesh(mesh: AbstractMesh, shapes: PyTree) -> PyTree:

@@ -42,26 +42,30 @@ class Annotation(NamedTuple):
 Annotations = tuple[Annotation, ...]
 
 
-def annotations(params: PyTree, given: PyTree | None, axes: Collection[str]) -> Annotations:
+def annotations(params: PyTree, user_specs: PyTree | None, axes: Collection[str]) -> Annotations:
     """The annotation of every array of a split model.
 
     The source is the pytree of `PartitionSpec` given to `execute`, else the metadata of Flax, else the
     shardings of arrays or shapes. Arrays are replicated along annotated axes that are not in `axes`.
 
     Raises:
-      Refused: `given` names a parameter that does not exist.
+      Refused: `user_specs` names a parameter that does not exist.
     """
-    annotated, canonical = {}, {}
+    mesh_axes = {*axes, AXIS}
+    annotated = {}
+    canonical = {}  # A tied array has several names, and is annotated under one of them.
     for entry, x in entries_of(params):
-        name, spec = name_of(entry.path), _spec_of_array(x) if entry.spec is None else entry.spec
+        name = name_of(entry.path)
+        spec = _spec_of_array(x) if entry.spec is None else entry.spec
         canonical |= dict.fromkeys(map(name_of, entry.paths), name)
         annotated[name] = Annotation(name, np.shape(x), None)
-        if given is None and spec is not None:
-            known = {*axes, AXIS}
+        if user_specs is None and spec is not None:
             is_type = entry.spec is not None or bool(x.sharding.mesh.explicit_axes)
-            kept, lacking = restricted(spec, known), frozenset(axes_in(spec) - known)
-            annotated[name] = Annotation(name, np.shape(x), kept, lacking, is_type)
-    for leaf in leaves_of(given, lambda x: isinstance(x, PartitionSpec)):
+            lacking = frozenset(axes_in(spec) - mesh_axes)
+            spec = restricted(spec, mesh_axes)
+            annotated[name] = Annotation(name, np.shape(x), spec, lacking, is_type)
+
+    for leaf in leaves_of(user_specs, lambda x: isinstance(x, PartitionSpec)):
         name = name_of(leaf.path)
         if name not in canonical and name[:1] == (PARAMS,) and name[1:] in canonical:
             name = name[1:]  # as the optimizer sees an NNX module
@@ -88,7 +92,8 @@ def replicated_note(annotated: Annotations) -> str:
 def check_axes(name: str, spec: PartitionSpec, mesh: Mesh) -> None:
     """Rejects a leaf that is split over an axis that the mesh does not have."""
     axes = [axis for axis in mesh.axis_names if axis != AXIS]
-    if unknown := sorted(axes_in(spec) - {*axes}):
+    unknown = sorted(axes_in(spec) - set(axes))
+    if unknown:
         raise Refused(
             f"the parameter {name} is to be split over {unknown}, but the mesh spreads a worker over {axes}; "
             f'add the axis, jd.make_mesh((4, 2), ("{AXIS}", "{unknown[0]}")), or keep the parameter whole '
@@ -97,10 +102,10 @@ def check_axes(name: str, spec: PartitionSpec, mesh: Mesh) -> None:
 
 
 def _spec_of_array(x: Any) -> PartitionSpec | None:
-    where = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
-    if not isinstance(where, NamedSharding):
+    sharding = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
+    if not isinstance(sharding, NamedSharding):
         return None
-    spec = PartitionSpec(*map(_without_spare, where.spec))
+    spec = PartitionSpec(*map(_without_spare, sharding.spec))
     return spec if axes_in(spec) - {AXIS} else None
 
 

@@ -51,17 +51,28 @@ def ordered_mesh(
     shape: Sequence[int], names: Sequence[str], devices: Sequence[Any] | None, *, by_process: bool
 ) -> Mesh:
     """`make_mesh`; `by_process` keeps the order of the processes, for workers whose data cannot move."""
-    hosts = _hosts(jax.devices(), _process_numbers()) if devices is None else _hosts(devices, {})
-    count, available = math.prod(shape), sum(map(len, hosts))
+    if devices is None:
+        hosts = _group_by_host(jax.devices(), _process_numbers())
+    else:
+        hosts = _group_by_host(devices, {})
+
+    count = math.prod(shape)
+    available = sum(len(host) for host in hosts)
     if count > available:
         raise Refused(
             f"a mesh of shape {tuple(shape)} needs {count} devices, and there are {available}; write "
             f"sizes whose product is at most {available}"
         )
-    together = count // shape[0]
-    chosen = _take_evenly(hosts if by_process else _along_links(hosts), count, together=together)
-    rows = [chosen[first : first + together] for first in range(0, count, together)]
-    grid = np.array(rows if by_process else _along_links(rows))
+
+    if not by_process:
+        hosts = _order_along_links(hosts)
+    row_size = count // shape[0]
+    chosen = _take_evenly(hosts, count, together=row_size)
+    rows = [chosen[first : first + row_size] for first in range(0, count, row_size)]
+    if not by_process:
+        rows = _order_along_links(rows)
+
+    grid = np.array(rows)
     if names[0] == AXIS:
         _warn_of_straddling(grid)
     return Mesh(grid.reshape(shape), tuple(names), axis_types=(AxisType.Auto,) * len(names))
@@ -72,62 +83,70 @@ def _coordinates(device: Any) -> tuple[int, ...]:
     return tuple(getattr(device, "coords", ())) if device.platform == "tpu" else ()
 
 
-def _along_links(groups: list[list[Any]]) -> list[list[Any]]:
+def _order_along_links(groups: list[list[Any]]) -> list[list[Any]]:
     """Orders groups of devices along a cycle through the chips of each slice, if these form a grid."""
     ordered: list[list[Any]] = []
-    for _, same in itertools.groupby(groups, key=lambda group: _slice_of(group[0])):
+    for _, members in itertools.groupby(groups, key=lambda group: _slice_index(group[0])):
         # The devices of one chip have the same position, and stay together.
-        at: dict[tuple[int, ...], list[list[Any]]] = {}
-        for group in (of_slice := [*same]):
-            at.setdefault(min(map(_coordinates, group)), []).append(group)
-        axes = [sorted({*positions}) for positions in zip(*at, strict=True)]
-        if math.prod(map(len, axes)) != len(at):
-            ordered += of_slice
+        by_position: dict[tuple[int, ...], list[list[Any]]] = {}
+        slice_groups = list(members)
+        for group in slice_groups:
+            by_position.setdefault(min(map(_coordinates, group)), []).append(group)
+
+        axes = [sorted({*positions}) for positions in zip(*by_position, strict=True)]
+        if math.prod(map(len, axes)) != len(by_position):
+            ordered += slice_groups
             continue
         for point in grid_cycle(tuple(map(len, axes))):
-            ordered += at[tuple(axis[i] for axis, i in zip(axes, point, strict=True))]
+            ordered += by_position[tuple(axis[i] for axis, i in zip(axes, point, strict=True))]
     return ordered
 
 
 def _process_numbers() -> dict[int, int]:
     """The number of each process at the coordinator, by its `jax.process_index()`."""
-    return _exchanged_numbers() if coordinator.rank_and_size()[1] > 1 else {}
+    return _exchange_numbers() if coordinator.rank_and_size()[1] > 1 else {}
 
 
 @functools.cache
-def _exchanged_numbers() -> dict[int, int]:
+def _exchange_numbers() -> dict[int, int]:
     indices = coordinator.all_gather_json("process_index", jax.process_index())
     return {index: number for number, index in enumerate(indices)}
 
 
-def _slice_of(device: Any) -> int:
+def _slice_index(device: Any) -> int:
     return getattr(device, "slice_index", 0) or 0
 
 
-def _hosts(devices: Sequence[Any], numbers: dict[int, int]) -> list[list[Any]]:
+def _group_by_host(devices: Sequence[Any], numbers: dict[int, int]) -> list[list[Any]]:
     """The devices of each process, in the coordinator's order of processes, which assigns their data."""
 
     def host(device: Any) -> tuple[int, int]:
         index: int = device.process_index
-        return numbers.get(index, index), _slice_of(device)
+        return numbers.get(index, index), _slice_index(device)
 
-    hosts = [[*same] for _, same in itertools.groupby(sorted(devices, key=host), key=host)]
-    slices = [*dict.fromkeys(_slice_of(x[0]) for x in hosts)]
-    return sorted(hosts, key=lambda x: slices.index(_slice_of(x[0])))
+    hosts = [[*members] for _, members in itertools.groupby(sorted(devices, key=host), key=host)]
+    slices = [*dict.fromkeys(_slice_index(x[0]) for x in hosts)]
+    return sorted(hosts, key=lambda x: slices.index(_slice_index(x[0])))
 
 
 def _take_evenly(hosts: list[list[Any]], count: int, *, together: int) -> list[Any]:
     """Takes `count` devices from the hosts in turn; each `together` are in one host or slice if they fit."""
-    if shares := _shares([*map(len, hosts)], count, together=together):
+    shares = _divide_evenly([len(host) for host in hosts], count, together=together)
+    if shares:
         return [x for host, share in zip(hosts, shares, strict=True) for x in host[:share]]
-    slices = [[*same] for _, same in itertools.groupby(hosts, key=lambda x: _slice_of(x[0]))]
-    if shares := _shares([sum(map(len, x)) for x in slices], count, together=together):
+
+    slices = [
+        [*members] for _, members in itertools.groupby(hosts, key=lambda x: _slice_index(x[0]))
+    ]
+    slice_sizes = [sum(map(len, slice_hosts)) for slice_hosts in slices]
+    shares = _divide_evenly(slice_sizes, count, together=together)
+    if shares:
         parts = zip(slices, shares, strict=True)
         return [x for part, share in parts for x in _take_evenly(part, share, together=1)]
     return _take_evenly(hosts, count, together=1)
 
 
-def _shares(sizes: list[int], count: int, *, together: int) -> list[int]:
+def _divide_evenly(sizes: list[int], count: int, *, together: int) -> list[int]:
     """Divides `count` into about equal multiples of `together`, each up to its size; empty if none fit."""
     turns = sorted((i, place) for place, size in enumerate(sizes) for i in range(size // together))
     if len(turns) * together < count:
@@ -138,8 +157,8 @@ def _shares(sizes: list[int], count: int, *, together: int) -> list[int]:
 
 def _warn_of_straddling(rows: np.ndarray) -> None:
     """Warns if a worker's devices are in several slices or hosts, although they would fit into one."""
-    sizes = np.unique([_slice_of(x) for x in rows.flat], return_counts=True)[1]
-    is_split = any(len({*map(_slice_of, row)}) > 1 for row in rows)
+    sizes = np.unique([_slice_index(x) for x in rows.flat], return_counts=True)[1]
+    is_split = any(len({*map(_slice_index, row)}) > 1 for row in rows)
     # A slice of GPUs is one host, and FSDP over many hosts is usual.
     if is_split and (rows.shape[1] <= sizes.max() or rows.flat[0].platform == "tpu"):
         warnings.warn(
@@ -148,10 +167,11 @@ def _warn_of_straddling(rows: np.ndarray) -> None:
             stacklevel=4,
         )
         return
-    most = max(Counter(x.process_index for x in rows.flat).values())
-    if rows.shape[1] <= most and any(len({x.process_index for x in row}) > 1 for row in rows):
+
+    host_size = max(Counter(x.process_index for x in rows.flat).values())
+    if rows.shape[1] <= host_size and any(len({x.process_index for x in row}) > 1 for row in rows):
         warnings.warn(
             f"the {rows.shape[1]} devices of a worker are on several hosts, so its layers communicate over "
-            f"the network; give a worker a number of devices that divides {most}",
+            f"the network; give a worker a number of devices that divides {host_size}",
             stacklevel=4,
         )

@@ -56,43 +56,57 @@ def mirrored(
     tree: PyTree, layouts: Annotations, *, local: bool, probe: Probe = lambda: None
 ) -> list[Annotation | None]:
     """The parameter that each leaf mirrors, if any; leaves of `State.local` have a leading worker axis."""
-    by_path, leaves = {x.path: x for x in layouts}, leaves_of(tree)
+    by_path = {x.path: x for x in layouts}
+    leaves = leaves_of(tree)
+    worker_axes = 1 if local else 0
 
     @functools.cache
     def candidates(shape: Shape) -> list[Annotation]:
-        return _closest(shape, layouts)
+        return _rank_by_shape(shape, layouts)
 
     @functools.cache
-    def probed() -> list[set[Name]]:
-        others, made = probe() or ((), ())
-        shapes = [x.shape[int(local) :] for x in jax.tree.leaves(made)]
-        paths = {shape: {x.path for x in _closest(shape, others)} for shape in {*shapes}}
-        return [paths[x] for x in shapes] if len(shapes) == len(leaves) else [set()] * len(leaves)
+    def probe_paths() -> list[set[Name]]:
+        probe_layouts, probe_tree = probe() or ((), ())
+        shapes = [x.shape[worker_axes:] for x in jax.tree.leaves(probe_tree)]
+        if len(shapes) != len(leaves):
+            return [set()] * len(leaves)
 
-    def of_leaf(i: int) -> Annotation | None:
-        shape = np.shape(leaves[i].value)[int(local) :]
-        matches = _closest(shape, named(name_of(leaves[i].path), by_path))
+        paths = {}
+        for shape in set(shapes):
+            paths[shape] = {x.path for x in _rank_by_shape(shape, probe_layouts)}
+        return [paths[shape] for shape in shapes]
+
+    def find_param(i: int) -> Annotation | None:
+        shape = np.shape(leaves[i].value)[worker_axes:]
+        matches = _rank_by_shape(shape, named(name_of(leaves[i].path), by_path))
         # A position in a list of some leaves need not be that in a list of parameters.
         if matches and not "".join(matches[0].path).isdigit():
             return matches[0]
+
         matches += candidates(shape)
         if len({x.spec for x in matches}) > 1:
-            matches = [x for x in matches if x.path in probed()[i]] or matches
+            matches = [x for x in matches if x.path in probe_paths()[i]] or matches
         return matches[0] if matches else None
 
-    return [*map(of_leaf, range(len(leaves)))]
+    return [find_param(i) for i in range(len(leaves))]
 
 
-def _closest(shape: Shape, layouts: Sequence[Annotation]) -> list[Annotation]:
+def _rank_by_shape(shape: Shape, layouts: Sequence[Annotation]) -> list[Annotation]:
     """The parameters that an array of this shape can mirror; those that share most dimensions come first."""
 
-    def shared(of: Shape) -> float:
-        if not 0 < len(of) <= len(shape):
+    def count_shared_dimensions(param: Annotation) -> int:
+        ndim = len(param.shape)
+        if not 0 < ndim <= len(shape):
             return 0
-        end = shape[-len(of) :]
-        return len(of) if end == of else (len(of) - 1) * (end[1:] == of[1:] and end[0] < of[0])
 
-    return sorted((x for x in layouts if shared(x.shape)), key=lambda x: -shared(x.shape))
+        suffix = shape[-ndim:]
+        if suffix == param.shape:
+            return ndim
+        has_fewer_rows = suffix[1:] == param.shape[1:] and suffix[0] < param.shape[0]
+        return ndim - 1 if has_fewer_rows else 0
+
+    matches = [param for param in layouts if count_shared_dimensions(param) > 0]
+    return sorted(matches, key=count_shared_dimensions, reverse=True)
 
 
 def told_apart(params: PyTree, layouts: Annotations) -> tuple[PyTree, Annotations]:
@@ -100,11 +114,13 @@ def told_apart(params: PyTree, layouts: Annotations) -> tuple[PyTree, Annotation
     kinds = [*dict.fromkeys((x.spec, len(x.shape)) for x in layouts)]
     step = max(x.shape[-1] for x in layouts if x.shape)
 
-    def longer(x: Annotation) -> Annotation:
-        more = step * kinds.index((x.spec, len(x.shape)))
-        return x._replace(shape=(*x.shape[:-1], x.shape[-1] + more)) if x.shape else x
+    def lengthen(x: Annotation) -> Annotation:
+        if not x.shape:
+            return x
+        extension = step * kinds.index((x.spec, len(x.shape)))
+        return x._replace(shape=(*x.shape[:-1], x.shape[-1] + extension))
 
-    others = tuple(map(longer, layouts))
+    others = tuple(map(lengthen, layouts))
     pairs = zip(others, entries_of(params), strict=True)
     shapes = [jax.ShapeDtypeStruct(other.shape, x.dtype) for other, (_, x) in pairs]
     if isinstance(params, SplitModel):
@@ -122,6 +138,7 @@ def spec_like(param: Annotation, shape: Shape, sizes: Mapping[str, int]) -> Part
     assert param.spec is not None
     if shape == param.shape:
         return param.spec
+
     first = len(shape) - len(param.shape)
     names = [*[()] * first, *layout.names_of(param.spec, len(param.shape))]
     if shape[first] % math.prod(sizes[axis] for axis in names[first]):
@@ -145,12 +162,13 @@ def constrained(
         return tree
     by_path = {x.path: x for x in layouts}
 
-    def of_leaf(path: Name, x: Any) -> Any:
-        param = namesake(path, np.shape(x)[int(local) :], by_path)
+    def constrain(path: Name, x: Any) -> Any:
+        shape = np.shape(x)[1:] if local else np.shape(x)
+        param = namesake(path, shape, by_path)
         if param is None or param.spec is None or not axes_in(param.spec):
             return x
         spec = PartitionSpec(AXIS, *param.spec) if local else param.spec
         return lax.with_sharding_constraint(x, spec if mesh is None else NamedSharding(mesh, spec))
 
-    made = [of_leaf(name_of(leaf.path), leaf.value) for leaf in leaves_of(tree)]
-    return jax.tree.structure(tree).unflatten(made)
+    leaves = [constrain(name_of(leaf.path), leaf.value) for leaf in leaves_of(tree)]
+    return jax.tree.structure(tree).unflatten(leaves)

@@ -39,9 +39,14 @@ def local_workers(mesh: Mesh, workers: int) -> tuple[int, ...]:
     """The workers that run on devices of this process."""
     devices = np.moveaxis(mesh.devices, mesh.axis_names.index(AXIS), 0)
     rows = devices.reshape(len(devices), -1)
-    lanes, mine = workers // len(rows), jax.process_index()
-    held = [d for d, row in enumerate(rows) if any(x.process_index == mine for x in row)]
-    return tuple(worker for d in held for worker in range(d * lanes, (d + 1) * lanes))
+    lanes = workers // len(rows)
+    process = jax.process_index()
+
+    indices: list[int] = []
+    for number, row in enumerate(rows):
+        if any(device.process_index == process for device in row):
+            indices += range(number * lanes, (number + 1) * lanes)
+    return tuple(indices)
 
 
 def rows_in(batch: PyTree, held: tuple[int, ...], *, workers: int, axis: int) -> Rows | None:
@@ -61,11 +66,15 @@ def local_examples(batch: PyTree) -> tuple[int, int, int] | tuple[()]:
     for x in jax.tree.leaves(batch):
         if x.ndim < 2:
             return ()
-        held = x.sharding.addressable_devices_indices_map(x.shape).values()
-        spans = [index[1].indices(x.shape[1])[:2] for index in held]
+        indices = x.sharding.addressable_devices_indices_map(x.shape).values()
+        spans = [index[1].indices(x.shape[1])[:2] for index in indices]
         needed.add((min(a for a, _ in spans), max(b for _, b in spans), x.shape[1]))
+
+    is_sharded_alike = len(needed) == 1
     first, end, count = needed.pop()
-    return () if needed or end - first == count else (first, end, count)
+    if not is_sharded_alike or end - first == count:
+        return ()
+    return first, end, count
 
 
 def put_batch(batch: PyTree, shardings: PyTree, rows: Rows | None = None) -> PyTree:
@@ -81,14 +90,15 @@ def put_batch(batch: PyTree, shardings: PyTree, rows: Rows | None = None) -> PyT
     """
 
     leaves, structure = jax.tree.flatten(batch)
-    where = jax.tree.leaves(shardings)
+    targets = jax.tree.leaves(shardings)
     # A transfer takes as long as a small step, even if nothing moves: leaves that are in place are skipped,
     # and the others are transferred together.
-    moving = [i for i, x in enumerate(leaves) if getattr(x, "sharding", None) != where[i]]
+    moving = [i for i, x in enumerate(leaves) if getattr(x, "sharding", None) != targets[i]]
     if not moving:
         return batch
+
     _check_wide_integers(batch, leaves)
-    moved = _put_all([leaves[i] for i in moving], [where[i] for i in moving], rows)
+    moved = _put_all([leaves[i] for i in moving], [targets[i] for i in moving], rows)
     for i, x in zip(moving, moved, strict=True):
         leaves[i] = x
     return jax.tree.unflatten(structure, leaves)
@@ -120,28 +130,35 @@ def signature_of(tree: PyTree, leading: int = 0) -> tuple[Any, ...]:
 def layout_of(batch: PyTree, leading: int) -> tuple[Any, ...]:
     """`signature_of` with the shardings of the leaves, which are None on the host."""
     leaves, structure = jax.tree.flatten(batch)
-    each = [[getattr(x, name, None) for x in leaves] for name in ("shape", "dtype", "sharding")]
-    return leading, structure, *map(tuple, each)
+    shapes = [getattr(x, "shape", None) for x in leaves]
+    dtypes = [getattr(x, "dtype", None) for x in leaves]
+    shardings = [getattr(x, "sharding", None) for x in leaves]
+    return leading, structure, tuple(shapes), tuple(dtypes), tuple(shardings)
 
 
-def _put_all(leaves: list[Any], where: list[NamedSharding], rows: Rows | None) -> list[jax.Array]:
+def _put_all(
+    leaves: list[Any], shardings: list[NamedSharding], rows: Rows | None
+) -> list[jax.Array]:
     """Puts many values on the devices of all processes; this process transfers only its own rows."""
-    if all(sharding.is_fully_addressable for sharding in where):
-        return jax.device_put([*map(aligned_arrays.constant, leaves)], where)
+    if all(sharding.is_fully_addressable for sharding in shardings):
+        return jax.device_put([*map(aligned_arrays.constant, leaves)], shardings)
     if any(isinstance(x, jax.Array) for x in leaves):
-        return [*map(put_global, map(aligned_arrays.constant, leaves), where)]
+        return [*map(put_global, map(aligned_arrays.constant, leaves), shardings)]
     with _allow_transfer():
-        return [_put_rows(np.asarray(x), to, rows) for x, to in zip(leaves, where, strict=True)]
+        return [
+            _put_rows(np.asarray(x), target, rows)
+            for x, target in zip(leaves, shardings, strict=True)
+        ]
 
 
-def _put_rows(x: np.ndarray, where: NamedSharding, rows: Rows | None) -> jax.Array:
+def _put_rows(x: np.ndarray, sharding: NamedSharding, rows: Rows | None) -> jax.Array:
     """Puts this process's rows of a leaf on its devices, in half the time of `jax.device_put`."""
     shape = x.shape
     if rows is not None:
         examples = rows.examples[2:] or shape[rows.axis + 1 : rows.axis + 2]
         shape = (*shape[: rows.axis], rows.workers, *examples, *shape[rows.axis + 2 :])
     return jax.make_array_from_callback(
-        shape, where, lambda index: aligned_arrays.constant(x[_local_index(index, rows)])
+        shape, sharding, lambda index: aligned_arrays.constant(x[_local_index(index, rows)])
     )
 
 
@@ -154,10 +171,12 @@ def _local_index(index: Any, rows: Rows | None) -> tuple[slice, ...]:
     """Converts an index into the global array to one into the `rows` that this process holds."""
     if rows is None:
         return index
+
     first, end, _ = index[rows.axis].indices(rows.workers)
     start = rows.held.index(first)  # the workers of a device are neighbors
     part = [*index]
     part[rows.axis] = slice(start, start + end - first)
+
     if rows.examples:
         begin, _, count = rows.examples
         first, end, _ = index[rows.axis + 1].indices(count)
@@ -165,19 +184,19 @@ def _local_index(index: Any, rows: Rows | None) -> tuple[slice, ...]:
     return tuple(part)
 
 
-def put_global(x: Any, where: Any) -> jax.Array:
+def put_global(x: Any, sharding: Any) -> jax.Array:
     """Puts a value on the devices of all processes; each process reads only the part of its own devices."""
-    if where.is_fully_addressable or isinstance(x, Tracer):
-        return jax.device_put(x, where)
+    if sharding.is_fully_addressable or isinstance(x, Tracer):
+        return jax.device_put(x, sharding)
     if is_key(x):  # Between processes, device_put moves plain arrays only.
-        data = put_global(jax.random.key_data(x), where)
+        data = put_global(jax.random.key_data(x), sharding)
         return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
     if not getattr(x, "is_fully_addressable", True):
-        if x.sharding.device_set == where.device_set:
-            return jax.device_put(x, where)
+        if x.sharding.device_set == sharding.device_set:
+            return jax.device_put(x, sharding)
         x = whole_array(x)  # JAX cannot reshard to other devices of other processes.
     # device_put would first broadcast the value, to compare the copies of all processes.
-    return jax.make_array_from_callback(np.shape(x), where, lambda rows: np.asarray(x)[rows])
+    return jax.make_array_from_callback(np.shape(x), sharding, lambda rows: np.asarray(x)[rows])
 
 
 def examples_sharding(
@@ -229,12 +248,15 @@ def check_integers(name: str, x: Any) -> None:
     array = np.asarray(x)
     if not _has_wide_integers(x) or not array.size:
         return
-    kept = jnp.iinfo(jax.dtypes.canonicalize_dtype(array.dtype))
-    least, most = array.min(), array.max()
-    if least < kept.min or most > kept.max:
-        value = most if most > kept.max else least
+
+    limits = jnp.iinfo(jax.dtypes.canonicalize_dtype(array.dtype))
+    smallest = array.min()
+    largest = array.max()
+    if smallest < limits.min or largest > limits.max:
+        value = largest if largest > limits.max else smallest
         raise Refused(
-            f"{name} holds {value}, which JAX truncates to {kept.dtype}: expected numbers from {kept.min} to "
-            f"{kept.max}; renumber the ids with np.unique(ids, return_inverse=True)[1], or write "
+            f"{name} holds {value}, which JAX truncates to {limits.dtype}: expected numbers from "
+            f"{limits.min} to {limits.max}; renumber the ids with np.unique(ids, return_inverse=True)[1], "
+            "or write "
             'jax.config.update("jax_enable_x64", True)'
         )

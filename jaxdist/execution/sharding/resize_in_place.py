@@ -55,9 +55,9 @@ class Conversion(NamedTuple):
 
         def program(state: State, params: Params | None) -> State:
             fresh = _with_host_leaves(self.fresh(state, params), small_fresh)
-            made = convert(_with_host_leaves(state, small), fresh)
+            new_state = convert(_with_host_leaves(state, small), fresh)
             # A leaf that is returned as it came would share its memory with the old state.
-            return jax.tree.map(lambda x: jnp.copy(x) if isinstance(x, Tracer) else x, made)
+            return jax.tree.map(lambda x: jnp.copy(x) if isinstance(x, Tracer) else x, new_state)
 
         with warnings.catch_warnings(action="error"):  # a float64 computation would be truncated
             return jax.make_jaxpr(program)(*self.given)
@@ -67,11 +67,11 @@ def conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
     """Plans the resize of a state of `before`, which may be shapes with shardings."""
     params = jax.eval_shape(before.programs.restart_at, state)
     like = after.abstract_state(_with_annotations(params, before, after.mesh))
-    where = tuple(x.sharding for x in jax.tree.leaves(like))
+    shardings = tuple(x.sharding for x in jax.tree.leaves(like))
 
     def fresh(state: State, params: Params | None) -> State:
         start = before.programs.restart_at(state) if params is None else params
-        return after.programs.start(where, start)
+        return after.programs.start(shardings, start)
 
     # XLA may abort at a program with two meshes that spread their workers in different ways.
     is_spread = bool({*model_axes(before.mesh), *model_axes(after.mesh)} - {SPARE})
@@ -84,12 +84,15 @@ def conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
 def restart_params(state: State, before: Trainer, after: Trainer) -> Params:
     """The parameters for `after.init`, which would take the layout of another mesh for an annotation."""
     params = before.programs.restart_at(state)
-    old, new = (
-        {a: x.mesh.shape[a] for a in model_axes(x.mesh) if a != SPARE} for x in (before, after)
-    )
+    old = _model_axis_sizes(before.mesh)
+    new = _model_axis_sizes(after.mesh)
     if not old or old == new:
         return params
-    return jax.tree.map(_placed, params, conversion(state, before, after).given[1])
+    return jax.tree.map(_place_like, params, conversion(state, before, after).given[1])
+
+
+def _model_axis_sizes(mesh: Mesh) -> dict[str, int]:
+    return {axis: mesh.shape[axis] for axis in model_axes(mesh) if axis != SPARE}
 
 
 def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
@@ -99,14 +102,15 @@ def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
     rule = default_rule(before.mesh)
     chosen = {x.path: x for x in before.spec.axes.layouts if x.spec != rule("", x.shape)}
 
-    def of_leaf(leaf: Leaf) -> Any:
+    def annotate(leaf: Leaf) -> Any:
         x = leaf.value
-        if (param := mirrors.namesake(name_of(leaf.path), x.shape, chosen)) is None:
+        param = mirrors.namesake(name_of(leaf.path), x.shape, chosen)
+        if param is None:
             return x
-        where = NamedSharding(mesh, restricted(param.spec, mesh.axis_names))
-        return x.update(sharding=where) if divides(where.spec, x.shape, mesh) else x
+        sharding = NamedSharding(mesh, restricted(param.spec, mesh.axis_names))
+        return x.update(sharding=sharding) if divides(sharding.spec, x.shape, mesh) else x
 
-    return jax.tree.structure(params).unflatten(map(of_leaf, leaves_of(params)))
+    return jax.tree.structure(params).unflatten(map(annotate, leaves_of(params)))
 
 
 class _WithParams(NamedTuple):
@@ -121,14 +125,14 @@ def _on_new_devices(state: State, params: Params, after: Trainer) -> tuple[State
     mesh = after.mesh
     both = state._replace(shared=_WithParams(state.shared, params))
 
-    def placed(x: Any, where: NamedSharding) -> jax.ShapeDtypeStruct:
-        names = layout.names_of(where.spec, x.ndim)
+    def place(x: Any, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+        names = layout.names_of(sharding.spec, x.ndim)
         if names[:1] == [(AXIS,)] and len(x) % mesh.shape[AXIS]:
-            where = NamedSharding(mesh, layout.completed(x.shape, [(), *names[1:]], mesh.shape))
-        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
+            sharding = NamedSharding(mesh, layout.completed(x.shape, [(), *names[1:]], mesh.shape))
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
 
-    made = jax.tree.map(placed, both, state_shardings(after.spec, mesh, both, ()))
-    return made._replace(shared=made.shared.kept), made.shared.params
+    shapes = jax.tree.map(place, both, state_shardings(after.spec, mesh, both, ()))
+    return shapes._replace(shared=shapes.shared.kept), shapes.shared.params
 
 
 def resized_in_place(
@@ -156,72 +160,89 @@ def resized_in_place(
     """
     if not any(map(_is_large, jax.tree.leaves(state))):
         return None
+
     plan = conversion(state, before, after)
     params = None
     if plan.given[1] is not None:
-        params = jax.tree.map(_placed, before.programs.restart_at(state), plan.given[1])
+        params = jax.tree.map(_place_like, before.programs.restart_at(state), plan.given[1])
+
     small_fresh = jax.jit(
-        lambda *given: small_leaves(plan.fresh(*given)),
+        lambda *arguments: small_leaves(plan.fresh(*arguments)),
         out_shardings=NamedSharding(after.mesh, PartitionSpec()),
     )(state if params is None else None, params)
     small = jax.tree.map(on_host, (small_leaves(state), small_fresh))
+
     try:
         traced = plan.traced(convert, *small)
     except Refused:
         raise
     except Exception:  # A library that gets a tracer may raise any exception.
         return None
-    made = _in_parts(traced, jax.tree.leaves((state, params)), plan, donate=donate)
-    return jax.tree.unflatten(jax.tree.structure(plan.like), made)
+
+    leaves = _run_in_parts(traced, jax.tree.leaves((state, params)), plan, donate=donate)
+    return jax.tree.unflatten(jax.tree.structure(plan.like), leaves)
 
 
-def _placed(x: jax.Array, like: Any) -> jax.Array:
+def _place_like(x: jax.Array, like: Any) -> jax.Array:
     if x.sharding == like.sharding:
         return x
-    return moved(x, like.sharding) if _is_large(x) else put_global(on_host(x), like.sharding)
+    if _is_large(x):
+        return moved(x, like.sharding)
+    return put_global(on_host(x), like.sharding)
 
 
-def _in_parts(
-    program: ClosedJaxpr, given: list[jax.Array], plan: Conversion, *, donate: bool
+def _run_in_parts(
+    program: ClosedJaxpr, arguments: list[jax.Array], plan: Conversion, *, donate: bool
 ) -> Iterator[jax.Array]:
     """Runs a jaxpr in up to `PARTS` parts, each of which computes some of its results.
 
     Args:
       program: the jaxpr.
-      given: its arguments. Each part moves those that it needs to the new devices.
+      arguments: its arguments. Each part moves those that it needs to the new devices.
       plan: the shardings of its arguments and results.
       donate: see `resized_in_place`.
     """
-    like, pairs = (
-        jax.tree.leaves(plan.like),
-        [*zip(given, jax.tree.leaves(plan.given), strict=True)],
-    )
-    parts = _parts([x.size * x.dtype.itemsize for x in like])
-    cut = [pruned(program, [i in part for i in range(len(like))]) for part in parts]
-    for number, (part, (smaller, needed)) in enumerate(zip(parts, cut, strict=True)):
-        run = jax.jit(jaxpr_as_fun(smaller), out_shardings=[like[i].sharding for i in part])
-        made = run(*itertools.starmap(_placed, itertools.compress(pairs, needed)))
-        jax.block_until_ready(made)
-        for i, x in enumerate(given if donate else ()):
-            if not any(used[i] for _, used in cut[number + 1 :]):
-                x.delete()
-        yield from made
+    outputs = jax.tree.leaves(plan.like)
+    placements = list(zip(arguments, jax.tree.leaves(plan.given), strict=True))
+    parts = _split_evenly([x.size * x.dtype.itemsize for x in outputs])
+
+    subprograms = []
+    for part in parts:
+        is_computed = [i in part for i in range(len(outputs))]
+        subprograms.append(pruned(program, is_computed))
+
+    for number, part in enumerate(parts):
+        subprogram, is_needed = subprograms[number]
+        run = jax.jit(jaxpr_as_fun(subprogram), out_shardings=[outputs[i].sharding for i in part])
+        # No variable holds the moved arguments, so that they are freed after the call.
+        results = run(
+            *[_place_like(x, like) for x, like in itertools.compress(placements, is_needed)]
+        )
+        jax.block_until_ready(results)
+
+        if donate:
+            for i, x in enumerate(arguments):
+                if not any(is_used[i] for _, is_used in subprograms[number + 1 :]):
+                    x.delete()
+        yield from results
 
 
-def _parts(sizes: list[int]) -> list[range]:
+def _split_evenly(sizes: list[int]) -> list[range]:
     """Splits a list into neighboring parts of nearly equal sums.
 
-    >>> _parts([0, 80, 10, 10, 10, 10, 0])
+    >>> _split_evenly([0, 80, 10, 10, 10, 10, 0])
     [range(0, 2), range(2, 4), range(4, 7)]
     """
-    most, ends, held = sum(sizes) / PARTS, [], 0
+    target_size = sum(sizes) / PARTS
+    ends = []
+    part_size = 0
     for i, size in enumerate(sizes):
-        held += size
-        if held >= most:
+        part_size += size
+        if part_size >= target_size:
             ends.append(i + 1)
-            held = 0
+            part_size = 0
     ends = [*ends[:-1], len(sizes)]
-    return [*itertools.starmap(range, itertools.pairwise([0, *ends]))]
+    return [range(start, end) for start, end in itertools.pairwise([0, *ends])]
 
 
 def _is_large(x: Any) -> bool:
@@ -237,5 +258,5 @@ def small_leaves(state: State) -> list[Any]:
 
 def _with_host_leaves(state: State, small: list[Any]) -> State:
     """Replaces the `small_leaves` of a traced state by their copies on the host."""
-    held = iter(small)
-    return jax.tree.map(lambda x: x if _is_large(x) else next(held), state)
+    host_leaves = iter(small)
+    return jax.tree.map(lambda x: x if _is_large(x) else next(host_leaves), state)

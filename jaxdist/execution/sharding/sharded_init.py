@@ -53,8 +53,8 @@ class TracedParams:
     @property
     def inputs(self) -> list[Any]:
         """All that the result depends on: the constants, and the literals in the jaxpr, such as seeds."""
-        given = [x for equation in equations(self.program, None) for x in equation.invars]
-        return [*self.constants, *(x.val for x in given if isinstance(x, Literal))]
+        operands = [x for equation in equations(self.program, None) for x in equation.invars]
+        return [*self.constants, *(x.val for x in operands if isinstance(x, Literal))]
 
     @property
     def sources(self) -> dict[int, int]:
@@ -131,23 +131,22 @@ def traced(
         return build_model(function)
     # On explicit axes the sharding of an array is part of its type.
     typed = [NamedSharding(explicit(axes.mesh), x) if axes.mesh and any(x) else None for x in types]
-    return TracedParams(_with_given_shardings(shapes, program, typed), program)
+    return TracedParams(_add_output_shardings(shapes, program, typed), program)
 
 
-def _with_given_shardings(shapes: PyTree, program: ClosedJaxpr, typed: list[Any]) -> PyTree:
+def _add_output_shardings(shapes: PyTree, program: ClosedJaxpr, typed: list[Any]) -> PyTree:
     """Adds the shardings of parameters that the function makes by `jax.jit(..., out_shardings=...)`."""
-    given = {
-        id(result): where
-        for equation in equations(program, None)
-        for result, where in zip(
-            equation.outvars, equation.params.get("out_shardings", ()), strict=False
-        )
-        if isinstance(where, NamedSharding)
-    }
+    requested = {}
+    for equation in equations(program, None):
+        out_shardings = equation.params.get("out_shardings", ())
+        for result, sharding in zip(equation.outvars, out_shardings, strict=False):
+            if isinstance(sharding, NamedSharding):
+                requested[id(result)] = sharding
+
     leaves, structure = jax.tree.flatten(shapes)
     sharded = [
-        jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=given.get(id(result), where))
-        for x, result, where in zip(leaves, program.jaxpr.outvars, typed, strict=True)
+        jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=requested.get(id(result), default))
+        for x, result, default in zip(leaves, program.jaxpr.outvars, typed, strict=True)
     ]
     return jax.tree.unflatten(structure, sharded)
 
@@ -160,31 +159,33 @@ def put_params(params: TracedParams, where: PyTree, mesh: Mesh) -> PyTree:
       where: for each parameter its sharding, or an array that takes its place.
       mesh: the devices.
     """
-    leaves, structure = jax.tree.leaves(where), jax.tree.structure(params.shapes)
-    constants, sources = [*params.constants], params.sources
-    for i, source in sources.items():
+    leaves = jax.tree.leaves(where)
+    structure = jax.tree.structure(params.shapes)
+    constants = list(params.constants)
+    for i, source in params.sources.items():
         if isinstance(leaves[i], NamedSharding):
-            leaves[i] = _moved(constants[source], leaves[i])
+            leaves[i] = _put_without_copy(constants[source], leaves[i])
         constants[source] = leaves[i]
     missing = {i: x for i, x in enumerate(leaves) if isinstance(x, NamedSharding)}
 
     def make(*constants: Any) -> dict[int, jax.Array]:
-        return {
-            i: x for i, x in enumerate(jax.tree.leaves(params.make(*constants))) if i in missing
-        }
+        all_leaves = jax.tree.leaves(params.make(*constants))
+        return {i: all_leaves[i] for i in missing}
 
-    made = jax.jit(make, out_shardings=missing)(*put_constants(constants, mesh)) if missing else {}
-    return structure.unflatten(made.get(i, x) for i, x in enumerate(leaves))
+    computed = {}
+    if missing:
+        computed = jax.jit(make, out_shardings=missing)(*put_constants(constants, mesh))
+    return structure.unflatten(computed.get(i, x) for i, x in enumerate(leaves))
 
 
-def _moved(x: Any, where: NamedSharding) -> jax.Array:
+def _put_without_copy(x: Any, sharding: NamedSharding) -> jax.Array:
     if not isinstance(x, jax.Array):
-        return put_global(np.asarray(x), where)
-    if is_key(x) or len(x.devices()) > 1 or not where.is_fully_replicated:
-        return put_global(x, where)
+        return put_global(np.asarray(x), sharding)
+    if is_key(x) or len(x.devices()) > 1 or not sharding.is_fully_replicated:
+        return put_global(x, sharding)
     # A transfer to all devices would also copy the array on the device that has it.
-    copies = [jax.device_put(x, device) for device in where.addressable_devices]
-    return jax.make_array_from_single_device_arrays(x.shape, where, copies, dtype=x.dtype)
+    copies = [jax.device_put(x, device) for device in sharding.addressable_devices]
+    return jax.make_array_from_single_device_arrays(x.shape, sharding, copies, dtype=x.dtype)
 
 
 def put_constants(constants: list[Any], mesh: Mesh) -> list[Any]:
@@ -195,9 +196,8 @@ def put_constants(constants: list[Any], mesh: Mesh) -> list[Any]:
         if getattr(getattr(x, "sharding", None), "mesh", None) == mesh:
             return x
         if _is_on_mesh(x):  # the host must not gather it
-            return jax.device_put(
-                x, NamedSharding(mesh, rules[0]("", x.shape) if rules else PartitionSpec())
-            )
+            spec = rules[0]("", x.shape) if rules else PartitionSpec()
+            return jax.device_put(x, NamedSharding(mesh, spec))
         if is_key(x) or not rules:
             return put_global(x, NamedSharding(mesh, PartitionSpec()))
         return put_global(np.asarray(x), NamedSharding(mesh, rules[0]("", x.shape)))
@@ -207,31 +207,35 @@ def put_constants(constants: list[Any], mesh: Mesh) -> list[Any]:
 
 def _is_on_mesh(x: Any) -> bool:
     """Whether an array is on a mesh of several devices, as after `load_pretrained(name, mesh=mesh)`."""
-    where = getattr(x, "sharding", None)
-    return isinstance(where, NamedSharding) and where.mesh.size > 1 and not is_key(x)
+    sharding = getattr(x, "sharding", None)
+    return isinstance(sharding, NamedSharding) and sharding.mesh.size > 1 and not is_key(x)
 
 
 def existing_arrays(
     params: PyTree | TracedParams, untrained: Untrained
 ) -> tuple[list[Any], list[Any]]:
     """The arrays of a model that take memory before its state is made: those that change, and the frozen."""
-    if isinstance(params, TracedParams):
-        structure, sources = jax.tree.structure(params.shapes), params.sources
-        parts = map(jax.tree.leaves, frozen.apart(structure.unflatten(range(structure.num_leaves))))
-        changing, fixed = (
-            [params.constants[sources[i]] for i in part if i in sources] for part in parts
-        )
-    else:
-        changing, fixed = map(jax.tree.leaves, frozen.apart(split(params, untrained)))
-    return changing, fixed
+    if not isinstance(params, TracedParams):
+        changing, frozen_arrays = frozen.apart(split(params, untrained))
+        return jax.tree.leaves(changing), jax.tree.leaves(frozen_arrays)
+
+    sources = params.sources
+
+    def find_constants(indices: PyTree) -> list[Any]:
+        return [params.constants[sources[i]] for i in jax.tree.leaves(indices) if i in sources]
+
+    structure = jax.tree.structure(params.shapes)
+    leaf_indices = structure.unflatten(range(structure.num_leaves))
+    changing_indices, frozen_indices = frozen.apart(leaf_indices)
+    return find_constants(changing_indices), find_constants(frozen_indices)
 
 
 def is_materialized(params: PyTree | TracedParams) -> bool:
     """Whether every process holds the parameters, or most of them, before they are sharded."""
     if not isinstance(params, TracedParams):
         return True
-    held = sum(math.prod(x.shape) for x in params.constants if not _is_on_mesh(x))
-    return 2 * held > sum(math.prod(x.shape) for x in jax.tree.leaves(params.shapes))
+    unsharded_size = sum(math.prod(x.shape) for x in params.constants if not _is_on_mesh(x))
+    return 2 * unsharded_size > sum(math.prod(x.shape) for x in jax.tree.leaves(params.shapes))
 
 
 def param_shapes(params: PyTree | TracedParams, untrained: Untrained = NOTHING) -> PyTree:
@@ -247,7 +251,7 @@ def param_shapes(params: PyTree | TracedParams, untrained: Untrained = NOTHING) 
         if isinstance(x, jax.Array | jax.ShapeDtypeStruct)
     }
 
-    def converted(arrays: dict[int, jax.Array]) -> PyTree:
+    def convert(arrays: dict[int, jax.Array]) -> PyTree:
         return checks.as_params(structure.unflatten(arrays.get(i, x) for i, x in enumerate(leaves)))
 
-    return jax.eval_shape(converted, shapes)
+    return jax.eval_shape(convert, shapes)

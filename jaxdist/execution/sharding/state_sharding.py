@@ -21,6 +21,7 @@ from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import is_count
 from jaxdist.worker import AXIS, layout
+from jaxdist.worker.shapes import round_up
 
 Rule = Callable[[str, tuple[int, ...]], PartitionSpec]
 
@@ -57,15 +58,15 @@ def default_mesh(
     {'worker': 2, 'fsdp': 4}
     """
     available = jax.devices() if devices is None else devices
-    names, sizes = _checked_axes(model_axes)
-    each = math.prod(sizes)
-    most = len(available) // each
-    if not most:
+    names, sizes = _parse_axes(model_axes)
+    per_worker = math.prod(sizes)
+    max_rows = len(available) // per_worker
+    if not max_rows:
         raise Refused(
-            f"model_axes={tuple(model_axes)} spread each worker over {each} devices, and there are "
+            f"model_axes={tuple(model_axes)} spread each worker over {per_worker} devices, and there are "
             f"{len(available)}; write sizes whose product is at most {len(available)}"
         )
-    used = max(d for d in range(1, most + 1) if workers % d == 0)
+    used = max(d for d in range(1, max_rows + 1) if workers % d == 0)
     return ordered_mesh((used, *sizes), (AXIS, *names), devices, by_process=by_process)
 
 
@@ -78,10 +79,10 @@ def devices_per_worker(model_axes: Sequence[tuple[str, int]]) -> int:
     >>> devices_per_worker([("fsdp", 4), ("tensor", 2)]), devices_per_worker([])
     (8, 1)
     """
-    return math.prod(_checked_axes(model_axes)[1])
+    return math.prod(_parse_axes(model_axes)[1])
 
 
-def _checked_axes(axes: Sequence[tuple[str, int]]) -> tuple[list[str], list[int]]:
+def _parse_axes(axes: Sequence[tuple[str, int]]) -> tuple[list[str], list[int]]:
     for axis in axes:
         pair = isinstance(axis, tuple | list) and len(axis) == 2
         if not (pair and isinstance(axis[0], str) and isinstance(axis[1], int) and axis[1] >= 1):
@@ -104,8 +105,8 @@ def devices_of(mesh: Mesh) -> str:
     >>> devices_of(default_mesh(4, jax.devices()[:3]))
     '2 x cpu (6 of 8 devices are idle)'
     """
-    every = jax.device_count(mesh.devices.flat[0].platform)
-    idle = f" ({every - mesh.size} of {every} devices are idle)" if every > mesh.size else ""
+    total = jax.device_count(mesh.devices.flat[0].platform)
+    idle = f" ({total - mesh.size} of {total} devices are idle)" if total > mesh.size else ""
     return f"{mesh.size} x {mesh.devices.flat[0].device_kind}{idle}"
 
 
@@ -120,26 +121,28 @@ def check_mesh(mesh: Mesh, workers: Any) -> None:
             f"the mesh has the axes {tuple(mesh.axis_names)} and none named {AXIS!r}; "
             f"write jd.make_mesh((n,), ({AXIS!r},)) with an n that divides workers={workers}"
         )
+
     devices = mesh.shape[AXIS]
     if workers % devices:
         fits = [d for d in range(1, devices + 1) if workers % d == 0]
-        up = -(-workers // devices) * devices
+        suggested = round_up(workers, devices)
         raise Refused(
             f"workers={workers} cannot be shared evenly by {devices} devices along {AXIS!r}; "
-            f"write workers={up}, or a mesh whose {AXIS!r} axis has one of {fits} devices"
+            f"write workers={suggested}, or a mesh whose {AXIS!r} axis has one of {fits} devices"
         )
+
     count = jax.process_count()
     lost = {*range(count)} - {device.process_index for device in mesh.devices.flat}
     if lost and count > 1 and not coordinator.is_alone():
-        up = -(-workers // count) * count
-        if up == workers:  # more workers would not help
+        suggested = round_up(workers, count)
+        if suggested == workers:  # more workers would not help
             raise Refused(
                 f"the mesh {dict(mesh.shape)} has no device of process {min(lost)} of {count}; write a "
                 f"mesh whose {AXIS!r} axis has {count} devices or a multiple, or start fewer processes"
             )
         raise Refused(
             f"workers={workers} leaves process {min(lost)} of {count} without a worker; "
-            f"write workers={up}, or start fewer processes"
+            f"write workers={suggested}, or start fewer processes"
         )
 
 
@@ -164,7 +167,9 @@ def bucket_bytes(mesh: Mesh) -> int:
         return 0
     if is_cpu_cluster(mesh):
         return 2 << 20
-    return 16 << 10 if mesh.devices.flat[0].platform == "cpu" else 1 << 20
+    if mesh.devices.flat[0].platform == "cpu":
+        return 16 << 10
+    return 1 << 20
 
 
 def is_cpu_cluster(mesh: Mesh) -> bool:
@@ -235,28 +240,37 @@ def shardings(
     Returns:
       A pytree of `NamedSharding`.
     """
-    by_path, known = {x.path: x for x in annotated}, mirrors.by_shape(layouts)
+    by_path = {x.path: x for x in annotated}
+    by_shape = mirrors.by_shape(layouts)
     axes = {axis: mesh.shape[axis] for axis in model_axes(mesh) if axis != SPARE}
 
-    def spec_of(name: str, leaf: Leaf, param: Annotation | None) -> PartitionSpec:
-        shape = np.shape(leaf.value)[int(local) :]
-        given = mirrors.namesake(name_of(leaf.path), shape, by_path)
-        if not layouts:
-            return given.spec if given and given.spec is not None else rule(name, shape)
-        if param is not None:
-            is_ruled = given is not None and given.path == param.path and given.spec is None
-            if is_ruled and axes_in(spec := rule(name, shape)):
-                return spec
+    def choose_spec(name: str, leaf: Leaf, param: Annotation | None) -> PartitionSpec:
+        shape = np.shape(leaf.value)[1:] if local else np.shape(leaf.value)
+        annotation = mirrors.namesake(name_of(leaf.path), shape, by_path)
+        if not layouts:  # The leaf is a parameter.
+            if annotation is not None and annotation.spec is not None:
+                return annotation.spec
+            return rule(name, shape)
+
+        if param is not None:  # The leaf mirrors that parameter.
+            if annotation is not None and annotation.path == param.path and annotation.spec is None:
+                spec = rule(name, shape)
+                if axes_in(spec):
+                    return spec
             spec = mirrors.spec_like(param, shape, mesh.shape)
             if axes_in(spec) or shape == param.shape:
                 return spec
-        check_axes(name, spec := rule(name, shape), mesh)
-        is_enough = math.prod(shape) < layout.SMALL_SIZE or axes_in(spec) >= {*axes}
-        fits = is_enough and divides(spec, shape, mesh)
-        return spec if fits else layout.spec_for(shape, known, axes)
+
+        spec = rule(name, shape)
+        check_axes(name, spec, mesh)
+        is_split_enough = math.prod(shape) < layout.SMALL_SIZE or axes_in(spec) >= set(axes)
+        if is_split_enough and divides(spec, shape, mesh):
+            return spec
+        return layout.spec_for(shape, by_shape, axes)
 
     def place(name: str, leaf: Leaf, param: Annotation | None) -> NamedSharding:
-        check_axes(name, spec := spec_of(name, leaf, param), mesh)
+        spec = choose_spec(name, leaf, param)
+        check_axes(name, spec, mesh)
         return NamedSharding(mesh, PartitionSpec(AXIS, *spec) if local else PartitionSpec(*spec))
 
     paths, structure = jax.tree.flatten_with_path(tree)
@@ -278,20 +292,26 @@ def whole_note(state: State, mesh: Mesh) -> str:
     """
     axes = {*model_axes(mesh)} - {SPARE}
     groups = [{axis} for axis in ("fsdp", "model") if axis in axes] or [axes]
-    return ". ".join(filter(None, (_whole_along(state, mesh, group) for group in groups)))
+    return ". ".join(filter(None, (_describe_replicated(state, mesh, group) for group in groups)))
 
 
-def _whole_along(state: State, mesh: Mesh, axes: set[str]) -> str:
+def _describe_replicated(state: State, mesh: Mesh, axes: set[str]) -> str:
+    if not axes:
+        return ""
+
     devices = math.prod(mesh.shape[axis] for axis in axes)
-    whole, advice = [], {}
-    for keys, x in jax.tree.leaves_with_path(state) if axes else ():
+    whole = []
+    advice = {}  # The keys serve as an ordered set.
+    for keys, x in jax.tree.leaves_with_path(state):
         size = math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize
         if size >= layout.LARGE_BYTES and not axes & axes_in(x.sharding.spec):
-            shape = x.shape[AXIS in axes_in(x.sharding.spec) :]
+            shape = x.shape[1:] if AXIS in axes_in(x.sharding.spec) else x.shape
             whole.append((size, f"state{jax.tree_util.keystr(keys)} {shape}"))
-            advice[UNEVEN if all(n % devices for n in shape) else UNSPLIT] = None
+            is_uneven = all(n % devices for n in shape)
+            advice[UNEVEN if is_uneven else UNSPLIT] = None
     if not whole:
         return ""
+
     whole.sort(key=lambda pair: -pair[0])
     listed = ", ".join(f"{name} with {size / 1e9:.2f} GB" for size, name in whole[:NAMED])
     more = f", and {len(whole) - NAMED} more" if len(whole) > NAMED else ""
@@ -314,16 +334,19 @@ def shardings_of(
     """
 
     def on_mesh(x: Any) -> NamedSharding | None:
-        where = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
-        return where if isinstance(where, NamedSharding) and where.mesh == mesh else None
+        sharding = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
+        return sharding if isinstance(sharding, NamedSharding) and sharding.mesh == mesh else None
 
-    def trimmed(where: NamedSharding) -> NamedSharding:
-        spec = [*where.spec]
+    def trim(sharding: NamedSharding) -> NamedSharding:
+        spec = [*sharding.spec]
         while spec and spec[-1] is None:
             spec.pop()
         return NamedSharding(mesh, PartitionSpec(*spec))
 
-    of_leaves = [on_mesh(x) for x in jax.tree.leaves(state)]
-    if None in of_leaves:
-        of_leaves = [a or b for a, b in zip(of_leaves, jax.tree.leaves(otherwise()), strict=True)]
-    return tuple(trimmed(where) for where in of_leaves if where)
+    leaf_shardings = [on_mesh(x) for x in jax.tree.leaves(state)]
+    if None in leaf_shardings:
+        defaults = jax.tree.leaves(otherwise())
+        leaf_shardings = [
+            own or default for own, default in zip(leaf_shardings, defaults, strict=True)
+        ]
+    return tuple(trim(sharding) for sharding in leaf_shardings if sharding)

@@ -39,7 +39,8 @@ class WorkerAxes:
     """
 
     def __init__(self, names: tuple[str, ...] = (), mesh: Mesh | None = None) -> None:
-        self.names, self.mesh = names, mesh
+        self.names = names
+        self.mesh = mesh
         self.specs: Mapping[Name, PartitionSpec] = {}
         self.layouts: Annotations = ()
 
@@ -69,27 +70,30 @@ class WorkerAxes:
         try:
             return function(params, *args)
         except (ValueError, RuntimeError) as error:
-            text, has_mesh = str(error), not get_abstract_mesh().empty
+            has_mesh = not get_abstract_mesh().empty
             lacks_mesh = not has_mesh and error_texts.search(error_texts.NO_MESH, error)
             lacks_axis = error_texts.search(error_texts.NO_AXIS, error)
-            if isinstance(error, Refused) or not (
-                lacks_mesh or error_texts.search(error_texts.NOT_EXPLICIT, error) or lacks_axis
-            ):
+            needs_explicit = error_texts.search(error_texts.NOT_EXPLICIT, error)
+            if isinstance(error, Refused) or not (lacks_mesh or lacks_axis or needs_explicit):
                 raise
             if lacks_axis or not self.names:
+                first_sentence = str(error).splitlines()[0].split(". ")[0].rstrip(".")
                 raise Refused(
                     f"the model names a mesh axis, but a worker is spread over {[*self.names]} "
-                    f"({text.splitlines()[0].split('. ')[0].rstrip('.')}); add each axis that it names, if "
+                    f"({first_sentence}); add each axis that it names, if "
                     f'need be with size 1: jd.make_mesh((4, 1), ("{AXIS}", "fsdp")), or in a run '
                     'jd.Execution(model_axes=(("fsdp", 1),))'
                 ) from error
+
         leaves = jax.tree.leaves((params, args))
         if self.mesh is not None and leaves and not any(isinstance(x, Tracer) for x in leaves):
-            return self._eagerly(function, params, args, explicit=has_mesh)
+            return self._call_eagerly(function, params, args, explicit=has_mesh)
         if lacks_mesh:
-            with jax.sharding.use_abstract_mesh(self._mesh_of(leaves)):
+            with jax.sharding.use_abstract_mesh(self._find_mesh(leaves)):
                 return self.call(function, params, *args, explicit=explicit)
-        return (explicit or self.explicit(function))(params, *args)
+        if explicit is None:
+            explicit = self.explicit(function)
+        return explicit(params, *args)
 
     def explicit(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wraps a function of a split model, so that it sees the automatic axes of the mesh as explicit.
@@ -98,20 +102,20 @@ class WorkerAxes:
         """
 
         def call(params: PyTree, *args: Any) -> Any:
-            specs = self._specs_of(params), *(PartitionSpec() for _ in args)
+            specs = self._look_up_specs(params), *(PartitionSpec() for _ in args)
             axes = (*get_abstract_mesh().auto_axes,)
             return jax.sharding.explicit_axes(function, axes=axes, in_sharding=specs)(params, *args)
 
         return call
 
-    def _mesh_of(self, leaves: list[Any]) -> AbstractMesh:
+    def _find_mesh(self, leaves: list[Any]) -> AbstractMesh:
         """The mesh of these arrays, or else a mesh of one device that has all axes."""
         meshes = [jax.typeof(x).sharding.mesh for x in leaves if isinstance(x, Tracer)]
         count = len(self.names)
-        alone = AbstractMesh((1,) * count, self.names, axis_types=(AxisType.Auto,) * count)
-        return next((mesh for mesh in meshes if not mesh.empty), alone)
+        single_device = AbstractMesh((1,) * count, self.names, axis_types=(AxisType.Auto,) * count)
+        return next((mesh for mesh in meshes if not mesh.empty), single_device)
 
-    def _eagerly(
+    def _call_eagerly(
         self, function: Callable[..., Any], params: PyTree, args: Any, *, explicit: bool
     ) -> Any:
         assert self.mesh is not None
@@ -119,11 +123,13 @@ class WorkerAxes:
             with jax.set_mesh(self.mesh):
                 return self.call(function, params, *args)
         mesh = any_mesh.explicit(self.mesh)
-        where = jax.tree.map(lambda spec: NamedSharding(mesh, spec), self._specs_of(params))
+        shardings = jax.tree.map(
+            lambda spec: NamedSharding(mesh, spec), self._look_up_specs(params)
+        )
         with jax.set_mesh(mesh):
-            return function(jax.device_put(params, where), *args)
+            return function(jax.device_put(params, shardings), *args)
 
-    def _specs_of(self, params: PyTree) -> PyTree:
+    def _look_up_specs(self, params: PyTree) -> PyTree:
         def spec(path: Any) -> PartitionSpec:
             return self.specs.get(name_of(path), PartitionSpec())
 
