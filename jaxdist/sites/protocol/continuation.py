@@ -59,4 +59,4 @@ def _await_snapshot(rules: Rules, log: Log) -> Procedure[None]:
 def _has_snapshot(rules: Rules) -> Procedure[bool]:
     sites = yield requests.Numbers(SNAPSHOTS)
     holders = yield from snapshots.holders(rules, rules.opening_round, sites)
-    return -1 not in holders
+    return snapshots.MISSING not in holders

@@ -1,4 +1,4 @@
-"""After some rounds the sites evaluate their model, and one verdict tells all whether it is best or final."""
+"""After some rounds the sites evaluate their model, and one result tells all whether it is best or final."""
 
 from jaxdist.sites.protocol import requests
 from jaxdist.sites.protocol.meeting import QUIET_SECONDS
@@ -14,61 +14,89 @@ LEAST_SECONDS = 60.0
 
 
 class Verdicts:
-    """The verdicts of a training. They are never removed, so that all sites know the same history."""
+    """The evaluation results of a training. They are never removed, so all sites know the same history."""
 
     def __init__(self, rules: Rules, log: Log) -> None:
-        self._rules, self._log = rules, log
-        self._known: dict[int, Verdict] = {}
+        self._rules = rules
+        self._log = log
+        self._results: dict[int, Verdict] = {}
 
-    def on(self, number: int, record: Round, best: int) -> Procedure[Verdict]:
-        """Evaluates the model after a round, and waits for the verdict; `best` is that of `Position`."""
-        rules, step = self._rules, self._rules.step_after(number, record)
-        new = [n for n in (yield requests.Numbers(VERDICTS)) if n not in self._known]
-        self._known |= zip(new, (yield [requests.Read(VERDICTS, n) for n in new]), strict=True)
-        earlier = [self._known[n] for n in sorted(self._known) if n < number]
-        mine = Report()
+    def evaluate(self, number: int, record: Round, best: int) -> Procedure[Verdict]:
+        """Evaluates the model after a round, and waits for the result; `best` is that of `Position`."""
+        rules = self._rules
+        yield from self._read_new_results()
+        earlier = [self._results[n] for n in sorted(self._results) if n < number]
+
+        own_report = Report()
         if rules.evaluate_every:
-            best = max([best, *(x.best for x in earlier)])
-            mine = yield requests.Evaluate([x.step for x in earlier], best)
-        if number in self._known:
-            return self._known[number]
+            best = max([best, *(result.best for result in earlier)])
+            own_report = yield requests.Evaluate([result.step for result in earlier], best)
+        if number in self._results:
+            return self._results[number]
+
         if rules.evaluate_every:
-            yield requests.WriteReport(number, mine)
-        if reports := (yield from self._collect(number, record, mine)):
-            verdict = yield requests.Judge(step, reports, earlier)
-            yield requests.Create(VERDICTS, number, verdict._replace(steps=rules.steps))
-        self._known[number] = yield requests.Read(VERDICTS, number)
+            yield requests.WriteReport(number, own_report)
+        reports = yield from self._collect_reports(number, record, own_report)
+        if reports:
+            proposal = yield requests.Judge(rules.step_after(number, record), reports, earlier)
+            yield requests.Create(VERDICTS, number, proposal._replace(steps=rules.steps))
+
+        # Another site may have created its result first.
+        self._results[number] = yield requests.Read(VERDICTS, number)
         yield requests.Remove(REPORTS, number + 1, rules.site)
-        return self._known[number]
+        return self._results[number]
 
-    def _collect(self, number: int, record: Round, mine: Report) -> Procedure[dict[int, Report]]:
-        """The reports that arrive in time; empty if another site has reached the verdict meanwhile."""
-        rules, began, is_reported = self._rules, (yield requests.Now()), False
-        reports, pauses = {rules.site: mine}, poll_intervals(*rules.pauses)
+    def _read_new_results(self) -> Procedure[None]:
+        numbers = yield requests.Numbers(VERDICTS)
+        unread = [number for number in numbers if number not in self._results]
+        results = yield [requests.Read(VERDICTS, number) for number in unread]
+        self._results.update(zip(unread, results, strict=True))
+
+    def _collect_reports(
+        self, number: int, record: Round, own_report: Report
+    ) -> Procedure[dict[int, Report]]:
+        """The reports that arrive in time; empty if another site has created the result meanwhile."""
+        rules = self._rules
+        began = yield requests.Now()
+        reports = {rules.site: own_report}
+        pauses = poll_intervals(*rules.pauses)
+        has_logged = False
         while True:
             waited = (yield requests.Now()) - began
-            missing = [site for site in record.evaluators if site not in reports]
-            stored = yield [requests.Read(REPORTS, number, site) for site in missing]
-            reports |= {k: x for k, x in zip(missing, stored, strict=True) if isinstance(x, Report)}
-            verdict, announced = yield [requests.Read(VERDICTS, number), requests.Announced()]
-            if verdict is not None:
+            reports |= yield from _read_reports(
+                number, [site for site in record.evaluators if site not in reports]
+            )
+            result, announced = yield [requests.Read(VERDICTS, number), requests.Announced()]
+            if result is not None:
                 return {}
-            missing = [site for site in missing if site not in reports]
-            # A site that waits for a snapshot cannot evaluate. One that knows more is the better judge.
+
+            # A site that waits for a snapshot cannot evaluate. One with more criteria should decide.
+            missing = [site for site in record.evaluators if site not in reports]
             awaited = [site for site in missing if announced.get(site, 0) <= number + 1]
-            awaited += [site for site, x in reports.items() if _knowledge(x) > _knowledge(mine)]
-            if waited >= rules.deadline_seconds:
-                awaited = (yield from requests.running(awaited)) if waited < LEAST_SECONDS else []
+            own_criteria = _count_criteria(own_report)
+            awaited += [site for site in reports if _count_criteria(reports[site]) > own_criteria]
+            if waited >= max(rules.deadline_seconds, LEAST_SECONDS):
+                awaited = []
+            elif waited >= rules.deadline_seconds:
+                awaited = yield from requests.running(awaited)
             if not awaited:
                 if missing:
                     self._log(WarningMessage(f"the evaluation of {listed(missing)} is missing"))
                 return dict(sorted(reports.items()))
-            if waited >= QUIET_SECONDS and not is_reported:
-                is_reported = True
+
+            if waited >= QUIET_SECONDS and not has_logged:
+                has_logged = True
                 self._log(f"waiting for the evaluation of {listed(awaited)}")
             yield from requests.pause(next(pauses))
 
 
-def _knowledge(report: Report) -> tuple[int, int]:
+def _read_reports(number: int, sites: list[int]) -> Procedure[dict[int, Report]]:
+    """The valid reports that some sites have written so far."""
+    answers = yield [requests.Read(REPORTS, number, site) for site in sites]
+    by_site = zip(sites, answers, strict=True)
+    return {site: answer for site, answer in by_site if isinstance(answer, Report)}
+
+
+def _count_criteria(report: Report) -> tuple[int, int]:
     """The numbers of criteria and of shared evaluations of a site."""
     return len(report.votes), len(report.sums)

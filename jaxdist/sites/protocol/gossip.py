@@ -16,6 +16,7 @@ def updates_for(rules: Rules, number: int, record: Round) -> list[CountedUpdate]
         members = {x.site: x.weight for x in record.deliveries}
         row = mixing_row(rules.topology.matrix(number - 1), rules.site, members)
         return [x._replace(weight=row[x.site]) for x in record.deliveries if x.site in row]
+
     # If no site has taken a step, all model deltas are zero, and so is their mean.
     weighted = [x for x in record.deliveries if x.weight]
     return weighted or [x._replace(weight=1.0) for x in record.deliveries]
@@ -34,39 +35,40 @@ def mixing_row(matrix: np.ndarray, site: int, members: Mapping[int, float]) -> d
     ({0: 0.75, 3: 0.25}, {2: 1.0})
     """
     if site not in members:
-        near = {x: weight * float(matrix[site, x]) for x, weight in members.items()}
-        return {x: weight for x, weight in near.items() if weight} or {**members}
-    index, part = [*members].index(site), min(members.values()) / members[site]
-    row = part * _without_absent(matrix, [*members])[index]
-    row[index] += 1 - part
+        neighbors = {x: weight * float(matrix[site, x]) for x, weight in members.items()}
+        return {x: weight for x, weight in neighbors.items() if weight} or {**members}
+
+    index = list(members).index(site)
+    step_size = min(members.values()) / members[site]
+    row = step_size * _restrict_to_members(matrix, [*members])[index]
+    row[index] += 1 - step_size
     return {x: float(weight) for x, weight in zip(members, row, strict=True) if weight > ROUNDING}
 
 
-def _without_absent(matrix: np.ndarray, members: list[int]) -> np.ndarray:
+def _restrict_to_members(matrix: np.ndarray, members: list[int]) -> np.ndarray:
     """The doubly stochastic matrix of the members of a round.
 
-    >>> _without_absent(np.array([[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]]), [0, 2])
+    >>> _restrict_to_members(np.array([[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]]), [0, 2])
     array([[0.5, 0.5],
            [0.5, 0.5]])
     """
     absent = [site for site in range(len(matrix)) if site not in members]
-    left = matrix[members][:, members]
+    submatrix = matrix[members][:, members]
     if np.abs(matrix - matrix.T).max() < 1e-8:
-        return left + np.diag(1 - left.sum(1))
+        return submatrix + np.diag(1 - submatrix.sum(1))
+
     # This is the stochastic complement: weight that goes to missing sites comes out where they would have
     # sent it, after any number of hops among them. The pseudoinverse handles missing sites that receive only
     # from each other.
-    among = np.linalg.pinv((np.eye(len(matrix)) - matrix)[absent][:, absent])
-    return left + matrix[members][:, absent] @ among @ matrix[absent][:, members]
+    hops = np.linalg.pinv((np.eye(len(matrix)) - matrix)[absent][:, absent])
+    return submatrix + matrix[members][:, absent] @ hops @ matrix[absent][:, members]
 
 
 def senders(rules: Rules, number: int) -> list[int]:
     """The other sites whose messages this one will read in a round, if all take part."""
-    row = (
-        [1] * rules.sites
-        if rules.topology is None
-        else rules.topology.matrix(number - 1)[rules.site]
-    )
+    if rules.topology is None:
+        return [site for site in range(rules.sites) if site != rules.site]
+    row = rules.topology.matrix(number - 1)[rules.site]
     return [site for site, weight in enumerate(row) if weight and site != rules.site]
 
 

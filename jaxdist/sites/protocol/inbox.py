@@ -3,8 +3,8 @@
 from collections.abc import Collection, Sequence
 
 from jaxdist.sites.protocol import weights
+from jaxdist.sites.protocol.polling import read_round
 from jaxdist.sites.protocol.records import (
-    FORGOTTEN,
     CountedUpdate,
     MessageId,
     Metadata,
@@ -12,7 +12,7 @@ from jaxdist.sites.protocol.records import (
     Totals,
     names_match,
 )
-from jaxdist.sites.protocol.requests import MESSAGES, ROUNDS, Numbers, Procedure, Read, Summed
+from jaxdist.sites.protocol.requests import MESSAGES, Numbers, Procedure, Read, Summed
 from jaxdist.sites.protocol.rules import Rules
 from jaxdist.type_aliases import Log
 from jaxdist.utils.result_warnings import WarningMessage
@@ -37,14 +37,16 @@ class Inbox:
     ) -> None:
         self.before = before
         self.counting: dict[MessageId, Metadata] = {}
-        self._rules, self._number, self._log = rules, number, log
+        self._rules = rules
+        self._number = number
+        self._log = log
         # A late message counts in the next round of its fragment.
         self._previous = number - rules.fragments
         self._counted = counted or [self._previous] * rules.sites
-        self._starts = {number: version}  # The version that each round starts from.
+        self._start_versions = {number: version}  # The version that each round starts from.
         self._damaged: set[MessageId] = set()  # Even their headers are invalid.
         self._rejected: dict[MessageId, str] = {}  # The tokens of the other invalid messages.
-        self._named: set[MessageId] = set()
+        self._logged: set[MessageId] = set()
 
     def members(self) -> set[int]:
         """The sites that would count, in time or late."""
@@ -56,56 +58,69 @@ class Inbox:
 
     def fetch(self, sites: Collection[int]) -> Procedure[None]:
         """Looks for new messages of some sites."""
-        number, counted = self._number, self._counted
-        sites = [x for x in sites if (x, number) not in self.counting]
-        behind = [x for x in sites if counted[x] < self._previous]
-        places = [(x, number) for x in sites if x not in behind]
-        stored = (yield [Numbers(MESSAGES, x) for x in behind]) if behind else []
-        for site, numbers in zip(behind, stored, strict=True):
-            wanted = range(number, counted[site], -self._rules.fragments)
-            late = ((site, n) for n in numbers if n in wanted)
-            places += [place for place in late if place not in self.counting]
-        stamps = (yield [Read(MESSAGES, n, site) for site, n in places]) if places else []
-        for place, stamp in zip(places, stamps, strict=True):
+        message_ids = yield from self._list_unread(sites)
+        if not message_ids:
+            return
+
+        stamps = yield [Read(MESSAGES, number, site) for site, number in message_ids]
+        for message_id, stamp in zip(message_ids, stamps, strict=True):
             if isinstance(stamp, str):
-                self._damaged.add(place)
-                self.name(place, stamp)
-            elif stamp is not None and stamp.token != self._rejected.get(place):
-                yield from self.add(place, stamp)
+                self._damaged.add(message_id)
+                self.log_ignored(message_id, stamp)
+            elif stamp is not None and stamp.token != self._rejected.get(message_id):
+                yield from self.add(message_id, stamp)
 
-    def add(self, place: MessageId, stamp: Metadata) -> Procedure[None]:
+    def _list_unread(self, sites: Collection[int]) -> Procedure[list[MessageId]]:
+        """The messages to look for. A site that has missed rounds may have sent late ones."""
+        sites = [site for site in sites if (site, self._number) not in self.counting]
+        behind = [site for site in sites if self._counted[site] < self._previous]
+        message_ids = [(site, self._number) for site in sites if site not in behind]
+        if not behind:
+            return message_ids
+
+        listings = yield [Numbers(MESSAGES, site) for site in behind]
+        for site, numbers in zip(behind, listings, strict=True):
+            uncounted = range(self._number, self._counted[site], -self._rules.fragments)
+            message_ids += [(site, number) for number in numbers if number in uncounted]
+        return [message_id for message_id in message_ids if message_id not in self.counting]
+
+    def add(self, message_id: MessageId, stamp: Metadata) -> Procedure[None]:
         """Takes in a valid header."""
-        self._damaged.discard(place)
-        self._rejected.pop(place, None)
-        self.counting[place], n = stamp, place[1]
-        if n not in self._starts:
-            self._starts[n] = ((yield Read(ROUNDS, n)) or FORGOTTEN).before
-        if not names_match(stamp.version, self._starts[n]):
-            self.reject(place, "it started from another model")
+        self._damaged.discard(message_id)
+        self._rejected.pop(message_id, None)
+        self.counting[message_id] = stamp
 
-    def reject(self, place: MessageId, why: str) -> None:
+        _, number = message_id
+        if number not in self._start_versions:
+            record = yield from read_round(number)
+            self._start_versions[number] = record.before
+        if not names_match(stamp.version, self._start_versions[number]):
+            self.reject(message_id, "it started from another model")
+
+    def reject(self, message_id: MessageId, reason: str) -> None:
         """Leaves out a message whose header is valid."""
-        self._rejected[place] = self.counting.pop(place).token
-        self.name(place, why)
+        self._rejected[message_id] = self.counting.pop(message_id).token
+        self.log_ignored(message_id, reason)
 
     def accepts(self, updates: Sequence[CountedUpdate], summed: Summed) -> Procedure[bool]:
         """Whether the arrays were those of some updates. If not, it notes which is invalid or rewritten."""
         for update, stamp in zip(updates, [*summed.stamps, None], strict=False):
-            place = update.site, update.number
+            message_id = update.site, update.number
             if stamp is None:
-                self.counting.setdefault(place, Metadata(token=update.token))
-                self.reject(place, summed.fault)
+                self.counting.setdefault(message_id, Metadata(token=update.token))
+                self.reject(message_id, summed.fault)
                 return False
             if stamp.token != update.token:
-                yield from self.add(place, stamp)
+                yield from self.add(message_id, stamp)
                 return False
         return True
 
-    def name(self, place: MessageId, why: str) -> None:
+    def log_ignored(self, message_id: MessageId, reason: str) -> None:
         """Tells the user that a message is ignored, unless that was done before."""
-        if place not in self._named:
-            self._named.add(place)
-            self._log(f"the message of site {place[0]} for round {place[1]} is ignored: {why}")
+        if message_id not in self._logged:
+            self._logged.add(message_id)
+            site, number = message_id
+            self._log(f"the message of site {site} for round {number} is ignored: {reason}")
 
     def step(self) -> int:
         """The step of the training after this round."""
@@ -115,61 +130,75 @@ class Inbox:
 
     def may_end(self) -> bool:
         """Whether the training may end with this round: it is the last one, or an evaluation is due."""
-        first, last = self._rules.step_after(self._number - 1, self.before), self.step()
+        first = self._rules.step_after(self._number - 1, self.before)
+        last = self.step()
         intervals = {every for x in self.counting.values() for every in x.evaluate_every}
         return last >= self._rules.steps or any(first // n < last // n for n in intervals)
 
     def proposal(self) -> Round:
         """The record of the round, without what is known only after the messages are summed."""
-        rules, number, before = self._rules, self._number, self.before
-        counting = self._comparable()
-        so_far = before.totals or [Totals()] * rules.sites
-        usual = so_far if self.step() >= rules.steps else ()
-        weight = weights.of_round(rules, counting, number, usual)
-        counted = [*self._counted]
-        # A site that has just caught up has no steps for the messages that were in flight then.
-        if (
-            is_void := rules.delay > 0
-            and len({site for (site, _), x in counting.items() if x.steps}) < rules.min_sites
-        ):
-            weight, counted = dict.fromkeys(weight, 0.0), [number] * rules.sites
+        rules = self._rules
+        number = self._number
+        counting = self._unify_weights()
+        totals = self.before.totals or [Totals()] * rules.sites
+        is_last = self.step() >= rules.steps
+        message_weights = weights.of_round(rules, counting, number, totals if is_last else ())
+
+        # A site that has just caught up has no steps for the exchanges that were pending then.
+        sites_with_steps = {site for (site, _), stamp in counting.items() if stamp.steps}
+        is_void = rules.delay > 0 and len(sites_with_steps) < rules.min_sites
+        counted = list(self._counted)
+        if is_void:
+            message_weights = dict.fromkeys(message_weights, 0.0)
+            counted = [number] * rules.sites
         for site, n in (*counting, *self._rejected):
             counted[site] = max(counted[site], n)
-        passed = {(site, n) for site, n in self._damaged if rules.is_lockstep or n <= counted[site]}
-        ignored, on_time = (
-            sorted({*passed, *self._rejected}),
-            [x for x, n in counting if n == number],
+
+        # With a quorum, a damaged message may still be rewritten, and count in a later round.
+        expired = {
+            (site, n) for site, n in self._damaged if rules.is_lockstep or n <= counted[site]
+        }
+        ignored = sorted({*expired, *self._rejected})
+        on_time = [site for site, n in counting if n == number]
+        evaluators = [site for site in on_time if counting[site, number].evaluate_every]
+        updates = [
+            CountedUpdate(
+                *message_id, x.step, message_weights[message_id], x.steps, x.token, x.signature
+            )
+            for message_id, x in counting.items()
+        ]
+        totals = weights.totals_after(
+            totals,
+            counting,
+            message_weights,
+            ignored=ignored,
+            number=number,
+            fragments=rules.fragments,
         )
-        evaluators = [x for x in on_time if counting[x, number].evaluate_every]
         return Round(
-            on_time,
-            self._starts[number],
-            deliveries=[
-                CountedUpdate(*place, x.step, weight[place], x.steps, x.token, x.signature)
-                for place, x in counting.items()
-            ],
+            sites=on_time,
+            before=self._start_versions[number],
+            deliveries=updates,
             counted=() if rules.is_lockstep else counted,
             step=self.step(),
             by=rules.site,
             ignored=ignored,
-            totals=weights.totals_after(
-                so_far, counting, weight, ignored=ignored, number=number, fragments=rules.fragments
-            ),
-            summed=before.summed + (not is_void),
+            totals=totals,
+            summed=self.before.summed if is_void else self.before.summed + 1,
             is_void=is_void,
             last_step=rules.steps,
             evaluators=evaluators if self.may_end() else (),
         )
 
-    def _comparable(self) -> dict[MessageId, Metadata]:
+    def _unify_weights(self) -> dict[MessageId, Metadata]:
         """The messages in order. If one has no weight, as after an upgrade, the others lose theirs."""
         counting = dict(sorted(self.counting.items()))
-        without = [site for (site, _), x in counting.items() if not x.weight]
-        if len(without) in (0, len(counting)):
+        unweighted = [site for (site, _), x in counting.items() if not x.weight]
+        if len(unweighted) in (0, len(counting)):
             return counting
         self._log(
             WarningMessage(
-                f"no weights apply in this round, because site {without[0]} declares none"
+                f"no weights apply in this round, because site {unweighted[0]} declares none"
             )
         )
-        return {place: x._replace(weight=0.0) for place, x in counting.items()}
+        return {message_id: x._replace(weight=0.0) for message_id, x in counting.items()}

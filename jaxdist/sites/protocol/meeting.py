@@ -6,13 +6,13 @@ a round can always take its outer step. With slices, the sites read and verify t
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from jaxdist.sites.protocol import gossip, requests, retirement, slices
 from jaxdist.sites.protocol.inbox import Inbox
 from jaxdist.sites.protocol.narration import listed
-from jaxdist.sites.protocol.polling import is_decided, poll
+from jaxdist.sites.protocol.polling import is_decided, poll, read_round
 from jaxdist.sites.protocol.records import FORGOTTEN, Metadata, Round, names_match
 from jaxdist.sites.protocol.requests import (
     AWAY,
@@ -29,19 +29,19 @@ from jaxdist.type_aliases import Log
 
 QUIET_SECONDS = 10.0  # After this time the user is told which sites are missing.
 # An object store answers only hundreds of requests a second, so in lockstep only so many sites are polled.
-POLLED = 4
+MAX_POLLED_SITES = 4
 MAX_REWRITES = 5
 
 
 class NeedsDevices(Exception):
-    """A meeting cannot continue in the background."""
+    """A round cannot continue in the background."""
 
 
 class Meeting:
     """One site's side of one round.
 
     Args:
-      stamp: the metadata of the message, which has been encoded.
+      stamp: the header of the message, which has been encoded.
       in_background: whether the site trains meanwhile, so that messages are only fetched, and not summed.
 
     Attributes:
@@ -58,50 +58,80 @@ class Meeting:
         self, rules: Rules, number: int, stamp: Metadata, log: Log, in_background: bool = False
     ) -> None:
         self.earlier_sketch: Sequence[Any] = ()
-        self._in_background, self._attempt = in_background, 1
-        self.written_bytes, self.writing_seconds = 0, 0.0
+        self.written_bytes = 0
         self.reused_bytes = 0
-        self.began, self.open_at = 0.0, -math.inf
+        self.writing_seconds = 0.0
+        self.began = 0.0
+        self.open_at = -math.inf
         self.summed: Summed | None = None
-        self._rules, self._number, self._stamp, self._log = rules, number, stamp, log
-        self._is_verified = self._has_stored = False
-        self._lines: set[str] = set()
 
-    def attend(self, due: float) -> Procedure[Round]:
+        self._rules = rules
+        self._number = number
+        self._stamp = stamp
+        self._log = log
+        self._in_background = in_background
+        self._attempt = 1
+        self._is_verified = False
+        self._has_stored_snapshot = False
+        self._logged: set[str] = set()
+
+    def run(self, due: float) -> Procedure[Round]:
         """Returns the record of the round, or `FORGOTTEN` if this site has lost touch; see `Waiting`."""
-        rules, number = self._rules, self._number
-        others = [] if rules.slices else gossip.senders(rules, number)[:2]
+        rules = self._rules
+        number = self._number
+        version = self._stamp.version
+        peers = [] if rules.slices else gossip.senders(rules, number)[:2]
         self.began = yield requests.Now()
-        before, record, mine, *theirs = yield [
+        before, record, own_header, *peer_headers = yield [
             requests.Read(ROUNDS, number - 1),
             requests.Read(ROUNDS, number),
-            *(requests.Read(MESSAGES, number, site) for site in (rules.site, *others)),
+            *(requests.Read(MESSAGES, number, site) for site in (rules.site, *peers)),
         ]
-        before, version = before or FORGOTTEN, self._stamp.version
-        if not names_match(record.before if record else before.version, version):
+        before = before or FORGOTTEN
+        common_version = record.before if record else before.version
+        if not names_match(common_version, version):
             self._log("this site has a different model from the others")
             return FORGOTTEN
-        is_stored = isinstance(mine, Metadata) and names_match(mine.version, version)
-        if is_stored and not (yield requests.ReadBack(number)):
-            self._stamp, self._is_verified = mine, True  # It may have counted already.
-            self.reused_bytes = mine.size_bytes
-        elif record is None or self._may_count(record):
-            ready = [
-                x for x, head in zip(others, theirs, strict=True) if isinstance(head, Metadata)
-            ]
-            yield from self._send(ready[0] if ready else None)
+
+        is_reused = yield from self._reuse_stored_message(own_header)
+        if not is_reused and (record is None or self._may_count(record)):
+            by_peer = zip(peers, peer_headers, strict=True)
+            ready_peers = (peer for peer, stamp in by_peer if isinstance(stamp, Metadata))
+            yield from self._send(other=next(ready_peers, None))
+
         self.began = yield requests.Now()
-        counted = before.counted
-        if rules.fragments > 1 and not rules.is_lockstep:
-            counted = ((yield requests.Read(ROUNDS, number - rules.fragments)) or FORGOTTEN).counted
-        inbox = Inbox(rules, number, before, version, self._log, counted)
-        if record and record.attempt and rules.has_feedback and rules.repeats_steps:
+        inbox = yield from self._open_inbox(before, version)
+        if record is None:
+            record = yield from self._wait(inbox, Waiting(rules, number, inbox, due))
+        elif record.attempt and rules.has_feedback and rules.repeats_steps:
             # A site that repeats a round needs the residual of its slices again.
-            yield from slices.Averaging(rules, number, record, self._say).reduce_mine(inbox)
-        record = record or (yield from self._wait(inbox, Waiting(rules, number, inbox, due)))
-        for place in record.ignored:
-            inbox.name(place, f"site {record.by} found it invalid, or of another model")
+            yield from slices.Averaging(rules, number, record, self._log_once).reduce_own_slices(
+                inbox
+            )
+
+        for message_id in record.ignored:
+            inbox.log_ignored(message_id, f"site {record.by} found it invalid, or of another model")
         return record
+
+    def _reuse_stored_message(self, stamp: Metadata | str | None) -> Procedure[bool]:
+        """Keeps an intact message from before a restart, because it may have counted already."""
+        if not (isinstance(stamp, Metadata) and names_match(stamp.version, self._stamp.version)):
+            return False
+        fault = yield requests.ReadBack(self._number)
+        if fault:
+            return False
+
+        self._stamp = stamp
+        self._is_verified = True
+        self.reused_bytes = stamp.size_bytes
+        return True
+
+    def _open_inbox(self, before: Round, version: str) -> Procedure[Inbox]:
+        rules = self._rules
+        previous_turn = before
+        if rules.fragments > 1 and not rules.is_lockstep:
+            previous_turn = yield from read_round(self._number - rules.fragments)
+        return Inbox(rules, self._number, before, version, self._log, previous_turn.counted)
 
     def _may_count(self, record: Round) -> bool:
         """Whether a message is still of use after its round: it is late, or replaces a damaged one."""
@@ -112,13 +142,16 @@ class Meeting:
     def _send(self, other: int | None) -> Procedure[None]:
         began = yield requests.Now()
         self._stamp = yield requests.Send(self._number, self._stamp, other)
-        self.written_bytes, self._is_verified = self._stamp.size_bytes, False
+        self._is_verified = False
+        self.written_bytes = self._stamp.size_bytes
         self.writing_seconds = (yield requests.Now()) - began
 
     def _verify(self, inbox: Inbox) -> Procedure[None]:
         """Checks this site's stored message, and writes it again until it is intact."""
+        if self._is_verified:
+            return
         for _ in range(MAX_REWRITES):
-            fault = "" if self._is_verified else (yield requests.ReadBack(self._number))
+            fault = yield requests.ReadBack(self._number)
             if not fault:
                 self._is_verified = True
                 return
@@ -130,159 +163,227 @@ class Meeting:
             "that disk or server, and resume"
         )
 
-    def _wait(self, inbox: Inbox, waiting: Waiting) -> Procedure[Round]:
-        rules, number = self._rules, self._number
-        longest = max(GRACE / 2 * (rules.round_seconds or math.inf), 0.02)
-        pauses = poll_intervals(rules.pauses[0], min(rules.pauses[1], longest))
-        missing: list[int] = []
+    def _add_own_messages(self, inbox: Inbox) -> Procedure[None]:
+        rules = self._rules
         if not rules.is_lockstep:  # Earlier messages of this site may not have counted yet.
             yield from inbox.fetch([rules.site])
             if rules.site not in inbox.arrived():
                 yield from self._verify(inbox)
-        yield from inbox.add((rules.site, number), self._stamp)
-        # One kind of site cannot store a snapshot for one that it needs, and another cannot repeat its
-        # steps. So their messages must be readable.
-        if (rules.min_sites > 1 and not rules.keeps_outer) or (
-            rules.has_budget and not rules.slices
-        ):
+        yield from inbox.add((rules.site, self._number), self._stamp)
+
+        # These sites could not make up for an unreadable message later.
+        cannot_store_snapshot = rules.min_sites > 1 and not rules.keeps_outer
+        cannot_repeat_steps = rules.has_budget and not rules.slices
+        if cannot_store_snapshot or cannot_repeat_steps:
             yield from self._verify(inbox)
+
+    def _wait(self, inbox: Inbox, waiting: Waiting) -> Procedure[Round]:
+        """Polls the folder until another site has decided the round, or this one can."""
+        rules = self._rules
+        yield from self._add_own_messages(inbox)
+
+        pauses = _choose_poll_intervals(rules)
+        missing: list[int] = []
         while True:
             now = yield requests.Now()
-            is_overdue = now - self.began >= rules.deadline_seconds
-            is_long = now - self.began >= QUIET_SECONDS and not self._lines
-            few = missing[:POLLED] if rules.is_lockstep and not (is_overdue or is_long) else []
-            yield from inbox.fetch(few)
-            if {*few} <= inbox.arrived():
-                yield from inbox.fetch(range(rules.sites))
-            plans = [slices.read_plan(number, self._attempt)] if rules.slices else []
-            is_late = is_overdue or now - self.began >= rules.pauses[1]
-            decision = poll(number, in_doubt=is_late or inbox.before is FORGOTTEN)
-            decision, announced, *plans = yield [decision, requests.Announced(), *plans]
-            if is_decided(number, decision):
-                return (yield requests.Read(ROUNDS, number)) or FORGOTTEN
-            self.open_at, missing = now, (yield from waiting.missing(announced, now))
-            if any(plans):
-                if record := (yield from self._follow(inbox, plans[0])):
-                    return record
+            waited = now - self.began
+            is_overdue = waited >= rules.deadline_seconds
+            is_log_due = waited >= QUIET_SECONDS and not self._logged
+            yield from self._poll_messages(inbox, missing, needs_all=is_overdue or is_log_due)
+
+            in_doubt = is_overdue or waited >= rules.pauses[1] or inbox.before is FORGOTTEN
+            has_record, announced, plan = yield from self._poll_decision(in_doubt=in_doubt)
+            if has_record:
+                return (yield from read_round(self._number))
+            missing = yield from waiting.missing(announced, now)
+            self.open_at = now
+
+            record = None
+            if plan:
+                record = yield from self._follow_plan(inbox, plan)
             elif missing and not is_overdue:
-                if is_long and waiting.quorum_at is None:
-                    self._say(f"waiting for {listed(missing)}, up to {rules.deadline_seconds:g} s")
+                if is_log_due and waiting.quorum_at is None:
+                    self._log_once(
+                        f"waiting for {listed(missing)}, up to {rules.deadline_seconds:g} s"
+                    )
             elif len(inbox.members()) < rules.min_sites:
                 yield from self._verify(inbox)
-                yield from self._wait_for_minimum(inbox, announced, now - self.began)
+                yield from self._wait_for_minimum(inbox, announced, waited)
             else:
-                if not rules.slices:
-                    # This site sums its own copy from memory. If the stored one were damaged, the model
-                    # would be lost with this site.
-                    yield from self._verify(inbox)
-                if record := (yield from self._propose(inbox)):
-                    return record
+                record = yield from self._propose(inbox)
+            if record:
+                return record
             yield from requests.pause(next(pauses))
+
+    def _poll_messages(
+        self, inbox: Inbox, missing: list[int], *, needs_all: bool
+    ) -> Procedure[None]:
+        """In lockstep, the other sites do not matter while one of the first few is still missing."""
+        if self._rules.is_lockstep and not needs_all:
+            first_few = missing[:MAX_POLLED_SITES]
+            yield from inbox.fetch(first_few)
+            if not inbox.arrived().issuperset(first_few):
+                return
+        yield from inbox.fetch(range(self._rules.sites))
+
+    def _poll_decision(
+        self, *, in_doubt: bool
+    ) -> Procedure[tuple[bool, dict[int, int], Round | None]]:
+        """Whether the round is decided, what returning sites have announced, and the plan of the slices."""
+        queries = [poll(self._number, in_doubt=in_doubt), requests.Announced()]
+        if self._rules.slices:
+            queries.append(slices.read_plan(self._number, self._attempt))
+        decision, announced, *plans = yield queries
+        plan = plans[0] if plans else None
+        return is_decided(self._number, decision), announced, plan
 
     def _wait_for_minimum(
         self, inbox: Inbox, announced: Mapping[int, int], waited: float
     ) -> Procedure[None]:
         """Helps the missing sites to return, or gives up."""
-        rules, number, members = self._rules, self._number, inbox.members()
-        if reason := retirement.too_few(
-            rules, {k: n for k, n in announced.items() if k not in members}
-        ):
+        rules = self._rules
+        members = inbox.members()
+        announced_by_absent = {site: n for site, n in announced.items() if site not in members}
+        reason = retirement.too_few(rules, announced_by_absent)
+        if reason:
             raise requests.Interrupted(reason)
-        absent = {*range(rules.sites)} - members
-        unable = {site for site, n in announced.items() if number < n not in NEEDS_NO_SNAPSHOT} - {
-            rules.site
-        }
-        if unable and rules.keeps_outer and not self._has_stored:
-            if self._in_background:
-                raise NeedsDevices
-            first = (x for x, n in inbox.counting if n == number and x < rules.site)
-            if not (yield from requests.running({*first} - unable)):
-                self._has_stored = True
-                yield requests.StoreSnapshot(
-                    number - 1,
-                    self._stamp.version,
-                    [*range(rules.snapshot_parts)],
-                    has_schedules=False,
-                )
+        yield from self._store_snapshot_if_awaited(inbox, announced)
+
+        absent = set(range(rules.sites)) - members
         need = f"a round needs a quorum of min_sites={rules.min_sites}"
         departed = [site for site in absent if announced.get(site) == LEFT]
         if departed:
-            self._say(f"{listed(departed)} left before the end, and {need}")
+            self._log_once(f"{listed(departed)} left before the end, and {need}")
         if waited >= rules.deadline_seconds:
-            coming = yield from requests.running(absent)
-            if len(members) + len(coming) < rules.min_sites or waited >= PATIENCE_SECONDS:
+            running = yield from requests.running(absent)
+            if len(members) + len(running) < rules.min_sites or waited >= PATIENCE_SECONDS:
                 raise requests.Interrupted(
                     f"{need}, and {listed(absent)} did not come within {waited:.0f} s: start the missing "
                     "sites, and then this one again; if they are gone for good, write a smaller min_sites"
                 )
         if waited >= min(QUIET_SECONDS, rules.deadline_seconds):
-            self._say(f"waiting for {listed(absent)}, because {need}")
+            self._log_once(f"waiting for {listed(absent)}, because {need}")
+
+    def _store_snapshot_if_awaited(
+        self, inbox: Inbox, announced: Mapping[int, int]
+    ) -> Procedure[None]:
+        """The running site with the lowest number stores the outer state for those that wait for it."""
+        rules = self._rules
+        number = self._number
+        unable = {
+            site for site, n in announced.items() if n > number and n not in NEEDS_NO_SNAPSHOT
+        }
+        unable.discard(rules.site)
+        if not unable or not rules.keeps_outer or self._has_stored_snapshot:
+            return
+        if self._in_background:
+            raise NeedsDevices
+
+        lower_sites = {site for site, n in inbox.counting if n == number and site < rules.site}
+        if not (yield from requests.running(lower_sites - unable)):
+            self._has_stored_snapshot = True
+            parts = list(range(rules.snapshot_parts))
+            yield requests.StoreSnapshot(
+                number - 1, self._stamp.version, parts, has_schedules=False
+            )
 
     def _propose(self, inbox: Inbox) -> Procedure[Round | None]:
         """Returns the decided record, or None if a message has turned out to be invalid."""
-        rules, number = self._rules, self._number
+        rules = self._rules
+        number = self._number
+        if not rules.slices:
+            # This site sums its own copy from memory. If the stored one were damaged, the model would be
+            # lost with this site.
+            yield from self._verify(inbox)
+
         proposal = inbox.proposal()._replace(version=(yield requests.NewName()))
         if proposal.is_void:
             return (yield from self._decide(proposal, Summed()))
         if rules.slices:
             plan = yield from slices.agree(number, proposal._replace(attempt=self._attempt))
-            return plan and (yield from self._follow(inbox, plan))
+            if plan is None:
+                return None
+            return (yield from self._follow_plan(inbox, plan))
+
         updates = gossip.updates_for(rules, number, proposal)
-        summed = yield (
-            requests.Fetch(number, updates)
-            if self._in_background
-            else requests.Sum(number, updates, proposal.step)
-        )
+        if self._in_background:
+            summed = yield requests.Fetch(number, updates)
+        else:
+            summed = yield requests.Sum(number, updates, proposal.step)
         if not (yield from inbox.accepts(updates, summed)):
             return None
         return (yield from self._decide(proposal, summed))
 
-    def _follow(self, inbox: Inbox, plan: Round) -> Procedure[Round | None]:
+    def _follow_plan(self, inbox: Inbox, plan: Round) -> Procedure[Round | None]:
         """Returns the decided record, or None if the plan has been given up."""
-        self._attempt, number = plan.attempt + 1, self._number
+        number = self._number
+        self._attempt = plan.attempt + 1
         if not names_match(plan.before, self._stamp.version):
             return None
-        work = slices.Averaging(self._rules, number, plan, self._say)
-        if not (yield from work.run(inbox, self.writing_seconds)):
+
+        averaging = slices.Averaging(self._rules, number, plan, self._log_once)
+        if not (yield from averaging.run(inbox, self.writing_seconds)):
             return (yield requests.Read(ROUNDS, number))
-        summed = Summed() if self._in_background else (yield requests.Sum(number, (), plan.step))
+
+        summed = Summed()
+        if not self._in_background:
+            summed = yield requests.Sum(number, (), plan.step)
         return (yield from self._decide(plan, summed))
 
     def _decide(self, proposal: Round, summed: Summed) -> Procedure[Round]:
-        rules, number = self._rules, self._number
+        """Creates the record unless another site was faster, and returns the one that holds."""
+        rules = self._rules
+        number = self._number
         records = requests.Read(ROUNDS, number), requests.Read(ROUNDS, number - 1)
         decision, before, announced = yield [*records, requests.Announced()]
         # Records are removed oldest first, and a site that is missing here may be far ahead.
         if decision is None and (before is None or len(proposal.sites) < rules.sites):
             decision = yield poll(number, in_doubt=True)
+
+        returning = {site for site, n in announced.items() if n not in NEEDS_NO_SNAPSHOT}
         record = proposal._replace(
             by=rules.site,
-            absent=sorted(
-                {site for site, n in announced.items() if n not in NEEDS_NO_SNAPSHOT}
-                - {*proposal.sites}
-            ),
+            absent=sorted(returning - set(proposal.sites)),
             sketch=() if rules.is_gossip(number, proposal) else summed.sketch,
             earlier_sketch=self.earlier_sketch,
         )
-        is_open = not is_decided(number, decision)
-        is_mine = is_open and (yield requests.Create(ROUNDS, number, record))
-        if not is_mine:
-            record = (yield requests.Read(ROUNDS, number)) or FORGOTTEN
+        has_won = False
+        if not is_decided(number, decision):
+            has_won = yield requests.Create(ROUNDS, number, record)
+        if not has_won:
+            record = yield from read_round(number)
             # A write whose answer was lost is repeated, and then finds its own file.
-            is_mine = (record.by, record.version) == (rules.site, proposal.version)
-        if is_mine:
+            has_won = record.by == rules.site and record.version == proposal.version
+        if has_won:
             self.open_at = yield requests.Now()
-            yield [
-                requests.Announce(site, AWAY if n > AWAY else None)
-                for site, n in announced.items()
-                if not number < n <= AWAY
-            ]
+            yield _settle_announcements(number, announced)
+
         is_same = (record.deliveries, record.attempt) == (proposal.deliveries, proposal.attempt)
         if is_same and not self._in_background:
             self.summed = summed
         return record
 
-    def _say(self, line: str) -> None:
-        if line not in self._lines:
-            self._lines.add(line)
-            self._log(line)
+    def _log_once(self, message: str) -> None:
+        if message not in self._logged:
+            self._logged.add(message)
+            self._log(message)
+
+
+def _choose_poll_intervals(rules: Rules) -> Iterator[float]:
+    """A timed round is polled at least twice within its grace period."""
+    shortest, longest = rules.pauses
+    if rules.round_seconds:
+        half_grace = GRACE / 2 * rules.round_seconds
+        longest = min(longest, max(half_grace, 0.02))
+    return poll_intervals(shortest, longest)
+
+
+def _settle_announcements(number: int, announced: Mapping[int, int]) -> list[requests.Announce]:
+    """Withdraws what the record of a round has answered: requests for a snapshot, or to be waited for."""
+    changes = []
+    for site, announced_round in announced.items():
+        if announced_round > AWAY:
+            changes.append(requests.Announce(site, AWAY))
+        elif announced_round <= number:
+            changes.append(requests.Announce(site, None))
+    return changes

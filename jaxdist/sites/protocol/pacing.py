@@ -25,8 +25,11 @@ class Pacing:
     """
 
     def __init__(self, rules: Rules) -> None:
-        self._earliest, self.due = -math.inf, 0.0
-        self._seconds, self._steps, self._was_seen = rules.round_seconds or 0.0, rules.steps, False
+        self.due = 0.0
+        self._earliest = -math.inf
+        self._was_seen = False  # Whether this site saw the previous round while it was open.
+        self._seconds = rules.round_seconds or 0.0
+        self._steps = rules.steps
 
     def note(self, now: float, *, open_at: float = -math.inf) -> None:
         """Notes that a round is decided now, and when it was last seen undecided."""
@@ -34,13 +37,18 @@ class Pacing:
         if self._was_seen and not is_seen:
             # A round that did not wait for this site took its whole time.
             open_at = min(self._earliest + self._seconds, now)
-        self._earliest, self.due, self._was_seen = open_at, now + self._seconds, is_seen
+        self._earliest = open_at
+        self._was_seen = is_seen
+        self.due = now + self._seconds
 
     def seconds_left(self, now: float, before: Round) -> float:
         """The seconds for the local steps of the round that follows a record."""
         if not before.sites or before.is_opening:  # The first round begins when this site does.
             return self._seconds
-        pace = max((x.steps for x in before.deliveries), default=0)
-        part = min(SPARE * (self._steps - before.step) / pace, 1.0) if pace else 1.0
-        seconds = part * self._seconds
+
+        seconds = self._seconds
+        steps_per_round = max((update.steps for update in before.deliveries), default=0)
+        if steps_per_round:
+            steps_left = self._steps - before.step
+            seconds *= min(SPARE * steps_left / steps_per_round, 1.0)
         return max(seconds - (now - self._earliest), LEAST_PART * seconds)

@@ -17,18 +17,29 @@ def poll(number: int, *, in_doubt: bool) -> Numbers | Read:
 
 def is_decided(number: int, answer: list[int] | Round | None) -> bool:
     """Whether the answer to `poll` shows that a round is decided."""
-    return max(answer, default=0) >= number if isinstance(answer, list) else answer is not None
+    if isinstance(answer, list):
+        return max(answer, default=0) >= number
+    return answer is not None
+
+
+def read_round(number: int) -> Procedure[Round]:
+    """The record of a decided round; `FORGOTTEN` if it has been removed."""
+    record = yield Read(ROUNDS, number)
+    return record or FORGOTTEN
 
 
 def read_newest_round() -> Procedure[tuple[int, Round]]:
     """The number and the record of the newest round; 0 and `FORGOTTEN` if there is none."""
     number = max((yield Numbers(ROUNDS)), default=0)
-    record = (yield Read(ROUNDS, number)) if number else None
-    return number, record or FORGOTTEN
+    if not number:
+        return 0, FORGOTTEN
+    return number, (yield from read_round(number))
 
 
 def ends_training(rules: Rules, number: int, record: Round) -> Procedure[bool]:
     """Whether a round is the last one, or the sites have decided to stop after it."""
-    verdict = (yield Read(VERDICTS, number)) if record.evaluators else None
-    is_stopped = verdict is not None and verdict.stop and verdict.steps >= rules.steps
-    return is_stopped or rules.is_last(number, record)
+    if record.evaluators:
+        result = yield Read(VERDICTS, number)
+        if result is not None and result.stop and result.steps >= rules.steps:
+            return True
+    return rules.is_last(number, record)

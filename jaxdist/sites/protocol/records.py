@@ -62,6 +62,11 @@ class CountedUpdate(NamedTuple):
     token: str = ""
     signature: str = ""
 
+    @property
+    def message_id(self) -> MessageId:
+        """The site and the round of the message."""
+        return self.site, self.number
+
 
 class Totals(NamedTuple):
     """What a site has contributed to a training so far.
@@ -107,7 +112,7 @@ class Round(NamedTuple):
       totals: those of each site, with this round; empty if unknown.
       summed: the number of rounds that the totals cover.
       sketch: a sketch of the outer parameters after the round (see `distance`); empty if unknown.
-      evaluators: the sites that evaluate these parameters. If there are any, all wait for a `Verdict`.
+      evaluators: the sites that evaluate these parameters. If there are any, all wait for the result.
       attempt: the number of the plan whose slices are the mean; 0 without slices.
       earlier_sketch: an earlier round and its sketch, in some of the rounds that are decided in the
         background, where no outer step can be computed.
@@ -203,5 +208,5 @@ def distance(sketch: Sequence[float], other: Sequence[float]) -> float:
     """
     if not (sketch and other):
         return 0.0
-    apart = max(abs(a - b) for a, b in zip(sketch[1:], other[1:], strict=True))
-    return apart / max(min(sketch[0], other[0]), 1e-12)
+    difference = max(abs(a - b) for a, b in zip(sketch[1:], other[1:], strict=True))
+    return difference / max(min(sketch[0], other[0]), 1e-12)

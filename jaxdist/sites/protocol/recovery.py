@@ -30,7 +30,10 @@ DRIFT = 100.0
 def chain(first: int = 0) -> Procedure[dict[int, Round]]:
     """The recent rounds, back to `first` at most, as long as each starts where the one before ended."""
     records: dict[int, Round] = {}
-    while not records and (numbers := [n for n in (yield requests.Numbers(ROUNDS)) if n >= first]):
+    while not records:
+        numbers = [n for n in (yield requests.Numbers(ROUNDS)) if n >= first]
+        if not numbers:
+            break
         stored = yield [requests.Read(ROUNDS, number) for number in numbers]
         for number, record in zip(numbers[::-1], stored[::-1], strict=True):
             if record is None or (records and not leads_on(records, number, record.version)):
@@ -41,9 +44,9 @@ def chain(first: int = 0) -> Procedure[dict[int, Round]]:
 
 def leads_on(records: Mapping[int, Round], number: int, version: str) -> bool:
     """Whether a chain can be replayed from the outer parameters of this round and version."""
-    later, same = records.get(number + 1), records.get(number)
-    known = later.before if later else same and same.version
-    return known is not None and names_match(known, version)
+    if number + 1 in records:
+        return names_match(records[number + 1].before, version)
+    return number in records and names_match(records[number].version, version)
 
 
 def check_length(rules: Rules, number: int, record: Round) -> None:
@@ -60,11 +63,8 @@ def fetch_round(rules: Rules, number: int, record: Round) -> Procedure[Summed]:
     if record.is_void:
         return Summed()
     if record.attempt:
-        return (
-            yield requests.FetchSlices(
-                number, record.attempt, record.version, [*range(rules.slices)]
-            )
-        )
+        parts = list(range(rules.slices))
+        return (yield requests.FetchSlices(number, record.attempt, record.version, parts))
     return (yield requests.Fetch(number, gossip.updates_for(rules, number, record)))
 
 
@@ -74,21 +74,25 @@ def sum_round(
     """Sums the messages of a decided round, and checks that they are those that have counted."""
     if record.is_void:
         return Summed()
-    if record.attempt and (fetched := (yield from fetch_round(rules, number, record))).fault:
-        return fetched
-    updates = [] if record.attempt else gossip.updates_for(rules, number, record)
+    if record.attempt:
+        fetched = yield from fetch_round(rules, number, record)
+        if fetched.fault:
+            return fetched
+        updates = []
+    else:
+        updates = gossip.updates_for(rules, number, record)
     summed: Summed = yield requests.Sum(
         number, updates, rules.step_after(number, record), is_replay
     )
+
     # In lockstep a site can repeat its steps, and so write the same message again.
     may_repeat = rules.is_lockstep and distance(summed.sketch, record.sketch) <= 1
     for update, stamp in zip(updates, summed.stamps, strict=False):
-        is_same = (may_repeat and update.steps in (0, stamp.steps)) or names_match(
-            stamp.token, update.token
-        )
-        if not is_same or not (
-            update.token or record.counted or names_match(stamp.version, record.before)
-        ):
+        is_repeated = may_repeat and update.steps in (0, stamp.steps)
+        is_same = is_repeated or names_match(stamp.token, update.token)
+        # Early releases recorded no token, so only the version identifies their messages in lockstep.
+        needs_version = not (update.token or record.counted)
+        if not is_same or (needs_version and not names_match(stamp.version, record.before)):
             return Summed(fault=f"site {update.site} has another message for round {update.number}")
     return summed
 
@@ -96,7 +100,7 @@ def sum_round(
 def furthest(record: Round) -> list[MessageId]:
     """The messages that have the schedules of the step after a round."""
     step = max((x.step for x in record.deliveries), default=0)
-    return [(x.site, x.number) for x in record.deliveries if x.step == step]
+    return [update.message_id for update in record.deliveries if update.step == step]
 
 
 class Recovery:
@@ -112,61 +116,86 @@ class Recovery:
     def __init__(
         self, rules: Rules, position: Position, step: int, unusable: int, log: Log, is_away: bool
     ) -> None:
+        self.step = step
+        self._rules = rules
+        self._position = position
+        self._unusable = unusable
+        self._log = log
         self._is_away = is_away
-        self._rules, self._position, self.step, self._log = rules, position, step, log
-        self._unusable, self._tolerance = unusable, 1.0
+
+        self._tolerance = 1.0
+        # Each entry has a round and a site; None stands for the outer state in this site's memory.
         self._bad_snapshots: set[tuple[int, int | None]] = set()
+        self._has_waited = False
+        self._asked_after_seconds = 0.0
+        self._retries = 0
 
     def run(self) -> Procedure[tuple[int, Round] | None]:
         """Returns the round that the site has reached, or None if it should repeat its steps instead."""
-        rules, pauses, began = (
-            self._rules,
-            poll_intervals(*self._rules.pauses),
-            (yield requests.Now()),
-        )
-        has_waited, retries, asked_at = False, 0, 0.0
+        rules = self._rules
+        pauses = poll_intervals(*rules.pauses)
+        began = yield requests.Now()
         while True:
-            if not (records := (yield from self._read_chain())):
+            records = yield from self._read_chain()
+            if not records:
                 raise Refused(f"{rules.folder} has lost its rounds: bring them back, and resume")
             newest = max(records)
-            check_length(rules, newest, record := records[newest])
-            if start := (yield from self._start(records)):
-                if self._is_away:
-                    yield requests.Announce(rules.site, AWAY)
-                elif has_waited or (rules.is_lockstep and rules.site not in record.sites):
-                    yield requests.Announce(rules.site, newest + 1)
-                if (yield from self._replay(records, *start)):
-                    return newest, record
-                if not start[1] and rules.repeats_steps and not self._position.is_due:
-                    return None  # It then writes its own damaged messages again.
+            record = records[newest]
+            check_length(rules, newest, record)
+
+            start = yield from self._choose_start(records)
+            if start is None:
+                waited = (yield requests.Now()) - began
+                yield from self._ask_for_snapshot(newest, record, waited)
+                if waited > RETRY_SECONDS * 2**self._retries:
+                    yield from self._retry_rejected_files(record)
+                yield from requests.pause(next(pauses))
                 continue
-            waited = (yield requests.Now()) - began
+
+            first_round, holders = start
+            yield from self._announce_return(newest, record)
+            if (yield from self._replay(records, first_round, holders)):
+                return newest, record
+            if not holders and rules.repeats_steps and not self._position.is_due:
+                return None  # It then writes its own damaged messages again.
+
+    def _announce_return(self, newest: int, record: Round) -> Procedure[None]:
+        site = self._rules.site
+        if self._is_away:
+            yield requests.Announce(site, AWAY)
+        elif self._has_waited or (self._rules.is_lockstep and site not in record.sites):
+            yield requests.Announce(site, newest + 1)
+
+    def _ask_for_snapshot(self, newest: int, record: Round, waited: float) -> Procedure[None]:
+        site = self._rules.site
+        patience = min(self._rules.deadline_seconds, RETRY_SECONDS)
+        if not self._is_away:
             # For a site that is listed as absent, another one is storing a snapshot, unless it was killed.
-            patience = min(rules.deadline_seconds, RETRY_SECONDS)
-            if not self._is_away:
-                if rules.site not in record.absent or waited > patience:
-                    yield requests.Announce(rules.site, newest + 2)
-            elif not has_waited or waited > max(2 * asked_at, patience):
-                asked_at = waited
-                yield requests.Announce(rules.site, AWAY_WITHOUT_SNAPSHOT)
-            if not has_waited:
-                has_waited = True
-                self._log("waiting until another site has stored its outer state")
-            if waited > RETRY_SECONDS * 2**retries:
-                self._unusable, self._bad_snapshots, retries = 0, set(), retries + 1
-                if (
-                    retries > 2
-                    or record.by == rules.site
-                    or not (yield requests.IsRunning(record.by))
-                ):
-                    self._tolerance = DRIFT  # The exact model may be gone with that site.
-                advice = restart.NEW_TRAINING_ADVICE
-                if rules.saves_outer:
-                    advice = f"remove all but joint.json from {rules.folder}, and start them again"
-                self._log(
-                    f"still waiting for an outer state; if all sites wait, stop them, {advice}"
-                )
-            yield from requests.pause(next(pauses))
+            if site not in record.absent or waited > patience:
+                yield requests.Announce(site, newest + 2)
+        elif not self._has_waited or waited > max(2 * self._asked_after_seconds, patience):
+            self._asked_after_seconds = waited
+            yield requests.Announce(site, AWAY_WITHOUT_SNAPSHOT)
+
+        if not self._has_waited:
+            self._has_waited = True
+            self._log("waiting until another site has stored its outer state")
+
+    def _retry_rejected_files(self, record: Round) -> Procedure[None]:
+        rules = self._rules
+        self._unusable = 0
+        self._bad_snapshots = set()
+        self._retries += 1
+        expects_help = self._retries <= 2 and record.by != rules.site
+        if not (expects_help and (yield requests.IsRunning(record.by))):
+            self._tolerance = (
+                DRIFT  # The exact model may be gone with the site that decided the round.
+            )
+
+        advice = restart.NEW_TRAINING_ADVICE
+        if rules.saves_outer:
+            advice = f"remove all but joint.json from {rules.folder}, and start them again"
+        self._log(f"still waiting for an outer state; if all sites wait, stop them, {advice}")
 
     def _read_chain(self) -> Procedure[dict[int, Round]]:
         """Older rounds, of which there may be hundreds, matter only to a site without a usable model."""
@@ -177,46 +206,54 @@ class Recovery:
                 return records
         return (yield from chain())
 
-    def _start(self, records: Mapping[int, Round]) -> Procedure[tuple[int, list[int]] | None]:
+    def _choose_start(
+        self, records: Mapping[int, Round]
+    ) -> Procedure[tuple[int, list[int]] | None]:
         """The round after which to replay and the sites with its snapshot; None if there is none yet."""
-        newest, position = max(records), self._position
+        newest = max(records)
+        position = self._position
         is_on_chain = not position.is_lost and leads_on(records, position.taken, position.version)
-        mine = position.taken if is_on_chain else -1
-        if self._rules.topology is not None and not (mine == newest or records[newest].sketch):
-            mine = newest - 1  # A gossip average does not depend on the previous one.
+        own_round = position.taken if is_on_chain else -1
+        if self._rules.topology is not None and not (own_round == newest or records[newest].sketch):
+            own_round = newest - 1  # A gossip average does not depend on the previous one.
+
         for number, sites in (yield from snapshots.stored(newest)):
-            if number < max(mine + 1, self._unusable):
+            if number < max(own_round + 1, self._unusable):
                 break
             usable = [site for site in sites if (number, site) not in self._bad_snapshots]
             holders = yield from snapshots.holders(
                 self._rules, number, usable, partial(leads_on, records, number)
             )
-            if -1 not in holders:
+            if snapshots.MISSING not in holders:
                 return number, holders
+
         if self._rules.topology is not None:
-            mine = max(mine, newest - 1)
-        is_usable = mine >= self._unusable and (mine, None) not in self._bad_snapshots
-        return (mine, []) if is_usable else None
+            own_round = max(own_round, newest - 1)
+        is_usable = own_round >= self._unusable and (own_round, None) not in self._bad_snapshots
+        return (own_round, []) if is_usable else None
 
     def _replay(
         self, records: Mapping[int, Round], begin: int, sites: list[int]
     ) -> Procedure[bool]:
         """Catches up, or notes which file to avoid in the next attempt."""
-        rules, newest = self._rules, max(records)
+        rules = self._rules
+        newest = max(records)
         summed: Summed = yield requests.Load(begin, sites)
         if summed.fault:
             site = sites[len(summed.stamps)]
             self._log(f"the outer state of site {site} is ignored: {summed.fault}")
             self._bad_snapshots.add((begin, site))
             return False
+
         for number in range(begin + 1, newest + 1):
             summed = yield from sum_round(rules, number, records[number], is_replay=True)
             yield requests.Release(number, counts=False)
             if summed.fault:
-                cause = ", or was removed while this site was catching up" * self._is_away
+                cause = ", or was removed while this site was catching up" if self._is_away else ""
                 self._log(f"a message cannot be read{cause}: {summed.fault}")
                 self._unusable = number
                 return False
+
         record = records[newest]
         if distance(summed.sketch, record.sketch) <= self._tolerance:
             yield from self._adopt(newest, record, is_snapshot_current=begin == newest)
@@ -228,13 +265,19 @@ class Recovery:
 
     def _adopt(self, number: int, record: Round, *, is_snapshot_current: bool) -> Procedure[None]:
         """The site continues after all steps that it has sent, also before a kill, so none counts twice."""
-        site, step = self._rules.site, max(self.step, self._rules.step_after(number, record))
+        site = self._rules.site
+        step = max(self.step, self._rules.step_after(number, record))
         schedules = furthest(record)
-        sent = (yield requests.Numbers(MESSAGES, site)) if self._rules.round_seconds else []
-        for n in [n for n in sent if record.counted and record.counted[site] < n <= number][-2:]:
+
+        uncounted = []
+        if self._rules.round_seconds:
+            sent = yield requests.Numbers(MESSAGES, site)
+            uncounted = [n for n in sent if record.counted and record.counted[site] < n <= number]
+        for n in uncounted[-2:]:
             stamp = yield requests.Read(MESSAGES, n, site)
             if isinstance(stamp, Metadata) and stamp.step > step:
-                step, schedules = stamp.step, [(site, n)]
+                step = stamp.step
+                schedules = [(site, n)]
                 is_snapshot_current = False
         yield requests.Adopt(step, schedules, is_snapshot_current)
         self.step = step

@@ -18,14 +18,21 @@ from jaxdist.sites.protocol.records import (
 Result = TypeVar("Result")
 Procedure = Generator[Any, Any, Result]
 
-# The folders of the store. Each of the last three has a subfolder for each site.
-ROUNDS, VERDICTS = "members", "verdicts"
-MESSAGES, SNAPSHOTS, REPORTS = "messages", "snapshots", "reports"
+# The folders of the store, under the names that released versions have given them.
+ROUNDS = "members"
+VERDICTS = "verdicts"
+# Each of these has a subfolder for each site.
+MESSAGES = "messages"
+SNAPSHOTS = "snapshots"
+REPORTS = "reports"
 LOCKS = "jobs"
 # `slices/N/plans` has the plans of round N, and `slices/N/A` the slices of plan A.
-SLICES, PLANS = "slices", "plans"
+SLICES = "slices"
+PLANS = "plans"
+
 # A site announces one of these in place of a round while nobody has to wait for it.
-AWAY, AWAY_WITHOUT_SNAPSHOT = 2**53, 2**53 + 1
+AWAY = 2**53
+AWAY_WITHOUT_SNAPSHOT = AWAY + 1
 RETIRED = AWAY - 1  # It announces this when its privacy budget is spent.
 LEFT = AWAY - 2  # It announces this when its loop has ended before the training.
 NEEDS_NO_SNAPSHOT = AWAY, RETIRED, LEFT
@@ -101,7 +108,7 @@ class InBackground(NamedTuple):
 
 
 class Judge(NamedTuple):
-    """The `Verdict` that follows from the reports, by site, and from the earlier verdicts."""
+    """The `Verdict` that follows from the reports, by site, and from the earlier results."""
 
     step: int
     reports: Mapping[int, Report]
@@ -272,7 +279,7 @@ class Flush(NamedTuple):
 
 
 class Evaluate(NamedTuple):
-    """The `Report` on the current model, given the steps of the earlier verdicts and of the best model."""
+    """The `Report` on the current model, given the steps of the earlier results and of the best model."""
 
     earlier: Sequence[int]
     best: int

@@ -60,8 +60,8 @@ def check_checkpoint(rules: Rules, checkpoint: LoopCheckpoint, log: Log) -> Proc
             f"site.join(model, step={rules.steps})"
         )
     has_counted = bool(record.totals) and record.totals[rules.site].rounds > 0
-    waiting = yield requests.Read(MESSAGES, number + 1, rules.site)
-    if has_counted or isinstance(waiting, Metadata):
+    next_header = yield requests.Read(MESSAGES, number + 1, rules.site)
+    if has_counted or isinstance(next_header, Metadata):
         log(
             WarningMessage(
                 f"site {rules.site} joins at step {rules.first_step}, but {rules.folder} has updates from an "

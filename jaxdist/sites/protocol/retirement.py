@@ -25,7 +25,7 @@ def too_few(rules: Rules, announced: Mapping[int, int]) -> str:
     retired = [site for site, n in announced.items() if n == RETIRED]
     if rules.sites - len(retired) >= rules.min_sites:
         return ""
-    fewer = "a smaller min_sites, or with " * (len(retired) < rules.sites)
+    fewer = "a smaller min_sites, or with " if len(retired) < rules.sites else ""
     return (
         f"the privacy budget of {listed(retired)} is spent, and a round needs min_sites={rules.min_sites}, "
         f"so the training ends with the model so far; it can resume with {fewer}a larger epsilon and "
@@ -41,6 +41,7 @@ def await_the_end(rules: Rules) -> Procedure[str]:
         if announced.get(rules.site) != RETIRED:
             yield requests.Announce(rules.site, RETIRED)
             continue
+
         # The locks come first, because a site may decide a round just before it ends.
         running = yield from requests.running(
             x for x in range(rules.sites) if announced.get(x) != RETIRED
@@ -48,6 +49,7 @@ def await_the_end(rules: Rules) -> Procedure[str]:
         number, record = yield from polling.read_newest_round()
         is_over = yield from polling.ends_training(rules, number, record)
         now = yield requests.Now()
+
         if is_over:
             # The others replace their messages by the final model before they end.
             if not running or now - active_at > rules.deadline_seconds:
@@ -67,8 +69,9 @@ def await_the_end(rules: Rules) -> Procedure[str]:
 def steps_sent(rules: Rules) -> Procedure[int]:
     """A lower bound on the steps that this site has sent, by which it notices a lost or outdated ledger."""
     number, record = yield from polling.read_newest_round()
-    waiting = yield requests.Read(MESSAGES, number + 1, rules.site)
+    next_header = yield requests.Read(MESSAGES, number + 1, rules.site)
     steps = record.totals[rules.site].steps if record.totals else 0
-    steps += waiting.steps if isinstance(waiting, Metadata) else 0
+    if isinstance(next_header, Metadata):
+        steps += next_header.steps
     # The first messages of a streaming site claim whole periods.
     return max(steps - rules.delay, min(steps, 1))

@@ -67,7 +67,9 @@ class Rules(NamedTuple):
     @property
     def opening_round(self) -> int:
         """The number of the record that stands for an earlier training; 0 if there is none."""
-        return max(self.rounds_until(self.first_step), 1) if self.first_step else 0
+        if not self.first_step:
+            return 0
+        return max(self.rounds_until(self.first_step), 1)
 
     @property
     def is_lockstep(self) -> bool:
@@ -93,10 +95,13 @@ class Rules(NamedTuple):
     def applied_at(self, number: int) -> int:
         """The step at the end of a round that is not timed. No message is sent before the first step.
 
-        >>> [Rules(0, 2, period=5, steps=20, fragments=2, delay=7).applied_at(n) for n in range(3)]
+        >>> rules = Rules(0, 2, period=5, steps=20, fragments=2, delay=7)
+        >>> [rules.applied_at(number) for number in range(3)]
         [0, 10, 15]
         """
-        return number and (number + self.delay // self.period) * self.period
+        if number == 0:
+            return 0
+        return (number + self.delay // self.period) * self.period
 
     def rounds_until(self, step: int) -> int:
         """The number of rounds that end at or before a step, if they are not timed."""
@@ -112,12 +117,18 @@ class Rules(NamedTuple):
 
     def steps_of_fragment(self, step: int, rejoined: int) -> int:
         """The steps of a message that is sent at a step. A step is in all fragments, which share it."""
-        since = max(step - rejoined, 0) if rejoined else self.period * self.fragments
-        return min(since // self.fragments or min(since, 1), self.period)
+        if not rejoined:
+            return self.period
+        if step <= rejoined:
+            return 0
+        share = max((step - rejoined) // self.fragments, 1)
+        return min(share, self.period)
 
     def step_after(self, number: int, record: Round) -> int:
         """The step of the training at the end of a round."""
-        return record.step if self.round_seconds else max(self.applied_at(number), self.first_step)
+        if self.round_seconds:
+            return record.step
+        return max(self.applied_at(number), self.first_step)
 
     def is_last(self, number: int, record: Round) -> bool:
         """Whether a round reaches the last step."""
@@ -150,6 +161,11 @@ class Position(NamedTuple):
     best: int = 0
     rejoined: int = 0
     is_lost: bool = False
+
+    @property
+    def rounds_reached(self) -> int:
+        """The number of rounds whose local steps are done, including one whose outer step is still due."""
+        return self.taken + 1 if self.is_due else self.taken
 
 
 def poll_intervals(shortest: float, longest: float) -> Iterator[float]:

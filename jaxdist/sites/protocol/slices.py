@@ -28,79 +28,98 @@ def published(number: int, plan: Round) -> requests.Numbers:
 def agree(number: int, proposal: Round) -> Procedure[Round | None]:
     """The plan of the first site that has proposed one; None if it has been removed since."""
     read = read_plan(number, proposal.attempt)
-    return proposal if (yield requests.Create(read.folder, read.number, proposal)) else (yield read)
+    if (yield requests.Create(read.folder, read.number, proposal)):
+        return proposal
+    return (yield read)
 
 
 class Averaging:
     """One site's work on one plan."""
 
     def __init__(self, rules: Rules, number: int, plan: Round, log: Log) -> None:
-        self._rules, self._number, self._plan, self._log = rules, number, plan, log
-        self._name = number, plan.attempt, plan.version
+        self._rules = rules
+        self._number = number
+        self._plan = plan
+        self._log = log
+        self._plan_id = number, plan.attempt, plan.version
         self._updates = gossip.updates_for(rules, number, plan)
 
     def run(self, inbox: Inbox, writing_seconds: float) -> Procedure[bool]:
         """Returns whether all slices are in memory; if not, the round is decided, or needs another plan."""
-        rules, number, plan = self._rules, self._number, self._plan
-        missing, deaths, dead = {*range(rules.slices)}, Deaths(rules), set[int]()
+        rules = self._rules
+        number = self._number
         began = yield requests.Now()
-        if not (yield from self.reduce_mine(inbox)):
+        if not (yield from self.reduce_own_slices(inbox)):
             return False
-        done, pauses = (yield requests.Now()), poll_intervals(*rules.pauses)
-        patience = max(2 * (done - began + writing_seconds), 2 * rules.pauses[1])
-        while True:
-            stored, decided, later = yield [
-                published(number, plan),
-                poll(number, in_doubt=(yield requests.Now()) - done >= rules.pauses[1]),
-                read_plan(number, plan.attempt + 1),
-            ]
-            if new := sorted(missing.intersection(stored)):
-                if fault := (yield requests.FetchSlices(*self._name, new)).fault:
-                    self._log(f"the slices are averaged again: {fault}")
-                    return False
-                if not (missing := missing.difference(new)):
-                    return True
-                continue
-            if later or is_decided(number, decided):
-                self._learn_from(later or plan, inbox)
-                return False
+        reduced_at = yield requests.Now()
+        patience = 2 * max(reduced_at - began + writing_seconds, rules.pauses[1])
+
+        missing = set(range(rules.slices))
+        detector = Deaths(rules)
+        dead: set[int] = set()
+        pauses = poll_intervals(*rules.pauses)
+        while missing:
             now = yield requests.Now()
-            dead = yield from deaths.among({self._line(x, dead)[0] for x in missing}, now)
-            # Twice as many sites help after each wait, in case the next ones are late too.
-            helpers = 2 ** min(int((now - done) / patience), 20)
-            if late := {x for x in missing if self._rank(x, dead) < helpers}:
-                self._log(
-                    f"this site takes over a slice of site {self._line(min(late), set())[0]}, which is late"
-                )
-                if not (yield from self._reduce(inbox, {min(late)})):
+            stored, decision, next_plan = yield [
+                published(number, self._plan),
+                poll(number, in_doubt=now - reduced_at >= rules.pauses[1]),
+                read_plan(number, self._plan.attempt + 1),
+            ]
+            new_parts = missing.intersection(stored)
+            if new_parts:
+                fetched = yield requests.FetchSlices(*self._plan_id, sorted(new_parts))
+                if fetched.fault:
+                    self._log(f"the slices are averaged again: {fetched.fault}")
                     return False
-            yield from requests.pause(0.0 if late else next(pauses))
+                missing -= new_parts
+                continue
+            if next_plan or is_decided(number, decision):
+                self._learn_from(next_plan or self._plan, inbox)
+                return False
 
-    def reduce_mine(self, inbox: Inbox) -> Procedure[bool]:
+            now = yield requests.Now()
+            owners = {self._list_owners(part, dead)[0] for part in missing}
+            dead = yield from detector.find_dead(owners, now)
+            # Twice as many sites help after each wait, in case the next ones are late too.
+            helpers = 2 ** min(int((now - reduced_at) / patience), 20)
+            late_parts = {part for part in missing if self._find_own_rank(part, dead) < helpers}
+            if late_parts and not (yield from self._take_over(inbox, min(late_parts))):
+                return False
+            yield from requests.pause(0.0 if late_parts else next(pauses))
+        return True
+
+    def reduce_own_slices(self, inbox: Inbox) -> Procedure[bool]:
         """Averages the slices that this site owns, and returns whether all messages were valid."""
-        return self._reduce(
-            inbox, {x for x in range(self._rules.slices) if not self._rank(x, set())}
-        )
+        parts = {
+            part for part in range(self._rules.slices) if self._find_own_rank(part, set()) == 0
+        }
+        return (yield from self._reduce(inbox, parts))
 
-    def _line(self, part: int, dead: set[int]) -> list[int]:
+    def _take_over(self, inbox: Inbox, part: int) -> Procedure[bool]:
+        owner = self._list_owners(part, set())[0]
+        self._log(f"this site takes over a slice of site {owner}, which is late")
+        return (yield from self._reduce(inbox, {part}))
+
+    def _list_owners(self, part: int, dead: set[int]) -> list[int]:
         """The owner of a slice, and then the sites that take it over, in order."""
         sites = self._plan.sites
         first = part % max(len(sites), 1)
-        return [*(x for x in (*sites[first:], *sites[:first]) if x not in dead), self._rules.site]
+        rotated = sites[first:] + sites[:first]
+        return [site for site in rotated if site not in dead] + [self._rules.site]
 
-    def _rank(self, part: int, dead: set[int]) -> int:
-        return self._line(part, dead).index(self._rules.site)
+    def _find_own_rank(self, part: int, dead: set[int]) -> int:
+        return self._list_owners(part, dead).index(self._rules.site)
 
     def _reduce(self, inbox: Inbox, parts: set[int]) -> Procedure[bool]:
         for part in sorted(parts):
-            summed = yield requests.ReduceSlice(*self._name, part, self._updates)
+            summed = yield requests.ReduceSlice(*self._plan_id, part, self._updates)
             if not (yield from inbox.accepts(self._updates, summed)):
                 return False
         return True
 
-    def _learn_from(self, later: Round, inbox: Inbox) -> None:
+    def _learn_from(self, next_plan: Round, inbox: Inbox) -> None:
         """A message may be invalid in one slice only, and must not return in a third plan."""
         for update in self._updates:
-            stamp = inbox.counting.get(place := (update.site, update.number))
-            if place in later.ignored and stamp and stamp.token == update.token:
-                inbox.reject(place, f"site {later.by} found it invalid")
+            stamp = inbox.counting.get(update.message_id)
+            if update.message_id in next_plan.ignored and stamp and stamp.token == update.token:
+                inbox.reject(update.message_id, f"site {next_plan.by} found it invalid")

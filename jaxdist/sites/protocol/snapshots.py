@@ -8,6 +8,8 @@ from jaxdist.sites.protocol.records import Metadata, Round
 from jaxdist.sites.protocol.requests import SNAPSHOTS, Procedure
 from jaxdist.sites.protocol.rules import Rules, poll_intervals
 
+MISSING = -1  # This stands in for the site of a part that nobody has stored.
+
 
 def choose_interval(rules: Rules, snapshot_bytes: int, period_bytes: int) -> int:
     """The first multiple of `rules.snapshots` rounds whose messages are as large as a snapshot.
@@ -26,13 +28,14 @@ def choose_interval(rules: Rules, snapshot_bytes: int, period_bytes: int) -> int
 
 def stored(newest: int) -> Procedure[list[tuple[int, list[int]]]]:
     """The rounds up to one for which sites have stored something, with these sites, newest first."""
-    sites, by_round = (yield requests.Numbers(SNAPSHOTS)), dict[int, list[int]]()
-    for site, numbers in zip(
-        sites, (yield [requests.Numbers(SNAPSHOTS, x) for x in sites]), strict=True
-    ):
+    sites = yield requests.Numbers(SNAPSHOTS)
+    listings = yield [requests.Numbers(SNAPSHOTS, site) for site in sites]
+    by_round: dict[int, list[int]] = {}
+    for site, numbers in zip(sites, listings, strict=True):
         for number in numbers:
-            by_round.setdefault(number, []).append(site)
-    return sorted((x for x in by_round.items() if x[0] <= newest), reverse=True)
+            if number <= newest:
+                by_round.setdefault(number, []).append(site)
+    return sorted(by_round.items(), reverse=True)
 
 
 def holders(
@@ -41,55 +44,67 @@ def holders(
     sites: Sequence[int],
     fits: Callable[[str], bool] = lambda version: True,
 ) -> Procedure[list[int]]:
-    """A site for each part of a snapshot, or one that has it whole; -1 stands for a missing part."""
-    result = [-1] * max(rules.snapshot_parts, 1)
+    """A site or `MISSING` for each part of a snapshot, or one site that has it whole."""
+    site_by_part = [MISSING] * max(rules.snapshot_parts, 1)
     stamps = yield [requests.Read(SNAPSHOTS, number, site) for site in sites]
     for site, stamp in zip(sites, stamps, strict=True):
         if isinstance(stamp, Metadata) and fits(stamp.version):
             if not stamp.parts:
                 return [site]
             for part in stamp.parts:
-                result[part] = site
-    return result
+                site_by_part[part] = site
+    return site_by_part
 
 
-def _parts_of(rules: Rules, site: int, record: Round) -> set[int]:
+def _assign_parts(rules: Rules, site: int, record: Round) -> set[int]:
     if not rules.snapshot_parts:  # The site that has decided the round stores the only part.
         return {0} if site == record.by else set()
-    sites = record.sites
-    return {*range(sites.index(site), rules.snapshot_parts, len(sites))} if site in sites else set()
+    if site not in record.sites:
+        return set()
+    return set(range(record.sites.index(site), rules.snapshot_parts, len(record.sites)))
+
+
+def _store_parts(rules: Rules, number: int, record: Round, parts: set[int]) -> Procedure[None]:
+    yield requests.StoreSnapshot(
+        number, record.version, sorted(parts) if rules.snapshot_parts else []
+    )
 
 
 def store_if_due(rules: Rules, number: int, record: Round) -> Procedure[None]:
     """Stores this site's share of the outer state after a round."""
-    is_due = record.absent or number % rules.snapshots == 0
+    is_due = bool(record.absent) or number % rules.snapshots == 0
     if (is_due and rules.topology is None) or rules.is_last(number, record):
-        parts = _parts_of(rules, rules.site, record)
+        parts = _assign_parts(rules, rules.site, record)
         if parts:
-            yield requests.StoreSnapshot(
-                number, record.version, sorted(parts) if rules.snapshot_parts else []
-            )
+            yield from _store_parts(rules, number, record, parts)
 
 
 def complete(rules: Rules, number: int, record: Round) -> Procedure[None]:
     """Returns when the final model is stored. This site adds the parts that no other one is storing."""
-    began, pauses = (yield requests.Now()), poll_intervals(*rules.pauses)
-    mine = _parts_of(rules, rules.site, record)
+    began = yield requests.Now()
+    pauses = poll_intervals(*rules.pauses)
+    own_parts = _assign_parts(rules, rules.site, record)
+    writers = {site for site in record.sites if _assign_parts(rules, site, record)}
     while True:
         yield requests.Flush()
-        unable = {site for site, n in (yield requests.Announced()).items() if n > number + 1}
+        announced = yield requests.Announced()
+        unable = {site for site, n in announced.items() if n > number + 1}
         # This comes first, because a site ends as soon as it has stored its parts.
-        storing = {site for site in record.sites if _parts_of(rules, site, record)}
-        others = yield from requests.running(storing - unable - {rules.site})
-        sites = yield from holders(rules, number, (yield requests.Numbers(SNAPSHOTS)))
-        if not (missing := {part for part, site in enumerate(sites) if site < 0}):
+        running_writers = yield from requests.running(writers - unable - {rules.site})
+
+        sites = yield requests.Numbers(SNAPSHOTS)
+        site_by_part = yield from holders(rules, number, sites)
+        missing = {part for part, site in enumerate(site_by_part) if site == MISSING}
+        if not missing:
             return
+
         if (yield requests.Now()) - began < rules.deadline_seconds:
-            missing = missing.difference(*(_parts_of(rules, site, record) for site in others))
+            for site in running_writers:
+                missing -= _assign_parts(rules, site, record)
         if missing:
-            mine |= missing | {part for part, site in enumerate(sites) if site == rules.site}
-            yield requests.StoreSnapshot(
-                number, record.version, sorted(mine) if rules.snapshot_parts else []
-            )
+            # The new snapshot of this site replaces its old one, so it needs the old parts too.
+            old_parts = {part for part, site in enumerate(site_by_part) if site == rules.site}
+            own_parts |= missing | old_parts
+            yield from _store_parts(rules, number, record, own_parts)
         else:
             yield requests.Pause(next(pauses))

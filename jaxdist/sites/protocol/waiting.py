@@ -16,16 +16,18 @@ class Deaths:
     """Looks at the locks of missing sites, though not in a short wait, and not at every poll."""
 
     def __init__(self, rules: Rules) -> None:
-        self._seconds, self._dead = rules.pauses[1] / 2, set[int]()
-        self._looked: float | None = None
+        self._interval_seconds = rules.pauses[1] / 2
+        self._dead: set[int] = set()
+        self._checked_at: float | None = None
 
-    def among(self, sites: set[int], now: float) -> Procedure[set[int]]:
+    def find_dead(self, sites: set[int], now: float) -> Procedure[set[int]]:
         """The sites that have been seen without their lock."""
-        if self._looked is None:
-            self._looked = now
-        if sites and now - self._looked >= self._seconds:
-            self._looked = now
-            self._dead = (self._dead | sites) - {*(yield from running(sites))}
+        if self._checked_at is None:
+            self._checked_at = now
+        if sites and now - self._checked_at >= self._interval_seconds:
+            self._checked_at = now
+            alive = yield from running(sites)
+            self._dead = (self._dead | sites) - set(alive)
         return self._dead
 
 
@@ -43,36 +45,50 @@ class Waiting:
 
     def __init__(self, rules: Rules, number: int, inbox: Inbox, due: float) -> None:
         self.quorum_at: float | None = None
-        self._rules, self._number, self._inbox, self._due = rules, number, inbox, due
+        self._rules = rules
+        self._number = number
+        self._inbox = inbox
+        self._due = due
         self._regular = inbox.before.members() or rules.first_sites()
-        self._deaths = Deaths(rules)
+        self._detector = Deaths(rules)
         if rules.is_lockstep:
             self._regular |= inbox.before.ignored_sites()
 
     def missing(self, announced: Mapping[int, int], now: float) -> Procedure[list[int]]:
         """The sites to wait for, given the rounds that returning sites have announced."""
-        rules, inbox = self._rules, self._inbox
+        rules = self._rules
+        inbox = self._inbox
         # A site that waits for a snapshot cannot send an update for this round.
         unable = {site for site, n in announced.items() if n > self._number}
         if not rules.wait_for_restart:
             expected = {*self._regular, *announced, *inbox.members()} - unable - inbox.arrived()
-            dead = yield from self._deaths.among(expected, now)
-            # The first round waits for a site that has not been started yet.
-            is_first = self._number == rules.opening_round + 1
-            unable |= dead & {*(yield Numbers(LOCKS))} if dead and is_first else dead
+            dead = yield from self._detector.find_dead(expected, now)
+            if dead and self._number == rules.opening_round + 1:
+                # The first round waits for a site that has not been started yet.
+                started = yield Numbers(LOCKS)
+                dead = dead.intersection(started)
+            unable |= dead
+
         if rules.is_lockstep:
             return sorted({*self._regular, *announced} - unable - inbox.arrived())
         if inbox.may_end():
             self.quorum_at = None
             return (yield from running({*range(rules.sites)} - unable - inbox.arrived()))
+
         members = inbox.members()
         missing = sorted((self._regular | members) - unable - inbox.arrived())
-        if len(members) < min(rules.quorum or rules.sites, len({*missing, *members})):
+        reachable = members.union(missing)
+        if len(members) < min(rules.quorum or rules.sites, len(reachable)):
             self.quorum_at = None  # It is lost again if a message turns out to be invalid.
             return missing
         if self.quorum_at is None:
             self.quorum_at = now
-        if rules.delay:
-            return missing if now < self._due else []
-        seconds = rules.round_seconds
-        return missing if seconds and now < max(self.quorum_at, self._due) + GRACE * seconds else []
+        return missing if self._has_time_left(now, self.quorum_at) else []
+
+    def _has_time_left(self, now: float, quorum_at: float) -> bool:
+        """Whether a round that has its quorum still waits for stragglers."""
+        if self._rules.delay:
+            return now < self._due
+        if self._rules.round_seconds:
+            return now < max(quorum_at, self._due) + GRACE * self._rules.round_seconds
+        return False

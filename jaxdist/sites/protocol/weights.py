@@ -9,63 +9,79 @@ from jaxdist.sites.protocol.rules import Rules
 
 def claim(stamp: Metadata) -> float:
     """The weight of an update that is on time, among sites that do not wait for each other."""
-    return float(stamp.steps and (stamp.weight or stamp.steps))
+    if not stamp.steps:
+        return 0.0
+    return float(stamp.weight or stamp.steps)
+
+
+def _discount_claim(stamp: Metadata, rounds_late: int, fragments: int) -> float:
+    """The claim of an update, divided by 1 + the number of turns that its fragment has missed."""
+    return claim(stamp) / (1 + rounds_late // fragments)
 
 
 def of_round(
-    rules: Rules, counting: Mapping[MessageId, Metadata], number: int, usual: Sequence[Totals] = ()
+    rules: Rules,
+    counting: Mapping[MessageId, Metadata],
+    number: int,
+    earlier_totals: Sequence[Totals] = (),
 ) -> dict[MessageId, float]:
     """The weights of the messages of a round.
 
     Args:
       counting: the metadata of the messages that count.
       number: the number of the round.
-      usual: the totals of the sites, if this is the last round. That round ends early for the fastest site,
-        so each site gets the mean weight of its earlier updates instead.
+      earlier_totals: the totals of the sites, if this is the last round. That round ends early for the
+        fastest site, so each site gets the mean weight of its earlier updates instead.
 
-    >>> rules, counting = Rules(0, 2, 1, 9, quorum=1), {(0, 9): Metadata(steps=1), (1, 9): Metadata(steps=3)}
+    >>> rules = Rules(0, 2, 1, 9, quorum=1)
+    >>> counting = {(0, 9): Metadata(steps=1), (1, 9): Metadata(steps=3)}
     >>> of_round(rules, counting, 9)
     {(0, 9): 0.25, (1, 9): 0.75}
-    >>> of_round(rules, counting, 9, [Totals(updates=8, claims=72.0), Totals(updates=8, claims=24.0)])
+    >>> totals = [Totals(updates=8, claims=72.0), Totals(updates=8, claims=24.0)]
+    >>> of_round(rules, counting, 9, totals)
     {(0, 9): 0.75, (1, 9): 0.25}
     """
     declared = {site: x.weight or 1.0 for (site, _), x in counting.items()}
     if rules.is_lockstep:  # Equal weights are exactly 1, so that they add no rounding.
         largest = max(declared.values())
         # A fragment with fewer steps, from a site that has just returned, would shorten the outer step.
-        least = (
-            sorted(x.steps for x in counting.values())[-rules.min_sites :][0]
-            if rules.is_streaming
-            else 0
-        )
+        min_steps = 0
+        if rules.is_streaming:
+            steps = sorted(stamp.steps for stamp in counting.values())
+            min_steps = min(steps[-rules.min_sites :])
         return {
-            place: declared[place[0]] / largest if x.steps >= least else 0.0
-            for place, x in counting.items()
+            (site, n): declared[site] / largest if stamp.steps >= min_steps else 0.0
+            for (site, n), stamp in counting.items()
         }
+
     claims = {
-        (site, n): claim(x) / (1 + (number - n) // rules.fragments)
-        for (site, n), x in counting.items()
+        (site, n): _discount_claim(stamp, number - n, rules.fragments)
+        for (site, n), stamp in counting.items()
     }
     if rules.has_votes:
-        claims = _scaled_to(declared, {place: x or 1e-9 for place, x in claims.items()})
+        claims = _scale_claims(
+            declared, {message_id: x or 1e-9 for message_id, x in claims.items()}
+        )
     elif not any(x.weight for x in counting.values()):
-        means = {site: x.claims / x.updates for site, x in enumerate(usual) if x.updates}
-        claims = _scaled_to(means, claims)
+        means = {site: x.claims / x.updates for site, x in enumerate(earlier_totals) if x.updates}
+        claims = _scale_claims(means, claims)
     total = sum(claims.values()) or 1.0
-    return {place: x / total for place, x in claims.items()}
+    return {message_id: x / total for message_id, x in claims.items()}
 
 
-def _scaled_to(
+def _scale_claims(
     targets: Mapping[int, float], claims: Mapping[MessageId, float]
 ) -> dict[MessageId, float]:
     """Scales the claims of each site that has a target so that they add up to it."""
     sums = dict.fromkeys((site for site, _ in claims), 0.0)
     for (site, _), x in claims.items():
         sums[site] += x
-    return {
-        (site, n): targets[site] * x / sums[site] if x and site in targets else x
-        for (site, n), x in claims.items()
-    }
+
+    scaled = dict(claims)
+    for (site, n), x in claims.items():
+        if x and site in targets:
+            scaled[site, n] = targets[site] * x / sums[site]
+    return scaled
 
 
 def totals_after(
@@ -78,20 +94,21 @@ def totals_after(
     fragments: int,
 ) -> list[Totals]:
     """The totals of all sites after a round."""
-    sums, whole = [*before], sum(weights.values())
+    sums = list(before)
+    total_weight = sum(weights.values())
     for (site, n), stamp in counting.items():
         if stamp.steps and weights[site, n]:
             old = sums[site]
             sums[site] = Totals(
                 rounds=before[site].rounds + 1,
                 updates=old.updates + 1,
-                late=old.late + (n < number),
+                late=old.late + 1 if n < number else old.late,
                 ignored=old.ignored,
                 steps=old.steps + stamp.steps,
                 examples=old.examples + stamp.examples,
                 work=old.work + claim(stamp),
-                claims=old.claims + claim(stamp) / (1 + (number - n) // fragments),
-                weight=old.weight + weights[site, n] / whole,
+                claims=old.claims + _discount_claim(stamp, number - n, fragments),
+                weight=old.weight + weights[site, n] / total_weight,
             )
     for site, count in Counter(site for site, _ in ignored).items():
         sums[site] = sums[site]._replace(ignored=sums[site].ignored + count)
