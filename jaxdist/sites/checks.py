@@ -1,17 +1,18 @@
 """Checks whether several sites can train an experiment together; see `jd.Joint`."""
 
-from typing import Any
-
 from jaxdist.algorithms.base import Algorithm, OuterStep
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.errors import Refused
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.settings import Joint
+from jaxdist.topology import Topology
 from jaxdist.type_aliases import Log
 from jaxdist.utils.result_warnings import WarningMessage
 
 
-def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, clock: Any) -> None:
+def check_joint(
+    joint: object, algorithm: Algorithm, *, steps: int, workers: int, clock: object
+) -> None:
     """Rejects an experiment that several sites cannot train together.
 
     Raises:
@@ -33,39 +34,55 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
             "clients, clients_per_round or SCAFFOLD; sites gossip by jd.local_sgd and jd.Joint(..., "
             "topology=jd.topology.ring(sites)), and compress by jd.Joint(..., compressor=...)"
         )
-    if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
-        what = "quorum or round_seconds" if joint.compressor is None else "compressor"
-        given = what if joint.compressor is None else f"compressor={joint.compressor!r}"
-        raise Refused(
-            f"joint with {given} and {algorithm!r}, which sends parameters and not their changes: expected "
-            f"no {what}; write jd.diloco(optimizer, optax.sgd(1.0), period=...)"
-        )
-    if outer.reducer is not None:
-        outer.reducer.check(joint.sites, "sites")
-        if joint.quorum is not None and joint.quorum < outer.reducer.least:
-            raise Refused(
-                f"jd.robust.{outer.reducer} needs at least {outer.reducer.least} sites in a round, and "
-                f"quorum={joint.quorum}; write quorum={outer.reducer.least}"
-            )
+
+    _check_deltas(joint, algorithm, outer)
+    _check_aggregator(joint, outer)
     _check_exchange(joint, outer)
     _check_votes(joint, outer, joint.workers or workers)
     if joint.topology is not None:
         _check_topology(joint, joint.topology, algorithm)
+
     if joint.workers is None and workers % joint.sites:
-        up = -(-workers // joint.sites) * joint.sites
+        rounded = -(-workers // joint.sites) * joint.sites
         raise Refused(
-            f"workers={workers} cannot be divided evenly among sites={joint.sites}; write workers={up}"
+            f"workers={workers} cannot be divided evenly among sites={joint.sites}; write workers={rounded}"
         )
     if steps % outer.period:
-        up = -(-steps // outer.period) * outer.period
+        rounded = -(-steps // outer.period) * outer.period
         raise Refused(
             f"steps={steps} is not a multiple of period={outer.period}: the sites would end with different "
-            f"models; write steps={up}"
+            f"models; write steps={rounded}"
         )
     if joint.continue_at is not None:
         _check_first_step(joint, joint.continue_at, outer, steps)
     if clock is not None:
         raise Refused("joint and a simulated clock: sites take real time; leave out clock")
+
+
+def _check_deltas(joint: Joint, algorithm: Algorithm, outer: OuterStep) -> None:
+    """Rejects the options that need model deltas, if the algorithm sends parameters."""
+    if outer.compressible or (joint.compressor is None and joint.is_lockstep):
+        return
+    option = "quorum or round_seconds"
+    setting = option
+    if joint.compressor is not None:
+        option = "compressor"
+        setting = f"compressor={joint.compressor!r}"
+    raise Refused(
+        f"joint with {setting} and {algorithm!r}, which sends parameters and not their changes: expected "
+        f"no {option}; write jd.diloco(optimizer, optax.sgd(1.0), period=...)"
+    )
+
+
+def _check_aggregator(joint: Joint, outer: OuterStep) -> None:
+    if outer.reducer is None:
+        return
+    outer.reducer.check(joint.sites, "sites")
+    if joint.quorum is not None and joint.quorum < outer.reducer.least:
+        raise Refused(
+            f"jd.robust.{outer.reducer} needs at least {outer.reducer.least} sites in a round, and "
+            f"quorum={joint.quorum}; write quorum={outer.reducer.least}"
+        )
 
 
 def _check_first_step(joint: Joint, first_step: int, outer: OuterStep, steps: int) -> None:
@@ -106,7 +123,8 @@ def needed_sites(joint: Joint, outer: OuterStep) -> int:
     """The sites that the aggregator needs in a round. A median withstands a faulty site only among three."""
     if outer.reducer is None:
         return 1
-    return max(outer.reducer.least, min(3, joint.sites) if "median" in str(outer.reducer) else 1)
+    for_median = min(3, joint.sites) if "median" in str(outer.reducer) else 1
+    return max(outer.reducer.least, for_median)
 
 
 def default_minimum(joint: Joint, outer: OuterStep) -> int:
@@ -117,7 +135,8 @@ def default_minimum(joint: Joint, outer: OuterStep) -> int:
 
 def _check_votes(joint: Joint, outer: OuterStep, workers: int) -> None:
     """Rejects a minimum or a weight that the algorithm cannot honor."""
-    if joint.min_sites is not None and joint.min_sites < (needed := needed_sites(joint, outer)):
+    needed = needed_sites(joint, outer)
+    if joint.min_sites is not None and joint.min_sites < needed:
         raise Refused(
             f"jd.robust.{outer.reducer} needs at least {needed} sites in a round, and "
             f"min_sites={joint.min_sites}; write min_sites={needed}"
@@ -138,18 +157,19 @@ def _check_votes(joint: Joint, outer: OuterStep, workers: int) -> None:
 
 def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
     """Warnings about combinations that `check_joint` lets pass because release 0.2.0 accepted them."""
-    outer, lines = algorithm.outer_step, []
+    outer = algorithm.outer_step
     assert outer is not None, "see check_joint"
+    warnings = []
     if algorithm.features.eval_params is not None and not outer.averages_memory and joint.sites > 1:
-        lines.append(
+        warnings.append(
             "the sites end with different models, because jd.with_eval_params reads the state "
             'of the optimizer, which each site keeps to itself; write jd.local_sgd(..., memory="averaged")'
         )
     if outer.reducer is not None and "median" in str(outer.reducer) and joint.sites < 3:
-        lines.append(
+        warnings.append(
             f"jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
         )
-    return lines
+    return warnings
 
 
 def report_protection(shared: Shared, log: Log) -> None:
@@ -169,7 +189,7 @@ def report_protection(shared: Shared, log: Log) -> None:
         )
 
 
-def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:
+def _check_topology(joint: Joint, topology: Topology, algorithm: Algorithm) -> None:
     """Rejects a graph that the sites cannot average over, or an algorithm that averages no parameters."""
     check_doubly_stochastic("jd.Joint", topology)
     if topology.size != joint.sites:

@@ -52,7 +52,7 @@ def new_signing_key() -> tuple[str, str]:
     return private.decode(), public.decode()
 
 
-def check_path(name: str, file: Any) -> None:
+def check_path(name: str, file: object) -> None:
     """Rejects a value that is no local path. It shows none, because it may be the key itself."""
     text = os.fsdecode(file) if isinstance(file, str | os.PathLike) else ""
     if not text or "PRIVATE KEY" in text or "://" in text:

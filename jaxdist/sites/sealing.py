@@ -12,7 +12,8 @@ from jaxdist.storage import home
 
 VARIABLE = "JAXDIST_KEY"
 PREFIX = "jaxdist-key-"
-NONCE_BYTES, TAG_BYTES = 12, 16
+NONCE_BYTES = 12
+TAG_BYTES = 16
 _KEY = re.compile(rf"{PREFIX}([0-9a-f]{{64}})", re.IGNORECASE)
 _LONGEST_BYTES = 2**20  # The largest file of keys that is read.
 NEEDS_PACKAGE = "a key needs the package cryptography; run pip install 'jaxdist[sealed]'"
@@ -36,20 +37,22 @@ def read_key(file: str | os.PathLike[str] | None) -> bytes | None:
             f"copy the key of the other sites there, or run jaxdist key {path} for a new training"
         )
         text = read_text(path, advice=advice)
-        where = f"the key file {file}"
+        source = f"the key file {file}"
     elif VARIABLE in os.environ:
-        text, where = os.environ[VARIABLE], f"the environment variable {VARIABLE}"
+        text = os.environ[VARIABLE]
+        source = f"the environment variable {VARIABLE}"
     else:
         return None
+
     # Editors and mail programs add quotes and white space, and break lines.
     match = _KEY.fullmatch("".join(text.split()).strip("\"'"))
     if match is None:
         raise Refused(
-            f"{where} holds no key: expected {PREFIX} and 64 hexadecimal digits; run jaxdist key sites.key "
+            f"{source} holds no key: expected {PREFIX} and 64 hexadecimal digits; run jaxdist key sites.key "
             "at one site, and give the others a copy"
         )
     key = bytes.fromhex(match[1])
-    _cipher(key)
+    _make_cipher(key)  # A missing package is reported now, and not in the first round.
     return key
 
 
@@ -69,13 +72,13 @@ def read_text(file: Path, *, advice: str) -> str:
         with file.open("rb") as handle:
             data = handle.read(_LONGEST_BYTES)
     except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", error)
-        raise Refused(f"the key file {file} cannot be read: {why}; {advice}") from None
+        reason = getattr(error, "strerror", error)
+        raise Refused(f"the key file {file} cannot be read: {reason}; {advice}") from None
     is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return data.decode("utf-16" if is_wide else "utf-8-sig", "replace")
 
 
-def _cipher(key: bytes) -> Any:
+def _make_cipher(key: bytes) -> Any:
     try:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     except ImportError:
@@ -92,12 +95,12 @@ def seal(key: bytes, data: bytes, context: bytes) -> bytes:
     (b'update', None)
     """
     nonce = secrets.token_bytes(NONCE_BYTES)
-    return nonce + _cipher(key).encrypt(nonce, data, context)
+    return nonce + _make_cipher(key).encrypt(nonce, data, context)
 
 
 def unseal(key: bytes, sealed: bytes, context: bytes) -> bytes | None:
     """The data that `seal` has encrypted; None unless key, context and every byte are the same."""
-    cipher = _cipher(key)
+    cipher = _make_cipher(key)
     from cryptography.exceptions import InvalidTag
 
     if len(sealed) < NONCE_BYTES + TAG_BYTES:

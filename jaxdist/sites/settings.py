@@ -13,16 +13,13 @@ from jaxdist.storage import paths
 from jaxdist.topology import Topology
 from jaxdist.utils.arguments import check_count, check_number, check_period, is_whole
 
-# The files that a site adds to its run folder: the record of the training, the path or URL of the shared
-# folder, the path of the key, the summaries of the inputs of all sites, and the facts of a sealed record.
-RUN_FILES = (
-    "joint.json",
-    "joint_folder.txt",
-    "joint_key_file.txt",
-    "joint_inputs.json",
-    "joint_facts.json",
-)
-RECORD, PLACE, KEY_PLACE, SUMMARIES, FACTS = RUN_FILES
+# The files that a site adds to its run folder.
+RECORD = "joint.json"  # The record of the training.
+PLACE = "joint_folder.txt"  # The path or URL of the shared folder.
+KEY_PLACE = "joint_key_file.txt"  # The path of the key.
+SUMMARIES = "joint_inputs.json"  # The summaries of the inputs of all sites.
+FACTS = "joint_facts.json"  # The facts of a sealed record.
+RUN_FILES = (RECORD, PLACE, KEY_PLACE, SUMMARIES, FACTS)
 # The agreed summaries of the inputs, by the name of the stage, and then by the number of the site.
 Agreed = dict[str, dict[str, Any]]
 RESIDUALS = "joint_residuals"  # The folder in a run with the residuals of error feedback.
@@ -183,13 +180,21 @@ class Joint:
         continue_at: int | None = None,
     ) -> None:
         # The earlier names take precedence, because `dataclasses.replace(joint, job=1)` passes both.
-        site, sites = site if job is None else job, sites if jobs is None else jobs
-        given = locals()
+        arguments = {
+            **locals(),
+            "site": site if job is None else job,
+            "sites": sites if jobs is None else jobs,
+        }
         for field in fields(self):
-            object.__setattr__(self, field.name, given[field.name])
-        self._check()
+            object.__setattr__(self, field.name, arguments[field.name])
 
-    def _check(self) -> None:
+        self._check_folder_and_site()
+        self._check_rounds()
+        self._check_key_files()
+        self._check_continuation()
+        self._check_compressor()
+
+    def _check_folder_and_site(self) -> None:
         if not isinstance(self.folder, str | os.PathLike) or not str(self.folder):
             raise Refused(
                 f"folder={self.folder!r}: expected a folder that all sites reach; write "
@@ -202,18 +207,27 @@ class Joint:
                 f"write site=0 for the first site and site={self.sites - 1} for the last"
             )
         object.__setattr__(self, "site", check_period("site", self.site, least=0))
-        seconds, what = self.deadline_seconds, "how long to wait for another site"
-        check_number("deadline_seconds", seconds, write="deadline_seconds=600", what=what)
+
+    def _check_rounds(self) -> None:
+        check_number(
+            "deadline_seconds",
+            self.deadline_seconds,
+            write="deadline_seconds=600",
+            what="how long to wait for another site",
+        )
         if self.round_seconds is not None:
             check_number("round_seconds", self.round_seconds, write="round_seconds=60", zero=False)
+
         for name in ("quorum", "min_sites", "initial_sites"):
-            if (count := getattr(self, name)) is not None:
+            count = getattr(self, name)
+            if count is not None:
                 if not is_whole(count) or not 1 <= count <= self.sites:
                     raise Refused(
                         f"{name}={count!r} of sites={self.sites}: expected a number from 1 to {self.sites}; "
                         f"write {name}=1 to let a site continue alone"
                     )
                 object.__setattr__(self, name, int(count))
+
         if self.weight is not None:
             check_number("weight", self.weight, write="weight=len(examples)", zero=False)
         object.__setattr__(self, "min_examples", check_count("min_examples", self.min_examples))
@@ -222,11 +236,15 @@ class Joint:
                 raise Refused(f"{name}={getattr(self, name)!r}: expected True or False")
         if self.route not in (None, "gather", "exchange"):
             raise Refused(f'route={self.route!r}: expected "gather", "exchange" or None')
+
+    def _check_key_files(self) -> None:
         if self.key_file is not None:
             sealing.check_name(self.key_file)
         for name in ("signing_key_file", "members_file"):
             if getattr(self, name) is not None:
                 key_files.check_path(name, getattr(self, name))
+
+    def _check_continuation(self) -> None:
         if self.continue_at is not None:
             object.__setattr__(self, "continue_at", check_count("continue_at", self.continue_at))
         if not isinstance(self.continue_from, str | os.PathLike | None) or self.continue_from == "":
@@ -234,6 +252,8 @@ class Joint:
                 f"continue_from={self.continue_from!r}: expected the workdir that this site had in the "
                 'earlier training; write continue_from="runs/north"'
             )
+
+    def _check_compressor(self) -> None:
         if isinstance(self.compressor, Feedback):
             if self.compressor.rule == "ef21" or self.compressor.learning_rate:
                 raise Refused(

@@ -26,11 +26,14 @@ from jaxdist.storage import paths
 EARLY_RECORD = "training.json"
 # A `jd.Site` knows no workers and no local optimizer. If it has written the record, the first site that has
 # an experiment adds these facts in another file, so that later ones are compared with it.
-LATE_RECORD, WORKERS = "experiment.json", "workers"
+LATE_RECORD = "experiment.json"
+WORKERS = "workers"
 # Keys of the record. `TRAINING` is a random name of the training, which the first releases did not write.
 # `FORMAT` is the format of its messages; without it, messages may be checkpoints. With a key, `SEALED` holds
 # all other fields, encrypted.
-TRAINING, FORMAT, SEALED = "training", "format", "sealed"
+TRAINING = "training"
+FORMAT = "format"
+SEALED = "sealed"
 # With signatures, `MEMBERS` has a hash of each public key. Without a shared key, `SIGNED` replaces `SEALED`.
 MEMBERS = "members"
 SIGNED = "signed"
@@ -43,12 +46,12 @@ def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
     except FileNotFoundError:
         return {}
     try:
-        known = limits.parsed_json(text, folder / name)
+        record = limits.parsed_json(text, folder / name)
     except ValueError:
-        known = None
-    if not isinstance(known, dict):
+        record = None
+    if not isinstance(record, dict):
         raise Refused(f"{folder / name} was not written by jaxdist: choose another folder")
-    return known
+    return record
 
 
 def read_own_facts(run: Path) -> dict[str, Any]:
@@ -62,9 +65,12 @@ def opened(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
     Raises:
       Refused: the key or the members are wrong, or only one of this site and the training has them.
     """
-    name, stored = RECORD, read(root)
+    name = RECORD
+    stored = read(root, name)
     if not stored:
-        name, stored = EARLY_RECORD, read(root, EARLY_RECORD)
+        name = EARLY_RECORD
+        stored = read(root, name)
+
     key = keys.shared_key
     is_old = bool(stored) and key is None and keys.signer is None and FORMAT not in stored
     shared = Shared(
@@ -75,23 +81,50 @@ def opened(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
         signer=keys.signer,
         is_unverified=keys.is_unverified and MEMBERS in stored,
     )
-    if stored and not keys.is_unverified:
+    if not stored:
+        return shared, {}
+
+    if not keys.is_unverified:
         check_members(root, stored, keys.signer)
-    if stored and (SEALED in stored) != (key is not None):
-        raise Refused(_needs_key(root) if key is None else _takes_no_key(root))
+    _check_sealing(root, is_sealed=SEALED in stored, has_key=key is not None)
+    return shared, _extract_facts(shared, name, stored)
+
+
+def open_folder(root: Path, keys: Keys) -> Shared:
+    """The folder of `opened`, without the facts."""
+    shared, _ = opened(root, keys)
+    return shared
+
+
+def read_facts(root: Path, keys: Keys) -> dict[str, Any]:
+    """The facts of `opened`, without the folder."""
+    _, facts = opened(root, keys)
+    return facts
+
+
+def _extract_facts(shared: Shared, name: str, stored: dict[str, Any]) -> dict[str, Any]:
     facts = stored
-    if stored and shared.is_authenticated:
-        facts = _unsealed(shared, name, stored.get(SIGNED if key is None else SEALED, ""))
+    if shared.is_authenticated:
+        field = SIGNED if shared.key is None else SEALED
+        facts = _unseal_facts(shared, name, stored.get(field, ""))
+
     # A record without facts would turn off the comparison of sites.
     if facts is None or (name == RECORD and facts.keys() <= {TRAINING, FORMAT}):
-        problem = f"this key is not that of the training in {root}, or its {name} was altered"
+        problem = f"{shared.root / name} was altered"
+        if shared.key:
+            problem = (
+                f"this key is not that of the training in {shared.root}, or its {name} was altered"
+            )
         raise Refused(
-            f"{problem if key else f'{root / name} was altered'}: use the key of the other sites, copy "
-            f"{RECORD} back from the run of one, or choose another folder"
+            f"{problem}: use the key of the other sites, copy {RECORD} back from the run of one, or choose "
+            "another folder"
         )
-    if is_of_loop(facts) and isinstance(late := shared.read_json(LATE_RECORD), dict):
-        facts = late | facts
-    return shared, facts
+
+    if is_of_loop(facts):
+        late_facts = shared.read_json(LATE_RECORD)
+        if isinstance(late_facts, dict):
+            return late_facts | facts
+    return facts
 
 
 def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None) -> None:
@@ -111,7 +144,7 @@ def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None
         pairs = itertools.zip_longest(
             str(stored[MEMBERS]).split(" "), signer.fingerprints.split(" ")
         )
-        different = [site for site, (theirs, mine) in enumerate(pairs) if theirs != mine]
+        different = [site for site, (recorded, own) in enumerate(pairs) if recorded != own]
         raise Refused(
             f"the training in {folder} has another key for {listed(different)} than this file of members: "
             "if this file is outdated, use the one that the training began with; to change the members, "
@@ -124,7 +157,7 @@ def is_of_loop(facts: Mapping[str, Any]) -> bool:
     return "algorithm" in facts and WORKERS not in facts
 
 
-def _unsealed(shared: Shared, name: str, text: Any) -> dict[str, Any] | None:
+def _unseal_facts(shared: Shared, name: str, text: Any) -> dict[str, Any] | None:
     """The facts of a sealed record; None if they are not authentic."""
     for context in (name, RECORD):
         with contextlib.suppress(ValueError):
@@ -134,35 +167,39 @@ def _unsealed(shared: Shared, name: str, text: Any) -> dict[str, Any] | None:
     return None
 
 
-def _needs_key(folder: Path) -> str:
-    return (
-        f"the training in {folder} is sealed, and no key was given: write key_file=FILE with the key of the "
-        f"sites, or set the environment variable {sealing.VARIABLE}"
-    )
-
-
-def _takes_no_key(root: Path) -> str:
-    return (
-        f"a key was given, and the training in {root} is not sealed: start all sites with the key in a new "
-        f"folder, or leave out key_file and the environment variable {sealing.VARIABLE}"
-    )
+def _check_sealing(root: Path, *, is_sealed: bool, has_key: bool) -> None:
+    if is_sealed and not has_key:
+        raise Refused(
+            f"the training in {root} is sealed, and no key was given: write key_file=FILE with the key of "
+            f"the sites, or set the environment variable {sealing.VARIABLE}"
+        )
+    if has_key and not is_sealed:
+        raise Refused(
+            f"a key was given, and the training in {root} is not sealed: start all sites with the key in a "
+            f"new folder, or leave out key_file and the environment variable {sealing.VARIABLE}"
+        )
 
 
 def begin(root: Path, keys: Keys) -> Shared:
     """Opens the shared folder, and gives its training a name if it has none."""
-    if not (shared := opened(root, keys)[0]).training and not shared.has_checkpoints:
+    shared = open_folder(root, keys)
+    if not shared.training and not shared.has_checkpoints:
         paths.make(root)
         named = dataclasses.replace(shared, training=secrets.token_hex(8))
-        paths.create(root / EARLY_RECORD, _text(named, {}, EARLY_RECORD))
-    return opened(root, keys)[0]
+        paths.create(root / EARLY_RECORD, _serialize_record(named, {}, EARLY_RECORD))
+    return open_folder(root, keys)  # Another site may have named it first.
 
 
-def _text(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
+def _serialize_record(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
     """Serializes a record for storage, and signs and encrypts its facts if there are keys."""
-    plain: dict[str, Any] = {TRAINING: shared.training} if shared.training else {}
-    plain |= {} if shared.has_checkpoints else {FORMAT: 1}
+    plain: dict[str, Any] = {}
+    if shared.training:
+        plain[TRAINING] = shared.training
+    if not shared.has_checkpoints:
+        plain[FORMAT] = 1
     if not shared.is_authenticated:
         return json.dumps({**facts, **plain})
+
     if shared.signer is not None:
         plain[MEMBERS] = shared.signer.fingerprints
     field = SIGNED if shared.key is None else SEALED
@@ -173,22 +210,22 @@ def _text(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
 def create(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
     """Writes the record, unless another site has done so."""
     if not read(root):
-        paths.create(root / RECORD, _text(begin(root, keys), facts))
+        paths.create(root / RECORD, _serialize_record(begin(root, keys), facts))
 
 
 def replace(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
     """Replaces the facts of the record."""
     # On a disk, sites that write at the same time must not share a temporary file.
     draft = root / (RECORD if paths.is_remote(root) else f"{RECORD}.{secrets.token_hex(8)}")
-    paths.write(draft, _text(opened(root, keys)[0], facts))
+    paths.write(draft, _serialize_record(open_folder(root, keys), facts))
     if draft.name != RECORD:
         draft.replace(root / RECORD)
 
 
 def belongs(root: Path, run: Path) -> bool:
     """Whether a run has joined the training in a folder."""
-    mine = read(run)
-    return bool(mine) and mine.get(TRAINING) == read(root).get(TRAINING)
+    own_record = read(run)
+    return bool(own_record) and own_record.get(TRAINING) == read(root).get(TRAINING)
 
 
 def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys = NO_KEYS) -> None:
@@ -206,26 +243,31 @@ def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys
     Raises:
       Refused: the folder has lost the training of this run, or another run has had this site's number.
     """
-    known, mine = read(root), read(run)
-    if mine and not known:
+    record = read(root)
+    own_record = read(run)
+    if own_record and not record:
         raise Refused(
             f"{root} does not hold the training of {run}: mount its disk, or bring it back; for a new "
             "training, choose a new workdir too; only to resume the old one in an empty folder, copy "
             f"{run / RECORD} to it"
         )
-    if not known and rounds.decided(Shared(root)) and not read(root):
+    # The record is read again, because another site may have begun the training meanwhile.
+    if not record and rounds.decided(Shared(root)) and not read(root):
         raise Refused(
             f"{root} has the rounds of a training, but no {RECORD} to compare this site with: copy it back "
             "from the run of another site, or choose another folder"
         )
-    protections = mine.keys() & {SEALED, MEMBERS}
-    if protections and (protections - known.keys() or known.get(TRAINING) != mine.get(TRAINING)):
+
+    protections = own_record.keys() & {SEALED, MEMBERS}
+    has_other_name = record.get(TRAINING) != own_record.get(TRAINING)
+    if protections and (protections - record.keys() or has_other_name):
         raise Refused(
             f"{root} holds another training than the sealed one of {run}: bring that back, or start this "
             "site with a new --workdir"
         )
-    is_another = known.get(TRAINING) != mine.get(TRAINING) if mine else is_new
-    if known and is_another and has_sent(opened(root, keys)[0], site):
+
+    is_other_run = has_other_name if own_record else is_new
+    if record and is_other_run and has_sent(open_folder(root, keys), site):
         raise Refused(
             f"site {site} of the training in {root} was another run than {run}: resume that one, or choose "
             f"another folder for a new training; if that run is lost, copy {root / RECORD} to {run}"
@@ -254,8 +296,9 @@ def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | No
     Raises:
       Refused: the run comes from another training, as after a disk was missing, and is ahead of this one.
     """
-    known, mine = read(root), read(run)
-    if mine and mine.get(TRAINING) != known.get(TRAINING):
+    record = read(root)
+    own_record = read(run)
+    if own_record and own_record.get(TRAINING) != record.get(TRAINING):
         newest = max(rounds.decided(Shared(root)), default=0)
         # Without a version nobody would notice that the run has other outer parameters.
         if taken > newest or (taken and not version):
@@ -264,8 +307,9 @@ def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | No
                 f"{newest}: to take over the model there, start this site with a new --workdir; to keep this "
                 f"one, empty {root}, copy {run / RECORD} to it, and start the others with a new --workdir"
             )
-    if mine != known:
-        paths.write(run / RECORD, json.dumps(known))
+
+    if own_record != record:
+        paths.write(run / RECORD, json.dumps(record))
     paths.write(run / PLACE, str(root if paths.is_remote(root) else root.absolute()))
     if key_file is None:
         paths.unlink(run / KEY_PLACE, missing_ok=True)

@@ -2,7 +2,7 @@
 
 import functools
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -33,40 +33,61 @@ class Share(NamedTuple):
     files: dict[File, list[np.ndarray]]
 
 
+class _Copy(NamedTuple):
+    """A stored piece that overlaps a buffer of the reader. Both boxes refer to the whole array."""
+
+    piece: Piece
+    piece_box: Box
+    buffer: np.ndarray
+    buffer_box: Box
+
+
 def share_of(arrays: HostArrays, file_bytes: int) -> Share:
     """Copies this process's pieces to the host.
 
     Processes that hold the same shard split its files among them.
     """
     groups: dict[tuple[tuple[int, ...], ...], int] = {}
-    leaves, local = [], []
-    for name, (x, blocks) in arrays.items():
-        shape = x.shape if x.sharding.is_fully_addressable else x.sharding.shard_shape(x.shape)
-        grid = tuple(size // part for size, part in zip(x.shape, shape, strict=True))
-        leaf = Leaf(name, x.shape, x.dtype.name, x.dtype.itemsize, grid, 0)
-        holders = _holders(leaf._replace(name=""), x.sharding)
-        shards = {next(leaf.shards(box))[0]: block for box, block in blocks.items()}
-        leaves.append(leaf._replace(group=groups.setdefault(holders, len(groups))))
-        local.append((holders, shards))
+    leaves = []
+    for name, (like, _) in arrays.items():
+        leaf = _describe_leaf(like)
+        group = groups.setdefault(_find_holders(leaf, like.sharding), len(groups))
+        leaves.append(leaf._replace(name=name, group=group))
+    holders_by_group = list(groups)
+
     files: dict[File, list[np.ndarray]] = {}
-    all_pieces = pieces.pieces_of(leaves, file_bytes)
-    for leaf, (holders, shards), each in zip(leaves, local, all_pieces, strict=True):
-        for number, shard in shards.items():
-            among = holders[number]
-            mine = [x for x in each if among[x.file % len(among)] == jax.process_index()]
-            if not mine:
-                continue
-            # If several hosts hold a shard, each copies only its own pieces.
-            source = np.asarray(shard) if len(mine) == len(each) else shard
-            for piece in mine:
-                index = pieces.slices(piece.box, pieces.full_box(shard.shape))
-                part = np.asarray(source[index])
-                files.setdefault((leaf.group, number, piece.file), []).append(part)
+    for leaf, leaf_pieces in zip(leaves, pieces.pieces_of(leaves, file_bytes), strict=True):
+        for box, shard in arrays[leaf.name].blocks.items():
+            number, _ = next(leaf.shards(box))
+            holders = holders_by_group[leaf.group][number]
+            for piece, values in _copy_own_pieces(shard, leaf_pieces, holders):
+                files.setdefault((leaf.group, number, piece.file), []).append(values)
     return Share(leaves, files)
 
 
+def _describe_leaf(like: jax.ShapeDtypeStruct) -> Leaf:
+    """A leaf without its name and its group. An array of a single process counts as one shard."""
+    shard_shape = like.shape
+    if not like.sharding.is_fully_addressable:
+        shard_shape = like.sharding.shard_shape(like.shape)
+    grid = tuple(size // part for size, part in zip(like.shape, shard_shape, strict=True))
+    return Leaf("", like.shape, like.dtype.name, like.dtype.itemsize, grid, group=0)
+
+
+def _copy_own_pieces(
+    shard: jax.Array | np.ndarray, all_pieces: list[Piece], holders: Sequence[int]
+) -> Iterator[tuple[Piece, np.ndarray]]:
+    own_pieces = [x for x in all_pieces if holders[x.file % len(holders)] == jax.process_index()]
+    # If several hosts hold a shard, each copies only its own pieces.
+    if len(own_pieces) == len(all_pieces):
+        shard = np.asarray(shard)
+    for piece in own_pieces:
+        index = pieces.slices(piece.box, pieces.full_box(shard.shape))
+        yield piece, np.asarray(shard[index])
+
+
 @functools.lru_cache(1024)
-def _holders(leaf: Leaf, sharding: jax.sharding.Sharding) -> tuple[tuple[int, ...], ...]:
+def _find_holders(leaf: Leaf, sharding: jax.sharding.Sharding) -> tuple[tuple[int, ...], ...]:
     """The processes that hold each shard of an array."""
     if sharding.is_fully_addressable:
         return ((jax.process_index(),),)
@@ -86,21 +107,27 @@ def write(
       In object storage, the MD5 hash of each file, by its name.
     """
     hashes: dict[str, str] = {}
-    packer = _codec(codec)
+    compressor = _load_codec(codec)
 
-    def put(place: tuple[str, File]) -> None:
-        data = b"".join(part.tobytes() for part in shares[place[0]].files.pop(place[1]))
-        stored = shared.write(
-            _name(*place), packer.compress(data, asbytes=True) if packer else data
-        )
+    def write_file(location: tuple[str, File]) -> None:
+        prefix, file = location
+        name = _name_file(prefix, file)
+        data = b"".join(part.tobytes() for part in shares[prefix].files.pop(file))
+        if compressor:
+            data = compressor.compress(data, asbytes=True)
+        stored = shared.write(name, data)
         if paths.is_remote(shared.root):
-            hashes[_name(*place)] = hashlib.md5(stored, usedforsecurity=False).hexdigest()
+            hashes[name] = hashlib.md5(stored, usedforsecurity=False).hexdigest()
         heartbeat()
 
-    size_bytes = sum(
-        part.nbytes for x in shares.values() for parts in x.files.values() for part in parts
-    )
-    transfers.each(put, [(prefix, file) for prefix, x in shares.items() for file in x.files])
+    locations = []
+    size_bytes = 0
+    for prefix, share in shares.items():
+        for file in share.files:
+            locations.append((prefix, file))
+            size_bytes += sum(part.nbytes for part in share.files[file])
+
+    transfers.each(write_file, locations)
     if size_bytes > SMALL_BYTES:
         host_memory.release()
     return hashes
@@ -121,54 +148,68 @@ def read(
     Raises:
       Invalid: a file is missing or invalid, or the message has other arrays.
     """
-    places, packer = {leaf.name: i for i, leaf in enumerate(leaves)}, _codec(codec)
-    every, sizes = pieces.pieces_of(leaves, file_bytes), {}
-    for piece in (piece for each in every for piece in each):
-        sizes[leaves[piece.leaf].group, piece.file] = piece.offset + piece.size_bytes
-    buffers: dict[str, dict[Box, np.ndarray]] = {}
-    wanted: dict[File, list[tuple[Piece, Box, Box, np.ndarray]]] = {}
+    compressor = _load_codec(codec)
+    leaves_by_name = {leaf.name: leaf for leaf in leaves}
+    pieces_by_name: dict[str, list[Piece]] = {}
+    file_sizes: dict[
+        tuple[int, int], int
+    ] = {}  # By group and index, which is the same for all shards.
+    for leaf, leaf_pieces in zip(leaves, pieces.pieces_of(leaves, file_bytes), strict=True):
+        pieces_by_name[leaf.name] = leaf_pieces
+        for piece in leaf_pieces:
+            file_sizes[leaf.group, piece.file] = piece.offset + piece.size_bytes
+
+    arrays: HostArrays = {}
+    copies: dict[File, list[_Copy]] = {}
     for name, like in targets.items():
-        leaf = leaves[places[name]] if name in places else None
+        leaf = leaves_by_name.get(name)
         if leaf is None or (tuple(leaf.shape), leaf.dtype) != (like.shape, like.dtype.name):
             raise Invalid(f"it lacks {name} as {like.dtype}{list(like.shape)}")
         boxes = host_arrays.boxes(like)
-        buffers[name] = {box: np.empty(pieces.shape_of(box), like.dtype) for box in boxes}
-        for box, buffer in buffers[name].items():
-            for number, origin in leaf.shards(box):
-                for piece in every[places[name]]:
-                    if (
-                        pieces.overlap(box, place := pieces.shift_box(piece.box, origin))
-                        is not None
-                    ):
-                        file = leaf.group, number, piece.file
-                        wanted.setdefault(file, []).append((piece, place, box, buffer))
+        buffers = {box: np.empty(pieces.shape_of(box), like.dtype) for box in boxes}
+        arrays[name] = HostArray(like, buffers)
+        for file, copy in _plan_copies(leaf, pieces_by_name[name], buffers):
+            copies.setdefault(file, []).append(copy)
 
-    def get(file: File) -> None:
-        data = _content(shared, _name(prefix, file), packer, sizes[file[0], file[2]])
-        for piece, place, box, buffer in wanted.pop(file):
+    def read_file(file: File) -> None:
+        group, _, index = file
+        data = _read_content(shared, _name_file(prefix, file), compressor, file_sizes[group, index])
+        for piece, piece_box, buffer, buffer_box in copies.pop(file):
             stored = np.frombuffer(data, np.uint8, piece.size_bytes, piece.offset)
-            stored = stored.view(buffer.dtype).reshape(pieces.shape_of(place))
-            common = pieces.overlap(box, place) or ()
-            buffer[pieces.slices(common, box)] = stored[pieces.slices(common, place)]
+            stored = stored.view(buffer.dtype).reshape(pieces.shape_of(piece_box))
+            common = pieces.overlap(buffer_box, piece_box) or ()
+            buffer[pieces.slices(common, buffer_box)] = stored[pieces.slices(common, piece_box)]
         heartbeat()
 
-    transfers.each(get, [*wanted])
-    return {name: HostArray(like, buffers[name]) for name, like in targets.items()}
+    transfers.each(read_file, list(copies))
+    return arrays
 
 
-def _content(shared: Shared, name: str, packer: Any, size: int) -> Any:
+def _plan_copies(
+    leaf: Leaf, leaf_pieces: list[Piece], buffers: Mapping[Box, np.ndarray]
+) -> Iterator[tuple[File, _Copy]]:
+    for buffer_box, buffer in buffers.items():
+        for number, origin in leaf.shards(buffer_box):
+            for piece in leaf_pieces:
+                piece_box = pieces.shift_box(piece.box, origin)
+                if pieces.overlap(buffer_box, piece_box) is not None:
+                    file = (leaf.group, number, piece.file)
+                    yield file, _Copy(piece, piece_box, buffer, buffer_box)
+
+
+def _read_content(shared: Shared, name: str, compressor: Any, size: int) -> bytes | memoryview:
     try:
         data = shared.read(name)
     except FileNotFoundError:
         raise Invalid(f"{shared.path(name)} is missing") from None
-    return packer.decompress(data, size) if packer else data
+    return compressor.decompress(data, size) if compressor else data
 
 
-def _name(prefix: str, file: File) -> str:
+def _name_file(prefix: str, file: File) -> str:
     return ".".join([prefix, *map(str, file)])
 
 
-def _codec(name: str) -> Any:
+def _load_codec(name: str) -> Any:
     if not name:
         return None
     import pyarrow as pa

@@ -32,10 +32,10 @@ def boxes(like: jax.ShapeDtypeStruct) -> set[Box]:
     """The whole array if this process has all its devices, and else the shards of this process."""
     if like.sharding.is_fully_addressable:
         return {pieces.full_box(like.shape)}
-    return {*_device_boxes(like).values()}
+    return {*_find_device_boxes(like).values()}
 
 
-def _device_boxes(like: jax.ShapeDtypeStruct) -> dict[Any, Box]:
+def _find_device_boxes(like: jax.ShapeDtypeStruct) -> dict[Any, Box]:
     indices = like.sharding.addressable_devices_indices_map(like.shape)
     return {device: pieces.box_of(index or (), like.shape) for device, index in indices.items()}
 
@@ -49,38 +49,34 @@ def shapes_of(tree: PyTree) -> dict[str, jax.ShapeDtypeStruct]:
 
 def of_tree(tree: PyTree) -> HostArrays:
     """The blocks of a pytree of arrays. It starts no program that needs other devices."""
-    result = {}
-    for name, leaf in orbax_arrays.leaves_with_paths(tree):
-        if leaf.size:
-            x = orbax_arrays.data_of(leaf)
-            blocks = {pieces.full_box(x.shape): x}
-            if not x.is_fully_addressable:
-                blocks = {
-                    pieces.box_of(shard.index, x.shape): shard.data
-                    for shard in x.addressable_shards
-                }
-            result[name] = HostArray(
-                jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), blocks
-            )
-    return result
+    named = orbax_arrays.leaves_with_paths(tree)
+    return {name: _take_blocks(orbax_arrays.data_of(leaf)) for name, leaf in named if leaf.size}
+
+
+def _take_blocks(x: jax.Array) -> HostArray:
+    like = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding)
+    if x.is_fully_addressable:
+        return HostArray(like, {pieces.full_box(x.shape): x})
+    blocks = {pieces.box_of(shard.index, x.shape): shard.data for shard in x.addressable_shards}
+    return HostArray(like, blocks)
 
 
 def on_devices(arrays: HostArrays, like: PyTree) -> PyTree:
     """The inverse of `of_tree`. It empties `arrays`, so that the host does not hold all of them twice."""
     named = orbax_arrays.leaves_with_paths(like)
-    data = {str(i): _on_devices(arrays.pop(name)) for i, (name, x) in enumerate(named) if x.size}
-    made = orbax_arrays.leaves_of(data, dict(enumerate(x for _, x in named)))
-    return jax.tree.unflatten(jax.tree.structure(like), made.values())
+    data = {str(i): _put_array(arrays.pop(name)) for i, (name, x) in enumerate(named) if x.size}
+    leaves = orbax_arrays.leaves_of(data, dict(enumerate(x for _, x in named)))
+    return jax.tree.unflatten(jax.tree.structure(like), leaves.values())
 
 
-def _on_devices(x: HostArray) -> jax.Array:
+def _put_array(x: HostArray) -> jax.Array:
     whole = pieces.full_box(x.like.shape)
-    shards = [
-        jax.device_put(
-            x.blocks[box] if box in x.blocks else x.blocks[whole][pieces.slices(box, whole)], device
-        )
-        for device, box in _device_boxes(x.like).items()
-    ]
+    shards = []
+    for device, box in _find_device_boxes(x.like).items():
+        block = x.blocks.get(box)
+        if block is None:
+            block = x.blocks[whole][pieces.slices(box, whole)]
+        shards.append(jax.device_put(block, device))
     jax.block_until_ready(shards)
     return jax.make_array_from_single_device_arrays(x.like.shape, x.like.sharding, shards)
 
@@ -100,15 +96,15 @@ def split(arrays: HostArrays, parts: Sequence[int]) -> dict[int, HostArrays]:
         like = with_slices(x.like, 1)
         blocks = {(box[0], (0, 1), *box[2:]): np.asarray(block) for box, block in x.blocks.items()}
         for part in parts:
-            result[part][name] = HostArray(
-                like, {box: b[:, part : part + 1] for box, b in blocks.items()}
-            )
+            sliced = {box: block[:, part : part + 1] for box, block in blocks.items()}
+            result[part][name] = HostArray(like, sliced)
     return result
 
 
 def joined(parts: Sequence[HostArrays]) -> HostArrays:
     """The inverse of `split`, from all slices."""
-    result, count = {}, len(parts)
+    count = len(parts)
+    result = {}
     for name, first in parts[0].items():
         blocks = {
             (box[0], (0, count), *box[2:]): np.concatenate([x[name].blocks[box] for x in parts], 1)

@@ -12,13 +12,14 @@ from jaxdist.sites.protocol.requests import MESSAGES, SLICES, SNAPSHOTS
 from jaxdist.storage import manifest, paths
 
 HEAD = ".head"
+HEADER_KEY = "stamp"  # Released versions store the header under this key.
 
 
 class Head(NamedTuple):
-    """The header of a message, which is written last and so commits the message.
+    """The file with the header of a message, which is written last and so commits the message.
 
     Attributes:
-      stamp: the metadata of the message.
+      stamp: what the protocol knows of the message.
       leaves: its arrays, as lists of the fields of `pieces.Leaf`. None means that an earlier release wrote
         the message as a checkpoint.
       codec: the compression of its files; empty if they are not compressed.
@@ -76,13 +77,19 @@ def _describe_update(shared: Shared, number: int, update: Metadata | CountedUpda
 
 def write_head(shared: Shared, folder: str, number: int, head: Head) -> None:
     """Writes the header of a message. Of the sites that publish the same slice, the first one wins."""
-    fields = {**head._asdict(), "stamp": head.stamp._asdict()}
+    fields = {
+        HEADER_KEY: head.stamp._asdict(),
+        "leaves": head.leaves,
+        "codec": head.codec,
+        "sliced": head.sliced,
+        "file_bytes": head.file_bytes,
+    }
     write = shared.create if folder.startswith(SLICES) else shared.write
     write(f"{folder}/{number}{HEAD}", json.dumps(fields).encode())
 
 
 def read_head(shared: Shared, folder: str, number: int) -> Head | None:
-    """Reads the header of a round in a folder; None if there is none.
+    """Reads the head file of a round in a folder; None if there is none.
 
     Raises:
       Invalid: it is damaged, or not sealed for this place.
@@ -94,7 +101,8 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
         if shared.has_checkpoints and paths.exists(old / manifest.MANIFEST):
             return Head(known_fields(Metadata, manifest.read_extra(old)), None)
         return None
-    stamp = known_fields(Metadata, fields["stamp"])
+
+    stamp = known_fields(Metadata, fields[HEADER_KEY])
     kind, _, site = folder.partition("/")
     if kind == MESSAGES and not is_update_signed(shared, int(site), number, stamp):
         raise Invalid(f"{shared.path(folder)} has no signature for the record of round {number}")
@@ -108,9 +116,9 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
 
 
 def read_metadata(shared: Shared, folder: str, number: int) -> Metadata | None:
-    """Reads the metadata of a round in a folder; None if its header is missing or invalid."""
+    """Reads the header of a round in a folder; None if it is missing or invalid."""
     try:
         head = read_head(shared, folder, number)
     except ValueError:
         return None
-    return head and head.stamp
+    return None if head is None else head.stamp

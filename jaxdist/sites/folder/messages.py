@@ -4,9 +4,10 @@ In a folder of a site, `arrays/N/` has the files of round N, and `N.head`, which
 Every process writes and reads only what its devices hold, and all files are verified.
 """
 
+import contextlib
 import contextvars
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -49,13 +50,23 @@ class Ready(NamedTuple):
     file_bytes: int
 
 
+@contextlib.contextmanager
+def use_channel(name: str) -> Iterator[None]:
+    """Keeps the reads and writes in this block apart from those of other threads."""
+    token = CHANNEL.set(name)
+    try:
+        yield
+    finally:
+        CHANNEL.reset(token)
+
+
 def ready(
     message: PyTree, stamp: Metadata, slices: Mapping[int, HostArrays] | None = None
 ) -> Ready:
     """Copies the share of this process to its host; all processes call this function."""
-    others = keepalive.exchange(f"token{CHANNEL.get()}", lambda: None)
-    others.collect(None)
-    token = others.announce(secrets.token_hex(8))
+    processes = keepalive.exchange(f"token{CHANNEL.get()}", lambda: None)
+    processes.collect(None)
+    token = processes.announce(secrets.token_hex(8))
 
     whole = host_arrays.of_tree(message)
     slices = slices or {}
@@ -93,38 +104,41 @@ def write(
     Raises:
       NoRoom: a file was not written; in all processes.
     """
-    others = keepalive.exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
+    processes = keepalive.exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
     is_remote = bool(paths.is_remote(shared.root))
     stamp, share, slices, file_bytes = message
     sliced = next((x.leaves for x in slices.values()), ())
     head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "", sliced, file_bytes)
     hashes: dict[str, str] = {}
 
-    def fault_of(work: Callable[[], None]) -> str:
+    def catch_fault(work: Callable[[], None]) -> str:
         try:
             work()
         except OSError as error:
-            why = str(error) if isinstance(error, NoRoom) else manifest.error_summary(error)
-            where = shared.path(folder)
-            return f"round {number} was not written in {where}: {why}; {paths.remedy(shared.root)}"
+            reason = str(error) if isinstance(error, NoRoom) else manifest.error_summary(error)
+            path = shared.path(folder)
+            return (
+                f"round {number} was not written in {path}: {reason}; {paths.remedy(shared.root)}"
+            )
         return ""
 
-    def arrays() -> None:
+    def write_arrays() -> None:
         if not is_remote:  # This would silently create a folder that has been removed.
             assert_lock_held()
-        shares = {
-            _prefix((folder, number, part), stamp): x for part, x in {None: share, **slices}.items()
-        }
-        hashes.update(array_files.write(shared, shares, codec=head.codec, heartbeat=others.tell))
+        by_part = {None: share, **slices}
+        shares = {_make_prefix((folder, number, part), stamp): x for part, x in by_part.items()}
+        hashes.update(array_files.write(shared, shares, codec=head.codec, heartbeat=processes.tell))
 
     def commit() -> None:
         assert_lock_held()
         message_metadata.write_head(shared, folder, number, head)
 
-    fault = next(filter(None, others.collect(fault_of(arrays))), "")
+    faults = processes.collect(catch_fault(write_arrays))
+    fault = next(filter(None, faults), "")
     if coordinator.is_first() and not fault:
-        fault = fault_of(commit)
-    if fault := others.announce(fault):
+        fault = catch_fault(commit)
+    fault = processes.announce(fault)
+    if fault:
         raise NoRoom(fault)
     return hashes
 
@@ -150,9 +164,9 @@ def is_confirmed(
     checks: list[Callable[[], object]] = [partial(has_hash, name) for name in hashes]
     if coordinator.is_first():
         checks.append(partial(message_metadata.read_metadata, shared, folder, number))
-    others = keepalive.exchange(f"confirm message{CHANNEL.get()}", heartbeat)
-    answers = others.collect(all(transfers.together(*checks)))
-    return others.announce(all(answers))
+    processes = keepalive.exchange(f"confirm message{CHANNEL.get()}", heartbeat)
+    answers = processes.collect(all(transfers.together(*checks)))
+    return processes.announce(all(answers))
 
 
 def read(
@@ -175,10 +189,11 @@ def read(
     Raises:
       Refused: it is invalid or gone for any process, or lacks this part.
     """
-    if shared.has_checkpoints and (
-        old := _read_checkpoint(shared, folder, number, like, heartbeat)
-    ):
-        return old
+    if shared.has_checkpoints:
+        old_message = _read_checkpoint(shared, folder, number, like, heartbeat)
+        if old_message:
+            return old_message
+
     results, fault = fetch(shared, [(folder, number, None)], like, heartbeat=heartbeat)
     if fault:
         raise Invalid(fault)
@@ -210,18 +225,28 @@ def fetch(
       The arrays and the metadata of the sources before the first one that any process cannot read, and what
       is wrong with that one.
     """
-    others = keepalive.exchange(f"read message{CHANNEL.get()}", heartbeat)
-    read_share = partial(_read_share, shared, host_arrays.shapes_of(like), others.tell)
+    processes = keepalive.exchange(f"read message{CHANNEL.get()}", heartbeat)
+    read_share = partial(_read_share, shared, host_arrays.shapes_of(like), processes.tell)
     results = transfers.together(*(partial(read_share, source) for source in sources))
-    reports = others.collect([(stamp.token, fault) for _, stamp, fault in results])
-    faults = [
-        next((x for _, x in each if x), "it was replaced" * (len({token for token, _ in each}) > 1))
-        for each in zip(*reports, strict=True)
-    ]
-    count, fault = others.announce(
-        next(((i, x) for i, x in enumerate(faults) if x), (len(sources), ""))
-    )
+    reports = processes.collect([(stamp.token, fault) for _, stamp, fault in results])
+    count, fault = processes.announce(_find_first_fault(reports))
     return [(arrays, stamp) for arrays, stamp, _ in results[:count]], fault
+
+
+def _find_first_fault(reports: Sequence[Sequence[tuple[str, str]]]) -> tuple[int, str]:
+    """The number of sources before the first fault, and that fault.
+
+    Args:
+      reports: for each process and each source, the token that it has read, and its fault.
+    """
+    by_source = list(zip(*reports, strict=True))
+    for index, answers in enumerate(by_source):
+        for _, fault in answers:
+            if fault:
+                return index, fault
+        if len({token for token, _ in answers}) > 1:
+            return index, "it was replaced"
+    return len(by_source), ""
 
 
 def _read_share(
@@ -232,12 +257,15 @@ def _read_share(
 ) -> tuple[HostArrays, Metadata, str]:
     folder, number, part = source
     try:
-        if (head := message_metadata.read_head(shared, folder, number)) is None:
+        head = message_metadata.read_head(shared, folder, number)
+        if head is None:
             raise Invalid(f"{shared.path(folder)} has no round {number}")
-        if part is not None:
+        if part is None:
+            leaves = [Leaf(*fields) for fields in head.leaves or ()]
+        else:
+            leaves = [Leaf(*fields) for fields in head.sliced]
             targets = {name: host_arrays.with_slices(x, 1) for name, x in targets.items()}
-        leaves = [Leaf(*x) for x in (head.leaves or () if part is None else head.sliced)]
-        prefix = _prefix(source, head.stamp)
+        prefix = _make_prefix(source, head.stamp)
         arrays = array_files.read(
             shared,
             prefix,
@@ -252,19 +280,23 @@ def _read_share(
     return arrays, head.stamp, ""
 
 
-def _prefix(source: Source, stamp: Metadata) -> str:
+def _make_prefix(source: Source, stamp: Metadata) -> str:
     folder, number, part = source
-    return f"{folder}/{ARRAYS}/{number}/{stamp.token}{'' if part is None else f'-{part}'}"
+    prefix = f"{folder}/{ARRAYS}/{number}/{stamp.token}"
+    return prefix if part is None else f"{prefix}-{part}"
 
 
 def prune(
     shared: Shared, folder: str, oldest: int, *, assert_lock_held: Callable[[], None]
 ) -> None:
     """Removes the files of earlier rounds from a folder, including those of interrupted writes."""
-    heads, arrays = shared.numbers(folder, HEAD), shared.numbers(f"{folder}/{ARRAYS}")
+    heads = shared.numbers(folder, HEAD)
+    arrays = shared.numbers(f"{folder}/{ARRAYS}")
     old = shared.numbers(folder) if shared.has_checkpoints else []
-    if numbers := sorted(number for number in {*heads, *arrays, *old} if number < oldest):
+    numbers = sorted(number for number in {*heads, *arrays, *old} if number < oldest)
+    if numbers:
         assert_lock_held()
+
     for number in numbers:
         paths.unlink(shared.path(f"{folder}/{number}{HEAD}"), missing_ok=True)
         if number in arrays:

@@ -53,21 +53,24 @@ class SiteStatus(NamedTuple):
 
 def shared_folder(folder: Path) -> Path | None:
     """Resolves a shared folder or a site's run folder to the shared folder; None for any other folder."""
-    if place := _noted(folder, agreement.PLACE):
-        return paths.folder(place)
+    location = _read_note(folder, agreement.PLACE)
+    if location:
+        return paths.folder(location)
+    if not paths.exists(folder / agreement.RECORD):
+        return None
     # In object storage the locks are gone after the end.
-    has_sites = (paths.children(folder / name) for name in (presence.LOCKS, ROUNDS))
-    return folder if paths.exists(folder / agreement.RECORD) and any(has_sites) else None
+    has_sites = any(paths.children(folder / name) for name in (presence.LOCKS, ROUNDS))
+    return folder if has_sites else None
 
 
 def key_for(root: Path, folder: Path, key_file: Path | None) -> bytes | None:
     """The key of a sealed training: from a file, else from the run in `folder`, else from the environment."""
     if agreement.SEALED not in agreement.read(root):
         return None
-    return sealing.read_key(key_file or _noted(folder, agreement.KEY_PLACE) or None)
+    return sealing.read_key(key_file or _read_note(folder, agreement.KEY_PLACE) or None)
 
 
-def _noted(folder: Path, name: str) -> str:
+def _read_note(folder: Path, name: str) -> str:
     try:
         return paths.read(folder / name).decode(errors="replace")
     except (FileNotFoundError, NotADirectoryError):
@@ -77,48 +80,70 @@ def _noted(folder: Path, name: str) -> str:
 def parts(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatus]:
     """Reads the status of each site; `now` is seconds since the epoch."""
     shared, facts = agreement.opened(root, Keys(key, is_unverified=True))
-    numbers, jobs = rounds.decided(shared)[-RECENT:], facts.get("jobs", 0)
+    numbers = rounds.decided(shared)[-RECENT:]
     newest = rounds.read(shared, numbers[-1]) if numbers else None
-    result = _whole(newest) if newest and newest.totals else _recent(shared, numbers, jobs)
-    for job, part in enumerate(result):
-        folder = message_metadata.message_folder(job)
-        for last in message_metadata.stored(shared, folder)[-1:]:
-            result[job] = part._replace(behind=max([last, *numbers]) - last)
-            if (stamp := message_metadata.read_metadata(shared, folder, last)) and stamp.time:
-                result[job] = result[job]._replace(
-                    steps=stamp.steps,
-                    size_bytes=stamp.size_bytes,
-                    waited_seconds=stamp.waited_seconds,
-                    seconds_ago=max(now - stamp.time, 0),
-                )
-    return result
+    if newest and newest.totals:
+        statuses = _summarize_totals(newest)
+    else:
+        statuses = _summarize_recent_rounds(shared, numbers, facts.get("jobs", 0))
+    newest_round = max(numbers, default=0)
+    return [_add_last_update(status, shared, newest_round, now) for status in statuses]
 
 
-def _whole(newest: Round) -> list[SiteStatus]:
-    sums, result = newest.totals, []
-    each = zip(sums, shares([x.weight for x in sums]), shares([x.work for x in sums]), strict=True)
-    for job, (x, weight, work) in enumerate(each):
-        part = SiteStatus(
-            job, x.rounds, newest.summed, weight, work=work, late=x.late, ignored=x.ignored
-        )
-        result.append(part._replace(total_steps=x.steps, total_examples=x.examples))
-    return result
+def _add_last_update(
+    status: SiteStatus, shared: Shared, newest_round: int, now: float
+) -> SiteStatus:
+    folder = message_metadata.message_folder(status.job)
+    sent_rounds = message_metadata.stored(shared, folder)
+    if not sent_rounds:
+        return status
+    status = status._replace(behind=max(newest_round - sent_rounds[-1], 0))
+
+    stamp = message_metadata.read_metadata(shared, folder, sent_rounds[-1])
+    if stamp is None or not stamp.time:
+        return status
+    return status._replace(
+        steps=stamp.steps,
+        size_bytes=stamp.size_bytes,
+        waited_seconds=stamp.waited_seconds,
+        seconds_ago=max(now - stamp.time, 0),
+    )
 
 
-def _recent(shared: Shared, numbers: list[int], jobs: int) -> list[SiteStatus]:
-    recent = [_weights(chosen) for number in numbers if (chosen := rounds.read(shared, number))]
-    weights = ([each[job] for each in recent if job in each] for job in range(jobs))
+def _summarize_totals(record: Round) -> list[SiteStatus]:
+    weights = shares([totals.weight for totals in record.totals])
+    work = shares([totals.work for totals in record.totals])
     return [
-        SiteStatus(job, len(x), len(recent), sum(x) / max(len(recent), 1))
-        for job, x in enumerate(weights)
+        SiteStatus(
+            job=site,
+            counted=totals.rounds,
+            rounds=record.summed,
+            share=weights[site],
+            work=work[site],
+            total_steps=totals.steps,
+            total_examples=totals.examples,
+            late=totals.late,
+            ignored=totals.ignored,
+        )
+        for site, totals in enumerate(record.totals)
     ]
 
 
-def _weights(chosen: Round) -> dict[int, float]:
+def _summarize_recent_rounds(shared: Shared, numbers: list[int], sites: int) -> list[SiteStatus]:
+    records = [rounds.read(shared, number) for number in numbers]
+    by_round = [_sum_weights(record) for record in records if record]
+    statuses = []
+    for site in range(sites):
+        site_weights = [weights[site] for weights in by_round if site in weights]
+        share = sum(site_weights) / max(len(by_round), 1)
+        statuses.append(SiteStatus(site, len(site_weights), len(by_round), share))
+    return statuses
+
+
+def _sum_weights(record: Round) -> dict[int, float]:
     """The weight of each site that counts in a round."""
-    weights = dict.fromkeys(chosen.members(), 0.0)
-    for x, share in zip(
-        chosen.deliveries, shares([x.weight for x in chosen.deliveries]), strict=True
-    ):
-        weights[x.site] += share
+    weights = dict.fromkeys(record.members(), 0.0)
+    update_shares = shares([update.weight for update in record.deliveries])
+    for update, share in zip(record.deliveries, update_shares, strict=True):
+        weights[update.site] += share
     return weights

@@ -47,11 +47,11 @@ class Leaf(NamedTuple):
         """The number and the first index of each shard that overlaps a box."""
         sizes = self.shard_shape
         spans = (range(a // n, -(-b // n)) for (a, b), n in zip(box, sizes, strict=True))
-        for place in itertools.product(*spans):
+        for coordinates in itertools.product(*spans):
             number = 0
-            for index, count in zip(place, self.grid, strict=True):
+            for index, count in zip(coordinates, self.grid, strict=True):
                 number = number * count + index
-            yield number, tuple(index * n for index, n in zip(place, sizes, strict=True))
+            yield number, tuple(index * n for index, n in zip(coordinates, sizes, strict=True))
 
 
 class Piece(NamedTuple):
@@ -88,8 +88,10 @@ def pieces_of(leaves: Sequence[Leaf], file_bytes: int) -> list[list[Piece]]:
     """The pieces of a shard of each array, which are the same for all its shards.
 
     >>> small, large = (Leaf("w", shape, "float32", 4, (1, 1), 0) for shape in [(2, 3), (2048, 1024)])
-    >>> [[(piece.file, piece.box) for piece in each] for each in pieces_of([small, large], FILE_BYTES)]
-    [[(0, ((0, 2), (0, 3)))], [(1, ((0, 1024), (0, 1024))), (2, ((1024, 2048), (0, 1024)))]]
+    >>> for leaf_pieces in pieces_of([small, large], FILE_BYTES):
+    ...     print([(piece.file, piece.box) for piece in leaf_pieces])
+    [(0, ((0, 2), (0, 3)))]
+    [(1, ((0, 1024), (0, 1024))), (2, ((1024, 2048), (0, 1024)))]
     """
     ends: dict[int, tuple[int, int]] = {}  # For each group, its last file and the bytes in it.
     result: list[list[Piece]] = []
@@ -99,22 +101,24 @@ def pieces_of(leaves: Sequence[Leaf], file_bytes: int) -> list[list[Piece]]:
             size = math.prod(shape_of(box)) * leaf.item_bytes
             file, used = ends.get(leaf.group, (0, 0))
             if used + size > file_bytes:
-                file, used = file + 1, 0
+                file += 1
+                used = 0
             result[-1].append(Piece(i, box, file, used, size))
             ends[leaf.group] = file, used + size
     return result
 
 
-def _cut(box: Box, most: int) -> Iterator[Box]:
+def _cut(box: Box, max_size: int) -> Iterator[Box]:
     """Halves a box along its longest axis, because a reader may be sharded along any."""
     shape = shape_of(box)
-    if math.prod(shape) <= most:
+    if math.prod(shape) <= max_size:
         yield box
         return
     axis = shape.index(max(shape))
     start, stop = box[axis]
-    for half in (start, (start + stop) // 2), ((start + stop) // 2, stop):
-        yield from _cut((*box[:axis], half, *box[axis + 1 :]), most)
+    middle = (start + stop) // 2
+    for half in (start, middle), (middle, stop):
+        yield from _cut((*box[:axis], half, *box[axis + 1 :]), max_size)
 
 
 def full_box(shape: Sequence[int]) -> Box:
@@ -134,7 +138,7 @@ def shape_of(box: Box) -> tuple[int, ...]:
 
 def shift_box(box: Box, origin: Sequence[int]) -> Box:
     """Shifts a box from the coordinates of a shard to those of the whole array."""
-    return tuple((a + at, b + at) for (a, b), at in zip(box, origin, strict=True))
+    return tuple((a + offset, b + offset) for (a, b), offset in zip(box, origin, strict=True))
 
 
 def overlap(box: Box, other: Box) -> Box | None:
@@ -145,4 +149,6 @@ def overlap(box: Box, other: Box) -> Box | None:
 
 def slices(part: Box, within: Box) -> tuple[slice, ...]:
     """The slices that select the box `part` from an array that covers the box `within`."""
-    return tuple(slice(a - at, b - at) for (a, b), (at, _) in zip(part, within, strict=True))
+    return tuple(
+        slice(a - offset, b - offset) for (a, b), (offset, _) in zip(part, within, strict=True)
+    )

@@ -48,32 +48,37 @@ class Presence:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._seen: dict[int, Sighting] = {}
-        self._turns: dict[int, threading.Lock] = {}
+        self._sightings: dict[int, Sighting] = {}
+        self._thread_locks: dict[int, threading.Lock] = {}
 
     def is_running(self, site: int, now: float) -> bool:
         """Whether a site is running, judged from this and earlier calls; `now` is in seconds."""
-        folder, began = lock_folder(self._root, site), time.monotonic()
+        began = time.monotonic()
+        folder = lock_folder(self._root, site)
         if not paths.is_remote(folder):
             return (folder / lease.LOCK).exists() and not file_lock.is_free(folder / lease.LOCK)
-        with self._turns.setdefault(site, threading.Lock()):
+
+        with self._thread_locks.setdefault(site, threading.Lock()):
             lock = lease.read_lease(folder)
-            seen = Sighting(lock, now, now + time.monotonic() - began)
-            seen = _combined(self._seen.get(site, seen), seen)
-            if min(now - seen.renewed_by, lease.punctual_seconds()) >= SILENT_SECONDS:
-                seen = seen._replace(is_abandoned=True)
-            self._seen[site] = seen
-        return bool(lock) and not seen.is_abandoned
+            sighting = Sighting(lock, now, now + time.monotonic() - began)
+            sighting = _merge_sightings(self._sightings.get(site, sighting), sighting)
+            if min(now - sighting.renewed_by, lease.punctual_seconds()) >= SILENT_SECONDS:
+                sighting = sighting._replace(is_abandoned=True)
+            self._sightings[site] = sighting
+        return bool(lock) and not sighting.is_abandoned
 
 
-def _combined(old: Sighting, new: Sighting) -> Sighting:
+def _merge_sightings(old: Sighting, new: Sighting) -> Sighting:
     """A lock that has changed may still be old. Its owner's clock shows how long the renewals went on."""
     if old.lock == new.lock:
         return old._replace(read_at=new.read_at)
-    match old.lock.get("time"), new.lock.get("time"):
-        case float(first), float(last) if (
-            old.lock.get("token") == new.lock.get("token") and first < last
-        ):
-            renewed_by = max(old.renewed_by + CLOCK_RATIO * (last - first), old.read_at)
-            return new._replace(renewed_by=min(renewed_by, new.renewed_by))
-    return new
+
+    old_time = old.lock.get("time")
+    new_time = new.lock.get("time")
+    if not (isinstance(old_time, float) and isinstance(new_time, float)):
+        return new
+    is_renewal = old.lock.get("token") == new.lock.get("token") and old_time < new_time
+    if not is_renewal:
+        return new
+    renewed_by = max(old.renewed_by + CLOCK_RATIO * (new_time - old_time), old.read_at)
+    return new._replace(renewed_by=min(renewed_by, new.renewed_by))

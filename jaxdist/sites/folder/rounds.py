@@ -1,6 +1,6 @@
 """Stores the records of rounds as JSON, in a form that earlier and later releases read too."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jaxdist.errors import Refused
@@ -8,7 +8,7 @@ from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.sites.protocol.records import CountedUpdate, Round, Totals
 from jaxdist.sites.protocol.requests import ROUNDS
 
-CURE = "remove it, and resume all sites"
+FIX = "remove it, and resume all sites"
 
 
 def known_fields(kind: Any, fields: Mapping[str, Any]) -> Any:
@@ -22,21 +22,23 @@ def decided(shared: Shared) -> list[int]:
 
 
 def read_decision(shared: Shared, name: str) -> Any:
-    """The JSON of a round or a verdict, without which no site can continue; None if it is not decided."""
+    """The JSON of a round or an evaluation result, which all sites need; None if it is not decided."""
     try:
         return shared.read_json(name)
     except Invalid as error:
-        raise Refused(f"{error}: {CURE}") from None
+        raise Refused(f"{error}: {FIX}") from None
 
 
 def read(shared: Shared, number: int, folder: str = ROUNDS) -> Round | None:
     """The record of a round; None if it is not decided."""
-    if (value := read_decision(shared, name := f"{folder}/{number}")) is None:
+    name = f"{folder}/{number}"
+    value = read_decision(shared, name)
+    if value is None:
         return None
     fields: dict[str, Any] = value if isinstance(value, dict) else {"jobs": value}
     sites = fields.get("jobs")  # This is all that the first releases wrote.
     if not isinstance(sites, list) or not sites or not all(type(x) is int for x in sites):
-        raise Refused(f"{shared.path(name)} was not written by jaxdist: {CURE}")
+        raise Refused(f"{shared.path(name)} was not written by jaxdist: {FIX}")
     return from_json(fields, number)
 
 
@@ -47,17 +49,21 @@ def from_json(fields: Mapping[str, Any], number: int) -> Round:
     if not (deliveries or record.is_opening):
         deliveries = [CountedUpdate(x, number, 0, 1.0) for x in record.sites]
     return record._replace(
-        deliveries=[CountedUpdate._make(x) for x in _padded(CountedUpdate(0, 0, 0, 0), deliveries)],
+        deliveries=[
+            CountedUpdate._make(_pad(row, CountedUpdate(0, 0, 0, 0))) for row in deliveries
+        ],
         ignored=[(site, n) for site, n in record.ignored],
-        totals=[Totals._make(x) for x in _padded(Totals(), record.totals)],
+        totals=[Totals._make(_pad(row, Totals())) for row in record.totals],
     )
 
 
-def _padded(defaults: tuple[Any, ...], rows: Any) -> list[list[Any]]:
-    return [[*row[: len(defaults)], *defaults[len(row) :]] for row in rows]
+def _pad(row: Sequence[Any], defaults: Sequence[Any]) -> list[Any]:
+    """Adds the fields that an earlier release lacked, and drops those of a later one."""
+    return [*row[: len(defaults)], *defaults[len(row) :]]
 
 
 def decide(shared: Shared, number: int, record: Round, folder: str = ROUNDS) -> bool:
     """Writes the record of a round; returns False if another site has done so."""
     fields = record._asdict()
-    return shared.create_json(f"{folder}/{number}", {"jobs": fields.pop("sites"), **fields})
+    sites = fields.pop("sites")
+    return shared.create_json(f"{folder}/{number}", {"jobs": sites, **fields})

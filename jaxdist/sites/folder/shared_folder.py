@@ -41,7 +41,8 @@ def kind_of(name: str) -> str:
     'messages/S/N.head'
     """
     for kind in ALLOWED:
-        if re.fullmatch(re.sub("[SN]", "[0-9]+", re.escape(kind)).replace(r"\*", "[^/]+"), name):
+        pattern = re.sub("[SN]", "[0-9]+", re.escape(kind)).replace(r"\*", "[^/]+")
+        if re.fullmatch(pattern, name):
             return kind
     raise AssertionError(f"{name} is not among the files that may leave a site")
 
@@ -90,24 +91,28 @@ class Shared:
 
     def write(self, name: str, data: bytes) -> bytes:
         """Writes a file atomically, sealed or with a checksum, and returns the bytes that are stored."""
-        stored = self._protected(name, data)
+        stored = self._protect(name, data)
         self.write_plain(name, stored)
         return stored
 
     def create(self, name: str, data: bytes) -> bool:
         """As `write`, but returns False if the file exists."""
-        return self.create_plain(name, self._protected(name, data))
+        return self.create_plain(name, self._protect(name, data))
 
     def create_plain(self, name: str, data: bytes) -> bool:
         """As `write_plain`, but returns False if the file exists."""
         self.traffic.count_upload(name, len(data))
-        return paths.create(self._place(name), data)
+        return paths.create(self._prepare_path(name), data)
 
-    def _protected(self, name: str, data: bytes) -> bytes:
-        return self.sealed(name, data) if self.is_authenticated else _checksum(name, data) + data
+    def _protect(self, name: str, data: bytes) -> bytes:
+        return (
+            self.sealed(name, data)
+            if self.is_authenticated
+            else _compute_checksum(name, data) + data
+        )
 
-    def _place(self, name: str) -> Path:
-        kind_of(name)
+    def _prepare_path(self, name: str) -> Path:
+        kind_of(name)  # It raises an error for a file that must not leave the site.
         paths.make(self.path(name).parent)
         return self.path(name)
 
@@ -121,10 +126,10 @@ class Shared:
         data = self.opened(name, self.read_plain(name))
         if self.is_authenticated:
             return data
-        rest = memoryview(data)[CHECKSUM_BYTES:]
-        if data[:CHECKSUM_BYTES] != _checksum(name, rest):
+        content = memoryview(data)[CHECKSUM_BYTES:]
+        if data[:CHECKSUM_BYTES] != _compute_checksum(name, content):
             raise Invalid(f"{self.path(name)} is damaged")
-        return rest
+        return content
 
     def write_json(self, name: str, value: Any) -> None:
         """Writes JSON, which is encrypted if there is a key."""
@@ -152,8 +157,8 @@ class Shared:
     def sealed(self, name: str, data: bytes) -> bytes:
         """Signs and encrypts data for a file name; without keys, returns the data unchanged."""
         if self.signer is not None:
-            data = self.signer.sign(data, self._context(name))
-        return data if self.key is None else sealing.seal(self.key, data, self._context(name))
+            data = self.signer.sign(data, self._make_context(name))
+        return data if self.key is None else sealing.seal(self.key, data, self._make_context(name))
 
     def opened(self, name: str, stored: bytes) -> bytes:
         """The reverse of `sealed`; raises `Invalid`."""
@@ -166,7 +171,7 @@ class Shared:
         """
         if self.signer is None:
             return strip_signature(signed) if self.is_unverified else signed
-        author = self.signer.find_author(signed, self._context(name))
+        author = self.signer.find_author(signed, self._make_context(name))
         if author is None:
             raise Invalid(
                 f"{self.path(name)} was altered, copied from elsewhere, or not signed by a member"
@@ -181,20 +186,24 @@ class Shared:
 
     def decrypt(self, name: str, stored: bytes) -> bytes:
         """Returns the data with their signature, if they have one, or raises `Invalid`."""
-        data = stored if self.key is None else sealing.unseal(self.key, stored, self._context(name))
+        data = (
+            stored
+            if self.key is None
+            else sealing.unseal(self.key, stored, self._make_context(name))
+        )
         if data is None:
             raise Invalid(
                 f"{self.path(name)} was altered, copied from elsewhere, or written without the key"
             )
         return data
 
-    def _context(self, name: str) -> bytes:
+    def _make_context(self, name: str) -> bytes:
         return json.dumps(["jaxdist", self.training, name]).encode()
 
     def write_plain(self, name: str, data: bytes) -> None:
         """Writes a file as it is."""
         self.traffic.count_upload(name, len(data))
-        paths.write(self._place(name), data)
+        paths.write(self._prepare_path(name), data)
 
     def read_plain(self, name: str) -> bytes:
         """Reads a file as it is."""
@@ -221,7 +230,7 @@ def _find_owner(name: str, data: bytes) -> int | None:
     return None
 
 
-def _checksum(name: str, data: bytes | memoryview) -> bytes:
+def _compute_checksum(name: str, data: bytes | memoryview) -> bytes:
     checksum = hashlib.sha256(name.encode())
     checksum.update(data)
     return checksum.digest()

@@ -37,15 +37,18 @@ def check(
       is_member: whether the site belongs to the training already, and so may extend it.
       fix: what to suggest if the initial or the frozen arrays differ.
     """
-    shared, known = agreement.opened(root, keys)
-    if "jobs" in known:
-        check_first_step(root, known, facts.get(FIRST_STEP))
-    allowed = _of_member(known, facts) if is_member else ()
-    names = policies.differences("sites", known, facts, *allowed) if known.keys() - BLANK else []
+    shared, recorded = agreement.opened(root, keys)
+    if "jobs" in recorded:
+        check_first_step(root, recorded, facts.get(FIRST_STEP))
+    if recorded.keys() <= BLANK:
+        return recorded
+
+    allowed = _list_allowed_changes(recorded, facts) if is_member else ()
+    names = policies.differences("sites", recorded, facts, *allowed)
     if is_member and "steps" in names:
         raise Refused(
-            f"the training in {root} has {known['steps']:,} steps now, and this site {facts['steps']:,}: "
-            f"write steps={known['steps']}"
+            f"the training in {root} has {recorded['steps']:,} steps now, and this site {facts['steps']:,}: "
+            f"write steps={recorded['steps']}"
         )
     if EARLIER_TRAINING in names:
         raise Refused(
@@ -53,11 +56,12 @@ def check(
             "that this site had in the same training as the others, or choose another folder"
         )
     if names:
-        raise Refused(_problem(root, names, known, facts, fix))
+        raise Refused(_explain_differences(root, names, recorded, facts, fix))
+
     # Earlier releases recorded no meaning, and a training that has only a name has no facts yet.
-    if "jobs" in known and not (shared.has_checkpoints or agreement.is_of_loop(facts)):
-        _check_declared(root, known, facts)
-    return known
+    if "jobs" in recorded and not (shared.has_checkpoints or agreement.is_of_loop(facts)):
+        _check_declared(root, recorded, facts)
+    return recorded
 
 
 def check_first_step(root: Path, recorded: Identity, first_step: int | None) -> None:
@@ -87,75 +91,100 @@ def record(
 ) -> Identity:
     """Like `check`, but records the facts of the first site, and those that a member may change."""
     agreement.create(root, keys, facts)
-    known = check(root, facts, keys=keys, is_member=is_member, fix=fix)
-    if agreement.is_of_loop(known) and agreement.WORKERS in facts:
-        agreement.opened(root, keys)[0].create_json(agreement.LATE_RECORD, facts)
-        known = check(root, facts, keys=keys, is_member=is_member, fix=fix)
+    recorded = check(root, facts, keys=keys, is_member=is_member, fix=fix)
+    if agreement.is_of_loop(recorded) and agreement.WORKERS in facts:
+        agreement.open_folder(root, keys).create_json(agreement.LATE_RECORD, facts)
+        recorded = check(root, facts, keys=keys, is_member=is_member, fix=fix)
     if not is_member:
-        return known
-    new = {
-        name: facts.get(name, x) if policies.allows("sites", name, MEMBER) else x
-        for name, x in known.items()
+        return recorded
+
+    updated = _update_facts(recorded, facts)
+    if json.dumps(updated) != json.dumps(recorded):
+        agreement.replace(root, keys, updated)
+    return updated
+
+
+def _update_facts(recorded: Identity, facts: Identity) -> Identity:
+    """The recorded facts with the changes that a member may make."""
+    updated = dict(recorded)
+    for name in recorded:
+        if name in facts and policies.allows("sites", name, MEMBER):
+            updated[name] = facts[name]
+    if LONGER not in _list_allowed_changes(recorded, facts):
+        return updated
+
+    unaffected = {
+        name: x for name, x in updated.items() if not policies.allows("sites", name, LONGER)
     }
-    if LONGER in _of_member(known, facts):
-        new = {**facts} | {x: new[x] for x in new if not policies.allows("sites", x, LONGER)}
-    if json.dumps(new) != json.dumps(known):
-        agreement.replace(root, keys, new)
-    return new
+    return {**facts, **unaffected}
 
 
-def _of_member(known: Identity, facts: Identity) -> tuple[str, ...]:
-    is_longer = "steps" in known and facts.get("steps", 0) > known["steps"]
+def _list_allowed_changes(recorded: Identity, facts: Identity) -> tuple[str, ...]:
+    is_longer = "steps" in recorded and facts.get("steps", 0) > recorded["steps"]
     return (MEMBER, LONGER) if is_longer else (MEMBER,)
 
 
-def _problem(root: Path, names: list[str], known: Identity, facts: Identity, fix: str) -> str:
+def _explain_differences(
+    root: Path, names: list[str], recorded: Identity, facts: Identity, fix: str
+) -> str:
     """The error message for some differences. One in the arrays is reported alone."""
-    policy, then, now = (
-        policies.policy_of("sites", names[0]),
-        known.get(names[0], {}),
-        facts.get(names[0], {}),
-    )
+    policy = policies.policy_of("sites", names[0])
+    recorded_value = recorded.get(names[0], {})
+    own_value = facts.get(names[0], {})
     if names[0] == SHAPES:
-        local, remote = (
-            _some([f"{k} {x}" for k, x in a.items() if b.get(k) != x], 1) or "nothing"
-            for a, b in ((now, then), (then, now))
-        )
+        local = _describe_unmatched_arrays(own_value, recorded_value)
+        remote = _describe_unmatched_arrays(recorded_value, own_value)
         return (
             f"this site has {local} where the first site in {root} has {remote}: expected the same names, "
             "shapes and dtypes; give all sites the same model, with the same frozen= and mutable=, or "
             "begin a new training in a new shared folder and workdir"
         )
+
     if policy.label and policy.differs:
-        is_norm = names[0] == NORM
-        what = [f"of norm {now:.4g} and {then:.4g}"] if is_norm else policy.differs(then, now)
-        return f"this site {policy.label} than the first site in {root} ({_some(what, 3)}): {fix}"
-    each = [
-        x.partition(",")[0]
-        if x.startswith(FORMULA)
-        else f"{'sites' if x == 'jobs' else x}={known.get(x)!r} there and {facts.get(x)!r} here"
-        for x in names
-    ]
+        if names[0] == NORM:
+            details = f"of norm {own_value:.4g} and {recorded_value:.4g}"
+        else:
+            details = _abbreviate(policy.differs(recorded_value, own_value), 3)
+        return f"this site {policy.label} than the first site in {root} ({details}): {fix}"
+
+    details = _abbreviate([_describe_difference(name, recorded, facts) for name in names], 5)
     return (
-        f"the other sites in {root} train another experiment ({_some(each, 5)}): start all sites from the "
+        f"the other sites in {root} train another experiment ({details}): start all sites from the "
         "same config, or choose another folder"
     )
 
 
-def _some(texts: list[str], most: int) -> str:
-    return ", ".join(texts[:most]) + f" and {len(texts) - most} more" * (len(texts) > most)
+def _describe_unmatched_arrays(types: dict[str, str], other_types: dict[str, str]) -> str:
+    unmatched = [f"{name} {kind}" for name, kind in types.items() if other_types.get(name) != kind]
+    return _abbreviate(unmatched, 1) or "nothing"
 
 
-def _check_declared(root: Path, known: Identity, facts: Identity) -> None:
+def _describe_difference(name: str, recorded: Identity, facts: Identity) -> str:
+    if name.startswith(FORMULA):  # Its digest would tell the user nothing.
+        return name.partition(",")[0]
+    label = "sites" if name == "jobs" else name
+    return f"{label}={recorded.get(name)!r} there and {facts.get(name)!r} here"
+
+
+def _abbreviate(texts: list[str], limit: int) -> str:
+    shown = ", ".join(texts[:limit])
+    return f"{shown} and {len(texts) - limit} more" if len(texts) > limit else shown
+
+
+def _list_unmatched_meanings(facts: Identity, other: Identity) -> list[str]:
+    unmatched = [name for name in facts if name.startswith(MEANING) and name not in other]
+    return [name.removeprefix(MEANING) for name in unmatched]
+
+
+def _check_declared(root: Path, recorded: Identity, facts: Identity) -> None:
     """Rejects an entry of `Task.meaning` that only one side has, because it cannot be compared."""
-    sides = (
-        ("only the other sites declare", known, facts),
-        ("only this site declares", facts, known),
-    )
+    only_there = _list_unmatched_meanings(recorded, facts)
+    only_here = _list_unmatched_meanings(facts, recorded)
     problems = []
-    for side, mine, other in sides[: 1 if agreement.is_of_loop(known) else 2]:
-        if names := [x[len(MEANING) :] for x in mine if x.startswith(MEANING) and x not in other]:
-            problems.append(f"{side} {_some(names, 5)}")
+    if only_there:
+        problems.append(f"only the other sites declare {_abbreviate(only_there, 5)}")
+    if only_here and not agreement.is_of_loop(recorded):
+        problems.append(f"only this site declares {_abbreviate(only_here, 5)}")
     if problems:
         raise Refused(
             f"the meaning of the task cannot be compared with that in {root} ({'; '.join(problems)}): write "

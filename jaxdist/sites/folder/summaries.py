@@ -60,16 +60,20 @@ class Exchange:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.used: Agreed = {}
-        self._shared, self._joint = shared, joint
-        self._say, self._pause, self._clock = log, pause, clock
+        self._shared = shared
+        self._joint = joint
+        self._log = log
+        self._pause = pause
+        self._clock = clock
         self._written: dict[str, Any] = {}
         self._others = {*range(joint.sites)} - {joint.site}
-        self._named: set[int] = set()
+        self._logged_sites: set[int] = set()
         self._began = clock()
 
     def begin(self) -> None:
         """Forgets the stages so far."""
-        self.used, self._written = {}, {}
+        self.used = {}
+        self._written = {}
 
     def stage(self, name: str, value: Any) -> dict[str, Any]:
         """Sends this site's summary for a stage, and returns the summary of each site by its number.
@@ -82,30 +86,51 @@ class Exchange:
         basis = hashlib.sha256(json.dumps(self.used).encode()).hexdigest()
         self._written[name] = [basis, value]
         self._shared.write_json(f"{INPUTS}/{self._joint.site}", self._written)
-        began, seconds, is_reported = self._began, self._joint.deadline_seconds, False
+
+        began = self._began
+        seconds = self._joint.deadline_seconds
         if self.used:
-            began, seconds = self._clock(), max(seconds, LEAST_SECONDS)
-        first = next(iter(self.used), name)
-        for pause in poll_intervals(*transport.pauses(self._shared.root)):
-            files = {site: self._read(site) for site in sorted({*self._others, self._joint.site})}
-            begun = {str(site): x[first][1] for site, x in files.items() if first in x}
-            if agreed(self._shared) is not None or begun != self.used.get(first, begun):
-                raise Changed
-            sent = {site: x[name][1] for site, x in files.items() if x.get(name, [""])[0] == basis}
-            missing = sorted(({*map(int, begun)} if self.used else self._others) - sent.keys())
-            if not missing or (waited := self._clock() - began) >= seconds:
-                if missing and self.used:
-                    self._others -= {*missing}
-                    raise Changed
-                self.used[name] = {str(site): x for site, x in sent.items()}
-                return self.used[name]
-            if waited >= QUIET_SECONDS and not is_reported:
-                is_reported = True
-                self._say(
+            began = self._clock()
+            seconds = max(seconds, LEAST_SECONDS)
+        pauses = poll_intervals(*transport.pauses(self._shared.root))
+        has_logged = False
+        while True:
+            summaries, missing = self._poll_stage(name, basis)
+            waited = self._clock() - began
+            if not missing or waited >= seconds:
+                break
+            if waited >= QUIET_SECONDS and not has_logged:
+                has_logged = True
+                self._log(
                     f"waiting for {listed(missing)}, up to {seconds:g} s, for a summary of the inputs"
                 )
-            self._pause(pause)
-        raise AssertionError("there is always another pause")
+            self._pause(next(pauses))
+
+        if missing and self.used:  # The earlier stages include a site that has dropped out.
+            self._others -= missing
+            raise Changed
+        self.used[name] = summaries
+        return summaries
+
+    def _poll_stage(self, name: str, basis: str) -> tuple[dict[str, Any], set[int]]:
+        """The summaries of a stage so far, and the sites that are missing; raises `Changed`."""
+        first_stage = next(iter(self.used), name)
+        first_summaries = {}
+        summaries = {}
+        for site in sorted({*self._others, self._joint.site}):
+            stages = self._read(site)
+            if first_stage in stages:
+                _, first_summaries[str(site)] = stages[first_stage]
+            site_basis, summary = stages.get(name, ("", None))
+            if site_basis == basis:
+                summaries[str(site)] = summary
+
+        if agreed(self._shared) is not None:
+            raise Changed
+        if self.used and first_summaries != self.used[first_stage]:
+            raise Changed
+        expected = set(map(int, first_summaries)) if self.used else self._others
+        return summaries, expected - set(map(int, summaries))
 
     def conclude(self) -> Agreed:
         """Proposes the summaries that this site has used, and returns whichever proposal came first."""
@@ -115,15 +140,16 @@ class Exchange:
     def explained(self, error: Refused) -> Refused:
         """Returns the error for mismatched summaries, after giving the other sites time to see it too."""
         root = self._shared.root
-        others = sorted(
-            {int(site) for stage in self.used.values() for site in stage} - {self._joint.site}
-        )
-        if not others:
+        senders = {int(site) for stage in self.used.values() for site in stage}
+        if senders <= {self._joint.site}:
             return error
-        is_remote = paths.is_remote(root)
-        self._pause(2 * transport.pauses(root)[1])
-        stale = f"; if a site has been stopped, remove its summary from {self._shared.path(INPUTS)}"
-        return Refused(f"{error}{stale}") if is_remote else error
+
+        _, longest_pause = transport.pauses(root)
+        self._pause(2 * longest_pause)
+        if not paths.is_remote(root):
+            return error
+        folder = self._shared.path(INPUTS)
+        return Refused(f"{error}; if a site has been stopped, remove its summary from {folder}")
 
     def end(self) -> None:
         """Removes this site's summaries, so that a later attempt does not read stale ones."""
@@ -138,8 +164,8 @@ class Exchange:
         try:
             stages = self._shared.read_json(f"{INPUTS}/{site}")
         except Invalid as error:
-            if site not in self._named:
-                self._named.add(site)
-                self._say(f"the summary of site {site} is ignored: {error}")
+            if site not in self._logged_sites:
+                self._logged_sites.add(site)
+                self._log(f"the summary of site {site} is ignored: {error}")
             return {}
         return stages if isinstance(stages, dict) else {}

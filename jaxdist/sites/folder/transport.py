@@ -12,7 +12,7 @@ from jaxdist.errors import Refused
 from jaxdist.sites.folder import message_metadata, messages, presence, round_history, rounds
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.sites.protocol import requests
-from jaxdist.sites.protocol.records import Report, Round, Verdict
+from jaxdist.sites.protocol.records import Metadata, Report, Round, Verdict
 from jaxdist.sites.protocol.requests import (
     MESSAGES,
     PLANS,
@@ -56,7 +56,9 @@ class Transport:
     def __init__(
         self, shared: Shared, site: int, assert_lock_held: Callable[[], None] = lambda: None
     ) -> None:
-        self._shared, self._site, self._assert_lock_held = shared, site, assert_lock_held
+        self._shared = shared
+        self._site = site
+        self._assert_lock_held = assert_lock_held
         self._presence = presence.Presence(shared.root)
 
     def prepare(self) -> None:
@@ -87,7 +89,8 @@ class Transport:
             case requests.IsRunning(site):
                 return self._presence.is_running(site, time.monotonic())
             case requests.Numbers(folder, None):
-                if not (numbers := shared.numbers(folder)):
+                numbers = shared.numbers(folder)
+                if not numbers:  # The whole shared folder may have been removed.
                     self._assert_lock_held()
                 return numbers
             case requests.Numbers(folder, site):
@@ -99,40 +102,54 @@ class Transport:
                 if isinstance(record, Round):
                     return rounds.decide(shared, number, record._replace(time=time.time()), folder)
                 return shared.create_json(f"{folder}/{number}", record._asdict())
+            case requests.Announced():
+                return self._read_announcements()
+            case _:
+                self._carry_out(request)
+                return None
+
+    def _carry_out(self, request: object) -> None:
+        """Carries out a request that has no answer."""
+        shared = self._shared
+        match request:
             case requests.WriteReport(number, report):
                 self._assert_lock_held()
-                return shared.write_json(f"{REPORTS}/{self._site}/{number}", report._asdict())
+                shared.write_json(f"{REPORTS}/{self._site}/{number}", report._asdict())
             case requests.Remove(folder, before, site):
-                return self._remove(folder if site is None else f"{folder}/{site}", before)
+                self._remove(folder if site is None else f"{folder}/{site}", before)
             case requests.Announce(site, None):
-                return paths.unlink(shared.path(f"{RETURNING}/{site}"), missing_ok=True)
+                paths.unlink(shared.path(f"{RETURNING}/{site}"), missing_ok=True)
             case requests.Announce(site, number):
                 self._assert_lock_held()
-                return shared.write_plain(f"{RETURNING}/{site}", str(number).encode())
-            case requests.Announced():
-                return self._announced()
-        raise AssertionError(f"{request!r} is not a request to the store")
+                shared.write_plain(f"{RETURNING}/{site}", str(number).encode())
+            case _:
+                raise AssertionError(f"{request!r} is not a request to the store")
 
-    def _read(self, folder: str, number: int, site: int | None) -> Any:
+    def _read(
+        self, folder: str, number: int, site: int | None
+    ) -> Round | Verdict | Report | Metadata | str | None:
         shared = self._shared
         if folder == ROUNDS or folder.endswith(PLANS):
             return rounds.read(shared, number, folder)
         if folder == VERDICTS:
             fields = rounds.read_decision(shared, f"{folder}/{number}")
-            return fields and rounds.known_fields(Verdict, fields)
+            return rounds.known_fields(Verdict, fields) if fields else None
+
         try:
             if folder == REPORTS:
                 fields = shared.read_json(f"{folder}/{site}/{number}")
-                return fields and rounds.known_fields(Report, fields)
+                return rounds.known_fields(Report, fields) if fields else None
             head = message_metadata.read_head(shared, f"{folder}/{site}", number)
         except Invalid as error:
             return str(error)
-        return head and head.stamp
+        return None if head is None else head.stamp
 
     def _remove(self, folder: str, before: int) -> None:
         shared = self._shared
         if folder.startswith((MESSAGES, SNAPSHOTS)):
-            return messages.prune(shared, folder, before, assert_lock_held=self._assert_lock_held)
+            messages.prune(shared, folder, before, assert_lock_held=self._assert_lock_held)
+            return
+
         numbers = [number for number in shared.numbers(folder) if number < before]
         if folder == ROUNDS and shared.signer is not None:
             transfers.each(partial(round_history.preserve_record, shared), numbers)
@@ -143,7 +160,7 @@ class Transport:
             else:
                 paths.unlink(shared.path(f"{folder}/{number}"), missing_ok=True)
 
-    def _announced(self) -> dict[int, int]:
+    def _read_announcements(self) -> dict[int, int]:
         numbers = {}
         for site in self._shared.numbers(RETURNING):
             try:
