@@ -15,7 +15,8 @@ from jaxdist.algorithms.local_updates.schedule_state import (
 )
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.step import Execution
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.identity.hyperparameter_fingerprint import formula_digests
 
 WORKERS, ROUNDS = 4, 3
@@ -62,10 +63,12 @@ def test_formulas_differ_by_the_role_of_a_number_and_not_by_the_site(standard_pr
 def test_error_feedback_compiles_its_compressor_once(caplog):
     algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=2)
     trainer = run_with(algorithm, noisy, workers=WORKERS, execution=Execution())
-    programs = outer_programs(trainer, jd.compress.error_feedback(jd.compress.top_k(0.5)))
+    programs = OuterPrograms(
+        SiteWorkers.from_trainer(trainer), jd.compress.error_feedback(jd.compress.top_k(0.5))
+    )
     state = trainer.init(jnp.ones(6))
     with jax.log_compiles():
-        programs.message(state, programs.message(state)[2])
+        programs.encode(state, programs.encode(state)[2])
     assert sum(x.startswith("Compiling jit(encoded)") for x in caplog.messages) == 1
 
 
@@ -83,7 +86,7 @@ def test_two_sites_take_the_steps_of_the_method(x64, name, label):
         run_with(local, noisy, workers=half, execution=Execution(), first=first)
         for first in (0, half)
     ]
-    programs = [outer_programs(job) for job in jobs]
+    programs = [OuterPrograms(SiteWorkers.from_trainer(job)) for job in jobs]
     states = [job.init(jnp.ones(5)) for job in jobs]
     state = whole.init(jnp.ones(5))
     for t in range(ROUNDS * outer.period):
@@ -93,7 +96,7 @@ def test_two_sites_take_the_steps_of_the_method(x64, name, label):
             mine = {name: x[i * half : (i + 1) * half] for name, x in batch.items()}
             states[i], _ = job.step(states[i], mine)
         if (t + 1) % outer.period == 0:
-            messages = [p.message(s)[0] for p, s in zip(programs, states, strict=True)]
+            messages = [p.encode(s)[0] for p, s in zip(programs, states, strict=True)]
             means = [jax.tree.map(np.asarray, message.mean) for message in messages]
             for i, p in enumerate(programs):
                 total = p.add(p.add(None, means[0]), means[1])
@@ -139,7 +142,7 @@ def test_a_worker_that_comes_back_takes_over_schedules_and_keeps_moments(standar
 def test_a_method_without_an_outer_step_is_rejected():
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), cases.loss, workers=2)
     with pytest.raises(jd.Refused, match="has no outer step; write jd.diloco"):
-        outer_programs(trainer)
+        OuterPrograms(SiteWorkers.from_trainer(trainer))
 
 
 @pytest.mark.slow
@@ -158,7 +161,7 @@ def test_a_message_is_encoded_in_less_than_twice_a_devices_share_of_the_model(co
     trainer = jd.execute(
         jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=2), noisy, workers=1, mesh=mesh
     )
-    message = jax.jit(outer_programs(trainer, compressor).message)
+    message = jax.jit(OuterPrograms(SiteWorkers.from_trainer(trainer), compressor).encode)
     compiled = message.lower(trainer.abstract_state(params)).compile()
     assert compiled.memory_analysis().temp_size_in_bytes < 2 * sum(4 * x.size for x in params) / 8
     for x in jax.tree.leaves(compiled.out_info[0].mean):
@@ -176,7 +179,9 @@ def test_random_rounding_differs_between_sites_and_repeats_after_a_restart():
     def encode_the_same_update(site):
         trainer = run_with(algorithm, loss_fn, workers=1, execution=Execution(), first=site)
         state, _ = trainer.step(trainer.init(jnp.zeros(256)), slopes)
-        message = outer_programs(trainer, jd.compress.ternary()).message(state)[0]
+        message = OuterPrograms(SiteWorkers.from_trainer(trainer), jd.compress.ternary()).encode(
+            state
+        )[0]
         return [np.asarray(x).tobytes() for x in jax.tree.leaves(message.mean)]
 
     payload = encode_the_same_update(site=0)

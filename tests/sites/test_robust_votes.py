@@ -13,7 +13,8 @@ from references.local_updates import clipped
 import jaxdist as jd
 from jaxdist.errors import NoRoom
 from jaxdist.sites.exchange import robust_votes
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.exchange.spooled_rows import SpooledRows
 
 SITES, SIZE, NORM = 40, 5 + 64 * 96, 90.0
@@ -46,7 +47,10 @@ def test_votes_in_blocks_give_the_reference_in_the_memory_of_a_few(x64, monkeypa
         workers=4,
         mesh=jd.make_mesh(devices, ("worker", "fsdp")),
     )
-    state, programs = trainer.init(as_tree(jnp.zeros(SIZE))), outer_programs(trainer)
+    state, programs = (
+        trainer.init(as_tree(jnp.zeros(SIZE))),
+        OuterPrograms(SiteWorkers.from_trainer(trainer)),
+    )
     aggregate, expected = robust.reducer(name, *AGGREGATORS[name])(SITES, SIZE), 0
     before, held, block = live_bytes(), [], SpooledRows.block
     monkeypatch.setattr(robust_votes, "BLOCK", SITES * 100 // devices[1])

@@ -36,7 +36,9 @@ def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path | None) -> Pa
         raise Refused(
             'this budget needs a file that outlasts the run; write ledger="patients.ledger"'
         )
-    for other in filter(None, [folder, joint and joint.root]):
+
+    shared_folder = None if joint is None else joint.root
+    for other in filter(None, [folder, shared_folder]):
         if not paths.is_remote(other) and path.is_relative_to(other.resolve()):
             raise Refused(
                 f"the ledger {path} is inside {other}, and would be removed with it; keep it beside the data"
@@ -62,7 +64,7 @@ def as_extra(budget: Budget, path: Path | None) -> dict[str, Any]:
         "training": budget.seen[budget.start].training,
         "seen": {name: x._asdict() for name, x in budget.seen.items()},
         "ledger": budget.ledger.to_json(),
-        "file": path and path.name,
+        "file": None if path is None else path.name,
     }
 
 
@@ -74,40 +76,51 @@ def merge_checkpoint(
     Raises:
       Refused: the ledger has another delta, or lacks steps that are known to have been released.
     """
-    known = stored if stored and stored.entries else Ledger(settings.epsilon, settings.delta, {})
-    known = known._replace(total_epsilon=settings.total_epsilon or known.total_epsilon)
-    training, seen, then = secrets.token_hex(8), {}, known
-    if extra := checkpoint_extra.get(PRIVACY):
-        training, then = extra["training"], Ledger.from_json(extra["ledger"])
+    ledger = stored if stored and stored.entries else Ledger(settings.epsilon, settings.delta, {})
+    ledger = ledger._replace(total_epsilon=settings.total_epsilon or ledger.total_epsilon)
+
+    training = secrets.token_hex(8)
+    seen = {}
+    deltas = {ledger.delta}
+    extra = checkpoint_extra.get(PRIVACY)
+    if extra:
+        training = extra["training"]
+        saved_ledger = Ledger.from_json(extra["ledger"])
+        deltas.add(saved_ledger.delta)
         seen = {name: Entry(**x) for name, x in extra["seen"].items()}
-        both = merged(known.entries, then.entries)
-        if extra["file"] and steps_in(both) != steps_in(known.entries):
+        all_entries = merged(ledger.entries, saved_ledger.entries)
+        if extra["file"] and steps_in(all_entries) != steps_in(ledger.entries):
             raise Refused(
                 f"the checkpoint has steps that were counted in the ledger {extra['file']}, and "
                 f"{path or 'this run'} lacks them: name that ledger, or put its newest version back"
             )
-        known = known._replace(entries=both)
-    if other := {known.delta, then.delta} - {settings.delta}:
+        ledger = ledger._replace(entries=all_entries)
+
+    other_delta = min(deltas - {settings.delta}, default=None)
+    if other_delta is not None:
         raise Refused(
-            f"delta={settings.delta:g}, but the earlier steps were counted for {min(other):g}; write "
-            f"delta={min(other):g}"
+            f"delta={settings.delta:g}, but the earlier steps were counted for {other_delta:g}; write "
+            f"delta={other_delta:g}"
         )
-    return training, known, seen
+    return training, ledger, seen
 
 
 def of_run(
     run: PreparedRun, settings: DPSGD, path: Path | None, stored: Ledger | None
 ) -> tuple[str, Ledger, Entries]:
     """`merge_checkpoint` for a run, whose ledger must also count all that its site has sent."""
-    training, known, seen = merge_checkpoint(run.extra, settings, path, stored)
-    if (joint := run.experiment.joint) is not None:
-        shared = agreement.opened(joint.root, read_keys(joint))[0]
-        training = training if PRIVACY in run.extra else shared.training
+    training, ledger, seen = merge_checkpoint(run.extra, settings, path, stored)
+    joint = run.experiment.joint
+    if joint is not None:
+        shared = agreement.open_folder(joint.root, read_keys(joint))
+        if PRIVACY not in run.extra:
+            training = shared.training
         rules = site_rules.rules_of(run.experiment, joint)
         sent = transport.Transport(shared, joint.site).run(retirement.steps_sent(rules))
-        if sent > (counted := steps_in(known.entries, training).total()):
+        counted = steps_in(ledger.entries, training).total()
+        if sent > counted:
             raise Refused(
                 f"site {joint.site} has sent {sent:,} steps to {joint.root}, and the ledger {path} counts "
                 f"{counted:,}: name the ledger that it had then, or put its newest version back"
             )
-    return training, known, seen
+    return training, ledger, seen

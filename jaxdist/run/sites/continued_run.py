@@ -19,7 +19,6 @@ from jaxdist.checkpoint import orbax_arrays
 from jaxdist.errors import Refused
 from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.placement import put_global
-from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.run.batch_loading import STREAM
@@ -34,7 +33,8 @@ from jaxdist.run.sites.site_rules import OUTER_DUE, OUTER_REJOINED, OUTER_ROUND,
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites.exchange import earlier_training, optimizer_keys
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.protocol.rules import Position, Rules
 from jaxdist.sites.settings import Joint
 from jaxdist.storage import manifest
@@ -56,9 +56,10 @@ def choose_checkpoint(joint: Joint, rules: Rules, earlier: Path) -> int:
         extra = manifest.read_extra(earlier / CHECKPOINTS / str(step))
         _, start = extra.get(OUTER_ROUND) or (0, 0)
         next_round = rules.applied_at(rules.rounds_until(start) + 1)
-        is_in_round = rules.keeps_outer and (rules.round_seconds or step <= next_round)
-        if start and (step == start or is_in_round):
+        is_in_round = rules.round_seconds is not None or step <= next_round
+        if start and (step == start or (rules.keeps_outer and is_in_round)):
             by_outer_step.setdefault(start, step)
+
     earlier_training.check_step(joint, by_outer_step, "resume the earlier training until it saves")
     if rules.first_step in by_outer_step:
         return by_outer_step[rules.first_step]
@@ -95,11 +96,11 @@ def restore_earlier_state(
             f"{earlier} was trained with differential privacy, which further steps without it would undo: "
             "turn it on again"
         )
-    state = replace_hyperparameters(
-        state, on_first(partial(_find_new_hyperparameters, earlier, new_fingerprint))
-    )
+    hyperparameters = on_first(partial(_find_new_hyperparameters, earlier, new_fingerprint))
+    state = replace_hyperparameters(state, hyperparameters)
     # The earlier training may have sent updates with the noise that follows this checkpoint.
-    state = optimizer_keys.reseeded(checked.trainer, state)
+    workers = SiteWorkers.from_trainer(checked.trainer)
+    state = optimizer_keys.reseed(workers, state)
 
     position = _translate_position(old_extra, step, rules)
     if position.is_lost:
@@ -109,7 +110,7 @@ def restore_earlier_state(
         )
     elif on_first(partial(earlier_training.loses_progress, earlier, facts, rules)):
         warn_in_first_process(earlier_training.describe_lost_progress(rules.first_step))
-        state = _drop_local_progress(checked.trainer, state, step)
+        state = _drop_local_progress(workers, state, step)
         position = position._replace(rejoined=step)
 
     if step > rules.first_step:
@@ -159,7 +160,8 @@ def _read_checkpoint(
     local_shapes = {name: shape for name, shape, _ in about["leaves"] if name.startswith("local")}
     old_workers = next(iter(local_shapes.values()))[0]
 
-    trainer = old_trainer = checked.trainer
+    trainer = checked.trainer
+    old_trainer = trainer
     like = trainer.abstract_state(checked.initial)
     if old_workers != trainer.workers:
         axes = experiment.execution.model_axes
@@ -201,12 +203,12 @@ def _read_with_new_schedules(
     assert restored is not None, "a named step is read or rejected"
 
     stored = iter(jax.tree.leaves(restored.state))
-    arrays = [
-        put_global(np.full(x.shape, step, x.dtype), x.sharding)
-        if name in new_counts
-        else next(stored)
-        for name, x in leaves
-    ]
+    arrays = []
+    for name, x in leaves:
+        if name in new_counts:
+            arrays.append(put_global(np.full(x.shape, step, x.dtype), x.sharding))
+        else:
+            arrays.append(next(stored))
     return structure.unflatten(arrays), dict(restored.extra)
 
 
@@ -232,7 +234,7 @@ def _find_new_hyperparameters(earlier: Path, new: Mapping[str, Any] | None) -> d
     return fingerprint.find_new_hyperparameters(old, new or {})
 
 
-def _drop_local_progress(trainer: Trainer, state: State, step: int) -> State:
-    programs = outer_programs(trainer)
-    jax.eval_shape(programs.message, state)
-    return programs.rejoin(state, programs.agreed(state), programs.schedules(state), step)
+def _drop_local_progress(workers: SiteWorkers, state: State, step: int) -> State:
+    programs = OuterPrograms(workers)
+    programs.trace_message(state)
+    return programs.rejoin(state, programs.read_agreed(state), programs.read_schedules(state), step)

@@ -32,29 +32,41 @@ def agree(joint: Joint, config: Config, context: RunContext) -> tuple[Config, su
     open_shared_folder(joint)  # A wrong key is reported first.
     if not site_experiment.is_fitted(config.experiment):
         return config, {}
-    known = on_first_process(context.heartbeat, lambda: _agreed_summaries(joint, context.folder))
-    if known is None and joint.continue_from is not None:
-        known = _summarize_alone(config.experiment)
-    elif known is None:
-        known = _exchanged(config.experiment, joint, context)
-    if known and str(joint.site) not in next(iter(known.values())):
+
+    stages = on_first_process(
+        context.heartbeat, lambda: _find_agreed_summaries(joint, context.folder)
+    )
+    if stages is None and joint.continue_from is not None:
+        stages = _summarize_alone(config.experiment)
+    elif stages is None:
+        stages = _exchange_summaries(config.experiment, joint, context)
+
+    if stages and str(joint.site) not in next(iter(stages.values())):
         context.log(
             "this site uses the encoding of the inputs on which the others have agreed before"
         )
-    return config._replace(experiment=site_experiment.fitted(config.experiment, known)), known
+    return config._replace(experiment=site_experiment.fitted(config.experiment, stages)), stages
 
 
-def _agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
+def _find_agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
     """The agreed summaries; None if there are none yet, and empty if the training has started without any."""
     stored = site_experiment.stored(folder)
     if stored or paths.exists(folder / run_folder.RECORD):
         return stored
+
     earlier = find_earlier_folder(joint)
     if earlier is not None:  # The weights fit only the encoding with which they were trained.
-        gains_partners = agreement.read_own_facts(earlier).get("jobs") == 1 < joint.sites
-        return site_experiment.stored(earlier) or (None if gains_partners else {})
+        stored = site_experiment.stored(earlier)
+        was_alone = agreement.read_own_facts(earlier).get("jobs") == 1
+        if not stored and was_alone and joint.sites > 1:
+            return None
+        return stored
+
     shared, facts = agreement.opened(joint.root, read_keys(joint))
-    return summaries.agreed(shared) or ({} if "jobs" in facts else None)
+    stored = summaries.agreed(shared)
+    if stored:
+        return stored
+    return {} if "jobs" in facts else None
 
 
 def _summarize_alone(experiment: Experiment) -> summaries.Agreed:
@@ -69,37 +81,45 @@ def _summarize_alone(experiment: Experiment) -> summaries.Agreed:
     return stages
 
 
-def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> summaries.Agreed:
+def _exchange_summaries(
+    experiment: Experiment, joint: Joint, context: RunContext
+) -> summaries.Agreed:
     """Exchanges summaries with the sites that arrive in time.
 
     The summaries are recorded as agreed only if one encoding fits them all.
     """
     heartbeat = context.heartbeat
     on_first_process(heartbeat, lambda: agreement.begin(joint.root, read_keys(joint)).training)
-    shared, current = open_shared_folder(joint), [heartbeat]
+    shared = open_shared_folder(joint)
+    heartbeats = [
+        heartbeat
+    ]  # `on_first_process` puts one here that also reaches the waiting processes.
 
     def pause(seconds: float) -> None:
-        current[0]()
+        heartbeats[0]()
         time.sleep(seconds)
 
     exchange = summaries.Exchange(shared, joint, log=context.log, pause=pause)
 
-    def stage(name: str, value: Any) -> dict[str, Any]:
-        def sent() -> dict[str, Any] | None:
+    def exchange_stage(name: str, value: Any) -> dict[str, Any]:
+        def try_stage() -> dict[str, Any] | None:
             with contextlib.suppress(summaries.Changed):
                 return exchange.stage(name, value)
 
-        if (values := on_first_process(heartbeat, sent, current)) is None:
+        values = on_first_process(heartbeat, try_stage, heartbeats)
+        if values is None:
             raise summaries.Changed
         return values
 
     try:
-        while (known := on_first_process(heartbeat, lambda: summaries.agreed(shared))) is None:
+        while True:
+            stages = on_first_process(heartbeat, lambda: summaries.agreed(shared))
+            if stages is not None:
+                return stages
             exchange.begin()
             with contextlib.suppress(summaries.Changed):
-                site_experiment.fitted_by(experiment, stage)
+                site_experiment.fitted_by(experiment, exchange_stage)
                 return on_first_process(heartbeat, exchange.conclude)
-        return known
     except Refused as error:
         raise exchange.explained(error) from None
     finally:

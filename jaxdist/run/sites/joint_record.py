@@ -16,7 +16,8 @@ from jaxdist.run import site_experiment
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.sites import model_probe, site_rules
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement, sites, summaries
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.identity import model_record
@@ -26,7 +27,7 @@ from jaxdist.sites.identity.task_signature import meaning_of
 from jaxdist.sites.protocol.records import distance
 from jaxdist.sites.protocol.rules import Position
 from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, Params
 from jaxdist.utils.policies import (
     FORMULA,
     MODEL,
@@ -37,26 +38,29 @@ from jaxdist.utils.policies import (
 )
 
 
-def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) -> None:
+def check(experiment: Experiment, params: Params, folder: Path, *, is_new: bool) -> None:
     """Rejects, in all processes, a folder in which other sites train another experiment; writes nothing.
 
     Args:
       params: the shapes of the trained parameters.
       is_new: whether the run has not begun yet; only the first process has to know it.
     """
+    joint = experiment.joint
     with barriers.refusing_together("joint"):
-        if (joint := experiment.joint) and coordinator.is_first():
-            root, keys, facts = (
-                joint.root,
-                read_keys(joint),
-                describe_site(experiment, joint, params),
-            )
+        if joint is not None and coordinator.is_first():
+            root = joint.root
+            keys = read_keys(joint)
+            facts = describe_site(experiment, joint, params)
             sites.check(root, facts, keys=keys, is_member=agreement.belongs(root, folder))
             agreement.check_training(root, folder, joint.site, is_new=is_new, keys=keys)
 
 
 def write(
-    run: PreparedRun, params: Any, context: RunContext, position: Position, inputs: summaries.Agreed
+    run: PreparedRun,
+    params: Params,
+    context: RunContext,
+    position: Position,
+    inputs: summaries.Agreed,
 ) -> None:
     """Records the experiment in the shared folder if this site is the first, and otherwise compares it again.
 
@@ -69,47 +73,71 @@ def write(
       Refused: for the reasons of `check`, or a new site has other initial parameters than the first one had,
         or an option cannot be combined with `jd.Joint`.
     """
-    experiment, trainer, state, folder = run.experiment, run.trainer, run.state, context.folder
-    joint = experiment.joint
+    joint = run.experiment.joint
     if joint is None:
         return
-    begins = run.origin != "checkpoint" and joint.continue_at is None
-    programs = outer_programs(trainer, joint.compressor)
-    jax.eval_shape(programs.message, state)
-    is_newcomer = run.origin == "init" and joint.continue_at is not None
-    more = model_record.describe(trainer, state, is_initial=begins)
-    if (begins or is_newcomer) and joint.sites > 1:
-        more[PROBE] = model_probe.probe(run)
-        if is_newcomer:
-            more[PROBE][MODEL] = model_record.describe(trainer, state, is_initial=True)[MODEL]
+    is_initial = run.origin != "checkpoint" and joint.continue_at is None
+    model_facts = _describe_model(run, joint, is_initial=is_initial)
+
     with barriers.refusing_together("joint"):
         if not coordinator.is_first():
             return
-        facts = describe_site(experiment, joint, params)
-        # Other versions of JAX or optax may compute the same with other constants, so each version has its
-        # own entry.
-        versions = f"JAX {jax.__version__} and optax {optax.__version__}"
-        numbers = optimizer_constants(trainer, outer_programs(trainer), state)
-        facts |= {f"{NUMBERS} of {versions}": numbers}
-        facts |= formula_facts(formula_digests(trainer, state))
-        root, keys, tracing = joint.root, read_keys(joint), hash_versions()
-        facts |= _inherit_probe(joint)
-        more[STOP] = [tracing, digests.of_function(run.config.stop)]
-        known = sites.record(
-            root, facts | more, keys=keys, is_member=agreement.belongs(root, folder)
-        )
-        if begins and known.get(STOP, [""])[0] == tracing and known[STOP] != more[STOP]:
-            warn_in_first_process(
-                "this site has another stop= than the first one, and either may end the training"
-            )
-        if PROBE in more:
-            _compare_functions(root, known.get(PROBE), more[PROBE], context.log)
-        if joint.sites > 1 and (line := _skipped_comparison(known, facts)):
-            context.log(line)
-        join(joint, folder, position)
+        facts = {
+            **describe_site(run.experiment, joint, params),
+            **_describe_optimizers(run),
+            **_inherit_probe(joint),
+            **model_facts,
+            STOP: [hash_versions(), digests.of_function(run.config.stop)],
+        }
+        keys = read_keys(joint)
+        is_member = agreement.belongs(joint.root, context.folder)
+        recorded = sites.record(joint.root, facts, keys=keys, is_member=is_member)
+
+        if is_initial and STOP in recorded:
+            _warn_of_other_stop(recorded[STOP], facts[STOP])
+        if PROBE in model_facts:
+            _compare_functions(joint.root, recorded.get(PROBE), model_facts[PROBE], context.log)
+        skipped = _describe_skipped_comparison(recorded, facts)
+        if joint.sites > 1 and skipped:
+            context.log(skipped)
+
+        join(joint, context.folder, position, facts=recorded, keys=keys)
         if inputs and joint.continue_at:
-            site_experiment.store(folder, inputs)
-        _keep_summaries(agreement.opened(root, keys)[0], folder)
+            site_experiment.store(context.folder, inputs)
+        _keep_summaries(agreement.open_folder(joint.root, keys), context.folder)
+
+
+def _describe_model(run: PreparedRun, joint: Joint, *, is_initial: bool) -> dict[str, Any]:
+    """The facts that need the devices. All processes call this function."""
+    workers = SiteWorkers.from_trainer(run.trainer)
+    # This rejects what the sites cannot exchange, before anything is recorded.
+    OuterPrograms(workers, joint.compressor).trace_message(run.state)
+
+    facts = model_record.describe(workers, run.state, is_initial=is_initial)
+    is_newcomer = run.origin == "init" and joint.continue_at is not None
+    if (is_initial or is_newcomer) and joint.sites > 1:
+        facts[PROBE] = model_probe.probe(run)
+        if is_newcomer:
+            facts[PROBE][MODEL] = model_record.describe_initial_params(workers, run.state)[MODEL]
+    return facts
+
+
+def _describe_optimizers(run: PreparedRun) -> dict[str, Any]:
+    # Other versions of JAX or optax may compute the same with other constants, so each has its own entry.
+    versions = f"JAX {jax.__version__} and optax {optax.__version__}"
+    return {
+        f"{NUMBERS} of {versions}": optimizer_constants(run.trainer, run.state),
+        **formula_facts(formula_digests(run.trainer, run.state)),
+    }
+
+
+def _warn_of_other_stop(recorded: list[str], own: list[str]) -> None:
+    recorded_versions, recorded_digest = recorded
+    versions, digest = own
+    if versions == recorded_versions and digest != recorded_digest:
+        warn_in_first_process(
+            "this site has another stop= than the first one, and either may end the training"
+        )
 
 
 def _inherit_probe(joint: Joint) -> dict[str, Any]:
@@ -122,33 +150,39 @@ def _inherit_probe(joint: Joint) -> dict[str, Any]:
     return {PROBE: {MODEL: facts.get(MODEL, {}), **probe}}
 
 
-def _compare_functions(root: Path, known: Any, mine: dict[str, Any], log: Log) -> None:
+def _compare_functions(
+    root: Path, recorded: dict[str, Any] | None, own: dict[str, Any], log: Log
+) -> None:
     """Rejects a model that predicts something else from the same parameters. A loss may differ on purpose."""
-    known = known or {"skipped": "an earlier release began the training"}
-    why = mine.get("skipped") or known.get("skipped")
-    if not why and any(known[name] != mine[name] for name in ("function", "inputs")):
-        why = "the first site has inputs of other shapes, or only one of the tasks has predict"
-    if not why and other_sketches(known.get(MODEL, {}), mine.get(MODEL, {})):
-        why = "the earlier training began with other parameters than this site"
-    if why:
-        return log(f"what the model computes is not compared between the sites, because {why}")
-    tolerance = max(known["sketch"][0], mine["sketch"][0])
-    if distance(*([tolerance, *x["sketch"][1:]] for x in (known, mine))) > 1:
-        line = (
-            f"the task's {mine['function']} computes another function of the same parameters and inputs "
+    recorded = recorded or {"skipped": "an earlier release began the training"}
+    reason = own.get("skipped") or recorded.get("skipped")
+    if not reason and any(recorded[name] != own[name] for name in ("function", "inputs")):
+        reason = "the first site has inputs of other shapes, or only one of the tasks has predict"
+    if not reason and other_sketches(recorded.get(MODEL, {}), own.get(MODEL, {})):
+        reason = "the earlier training began with other parameters than this site"
+    if reason:
+        log(f"what the model computes is not compared between the sites, because {reason}")
+        return
+
+    recorded_tolerance, *recorded_projections = recorded["sketch"]
+    own_tolerance, *own_projections = own["sketch"]
+    tolerance = max(recorded_tolerance, own_tolerance)
+    if distance([tolerance, *recorded_projections], [tolerance, *own_projections]) > 1:
+        problem = (
+            f"the task's {own['function']} computes another function of the same parameters and inputs "
             f"than at the first site in {root}"
         )
-        if mine["function"] == model_probe.PREDICT:
-            raise Refused(f"{line}: start all sites with the same model")
+        if own["function"] == model_probe.PREDICT:
+            raise Refused(f"{problem}: start all sites with the same model")
         warn_in_first_process(
-            f"{line}; unless only the losses differ, on purpose, start all sites with the same model"
+            f"{problem}; unless only the losses differ, on purpose, start all sites with the same model"
         )
 
 
-def _skipped_comparison(known: Mapping[str, Any], facts: dict[str, Any]) -> str:
+def _describe_skipped_comparison(recorded: Mapping[str, Any], facts: dict[str, Any]) -> str:
     """Says what the record cannot tell about the optimizers; empty if it tells all."""
     for prefix, what in (NUMBERS, "hyperparameters and formulas"), (FORMULA, "formulas"):
-        if not any(name.startswith(prefix) and name in known for name in facts):
+        if not any(name.startswith(prefix) and name in recorded for name in facts):
             return (
                 f"the {what} of the optimizers are not compared with those of the first site, which needs "
                 "equal versions and kinds of devices; the outer parameters are compared in each round"
@@ -158,20 +192,25 @@ def _skipped_comparison(known: Mapping[str, Any], facts: dict[str, Any]) -> str:
 
 def _keep_summaries(shared: Shared, folder: Path) -> None:
     """Copies the summaries of the inputs to the run, or to a shared folder that lacks them."""
-    if stored := site_experiment.stored(folder):
+    stored = site_experiment.stored(folder)
+    if stored:
         shared.create_json(summaries.AGREED, stored)
-    elif agreed := summaries.agreed(shared):
-        site_experiment.store(folder, agreed)
+        return
+    stored = summaries.agreed(shared)
+    if stored:
+        site_experiment.store(folder, stored)
 
 
-def describe_site(experiment: Experiment, joint: Joint, params: Any) -> dict[str, Any]:
+def describe_site(experiment: Experiment, joint: Joint, params: Params) -> dict[str, Any]:
     """The identity of a site that trains an experiment, as far as it is known without a state."""
-    task, rules = experiment.task, site_rules.rules_of(experiment, joint)
-    return common_facts(joint, rules, experiment.algorithm, params, meaning_of(task)) | {
-        agreement.WORKERS: joint.workers,
-        "seed": experiment.seed,
-        "personal": sorted(
-            x if isinstance(x, str) else "a filter" for x in task.untrained.personal
-        ),
-        **({"keep.best": experiment.keep.best} if experiment.keep.best else {}),
-    }
+    task = experiment.task
+    rules = site_rules.rules_of(experiment, joint)
+    facts = common_facts(joint, rules, experiment.algorithm, params, meaning_of(task))
+    facts[agreement.WORKERS] = joint.workers
+    facts["seed"] = experiment.seed
+    facts["personal"] = sorted(
+        x if isinstance(x, str) else "a filter" for x in task.untrained.personal
+    )
+    if experiment.keep.best:
+        facts["keep.best"] = experiment.keep.best
+    return facts

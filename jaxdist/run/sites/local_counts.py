@@ -18,6 +18,7 @@ def warn_of_local_counts(run: PreparedRun) -> None:
     # Under DP-SGD no state may depend on the examples.
     if layout is None or not layout.mutable.indices or trainer.spec.loss.is_private:
         return
+
     params = worker_traces.without_axes(jax.eval_shape(trainer.programs.evaluated_at, run.state), 1)
     rows = worker_traces.without_axes(run.batch, 1)
     trace = worker_traces.loss_trace(trainer.spec, trainer.mesh, params, rows)

@@ -16,41 +16,47 @@ from jaxdist.sites.exchange import sketches
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 
-PREDICT, LOSS = "predict", "loss_fn"
+PREDICT = "predict"
+LOSS = "loss_fn"
 ROWS = 4
 # Sequences are cut to a few positions if the outputs of whole ones, such as logits, would exceed these bytes.
-POSITIONS, OUTPUT_BYTES = 32, 2**26
+POSITIONS = 32
+OUTPUT_BYTES = 2**26
 SMALL = 2**20  # Only arrays up to this size are filled, because that copies them.
 # The relative difference that rounding explains, in float32 and in half precision.
-TOLERANCE, HALF_TOLERANCE = 2e-3, 1e-1
+TOLERANCE = 2e-3
+HALF_TOLERANCE = 1e-1
 
 
 def probe(run: PreparedRun) -> dict[str, Any]:
     """A sketch of the task's `predict`, or else of its loss; or why there is none."""
-    task, trainer = run.experiment.task, run.trainer
+    task = run.experiment.task
+    trainer = run.trainer
     predict = task.predict if task.example is not None else None
-    # A batch has an axis of workers before that of its examples.
-    example, axes = (task.example, 1) if predict else (run.batch, 2)
+    example = task.example if predict else run.batch
+    axes = 1 if predict else 2  # A batch has an axis of workers before that of its examples.
     rows = max(ROWS, trainer.mesh.shape.get("fsdp", 1))
     repeats = np.arange(rows) % ROWS
     output_bytes: list[int] = []  # Tracing fills it in.
 
-    def outputs(model: Any, inputs: PyTree) -> PyTree:
+    def compute_outputs(model: Any, inputs: PyTree) -> PyTree:
         if predict:
             return jax.tree.map(lambda x: x[:ROWS], predict(model, inputs))
         return jax.tree.leaves(task.loss_fn(model, inputs, keys.key(0)))[0]
 
     def sketch(params: Params, inputs: PyTree) -> jax.Array:
-        result = on_split_model(outputs, trainer.spec.axes)(jax.tree.map(filled, params), inputs)
+        result = on_split_model(compute_outputs, trainer.spec.axes)(
+            jax.tree.map(filled, params), inputs
+        )
         output_bytes.append(sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(result)))
         return sketches.sketch_of_tree(result, tolerance=1.0)
 
     def of_state(state: PyTree, inputs: PyTree) -> jax.Array:
-        inside = as_in_a_step(sketch, trainer.mesh, trainer.spec.axes)
-        return inside(trainer.programs.readout(state), inputs)
+        sketch_on_mesh = as_in_a_step(sketch, trainer.mesh, trainer.spec.axes)
+        return sketch_on_mesh(trainer.programs.readout(state), inputs)
 
-    def trace(example: PyTree) -> tuple[Any, PyTree]:
-        inputs = jax.tree.map(lambda x: _made_up(x, axes, repeats), example)
+    def trace(example: PyTree) -> tuple[jax.stages.Traced, PyTree]:
+        inputs = jax.tree.map(lambda x: _make_up_examples(x, axes, repeats), example)
         with jax.default_matmul_precision("highest"):
             return jax.jit(of_state).trace(run.state, inputs), inputs
 
@@ -61,6 +67,7 @@ def probe(run: PreparedRun) -> dict[str, Any]:
             traced, inputs = trace(example)
     except Exception as error:  # The function may need a worker, or the real size of a batch.
         return {"skipped": f"it raises {type(error).__name__} on made-up inputs"}
+
     text = str(traced.jaxpr)
     if traced.jaxpr.effects and "callback" in text:
         return {"skipped": "it calls the host"}
@@ -73,13 +80,17 @@ def probe(run: PreparedRun) -> dict[str, Any]:
             f"not compile ({type(error).__name__}: {reason}); make sure that all sites have the same model"
         )
         return {"skipped": "its program does not compile"}
+
     norm, *projections = whole_array(program(run.state, inputs)).tolist()
     if not norm:
         return {"skipped": "it gives zero or no number on made-up inputs"}
+    tolerance = HALF_TOLERANCE if "f16[" in text else TOLERANCE
     return {
         "function": PREDICT if predict else LOSS,
-        "inputs": shapes_text(jax.tree.map(lambda x: _made_up(x, axes, repeats[:1]), example)),
-        "sketch": [norm * (HALF_TOLERANCE if "f16[" in text else TOLERANCE), *projections],
+        "inputs": shapes_text(
+            jax.tree.map(lambda x: _make_up_examples(x, axes, repeats[:1]), example)
+        ),
+        "sketch": [norm * tolerance, *projections],
     }
 
 
@@ -91,15 +102,17 @@ def _cut_sequence(like: Any) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(shape, like.dtype)
 
 
-def _made_up(like: Any, axes: int, repeats: np.ndarray) -> np.ndarray:
+def _make_up_examples(like: Any, axes: int, repeats: np.ndarray) -> np.ndarray:
     """Examples that most models accept: numbers between 0 and 1, or mostly the integer 1 and some 0."""
     has_rows = len(like.shape) >= axes
-    shape = (ROWS,) * has_rows + tuple(like.shape[axes:])
+    shape = (ROWS, *like.shape[axes:]) if has_rows else ()
+    # Multiples of the golden ratio spread evenly, and are the same on every machine.
     values = (np.arange(1, np.prod(shape) + 1) * 0.618034 % 1).reshape(shape)
-    values = values if jnp.issubdtype(like.dtype, jnp.inexact) else np.asarray(values > 0.25)
-    return (values[repeats] if has_rows else values).astype(
-        jax.dtypes.canonicalize_dtype(like.dtype)
-    )
+    if not jnp.issubdtype(like.dtype, jnp.inexact):
+        values = np.asarray(values > 0.25)
+    if has_rows:
+        values = values[repeats]
+    return values.astype(jax.dtypes.canonicalize_dtype(like.dtype))
 
 
 def filled(x: jax.Array) -> jax.Array:

@@ -24,6 +24,7 @@ from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites import checks
 from jaxdist.sites.exchange import earlier_training
 from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, site_lock
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement, sites
 from jaxdist.sites.identity import site_facts
 from jaxdist.sites.protocol.member import Outcome
@@ -50,17 +51,21 @@ def joining(
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
-    rules = site_rules.rules_of(config.experiment, joint)
-    choose_step = partial(_choose_earlier_step, joint, rules, context.folder, overwrites=overwrites)
+    protocol = site_rules.rules_of(config.experiment, joint)
+    choose_step = partial(
+        _choose_earlier_step, joint, protocol, context.folder, overwrites=overwrites
+    )
     earlier_step = first_process.on_first_process(context.heartbeat, choose_step)
     with contextlib.ExitStack() as stack:
-        locked = stack.enter_context(site_lock(joint, rules, context))
+        locked = stack.enter_context(site_lock(joint, protocol, context))
         await_earlier_training(joint, context)
+
         folder = context.folder
         if overwrites:
             first_process.on_first_process(context.heartbeat, partial(_check_new_training, joint))
             folder = stack.enter_context(scratch.folder())
         config, summaries = input_encoding.agree(joint, config, context._replace(folder=folder))
+
         hook = SiteHook(joint, config, locked, budget, folder, summaries)
         earlier = find_earlier_folder(joint)
         if earlier is not None and earlier_step:
@@ -81,27 +86,29 @@ def describe_start(experiment: Experiment, folder: Path | None) -> str:
     if joint is None or joint.continue_from is None:
         return ""
     with scratch.folder() as empty:
-        rules = site_rules.rules_of(experiment, joint)
-        step = _choose_earlier_step(joint, rules, folder or empty, overwrites=False)
+        protocol = site_rules.rules_of(experiment, joint)
+        step = _choose_earlier_step(joint, protocol, folder or empty, overwrites=False)
     return f"from step {step:,} of {joint.continue_from}" if step else ""
 
 
-def _choose_earlier_step(joint: Joint, rules: Rules, folder: Path, *, overwrites: bool) -> int:
+def _choose_earlier_step(joint: Joint, protocol: Rules, folder: Path, *, overwrites: bool) -> int:
     """The step of the checkpoint in `continue_from` to start with; 0 if the run needs none."""
     if joint.continue_at is None and not overwrites and agreement.belongs(joint.root, folder):
         sites.check_first_step(joint.root, agreement.read_own_facts(folder), None)
+
     earlier = find_earlier_folder(joint)
     if earlier is None:
         return 0
-    is_continued = joint.continue_at and folder.resolve() != earlier.resolve()
+    is_continued = joint.continue_at is not None and folder.resolve() != earlier.resolve()
     if is_continued and not overwrites and manifest.saved(folder / CHECKPOINTS):
         return 0
     earlier_training.check_folders(joint, earlier, folder)
-    return continued_run.choose_checkpoint(joint, rules, earlier)
+    return continued_run.choose_checkpoint(joint, protocol, earlier)
 
 
 def _check_new_training(joint: Joint) -> None:
-    if agreement.has_sent(agreement.opened(joint.root, read_keys(joint))[0], joint.site):
+    shared = agreement.open_folder(joint.root, read_keys(joint))
+    if agreement.has_sent(shared, joint.site):
         raise Refused(
             f"site {joint.site} has taken part in the training in {joint.root}, and a shared folder is never "
             "overwritten: to start over, give all sites a new shared folder; to resume, leave out overwrite"
@@ -127,9 +134,14 @@ class SiteHook:
     ) -> None:
         self._summaries = summaries
         self._folder = folder  # It takes the files of this site until the run folder is ready.
-        self.config, self._joint, self._context, self._budget = config, joint, context, budget
+        self._joint = joint
+        self._context = context
+        self._budget = budget
+
+        self.config = config
         self.earlier_run: EarlierRun | None = None
-        self.phase, self.skips_steps = "outer", True
+        self.phase = "outer"
+        self.skips_steps = True
         # Otherwise the algorithm knows neither when this site sends nor how much.
         is_regular = joint.is_lockstep and joint.compressor is None and joint.route != "exchange"
         self.bytes_metric: str | None = None if is_regular else "outer_bytes_written"
@@ -140,8 +152,8 @@ class SiteHook:
 
     def register(self, run: PreparedRun, shapes: PyTree) -> None:
         """Records the experiment in the shared folder, or compares it with the record there."""
-        self._rules = site_rules.rules_of(run.experiment, self._joint, run.meter.examples)
-        self._position = site_rules.position_of(run, self._rules, self._folder)
+        self._protocol = site_rules.rules_of(run.experiment, self._joint, run.meter.examples)
+        self._position = site_rules.position_of(run, self._protocol, self._folder)
         joint_record.write(
             run,
             shapes,
@@ -159,22 +171,25 @@ class SiteHook:
     @contextlib.contextmanager
     def running(self, run: PreparedRun) -> Iterator[None]:
         """Connects the protocol with the shared folder and with the programs of the outer step."""
-        joint, rules, context = self._joint, self._rules, self._context
+        joint = self._joint
+        protocol = self._protocol
+        context = self._context
         shared = site_facts.open_shared_folder(joint)
         weights = site_rules.worker_weights(run.experiment)
-        if weights is not None and not rules.weight:
+        if weights is not None and not protocol.weight:
             context.log(
                 "each site has one vote, whatever its size, because the aggregator is robust"
             )
         for warning in checks.warnings_of(joint, run.experiment.algorithm):
             warn_in_first_process(warning)
         warn_of_local_counts(run)
+
         self._evaluation = SharedEvaluation(run, joint, context)
         self._exchange = SiteExchange(
             joint,
-            rules,
+            protocol,
             self._position,
-            run.trainer,
+            SiteWorkers.from_trainer(run.trainer),
             context,
             shared=shared,
             weights=weights,
@@ -187,7 +202,7 @@ class SiteHook:
 
     def on_start(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Finishes an interrupted outer step, or catches up with the other sites."""
-        return self._result(*self._exchange.join(state, step, stop))
+        return self._make_result(*self._exchange.join(state, step, stop))
 
     def is_due(self, step: int) -> bool:
         """Whether a message is sent or applied after this step."""
@@ -195,15 +210,16 @@ class SiteHook:
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Exchanges updates with the other sites, and takes the outer step."""
-        return self._result(*self._exchange.after_step(state, step, stop))
+        return self._make_result(*self._exchange.after_step(state, step, stop))
 
     def checkpoint_extra(self, step: int) -> dict[str, Any]:
         """The round that this site is in. Its residual is written first."""
         self._exchange.store_residual(step)
-        return site_rules.as_extra(self._position, self._rules)
+        return site_rules.as_extra(self._position, self._protocol)
 
-    def _result(self, state: State, outcome: Outcome) -> HookResult:
-        before, position = self._position, outcome.position
+    def _make_result(self, state: State, outcome: Outcome) -> HookResult:
+        position = outcome.position
+        is_new_best = position.best == outcome.step and position.best != self._position.best
         self._position = position
         pooled = pooled_names(outcome.verdict.metrics) if outcome.verdict else {}
         return HookResult(
@@ -213,6 +229,6 @@ class SiteHook:
             is_stopped=outcome.is_interrupted,
             error=outcome.error,
             evaluation=self._evaluation.local.pop(outcome.step, {}) | pooled,
-            is_best=position.best == outcome.step != before.best,
+            is_best=is_new_best,
             is_over=position.is_stopped_early,
         )

@@ -14,32 +14,32 @@ from jaxdist.run.sites import shared_evaluation
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import BEST_STEP, STOPPED_EARLY
-from jaxdist.sites.exchange.protocol_config import (
-    rules_for,
-)
+from jaxdist.sites.exchange.protocol_config import rules_for
 from jaxdist.sites.protocol.rules import Position, Rules
 from jaxdist.sites.settings import Joint
 
 # The keys under which the `extra` of a checkpoint stores a position.
-OUTER_DUE, OUTER_VERSION, OUTER_ROUND = "outer_due", "outer_version", "outer_round"
+OUTER_DUE = "outer_due"
+OUTER_VERSION = "outer_version"
+OUTER_ROUND = "outer_round"
 OUTER_REJOINED = "outer_rejoined"
 
 
 def worker_weights(experiment: Experiment) -> np.ndarray | None:
     """The weights of this site's workers: `client_weights`, or else those of the task; None if equal."""
-    joint, outer = experiment.joint, experiment.algorithm.outer_step
+    joint = experiment.joint
+    outer = experiment.algorithm.outer_step
     if joint and outer and outer.weights is not None:
         return np.reshape(outer.weights, (joint.sites, -1))[joint.site]
-    return (
-        np.array(experiment.task.worker_weights, float)
-        if len(experiment.task.worker_weights)
-        else None
-    )
+    if len(experiment.task.worker_weights):
+        return np.array(experiment.task.worker_weights, float)
+    return None
 
 
 def rules_of(experiment: Experiment, joint: Joint, examples: int = 1) -> Rules:
     """The rules of a site, which takes so many examples in a step."""
-    outer, weights = experiment.algorithm.outer_step, worker_weights(experiment)
+    outer = experiment.algorithm.outer_step
+    weights = worker_weights(experiment)
     assert outer is not None, "the experiment has checked it"
     rules = rules_for(
         joint, outer, steps=experiment.steps, save_every=experiment.save_every, weights=weights
@@ -54,9 +54,16 @@ def rules_of(experiment: Experiment, joint: Joint, examples: int = 1) -> Rules:
 def position_of(run: PreparedRun, rules: Rules, folder: Path) -> Position:
     """Where a run starts. Early releases stored no round, and had `period` steps in each."""
     extra = run.extra
-    is_due, best = extra.get(OUTER_DUE) is True, extra.get(BEST_STEP, 0)
-    taken = rules.rounds_until(run.first_step) - is_due
-    taken, start = extra.get(OUTER_ROUND) or (taken, rules.applied_at(taken))
+    is_due = extra.get(OUTER_DUE) is True
+    if extra.get(OUTER_ROUND):
+        taken, start = extra[OUTER_ROUND]
+    else:
+        taken = rules.rounds_until(run.first_step)
+        if is_due:
+            taken -= 1
+        start = rules.applied_at(taken)
+
+    best = extra.get(BEST_STEP, 0)
     if extra and BEST_STEP not in extra and rules.evaluate_every and run.experiment.keep.best:
         with contextlib.suppress(Refused):  # The site has chosen alone so far.
             best = best_step(folder, ranking(run.experiment)[saved_state.BEST])
@@ -78,6 +85,6 @@ def as_extra(position: Position, rules: Rules) -> dict[str, Any]:
         OUTER_VERSION: position.version,
         OUTER_ROUND: [position.taken, position.start],
         OUTER_REJOINED: position.rejoined,
-        STOPPED_EARLY: position.is_stopped_early * rules.steps,
+        STOPPED_EARLY: rules.steps if position.is_stopped_early else 0,
         BEST_STEP: position.best,
     }

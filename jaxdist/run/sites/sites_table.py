@@ -16,7 +16,7 @@ from jaxdist.storage import manifest
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
 
-HEADS = (
+COLUMNS = (
     *("site", "included in", "weight", "work", "steps", "late", "ignored"),
     *("rounds behind", "sent", "waited", "last update"),
 )
@@ -29,15 +29,16 @@ def read_status(folder: Path, key_file: Path | None = None) -> dict[str, Any] | 
     """
     root = None
     try:
-        if (root := overview.shared_folder(folder)) is None:
+        root = overview.shared_folder(folder)
+        if root is None:
             return None
         parts = overview.parts(root, now=time.time(), key=overview.key_for(root, folder, key_file))
     except (OSError, Refused) as error:  # The run itself can still be shown.
-        return {"folder": str(root or folder), "error": _line(error)}
+        return {"folder": str(root or folder), "error": _describe_error(error)}
     return {"folder": str(root), "parts": [part._asdict() for part in parts]}
 
 
-def _line(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if not isinstance(error, Refused):
         return manifest.error_summary(error)
     return str(error).replace("key_file=FILE", "--key-file FILE")
@@ -45,24 +46,25 @@ def _line(error: Exception) -> str:
 
 def status_reader(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[dict[str, Any]]]:
     """Returns `read(folders)`, which gives the status of each training once, and caches slow reads."""
-    known: dict[Path, tuple[float, dict[str, Any] | None]] = {}
+    cache: dict[Path, tuple[float, dict[str, Any] | None]] = {}
 
     def read(folders: Iterable[Path]) -> list[dict[str, Any]]:
         trainings = {}
         for folder in folders:
-            until, seen = known.get(folder, (0.0, None))
-            if time.monotonic() >= until:
-                seen = read_status(folder, key_file)
-                is_store = seen is not None and "://" in seen["folder"]
-                known[folder] = time.monotonic() + STORE_SECONDS * is_store, seen
-            if seen:
-                trainings[seen["folder"]] = seen
+            valid_until, status = cache.get(folder, (0.0, None))
+            if time.monotonic() >= valid_until:
+                status = read_status(folder, key_file)
+                is_store = status is not None and "://" in status["folder"]
+                lifetime = STORE_SECONDS if is_store else 0.0
+                cache[folder] = (time.monotonic() + lifetime, status)
+            if status:
+                trainings[status["folder"]] = status
         return [*trainings.values()]
 
     return read
 
 
-def text(seen: dict[str, Any]) -> str:
+def text(status: dict[str, Any]) -> str:
     """Formats a status as a table. Bytes and waiting times are those of each site's last update.
 
     >>> first = SiteStatus(0, 9, 10, 0.75, 0, 60, 19_000, 0.04, 2.0, 0.7, 540, 540, 1, 0)
@@ -73,11 +75,11 @@ def text(seen: dict[str, Any]) -> str:
     0     9 of 10 rounds    75 %  70 %    540     1        0              0  19.0 kB   0.0 s      2 s ago
     1     0 of 10 rounds     0 %     -      -     -        -              -        -       -            -
     """
-    title = printable(f"sites in {seen['folder']}")
-    if not seen.get("parts"):
-        return printable(f"{title}: {seen.get('error', 'the folder has no training')}")
-    rows = [_cells(SiteStatus(**part)) for part in seen["parts"]]
-    return f"{title}\n{aligned([HEADS, *rows], numbers=range(1, len(HEADS)))}"
+    title = printable(f"sites in {status['folder']}")
+    if not status.get("parts"):
+        return printable(f"{title}: {status.get('error', 'the folder has no training')}")
+    rows = [_format_cells(SiteStatus(**part)) for part in status["parts"]]
+    return f"{title}\n{aligned([COLUMNS, *rows], numbers=range(1, len(COLUMNS)))}"
 
 
 def section(trainings: Iterable[dict[str, Any]]) -> str:
@@ -88,20 +90,20 @@ def section(trainings: Iterable[dict[str, Any]]) -> str:
     return f"<h2>Sites</h2>\n{tables}" if tables else ""
 
 
-def _cells(part: SiteStatus) -> Sequence[str]:
-    def known(value: Any, form: Callable[[Any], str]) -> str:
-        return "-" if value is None else form(value)
+def _format_cells(site: SiteStatus) -> Sequence[str]:
+    def format_cell(value: Any, formatter: Callable[[Any], str]) -> str:
+        return "-" if value is None else formatter(value)
 
     return (
-        str(part.job),
-        f"{part.counted} of {part.rounds} rounds",
-        f"{100 * part.share:.0f} %",
-        known(part.work, lambda work: f"{100 * work:.0f} %"),
-        known(part.total_steps, "{:,}".format),
-        known(part.late, str),
-        known(part.ignored, str),
-        known(part.behind, str),
-        known(part.size_bytes, decimal),
-        known(part.waited_seconds, "{:.1f} s".format),
-        known(part.seconds_ago, "{:,.0f} s ago".format),
+        str(site.job),
+        f"{site.counted} of {site.rounds} rounds",
+        f"{100 * site.share:.0f} %",
+        format_cell(site.work, lambda work: f"{100 * work:.0f} %"),
+        format_cell(site.total_steps, "{:,}".format),
+        format_cell(site.late, str),
+        format_cell(site.ignored, str),
+        format_cell(site.behind, str),
+        format_cell(site.size_bytes, decimal),
+        format_cell(site.waited_seconds, "{:.1f} s".format),
+        format_cell(site.seconds_ago, "{:,.0f} s ago".format),
     )

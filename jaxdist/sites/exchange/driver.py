@@ -20,7 +20,9 @@ from jaxdist.sites.protocol import requests
 from jaxdist.sites.protocol.records import Report, Verdict
 from jaxdist.type_aliases import StopRequested
 
-RETURN, RAISE = "return", "raise"
+# The first process announces one of these in place of a request when a procedure ends.
+RETURN = "return"
+RAISE = "raise"
 
 
 class Evaluations(Protocol):
@@ -48,18 +50,22 @@ class Driver:
         heartbeat: Callable[[], None],
         budget: Budget | None = None,
     ) -> None:
-        self._transport, self._arrays, self._evaluation = transport, arrays, evaluation
-        self._heartbeat, self._budget = heartbeat, budget
+        self._transport = transport
+        self._arrays = arrays
+        self._evaluation = evaluation
+        self._heartbeat = heartbeat
+        self._budget = budget
         self._stop: StopRequested = lambda: False
+
         self._pool = concurrent.futures.ThreadPoolExecutor(2, "upkeep")
         self._tasks: dict[str, concurrent.futures.Future[Any]] = {}
-        self._flight_pool = concurrent.futures.ThreadPoolExecutor(1, "flight")
-        self._flights: dict[int, concurrent.futures.Future[Any]] = {}
-        self._procedures: dict[
-            int, requests.Procedure[None]
-        ] = {}  # Only the first process has them.
+        self._exchange_pool = concurrent.futures.ThreadPoolExecutor(1, "exchange")
+        self._exchanges: dict[int, concurrent.futures.Future[Any]] = {}
+        # Only the first process has the procedures of the pending exchanges.
+        self._procedures: dict[int, requests.Procedure[None]] = {}
         self._is_cancelled = threading.Event()
-        on_host: dict[type, Callable[..., Any]] = {
+
+        host_handlers: dict[type, Callable[..., Any]] = {
             requests.Pause: self._is_cancelled.wait,
             requests.Send: arrays.mailbox.send,
             requests.ReadBack: arrays.mailbox.read_back,
@@ -67,7 +73,7 @@ class Driver:
             requests.ReduceSlice: arrays.mailbox.reduce_slice,
             requests.FetchSlices: arrays.mailbox.fetch_slices,
         }
-        together: dict[type, Callable[..., Any]] = on_host | {
+        handlers: dict[type, Callable[..., Any]] = host_handlers | {
             requests.Pause: self._pause,
             requests.Encode: arrays.encode,
             requests.Launch: self._launch,
@@ -81,10 +87,10 @@ class Driver:
             requests.Adopt: arrays.adopt,
             requests.StoreSnapshot: self._store_snapshot,
             requests.Flush: self._wait,
-            requests.Evaluate: lambda *given: evaluation.report(arrays.state, arrays.step, *given),
+            requests.Evaluate: self._evaluate,
         }
-        self._together = {kind.__name__: function for kind, function in together.items()}
-        self._on_host = {kind.__name__: function for kind, function in on_host.items()}
+        self._handlers = {kind.__name__: function for kind, function in handlers.items()}
+        self._host_handlers = {kind.__name__: function for kind, function in host_handlers.items()}
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -95,55 +101,67 @@ class Driver:
             yield
             self._wait()
         finally:
-            # With several processes a thread may be waiting for one that has died.
             self._is_cancelled.set()
-            for pool in (self._flight_pool, self._pool):
-                pool.shutdown(wait=coordinator.rank_and_size()[1] == 1)
+            # With several processes a thread may be waiting for one that has died.
+            _, process_count = coordinator.rank_and_size()
+            for pool in (self._exchange_pool, self._pool):
+                pool.shutdown(wait=process_count == 1)
 
     def run(self, procedure: requests.Procedure[Any], stop: StopRequested) -> Any:
         """Carries out a procedure. All processes call this, and all but the first get the result as JSON."""
         self._stop = stop
-        return self._carry_out(procedure, self._together)
+        return self._carry_out(procedure, self._handlers)
 
-    def _carry_out(self, procedure: Any, answers: Mapping[str, Callable[..., Any]]) -> Any:
-        others, answer = (
-            keepalive.exchange(f"outer step{messages.CHANNEL.get()}", self._heartbeat),
-            None,
-        )
-        others.collect(None)  # This discards the messages of the previous exchange.
+    def _carry_out(
+        self, procedure: requests.Procedure[Any] | None, handlers: Mapping[str, Callable[..., Any]]
+    ) -> Any:
+        processes = keepalive.exchange(f"outer step{messages.CHANNEL.get()}", self._heartbeat)
+        processes.collect(None)  # This discards the messages of the previous exchange.
+        answer = None
         while True:
-            name, fields = others.announce(
-                coordinator.is_first() and self._advance(procedure, answer)
-            )
+            instruction = None
+            if procedure is not None and coordinator.is_first():
+                instruction = self._advance(procedure, answer)
+            name, fields = processes.announce(instruction)
             if name == RETURN:
                 return fields
             if name == RAISE:
                 raise Refused(fields)
-            answer = answers[name](*fields)
+            answer = handlers[name](*fields)
 
     def _advance(self, procedure: requests.Procedure[Any], answer: Any) -> tuple[str, Any]:
         """Runs a procedure until it needs all processes, or ends."""
         try:
-            while type(request := procedure.send(answer)).__name__ not in self._together:
-                if isinstance(request, requests.Judge):
-                    answer = self._evaluation.judge(*request)
-                elif isinstance(request, requests.StepsLeft) and self._budget:
-                    answer = self._budget.steps_left
-                elif isinstance(request, requests.Spend) and self._budget:
-                    answer = self._budget.spend()
-                elif isinstance(request, requests.InBackground):
-                    cleanup = partial(self._transport.run, request.procedure)
-                    answer = self.start_unless_busy("cleanup", cleanup)
-                else:
-                    answer = self._transport.answer(request)
+            request = procedure.send(answer)
+            while type(request).__name__ not in self._handlers:
+                request = procedure.send(self._answer_alone(request))
         except StopIteration as end:
             return RETURN, end.value
         except Refused as error:
             return RAISE, str(error)
+
         if isinstance(request, requests.Launch):
             self._procedures[request.number] = request.procedure
             return type(request).__name__, [request.number]
         return type(request).__name__, request
+
+    def _answer_alone(self, request: object) -> Any:
+        """Answers a request for which the first process needs no other."""
+        match request:
+            case requests.Judge(step, reports, earlier):
+                return self._evaluation.judge(step, reports, earlier)
+            case requests.StepsLeft() if self._budget:
+                return self._budget.steps_left
+            case requests.Spend() if self._budget:
+                return self._budget.spend()
+            case requests.InBackground(procedure):
+                self.start_unless_busy("cleanup", partial(self._transport.run, procedure))
+                return None
+            case _:
+                return self._transport.answer(request)
+
+    def _evaluate(self, earlier: Sequence[int], best: int) -> Report:
+        return self._evaluation.report(self._arrays.state, self._arrays.step, earlier, best)
 
     def start_unless_busy(self, kind: str, task: Callable[[], None]) -> None:
         """Starts a task in the background, unless the previous one of its kind is still running."""
@@ -152,22 +170,25 @@ class Driver:
             self._tasks[kind] = self._pool.submit(task)
 
     def _launch(self, number: int) -> None:
-        context, procedure = contextvars.copy_context(), self._procedures.pop(number, None)
-        context.run(messages.CHANNEL.set, " in flight")
-        self._flights[number] = self._flight_pool.submit(
-            context.run, self._carry_out, procedure, self._on_host
+        procedure = self._procedures.pop(number, None)
+        context = contextvars.copy_context()
+        context.run(messages.CHANNEL.set, " in the background")
+        self._exchanges[number] = self._exchange_pool.submit(
+            context.run, self._carry_out, procedure, self._host_handlers
         )
 
     def _await(self, number: int, seconds: float | None) -> bool:
-        if is_done := bool(concurrent.futures.wait([self._flights[number]], seconds).done):
-            self._flights[number].result()
+        exchange = self._exchanges[number]
+        finished, _ = concurrent.futures.wait([exchange], seconds)
+        if finished:
+            exchange.result()  # This raises the error of the thread.
         if seconds is None:
-            del self._flights[number]
-        return is_done
+            del self._exchanges[number]
+        return bool(finished)
 
     def _cancel(self) -> None:
         self._is_cancelled.set()
-        for number in [*self._flights]:
+        for number in [*self._exchanges]:
             self._await(number, None)
         self._is_cancelled.clear()
         for number in [*self._arrays.mailbox.rounds]:
@@ -180,14 +201,18 @@ class Driver:
         time.sleep(seconds)
         return False
 
-    def _store_snapshot(self, *fields: Any) -> None:
+    def _store_snapshot(
+        self, number: int, version: str, parts: Sequence[int], has_schedules: bool
+    ) -> None:
         self._wait("snapshot")  # The host holds only one copy at a time.
-        self._tasks["snapshot"] = self._pool.submit(self._arrays.snapshot(*fields))
+        write = self._arrays.prepare_snapshot(number, version, parts, has_schedules)
+        self._tasks["snapshot"] = self._pool.submit(write)
 
     def _wait(self, *kinds: str) -> None:
         """Waits for the background tasks of these kinds, or for all, and raises their errors."""
         for kind in kinds or [*self._tasks]:
-            if task := self._tasks.pop(kind, None):
+            task = self._tasks.pop(kind, None)
+            if task is not None:
                 task.result()
 
 

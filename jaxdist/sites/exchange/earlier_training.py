@@ -71,10 +71,10 @@ def check_step(joint: Joint, steps: Collection[int], advice: str) -> None:
         return
     if not steps:
         raise Refused(f"{joint.continue_from} has no outer state to continue from: {advice}")
+
     available = ", ".join(map(str, sorted(steps)[-20:]))
-    problem = (
-        f"{joint.continue_from} has the outer state of step{'s' * (len(steps) > 1)} {available}"
-    )
+    noun = "steps" if len(steps) > 1 else "step"
+    problem = f"{joint.continue_from} has the outer state of {noun} {available}"
     fixes = f"write such a step at all sites, as in continue_at={max(steps)}"
     if joint.continue_at:
         problem += f", and not of step {joint.continue_at}"
@@ -99,9 +99,8 @@ def check_facts(earlier: Path, facts: Mapping[str, Any]) -> None:
     """Rejects a training in which the earlier weights would have another form or meaning."""
     old_facts = agreement.read_own_facts(earlier)
     for name, value in facts.items():
-        if (name in OUTER_STATE or name.startswith(MEANING)) and old_facts.get(
-            name, value
-        ) != value:
+        must_match = name in OUTER_STATE or name.startswith(MEANING)
+        if must_match and name in old_facts and old_facts[name] != value:
             raise Refused(
                 f"the training of {earlier} had {name}={old_facts[name]!r:.200}, and this one has "
                 f"{value!r:.200}: keep that as it was, or begin a new training at step 0"
@@ -130,11 +129,11 @@ def await_opening(joint: Joint, log: Log, heartbeat: Callable[[], None]) -> None
     keys = read_keys(joint)
     for attempt, pause in enumerate(poll_intervals(*transport.pauses(joint.root))):
         if agreement.read(joint.root):
-            sites.check_first_step(
-                joint.root, agreement.opened(joint.root, keys)[1], joint.continue_at
-            )
+            facts = agreement.read_facts(joint.root, keys)
+            sites.check_first_step(joint.root, facts, joint.continue_at)
             if rounds.decided(Shared(joint.root)):
                 return
+
         if time.monotonic() > deadline:
             raise Refused(
                 f"no site has brought the earlier training to {joint.root} within {seconds:g} s: start one "

@@ -11,29 +11,34 @@ from jaxdist.worker.shapes import size_bytes
 
 
 def encode_delta(
-    how: Compressor | Feedback, key: jax.Array, delta: PyTree
+    compression: Compressor | Feedback, key: jax.Array, delta: PyTree
 ) -> tuple[list[PyTree], PyTree]:
     """The payloads of `encode_leaves`, and with error feedback what they lose of the delta, else None."""
-    compressor = how.compressor if isinstance(how, Feedback) else how
+    compressor = compression.compressor if isinstance(compression, Feedback) else compression
     leaves, structure = jax.tree.flatten(delta)
     warn_unless_sharded(compressor, leaves)
-    payloads, errors = [], []
+
+    payloads = []
+    errors = []
     for i, x in enumerate(leaves):
         if layout.axes() and payloads:
-            key, x = _after((errors or payloads)[-1], (key, x))
+            previous_result = errors[-1] if errors else payloads[-1]
+            key, x = _schedule_after(previous_result, (key, x))
         payloads.append(compressor.encode(jax.random.fold_in(key, i), x))
-        if isinstance(how, Feedback):
+        if isinstance(compression, Feedback):
             errors.append(x - decode_array(compressor, payloads[-1], x))
+
     # The result of a program can be sharded only where the devices divide it.
     layout.warn_of_whole(
         f"the part of a message of {compressor!r} whose lengths the devices do not divide",
         size_bytes([x for x in jax.tree.leaves(payloads) if not any(layout.spec_of(x.shape))]),
         "use blocks, chunks and fractions that are powers of two, such as jd.compress.top_k(1 / 128)",
     )
-    return payloads, structure.unflatten(errors) if isinstance(how, Feedback) else None
+    residual = structure.unflatten(errors) if isinstance(compression, Feedback) else None
+    return payloads, residual
 
 
-def _after(earlier: PyTree, tree: PyTree) -> PyTree:
+def _schedule_after(earlier: PyTree, tree: PyTree) -> PyTree:
     """Returns `tree`, in such a way that XLA computes `earlier` first.
 
     XLA on CPU would otherwise hold the temporaries of all arrays at once. It ignores an optimization barrier

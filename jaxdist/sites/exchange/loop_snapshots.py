@@ -5,8 +5,6 @@ They have the format of a snapshot, and are numbered by their step.
 
 from pathlib import Path
 
-import jax
-
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features import partition
 from jaxdist.algorithms.optax_tools.hyperparameters import (
@@ -63,15 +61,12 @@ def write(
     if rules.has_feedback:
         residual_files.write(arrays, position.start, context, keep + 1)
 
-    tree = {"agreed": programs.agreed(arrays.state)}
+    tree = {"agreed": programs.read_agreed(arrays.state)}
     if rules.is_streaming:
         tree["local"] = partition.inner_state(arrays.state).local
     stamp = Metadata(position.version, step=arrays.step)
-    channel = messages.CHANNEL.set(" of outer states")  # A snapshot may be on its way.
-    try:
+    with messages.use_channel(" of outer states"):  # A snapshot may be on its way.
         messages.write(store, FOLDER, position.start, messages.ready(tree, stamp))
-    finally:
-        messages.CHANNEL.reset(channel)
     if coordinator.is_first():
         oldest = min(store.numbers(FOLDER, messages.HEAD)[-keep:])
         messages.prune(store, FOLDER, oldest, assert_lock_held=lambda: None)
@@ -83,17 +78,18 @@ def read(
     """Restores the outer state with which a continuation begins; donates the initial state."""
     store = Shared(workdir / OUTER_STATES)
     step = rules.first_step
-    jax.eval_shape(programs.message, state)
+    programs.trace_message(state)
     hyperparameters = {
         path: float(whole_array(x)) for path, x in find_hyperparameters(state).items() if not x.ndim
     }
-    like = {"agreed": abstract_like(programs.agreed(state))}
+    like = {"agreed": abstract_like(programs.read_agreed(state))}
     try:
         tree, stamp = messages.read(store, FOLDER, step, like)
     except Refused as error:
         raise Refused(
             f"this site cannot continue {workdir}: {error}; keep the model and the kind of outer optimizer"
         ) from None
+
     state = programs.rejoin(state, tree.pop("agreed"), [], step)
     state = replace_hyperparameters(state, hyperparameters)
     position = Position(rules.opening_round, step, stamp.version)

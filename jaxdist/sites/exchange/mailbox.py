@@ -17,7 +17,7 @@ from jaxdist.processes.context import RunContext
 from jaxdist.sites.exchange.message_programs import Message
 from jaxdist.sites.exchange.slicing import SliceFormat, SliceMean, errors_like
 from jaxdist.sites.folder import host_arrays, messages
-from jaxdist.sites.folder.host_arrays import HostArrays
+from jaxdist.sites.folder.host_arrays import HostArray, HostArrays
 from jaxdist.sites.folder.message_metadata import message_folder, sign_update
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.protocol.records import CountedUpdate, MessageId, Metadata, names_match
@@ -44,7 +44,7 @@ class Mail:
       offered: with error feedback, each slice that this site has computed, and what its compression lost.
     """
 
-    message: Any = None
+    message: Message | None = None
     outgoing: dict[int, HostArrays] = field(default_factory=dict)
     stamp: Metadata | None = None
     hashes: dict[str, str] = field(default_factory=dict)
@@ -60,8 +60,8 @@ class Mailbox:
     """The messages in memory. All processes call each method together; see `protocol/requests.py`.
 
     Args:
-      like: `like(number)` returns the shapes of the message of a round.
-      slice_format: `slice_format(number)` returns its format, after `like`.
+      message_like: `message_like(number)` returns the shapes of the message of a round.
+      slice_format: `slice_format(number)` returns its format, after `message_like`.
 
     Attributes:
       rounds: the mail of each open round. Only one thread at a time works on a round.
@@ -73,29 +73,35 @@ class Mailbox:
         rules: Rules,
         shared: Shared,
         context: RunContext,
-        like: Callable[[int], Message],
+        message_like: Callable[[int], Message],
         slice_format: Callable[[int], SliceFormat],
     ) -> None:
         self.rounds: dict[int, Mail] = defaultdict(Mail)
-        self._rules, self._shared, self._context = rules, shared, context
-        self._like, self._slice_format = like, slice_format
         self.errors: dict[int, dict[int, HostArrays]] = {}
+        self._rules = rules
+        self._shared = shared
+        self._context = context
+        self._message_like = message_like
+        self._slice_format = slice_format
 
     def send(self, number: int, stamp: Sequence[Any], other: int | None) -> Metadata:
         """Writes the message. A link carries both directions at once, so another is read meanwhile."""
-        mail, rules = self.rounds[number], self._rules
+        rules = self._rules
+        mail = self.rounds[number]
+        assert mail.message is not None, "a message is encoded before it is sent"
         if rules.slices and not mail.outgoing:
             mail.outgoing = host_arrays.split(
                 host_arrays.of_tree(mail.message.mean), range(rules.slices)
             )
             mail.message = mail.message._replace(mean=())
-        whole = Metadata(*stamp)._replace(
-            size_bytes=size_bytes(self._like(number)), time=time.time()
-        )
-        ready = messages.ready(mail.message, whole, mail.outgoing)
+
+        stamp = Metadata(*stamp)  # All processes but the first get it as a list.
+        stamp = stamp._replace(size_bytes=size_bytes(self._message_like(number)), time=time.time())
+        ready = messages.ready(mail.message, stamp, mail.outgoing)
         ready = ready._replace(stamp=sign_update(self._shared, number, ready.stamp))
+
         with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
-            write = self.writer(message_folder(rules.site), number, ready)
+            write = self.make_writer(message_folder(rules.site), number, ready)
             writing = pool.submit(contextvars.copy_context().run, write)
             if other is not None:
                 self.fetch(number, [CountedUpdate(other, number, 0, 0.0)])
@@ -105,15 +111,21 @@ class Mailbox:
 
     def read_back(self, number: int) -> str:
         """Verifies the stored message of this site."""
-        rules, like = self._rules, self._like(number)
+        rules = self._rules
+        like = self._message_like(number)
         folder = message_folder(rules.site)
         mail = self.rounds[number]
         if mail.stamp is not None and messages.is_confirmed(
             self._shared, folder, number, mail.hashes, heartbeat=self._context.heartbeat
         ):
             return ""
+
         if rules.slices:
-            return self.read([(folder, number, part) for part in range(rules.slices)], like.mean)[1]
+            _, fault = self.read(
+                [(folder, number, part) for part in range(rules.slices)], like.mean
+            )
+            return fault
+
         results, fault = self.read([(folder, number, None)], like)
         if fault and self._shared.has_checkpoints:
             try:
@@ -121,86 +133,107 @@ class Mailbox:
             except Refused:
                 return fault
             return ""
-        if results and self.rounds[number].stamp is None:
-            self.rounds[number].fetched[rules.site, number] = results[0]
+        if results and mail.stamp is None:
+            mail.fetched[rules.site, number] = results[0]
         return fault
 
     def fetch(self, number: int, updates: Sequence[Any]) -> Summed:
         """Reads those messages that are not in memory yet."""
-        mail, like = self.rounds[number], self._like(number)._replace(schedules=[])
-        updates = [*map(CountedUpdate._make, updates)]
-        new = [x for x in updates if self._stamp_of(number, x) is None]
-        results, fault = self.read([(message_folder(x.site), x.number, None) for x in new], like)
-        mail.fetched |= zip((x[:2] for x in new), results, strict=False)
+        mail = self.rounds[number]
+        like = self._message_like(number)._replace(schedules=[])
+        updates = [CountedUpdate(*fields) for fields in updates]
+        unread = [update for update in updates if self._find_header(number, update) is None]
+        results, fault = self.read([(message_folder(x.site), x.number, None) for x in unread], like)
+        for update, result in zip(unread, results, strict=False):
+            mail.fetched[update.message_id] = result
         mail.read_bytes += len(results) * size_bytes(like)
-        valid = updates[: updates.index(new[len(results)])] if fault else updates
-        return Summed(
-            stamps=[self._stamp_of(number, x) or mail.fetched[x[:2]][1] for x in valid], fault=fault
-        )
+
+        if fault:
+            first_invalid = unread[len(results)]
+            updates = updates[: updates.index(first_invalid)]
+        # A rewritten message has another token, which the protocol has to see.
+        stamps = [self._find_header(number, x) or mail.fetched[x.message_id][1] for x in updates]
+        return Summed(stamps=stamps, fault=fault)
 
     def take(self, number: int, update: CountedUpdate) -> tuple[PyTree, Metadata]:
         """The mean of a message on the devices, from memory or else from the store; raises `Refused`."""
-        mail, like = self.rounds[number], self._like(number)._replace(schedules=[])
-        if (stamp := self._stamp_of(number, update)) is None:
+        mail = self.rounds[number]
+        like = self._message_like(number)._replace(schedules=[])
+        stamp = self._find_header(number, update)
+        if stamp is None:
             message, stamp = self.read_onto_devices(
                 message_folder(update.site), update.number, like
             )
             mail.read_bytes += size_bytes(like)
-        elif stamp is mail.stamp:
+        elif stamp is mail.stamp and mail.message is not None:
             message = mail.message
         else:
-            message = host_arrays.on_devices(mail.fetched.pop(update[:2])[0], like)
+            arrays, _ = mail.fetched.pop(update.message_id)
+            message = host_arrays.on_devices(arrays, like)
         return message.mean, stamp
 
-    def _stamp_of(self, number: int, update: CountedUpdate) -> Metadata | None:
-        """The metadata of a message if it is in memory."""
-        mail, place = self.rounds[number], update[:2]
-        sent = mail.stamp if place == (self._rules.site, number) else None
-        stamps = sent, mail.fetched.get(place, (None, None))[1]
-        return next((x for x in stamps if x and names_match(x.token, update.token)), None)
+    def _find_header(self, number: int, update: CountedUpdate) -> Metadata | None:
+        """The header of a message if it is in memory."""
+        mail = self.rounds[number]
+        is_own = update.message_id == (self._rules.site, number)
+        if is_own and mail.stamp and names_match(mail.stamp.token, update.token):
+            return mail.stamp
+        if update.message_id in mail.fetched:
+            _, stamp = mail.fetched[update.message_id]
+            if names_match(stamp.token, update.token):
+                return stamp
+        return None
 
     def reduce_slice(
         self, number: int, attempt: int, version: str, part: int, updates: Sequence[Any]
     ) -> Summed:
         """Averages a slice of some messages, and publishes it."""
-        mail, like, stamps = self._of_plan(number, version), self._like(number).mean, []
-        mean, size = (
-            SliceMean(like, self._slice_format(number)),
-            size_bytes(like) // self._rules.slices,
-        )
+        mail = self._switch_to_plan(number, version)
+        like = self._message_like(number).mean
+        slice_bytes = size_bytes(like) // self._rules.slices
+        updates = [CountedUpdate(*fields) for fields in updates]
+
+        mean = SliceMean(like, self._slice_format(number))
+        stamps = []
         for start in range(0, len(updates), SLICES_AT_ONCE):
-            some = [*map(CountedUpdate._make, updates[start : start + SLICES_AT_ONCE])]
-            new = [x for x in some if self._stamp_of(number, x) is None]
-            results, fault = self.read(
-                [(message_folder(x.site), x.number, part) for x in new], like
-            )
-            mail.read_bytes += len(results) * size
-            for update in some:
-                if update in new and not results:
+            batch = updates[start : start + SLICES_AT_ONCE]
+            unread = [update for update in batch if self._find_header(number, update) is None]
+            sources = [(message_folder(update.site), update.number, part) for update in unread]
+            results, fault = self.read(sources, like)
+            mail.read_bytes += len(results) * slice_bytes
+            for update in batch:
+                if update not in unread:
+                    arrays = mail.outgoing[part]
+                    stamp = mail.stamp
+                elif results:
+                    arrays, stamp = results.pop(0)
+                else:
                     return Summed(stamps=stamps, fault=fault)
-                arrays, stamp = (
-                    results.pop(0) if update in new else (mail.outgoing[part], mail.stamp)
-                )
                 stamps.append(stamp)
                 if stamp is None or stamp.token != update.token:
                     return Summed(stamps=stamps)
                 mean.add(arrays, update.weight)
+
         errors = self.errors.get(self._rules.fragment_of(number), {}).get(part, {})
-        arrays, errors = mean.result(errors, number, part)
+        arrays, errors = mean.encode(errors, number, part)
         ready = messages.ready((), Metadata(version), {part: arrays})
-        mail.published_bytes += size
-        self.writer(f"{SLICES}/{number}/{attempt}", part, ready)()
-        mail.offered |= {part: (arrays, errors)} if errors else {}
+        mail.published_bytes += slice_bytes
+        write = self.make_writer(f"{SLICES}/{number}/{attempt}", part, ready)
+        write()
+        if errors:
+            mail.offered[part] = (arrays, errors)
         return Summed(stamps=stamps)
 
     def fetch_slices(self, number: int, attempt: int, version: str, parts: Sequence[int]) -> Summed:
         """Reads those published slices that are not in memory yet."""
-        mail, like = self._of_plan(number, version), self._like(number).mean
-        new = [part for part in parts if part not in mail.slices]
+        mail = self._switch_to_plan(number, version)
+        like = self._message_like(number).mean
+        unread = [part for part in parts if part not in mail.slices]
         results, fault = self.read(
-            [(f"{SLICES}/{number}/{attempt}", part, part) for part in new], like
+            [(f"{SLICES}/{number}/{attempt}", part, part) for part in unread], like
         )
-        for part, (arrays, stamp) in zip(new, results, strict=False):
+
+        for part, (arrays, stamp) in zip(unread, results, strict=False):
             if stamp.version != version:
                 return Summed(fault=f"slice {part} of round {number} belongs to another plan")
             mail.slices[part] = arrays
@@ -211,53 +244,62 @@ class Mailbox:
         """All published slices on the devices, like the mean of a message."""
         slices = self.rounds[number].slices
         arrays = host_arrays.joined([slices[part] for part in range(self._rules.slices)])
-        return host_arrays.on_devices(arrays, self._like(number).mean)
+        return host_arrays.on_devices(arrays, self._message_like(number).mean)
 
-    def _of_plan(self, number: int, version: str) -> Mail:
-        if (mail := self.rounds[number]).plan != version:
-            mail.plan, mail.slices, mail.offered = version, {}, {}
+    def _switch_to_plan(self, number: int, version: str) -> Mail:
+        mail = self.rounds[number]
+        if mail.plan != version:
+            mail.plan = version
+            mail.slices = {}
+            mail.offered = {}
         return mail
 
     def release(self, number: int, is_applied: bool) -> None:
         """Frees a round. The residual of a slice stays as it is if another site has published it first."""
-        mail, fragment = self.rounds.pop(number, Mail()), self._rules.fragment_of(number)
-        before = self.errors.get(fragment, {})
-        if mail.offered and len(mail.slices) == self._rules.slices and is_applied:
-            self.errors[fragment] = {
-                part: left
-                if _is_same(mine, mail.slices[part])
-                else before.get(part) or _zeros_like(left)
-                for part, (mine, left) in mail.offered.items()
-            }
+        mail = self.rounds.pop(number, Mail())
+        if not (is_applied and mail.offered and len(mail.slices) == self._rules.slices):
+            return
+
+        fragment = self._rules.fragment_of(number)
+        old_errors = self.errors.get(fragment, {})
+        new_errors = {}
+        for part, (own_slice, error) in mail.offered.items():
+            if _is_same(own_slice, mail.slices[part]):
+                new_errors[part] = error
+            else:
+                new_errors[part] = old_errors.get(part) or _zeros_like(error)
+        self.errors[fragment] = new_errors
 
     def errors_like(self, fragment: int) -> PyTree:
         """The shapes of the `errors` of all slices of a fragment."""
         number = next(n for n in itertools.count(1) if self._rules.fragment_of(n) == fragment)
-        return errors_like(self._like(number).mean, self._slice_format(number))
+        return errors_like(self._message_like(number).mean, self._slice_format(number))
 
     def read(
         self, sources: Sequence[messages.Source], like: PyTree
     ) -> tuple[list[tuple[HostArrays, Metadata]], str]:
         """See `messages.fetch`."""
-        return (
-            messages.fetch(self._shared, sources, like, heartbeat=self._context.heartbeat)
-            if sources
-            else ([], "")
-        )
+        if not sources:
+            return [], ""
+        return messages.fetch(self._shared, sources, like, heartbeat=self._context.heartbeat)
 
     def read_onto_devices(self, folder: str, number: int, like: PyTree) -> tuple[PyTree, Metadata]:
         """See `messages.read`."""
         return messages.read(self._shared, folder, number, like, heartbeat=self._context.heartbeat)
 
-    def writer(
+    def make_writer(
         self, folder: str, number: int, ready: messages.Ready
     ) -> Callable[[], dict[str, str]]:
         """The function that writes a message, a slice or a snapshot."""
-        watch = {
-            "assert_lock_held": self._context.assert_lock_held,
-            "heartbeat": self._context.heartbeat,
-        }
-        return partial(messages.write, self._shared, folder, number, ready, **watch)
+        return partial(
+            messages.write,
+            self._shared,
+            folder,
+            number,
+            ready,
+            assert_lock_held=self._context.assert_lock_held,
+            heartbeat=self._context.heartbeat,
+        )
 
 
 def _is_same(first: HostArrays, second: HostArrays) -> bool:
@@ -269,7 +311,7 @@ def _is_same(first: HostArrays, second: HostArrays) -> bool:
 
 
 def _zeros_like(arrays: HostArrays) -> HostArrays:
-    return {
-        name: x._replace(blocks={box: np.zeros_like(b) for box, b in x.blocks.items()})
-        for name, x in arrays.items()
-    }
+    zeros = {}
+    for name, (like, blocks) in arrays.items():
+        zeros[name] = HostArray(like, {box: np.zeros_like(block) for box, block in blocks.items()})
+    return zeros

@@ -17,7 +17,8 @@ from jaxdist.worker.shapes import size_bytes
 
 TIMED_SNAPSHOTS = 8  # With timed rounds, an outer state is stored once in so many rounds.
 # The facts of a training that say how its messages and snapshots are divided.
-SLICES, SNAPSHOT_PARTS = "slices", "parts of a snapshot"
+SLICES = "slices"
+SNAPSHOT_PARTS = "parts of a snapshot"
 # Slices have to save this much for each site, or their headers and requests cost more.
 SLICE_BYTES = 2**15
 WHOLE_SNAPSHOT_BYTES = 2**20  # One site stores the snapshot of a smaller model.
@@ -31,10 +32,10 @@ def rules_for(
     save_every: int,
     weights: np.ndarray | None = None,
 ) -> Rules:
-    """The rules of a site that evaluates nothing with the others, before `with_route`."""
+    """The config of a site that evaluates nothing with the others, before `with_route`."""
     fragments = len(outer.fragments) or 1
-    # A robust aggregator trusts only weights that all sites know.
-    is_trusted = outer.reducer is None or outer.weights is not None
+    # An outer state is stored about as often as a checkpoint.
+    snapshots = -(-save_every // outer.period) * fragments
     return Rules(
         joint.site,
         joint.sites,
@@ -45,13 +46,10 @@ def rules_for(
         round_seconds=joint.round_seconds,
         topology=joint.topology,
         min_sites=joint.min_sites or checks.default_minimum(joint, outer),
-        weight=float(joint.weight or (weights.sum() if weights is not None and is_trusted else 0)),
+        weight=_choose_weight(joint, outer, weights),
         has_votes=outer.reducer is not None,
         keeps_outer=outer.compressible,
-        # An outer state is stored about as often as a checkpoint.
-        snapshots=TIMED_SNAPSHOTS
-        if joint.round_seconds
-        else -(-save_every // outer.period) * fragments,
+        snapshots=TIMED_SNAPSHOTS if joint.round_seconds else snapshots,
         pauses=transport.pauses(joint.root),
         folder=str(joint.root),
         fragments=fragments,
@@ -63,33 +61,38 @@ def rules_for(
     )
 
 
+def _choose_weight(joint: Joint, outer: OuterStep, worker_weights: np.ndarray | None) -> float:
+    if joint.weight:
+        return float(joint.weight)
+    # A robust aggregator trusts only weights that all sites know.
+    is_trusted = outer.reducer is None or outer.weights is not None
+    if worker_weights is not None and is_trusted:
+        return float(worker_weights.sum())
+    return 0.0
+
+
 def route_facts(
-    joint: Joint, outer: OuterStep, shapes: PyTree, known: Mapping[str, Any]
+    joint: Joint, outer: OuterStep, shapes: PyTree, recorded: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """How the sites divide their arrays. What a site leaves open follows the `known` facts of the training.
+    """How the sites divide their arrays. What a site leaves open follows the `recorded` facts.
 
     Raises:
       Refused: the site asks for another route than the training has.
     """
-    sites, size, is_plain = (
-        joint.sites,
-        size_bytes(shapes),
-        outer.reducer is None and joint.topology is None,
-    )
-    saved = (sites - 3) * size / (len(outer.fragments) or 1)
-    slices = sites * (is_plain and joint.compressor is None and saved >= sites * SLICE_BYTES)
-    parts = sites * (
-        is_plain and sites > 1 and (size >= WHOLE_SNAPSHOT_BYTES or not joint.wait_for_restart)
-    )
-    if "jobs" in known:
-        slices, parts = known.get(SLICES, 0), known.get(SNAPSHOT_PARTS, 0)
-        if joint.route not in (None, route := "exchange" if slices else "gather"):
+    if "jobs" in recorded:
+        slices = recorded.get(SLICES, 0)
+        parts = recorded.get(SNAPSHOT_PARTS, 0)
+        route = "exchange" if slices else "gather"
+        if joint.route not in (None, route):
             raise Refused(
                 f'the training in {joint.root} has the route "{route}", and this site "{joint.route}": leave '
                 "out route, or choose another folder"
             )
-    elif joint.route:
-        slices = sites * (joint.route == "exchange")
+    else:
+        model_bytes = size_bytes(shapes)
+        slices = joint.sites if _should_slice_messages(joint, outer, model_bytes) else 0
+        parts = joint.sites if _should_split_snapshots(joint, outer, model_bytes) else 0
+
     facts = {
         "fragments": len(outer.fragments),
         "delay": outer.delay,
@@ -98,9 +101,33 @@ def route_facts(
         SNAPSHOT_PARTS: parts,
     }
     # Earlier releases cannot read slices. They compare the topology, and so are rejected.
-    return facts | ({"topology": "slices"} if slices and joint.topology is None else {})
+    if slices and joint.topology is None:
+        facts["topology"] = "slices"
+    return facts
 
 
-def with_route(rules: Rules, known: Mapping[str, Any]) -> Rules:
+def _has_plain_mean(joint: Joint, outer: OuterStep) -> bool:
+    return outer.reducer is None and joint.topology is None
+
+
+def _should_slice_messages(joint: Joint, outer: OuterStep, model_bytes: int) -> bool:
+    if joint.route:
+        return joint.route == "exchange"
+    if joint.compressor is not None or not _has_plain_mean(joint, outer):
+        return False
+    # With slices a site moves three messages in a round, and otherwise one for each site.
+    saved_bytes = (joint.sites - 3) * model_bytes / (len(outer.fragments) or 1)
+    return saved_bytes >= joint.sites * SLICE_BYTES
+
+
+def _should_split_snapshots(joint: Joint, outer: OuterStep, model_bytes: int) -> bool:
+    if joint.sites == 1 or not _has_plain_mean(joint, outer):
+        return False
+    return model_bytes >= WHOLE_SNAPSHOT_BYTES or not joint.wait_for_restart
+
+
+def with_route(rules: Rules, recorded: Mapping[str, Any]) -> Rules:
     """Completes the rules from the facts of the training."""
-    return rules._replace(slices=known.get(SLICES, 0), snapshot_parts=known.get(SNAPSHOT_PARTS, 0))
+    return rules._replace(
+        slices=recorded.get(SLICES, 0), snapshot_parts=recorded.get(SNAPSHOT_PARTS, 0)
+    )

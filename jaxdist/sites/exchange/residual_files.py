@@ -6,6 +6,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
+from jaxdist.sites.exchange.mailbox import Mailbox
 from jaxdist.sites.exchange.site_arrays import SiteArrays
 from jaxdist.sites.folder import messages, rounds
 from jaxdist.sites.folder.message_metadata import message_folder, read_metadata, snapshot_folder
@@ -23,20 +24,22 @@ KEPT = 3
 PENDING = message_folder(0)
 
 
-def write(arrays: SiteArrays, step: int, context: RunContext, kept: int) -> None:
+def write(arrays: SiteArrays, step: int, context: RunContext, keep: int) -> None:
     """Stores the residuals at a step, before its checkpoint. All processes call this function."""
     store = Shared(context.folder / RESIDUALS)
-    files = {snapshot_folder(1 + p): ((), x) for p, x in sorted(arrays.mailbox.errors.items())}
-    channel = messages.CHANNEL.set(" of residuals")  # A snapshot may be on its way.
-    try:
-        for folder, (whole, slices) in {**files, FOLDER: (arrays.residuals, {})}.items():
-            ready = messages.ready(whole, Metadata(parts=sorted(whole or slices)), slices)
-            messages.write(store, folder, step, ready, heartbeat=context.heartbeat)
-            if coordinator.is_first():
-                earlier = [n for n in store.numbers(folder, messages.HEAD) if n <= step]
-                messages.prune(store, folder, min(earlier[-kept:]), assert_lock_held=lambda: None)
-    finally:
-        messages.CHANNEL.reset(channel)
+
+    def write_folder(folder: str, ready: messages.Ready) -> None:
+        messages.write(store, folder, step, ready, heartbeat=context.heartbeat)
+        if coordinator.is_first():
+            earlier = [n for n in store.numbers(folder, messages.HEAD) if n <= step]
+            messages.prune(store, folder, min(earlier[-keep:]), assert_lock_held=lambda: None)
+
+    with messages.use_channel(" of residuals"):  # A snapshot may be on its way.
+        for fragment, errors in sorted(arrays.mailbox.errors.items()):
+            stamp = Metadata(parts=sorted(errors))
+            write_folder(snapshot_folder(1 + fragment), messages.ready((), stamp, errors))
+        stamp = Metadata(parts=sorted(arrays.residuals))
+        write_folder(FOLDER, messages.ready(arrays.residuals, stamp))
 
 
 def write_pending(context: RunContext, number: int, residual: PyTree) -> None:
@@ -64,10 +67,10 @@ def read_pending(
         record = rounds.read(shared, number)
         if record is None or record.is_void:
             return False
-        weights = [
-            x.weight for x in record.deliveries if (x.site, x.number) == (rules.site, number)
-        ]
-        return any(weights) if weights else not rules.is_lockstep  # A late message counts later.
+        weights = [x.weight for x in record.deliveries if x.message_id == (rules.site, number)]
+        if not weights:
+            return not rules.is_lockstep  # A late message counts later.
+        return any(weights)
 
     def list_counted() -> list[int]:
         return [n for n in store.numbers(PENDING, messages.HEAD) if n <= taken and has_counted(n)]
@@ -91,22 +94,30 @@ def read(arrays: SiteArrays, step: int, context: RunContext, *, has_slices: bool
     """Restores the residuals of a step, or says that they are lost."""
     store = Shared(context.folder / RESIDUALS)
     try:
-        fragments = messages.read(store, FOLDER, step, ())[1].parts
+        _, stamp = messages.read(store, FOLDER, step, ())
+        fragments = stamp.parts
         like = {fragment: arrays.residual_like(fragment) for fragment in fragments}
-        arrays.residuals = messages.read(store, FOLDER, step, like, heartbeat=context.heartbeat)[0]
-        for p in fragments if has_slices else ():
-            if stamp := read_metadata(store, folder := snapshot_folder(1 + p), step):
-                sources, like = (
-                    [(folder, step, part) for part in stamp.parts],
-                    arrays.mailbox.errors_like(p),
-                )
-                results, fault = messages.fetch(store, sources, like, heartbeat=context.heartbeat)
-                if fault:
-                    raise Refused(fault)
-                arrays.mailbox.errors[p] = dict(
-                    zip(stamp.parts, (x for x, _ in results), strict=True)
-                )
+        arrays.residuals, _ = messages.read(store, FOLDER, step, like, heartbeat=context.heartbeat)
+        if has_slices:
+            for fragment in fragments:
+                _read_slice_errors(arrays.mailbox, fragment, step, context)
     except Refused:
         warn_in_first_process(
             f"error feedback begins again at zero, because step {step} has no readable residual"
         )
+
+
+def _read_slice_errors(mailbox: Mailbox, fragment: int, step: int, context: RunContext) -> None:
+    store = Shared(context.folder / RESIDUALS)
+    folder = snapshot_folder(1 + fragment)
+    stamp = read_metadata(store, folder, step)
+    if stamp is None:
+        return
+
+    sources = [(folder, step, part) for part in stamp.parts]
+    like = mailbox.errors_like(fragment)
+    results, fault = messages.fetch(store, sources, like, heartbeat=context.heartbeat)
+    if fault:
+        raise Refused(fault)
+    errors = [arrays for arrays, _ in results]
+    mailbox.errors[fragment] = dict(zip(stamp.parts, errors, strict=True))

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 # The clock is checked at least this often in a round, because a machine may slow down.
-LOOKS = 10
+CHECKS_PER_ROUND = 10
 
 
 class RoundTimer:
@@ -29,38 +29,50 @@ class RoundTimer:
     def __init__(
         self,
         seconds: float,
-        by_first: Callable[[Callable[[], int]], int],
+        on_first_process: Callable[[Callable[[], int]], int],
         *,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._seconds, self._by_first, self._clock = seconds, by_first, clock
+        self._seconds = seconds
+        self._on_first_process = on_first_process
+        self._clock = clock
         self._paces: deque[float] = deque(maxlen=5)  # The seconds per step between recent checks.
         self.begin(0, seconds)
 
     def begin(self, step: int, seconds: float) -> None:
         """Starts the local steps of a round, which may take so many seconds."""
         now = self._clock()
-        self._ends = now + seconds
-        self._looked, self._step, self._next = (now, step), step, step + 1
+        self._ends_at = now + seconds
+        self._step = step
+        self._checked_at = now
+        self._checked_step = step
+        self._next_check_step = step + 1
 
     def is_over(self, step: int) -> bool:
         """Whether the round ends after the call that was just dispatched."""
-        call, self._step = step - self._step, step
-        if step < self._next:
+        call_steps = step - self._step
+        self._step = step
+        if step < self._next_check_step:
             return False
-        steps = self._by_first(lambda: self._steps_to_go(step, call))
-        self._next = step + steps
+        steps = self._on_first_process(lambda: self._count_steps_to_next_check(step, call_steps))
+        self._next_check_step = step + steps
         return not steps
 
-    def _steps_to_go(self, step: int, call: int) -> int:
+    def _count_steps_to_next_check(self, step: int, call_steps: int) -> int:
         """The steps until the next check of the clock; 0 if another call would end too late."""
-        now, (then, earlier) = self._clock(), self._looked
-        self._looked = now, step
-        self._paces.append((now - then) / (step - earlier))
+        now = self._clock()
+        steps_since_check = step - self._checked_step
+        self._paces.append((now - self._checked_at) / steps_since_check)
+        self._checked_at = now
+        self._checked_step = step
+
         # The mean would be misled by a compilation or an evaluation in between.
-        pace, left = statistics.median_low(self._paces), self._ends - now
-        if left <= 1.5 * call * pace:  # The newest call is still running.
+        pace = statistics.median_low(self._paces)
+        seconds_left = self._ends_at - now
+        if seconds_left <= 1.5 * call_steps * pace:  # The newest call is still running.
             return 0
-        seconds = min(left / 2, self._seconds / LOOKS)
+
+        seconds = min(seconds_left / 2, self._seconds / CHECKS_PER_ROUND)
+        steps = int(seconds / max(pace, 1e-9))
         # The first calls return at once, so that steps may seem to take no time.
-        return max(min(int(seconds / max(pace, 1e-9)), 2 * (step - earlier)), 1)
+        return max(min(steps, 2 * steps_since_check), 1)

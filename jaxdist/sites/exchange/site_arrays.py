@@ -2,11 +2,12 @@
 
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.processes.context import RunContext
@@ -14,6 +15,7 @@ from jaxdist.processes.global_arrays import whole_array
 from jaxdist.sites.exchange.mailbox import Mailbox
 from jaxdist.sites.exchange.message_programs import Message
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.slicing import SliceFormat
 from jaxdist.sites.folder import host_arrays, messages
 from jaxdist.sites.folder.message_metadata import message_folder, snapshot_folder
 from jaxdist.sites.folder.shared_folder import Shared
@@ -29,6 +31,15 @@ from jaxdist.worker.shapes import size_bytes
 RELEASE_BYTES = 2**20
 
 
+class _RoundSum(NamedTuple):
+    """The sum of the messages of a round, until it is applied."""
+
+    number: int
+    total: PyTree
+    weight: float
+    step: int
+
+
 class SiteArrays:
     """The arrays of a site during an exchange. All its processes call each method together.
 
@@ -42,7 +53,7 @@ class SiteArrays:
     Attributes:
       state: the state of the run, which the methods donate and replace.
       step: its step.
-      residuals: the residual of error feedback for each fragment, before any message in flight.
+      residuals: the residual of error feedback for each fragment, before any pending exchange.
       on_encode: gets the number of each round, and the residual that is left if its message counts.
     """
 
@@ -53,33 +64,32 @@ class SiteArrays:
         programs: OuterPrograms,
         fragments: Sequence[OuterPrograms],
         context: RunContext,
-        reseed: Callable[[Any], Any] = lambda state: state,
+        reseed: Callable[[State], State] = lambda state: state,
     ) -> None:
         self.reseed = reseed
-        self.state: Any = None
+        self.state: State  # `SiteExchange` sets it before each request.
         self.step = 0
         self.on_encode: Callable[[int, PyTree], None] = lambda number, residual: None
         self.residuals: dict[int, PyTree] = {}
-        self.mailbox = Mailbox(
-            rules, shared, context, self._like, lambda n: self._of(n).slice_format()
-        )
-        self._rules, self._programs, self._fragments, self._context = (
-            rules,
-            programs,
-            fragments,
-            context,
-        )
+        self.mailbox = Mailbox(rules, shared, context, self._message_like, self._describe_slices)
+
+        self._rules = rules
+        self._programs = programs
+        self._fragments = fragments
+        self._context = context
         self._shapes: dict[int, Message] = {}
         self._next_residuals: dict[int, PyTree] = {}  # By round.
-        self._summed: Any = None  # The round, and the arguments of `take`.
+        self._summed: _RoundSum | None = None
         self._loaded: PyTree = None
         self._snapshot: tuple[str, int] | None = None  # Where `_loaded` is stored, until a replay.
 
     def encode(self, number: int) -> int:
         """Computes the mean model delta of this site's workers, or raises `NotFinite`."""
-        rules, fragment = self._rules, self._rules.fragment_of(number)
+        rules = self._rules
+        fragment = rules.fragment_of(number)
         step = rules.applied_at(number) if rules.delay else self.step
-        message, is_finite, residual = self._of(number).message(
+        programs = self._get_programs(number)
+        message, is_finite, residual = programs.encode(
             self.state, self.residuals.get(fragment), step
         )
         if not bool(is_finite):
@@ -89,42 +99,61 @@ class SiteArrays:
             )
         if step > self.step and message.schedules:
             message = message._replace(schedules=_advanced(message.schedules, self.step, step))
-        self._shapes[fragment], self._next_residuals[number] = abstract_like(message), residual
+
+        self._shapes[fragment] = abstract_like(message)
+        self._next_residuals[number] = residual
         self.mailbox.rounds[number].message = message
         self.on_encode(number, residual)
-        is_needed = self._rules.repeats_steps and coordinator.is_first()
-        return max(
-            manifest.saved(self._context.folder / CHECKPOINTS) if is_needed else [], default=0
-        )
+
+        if not (rules.repeats_steps and coordinator.is_first()):
+            return 0
+        return max(manifest.saved(self._context.folder / CHECKPOINTS), default=0)
 
     def sum(self, number: int, updates: Sequence[Any], step: int, is_replay: bool) -> Summed:
         """Adds up messages one at a time and in their order, so that all sites get the same bits."""
-        programs, mail, self._summed = self._of(number), self.mailbox.rounds[number], None
-        total, weight, stamps, previous = None, 0.0, [], -1
-        if not updates:
-            total, weight = programs.add(None, self.mailbox.take_slices(number), 1.0), 1.0
+        self._summed = None  # This frees the sum of a proposal that has lost.
+        programs = self._get_programs(number)
+        total = None
+        weight = 0.0
+        if not updates:  # The slices are the mean already.
+            total = programs.add(None, self.mailbox.take_slices(number), 1.0)
+            weight = 1.0
+
+        stamps = []
+        previous_site = None
         for update in map(CountedUpdate._make, updates):
             try:
                 mean, stamp = self.mailbox.take(number, update)
             except Refused as error:
                 return Summed(stamps=stamps, fault=str(error))
             stamps.append(stamp)
-            total = programs.add(total, mean, update.weight, is_same_site=update.site == previous)
-            previous, mean, weight = update.site, None, weight + update.weight
-            jax.block_until_ready(total)  # The next message needs the memory of this one.
-        total, weight = programs.aggregate(total, weight, self._loaded if is_replay else self.state)
+            total = programs.add(
+                total, mean, update.weight, is_same_site=update.site == previous_site
+            )
+            weight += update.weight
+            previous_site = update.site
+            # The next message needs the memory of this one.
+            del mean
+            jax.block_until_ready(total)
+
         if is_replay:
-            self._loaded, self._snapshot = programs.follow(self._loaded, total, weight, step), None
+            total, weight = programs.aggregate(total, weight, self._loaded)
+            self._loaded = programs.replay(self._loaded, total, weight, step)
+            self._snapshot = None
         else:
-            self._summed = number, total, weight, step
-        summed = Summed((), stamps, "", mail.read_bytes, mail.published_bytes)
+            total, weight = programs.aggregate(total, weight, self.state)
+            self._summed = _RoundSum(number, total, weight, step)
+
+        mail = self.mailbox.rounds[number]
+        summed = Summed(
+            stamps=stamps, read_bytes=mail.read_bytes, published_bytes=mail.published_bytes
+        )
         if self._rules.delay:
             return summed
-        sketch = (
-            self._programs.sketch(self._loaded)
-            if is_replay
-            else programs.preview(self.state, total, weight, step)
-        )
+        if is_replay:
+            sketch = self._programs.sketch(self._loaded)
+        else:
+            sketch = programs.preview(self.state, total, weight, step)
         return summed._replace(sketch=whole_array(sketch).tolist())
 
     def sketch(self) -> list[float]:
@@ -133,119 +162,151 @@ class SiteArrays:
 
     def release(self, number: int, counts: bool) -> None:
         """Frees the messages of a round."""
-        self.mailbox.release(number, is_applied=bool(self._summed) and self._summed[0] == number)
-        if (residual := self._next_residuals.pop(number, None)) is not None and counts:
+        is_applied = self._summed is not None and self._summed.number == number
+        self.mailbox.release(number, is_applied=is_applied)
+        residual = self._next_residuals.pop(number, None)
+        if residual is not None and counts:
             self.residuals[self._rules.fragment_of(number)] = residual
 
     def apply(self, step: int, schedules: Sequence[MessageId], with_statistics: bool) -> None:
         """Takes the outer step."""
-        number = self._summed[0]
-        self.state, self._summed = (
-            self._of(number).take(self.state, *self._summed[1:], with_statistics),
-            None,
+        assert self._summed is not None, "a round is summed before it is applied"
+        number, total, weight, round_step = self._summed
+        self._summed = None
+        self.state = self._get_programs(number).take(
+            self.state, total, weight, round_step, with_statistics
         )
+        del total  # Its memory is released below.
+
         if step > self.step:
-            self.state, self.step = (
-                self._programs.skip(self.state, self._schedules(step, schedules), step),
-                step,
+            self.state = self._programs.skip(
+                self.state, self._find_schedules(step, schedules), step
             )
+            self.step = step
         jax.block_until_ready(self.state)
-        if size_bytes(self._like(number)) > RELEASE_BYTES:
+        if size_bytes(self._message_like(number)) > RELEASE_BYTES:
             host_memory.release()
 
     def load(self, number: int, sites: Sequence[int]) -> Summed:
         """Loads the outer state from which a replay starts."""
-        programs, self._summed, self._loaded, self._snapshot = self._programs, None, None, None
-        if len(sites) > 1:
-            like = abstract_like(programs.cut(self.state, len(sites)))
-            parts, fault = self.mailbox.read(
-                [(snapshot_folder(x), number, i) for i, x in enumerate(sites)], like
-            )
-            if fault:
-                return Summed(stamps=[stamp for _, stamp in parts], fault=fault)
-            arrays, parts = host_arrays.joined([x for x, _ in parts]), None
-            agreed = programs.uncut(self.state, host_arrays.on_devices(arrays, like))
-        elif sites:
-            like = {"agreed": abstract_like(programs.agreed(self.state))}
-            try:
-                agreed = self.mailbox.read_onto_devices(snapshot_folder(sites[0]), number, like)[0][
-                    "agreed"
-                ]
-            except Refused as error:
-                return Summed(fault=str(error))
+        self._summed = None
+        self._loaded = None
+        self._snapshot = None
+        if not sites:
+            self._loaded = self._programs.read_agreed(self.state)
         else:
-            agreed = programs.agreed(self.state)
-        self._loaded, self._snapshot = (
-            agreed,
-            (snapshot_folder(sites[0]), number) if sites else None,
-        )
-        return Summed(whole_array(programs.sketch(agreed)).tolist())
+            is_whole = len(sites) == 1
+            outcome = (
+                self._load_whole(number, sites[0]) if is_whole else self._load_parts(number, sites)
+            )
+            if outcome.fault:
+                return outcome
+            self._snapshot = (snapshot_folder(sites[0]), number)
+        return Summed(sketch=whole_array(self._programs.sketch(self._loaded)).tolist())
+
+    def _load_whole(self, number: int, site: int) -> Summed:
+        like = {"agreed": abstract_like(self._programs.read_agreed(self.state))}
+        try:
+            tree, _ = self.mailbox.read_onto_devices(snapshot_folder(site), number, like)
+        except Refused as error:
+            return Summed(fault=str(error))
+        self._loaded = tree["agreed"]
+        return Summed()
+
+    def _load_parts(self, number: int, sites: Sequence[int]) -> Summed:
+        like = abstract_like(self._programs.cut(self.state, len(sites)))
+        sources = [(snapshot_folder(site), number, part) for part, site in enumerate(sites)]
+        parts, fault = self.mailbox.read(sources, like)
+        if fault:
+            return Summed(stamps=[stamp for _, stamp in parts], fault=fault)
+
+        arrays = host_arrays.joined([part for part, _ in parts])
+        del parts  # The host would hold the snapshot twice.
+        self._loaded = self._programs.uncut(self.state, host_arrays.on_devices(arrays, like))
+        return Summed()
 
     def adopt(self, step: int, schedules: Sequence[MessageId], is_snapshot_current: bool) -> None:
         """Takes over the loaded outer state. The inner optimizers keep their moments."""
         if not is_snapshot_current:
             self._snapshot = None
         self.state = self._programs.rejoin(
-            self.state, self._loaded, self._schedules(step, schedules), step
+            self.state, self._loaded, self._find_schedules(step, schedules), step
         )
         self.state = self.reseed(self.state)
-        self.step, self._loaded, self._snapshot = step, None, None
+        self.step = step
+        self._loaded = None
+        self._snapshot = None
 
-    def snapshot(
+    def prepare_snapshot(
         self, number: int, version: str, parts: Sequence[int], has_schedules: bool
-    ) -> Callable[[], Any]:
+    ) -> Callable[[], object]:
         """Copies the outer state to the host, and returns the function that writes it or some parts."""
         programs = self._programs
-        stored = {"schedules": programs.schedules(self.state)} if has_schedules else {}
-        stored |= {} if parts else {"agreed": programs.agreed(self.state)}
-        sliced = host_arrays.of_tree(
-            programs.cut(self.state, self._rules.snapshot_parts) if parts else ()
-        )
-        ready = messages.ready(
-            stored, Metadata(version, number, parts=parts), host_arrays.split(sliced, parts)
-        )
-        return self.mailbox.writer(snapshot_folder(self._rules.site), number, ready)
+        whole = {}
+        slices = {}
+        if has_schedules:
+            whole["schedules"] = programs.read_schedules(self.state)
+        if parts:
+            sliced = programs.cut(self.state, self._rules.snapshot_parts)
+            slices = host_arrays.split(host_arrays.of_tree(sliced), parts)
+        else:
+            whole["agreed"] = programs.read_agreed(self.state)
+
+        ready = messages.ready(whole, Metadata(version, number, parts=parts), slices)
+        return self.mailbox.make_writer(snapshot_folder(self._rules.site), number, ready)
 
     def residual_like(self, fragment: int) -> PyTree:
         """The shapes and shardings of a residual."""
-        return abstract_like(self._fragments[fragment].message(self.state, None, 0)[2])
+        _, _, residual = self._fragments[fragment].encode(self.state, step=0)
+        return abstract_like(residual)
 
-    def _of(self, number: int) -> OuterPrograms:
+    def _describe_slices(self, number: int) -> SliceFormat:
+        return self._get_programs(number).describe_slices()
+
+    def _get_programs(self, number: int) -> OuterPrograms:
         return self._fragments[self._rules.fragment_of(number)]
 
-    def _like(self, number: int) -> Message:
+    def _message_like(self, number: int) -> Message:
         """The shapes and shardings of a message. In the background they are known, because of `encode`."""
-        if (fragment := self._rules.fragment_of(number)) not in self._shapes:
-            self._shapes[fragment] = abstract_like(self._of(number).message(self.state, None, 0)[0])
+        fragment = self._rules.fragment_of(number)
+        if fragment not in self._shapes:
+            message, _, _ = self._get_programs(number).encode(self.state, step=0)
+            self._shapes[fragment] = abstract_like(message)
         return self._shapes[fragment]
 
-    def _schedules(self, step: int, sources: Sequence[MessageId]) -> list[jax.Array]:
+    def _find_schedules(self, step: int, sources: Sequence[MessageId]) -> list[jax.Array]:
         """The states of the schedules at a step: those of another site, if a file has them."""
-        mine = self._programs.schedules(self.state)
-        if step <= self.step or not mine:
-            return mine
-        files: list[Any] = [(*self._snapshot, {"schedules": mine})] if self._snapshot else []
-        files += [(message_folder(site), number, Message((), mine)) for site, number in sources]
-        for file in files:
+        own_schedules = self._programs.read_schedules(self.state)
+        if step <= self.step or not own_schedules:
+            return own_schedules
+
+        files: list[tuple[str, int, PyTree]] = []
+        if self._snapshot:
+            files.append((*self._snapshot, {"schedules": own_schedules}))
+        for site, number in sources:
+            files.append((message_folder(site), number, Message((), own_schedules)))
+        for folder, number, like in files:
             with contextlib.suppress(Refused):
-                return jax.tree.leaves(self.mailbox.read_onto_devices(*file)[0])
+                tree, _ = self.mailbox.read_onto_devices(folder, number, like)
+                return jax.tree.leaves(tree)
+
         self._context.log(
             f"no other site tells its schedules, so this one advances its counts to step {step}"
         )
-        return _advanced(mine, self.step, step)
+        return _advanced(own_schedules, self.step, step)
 
 
 @jax.jit
-def _advanced(numbers: list[jax.Array], step: Any, later: Any) -> list[jax.Array]:
+def _advanced(numbers: list[jax.Array], step: jax.Array, later: jax.Array) -> list[jax.Array]:
     """Continues the counts of schedules at their pace so far, which is slower under `optax.MultiSteps`."""
 
-    def advanced(x: jax.Array) -> jax.Array:
+    def advance(x: jax.Array) -> jax.Array:
         pace = jnp.where(step > 0, x.astype(jnp.float32) / jnp.maximum(step, 1), 1)
         return x + jnp.round(pace * (later - step)).astype(x.dtype)
 
-    return [advanced(x) if jnp.issubdtype(x.dtype, jnp.integer) else x for x in numbers]
+    return [advance(x) if jnp.issubdtype(x.dtype, jnp.integer) else x for x in numbers]
 
 
-def abstract_like(tree: PyTree) -> Any:
+def abstract_like(tree: PyTree) -> PyTree:
     """Returns the shapes, dtypes and shardings of arrays, so that the arrays themselves can be donated."""
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), tree)

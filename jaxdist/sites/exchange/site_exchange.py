@@ -13,7 +13,6 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partitioned_algorithm import WithStatistics
 from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator, folder_lock, keepalive
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process
@@ -26,9 +25,10 @@ from jaxdist.sites.exchange import (
     residual_files,
 )
 from jaxdist.sites.exchange.driver import Driver, Evaluations
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.round_timer import RoundTimer
 from jaxdist.sites.exchange.site_arrays import SiteArrays
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement, presence, round_history, traffic, transport
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.protocol import guests, snapshots
@@ -60,6 +60,7 @@ def site_lock(joint: Joint, rules: Rules, context: RunContext) -> Iterator[RunCo
                 f"site {joint.site} of {joint.sites} cannot begin: {str(error).removeprefix('--workdir ')}; "
                 "every site needs its own number"
             ) from None
+
         if not joint.wait_for_restart:
             store = transport.Transport(Shared(joint.root), joint.site)
             on_first_process(context.heartbeat, lambda: store.run(guests.knock(rules)))
@@ -87,10 +88,10 @@ class SiteExchange:
     """The outer steps of a site. All its processes call each method together, inside `running`.
 
     Args:
-      trainer: gives the mesh, and the algorithm with its outer step.
+      workers: the mesh, and the algorithm with its outer step.
       context: the result of `site_lock`.
       weights: the weights of this site's workers; None means equal ones.
-      budget: the privacy budget, if the rules have one.
+      budget: the privacy budget, if the site has one.
       keeps_pending: whether to store the residual of each message before it is sent, as a loop needs.
       earlier_residuals: the folder with the residuals of the training that this one continues.
 
@@ -103,7 +104,7 @@ class SiteExchange:
         joint: Joint,
         rules: Rules,
         position: Position,
-        trainer: Trainer,
+        workers: SiteWorkers,
         context: RunContext,
         *,
         shared: Shared,
@@ -113,32 +114,33 @@ class SiteExchange:
         keeps_pending: bool = False,
         earlier_residuals: Path | None = None,
     ) -> None:
-        outer = trainer.algorithm.outer_step
-        assert outer is not None, "see check_joint"
-        rules = protocol_config.with_route(
-            rules, agreement.opened(shared.root, read_keys(joint))[1]
-        )
-        self._rules, self._context, self._position = rules, context, position
-        make = partial(
-            outer_programs, trainer, joint.compressor, weights=weights, slices=rules.slices
-        )
-        self._programs = make()
-        self._fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [
-            self._programs
-        ]
-        self._store = transport.Transport(shared, joint.site, context.assert_lock_held)
-        self._shared = shared
-        self._keeps_records = shared.signer is not None and coordinator.is_first()
+        facts = agreement.read_facts(shared.root, read_keys(joint))
+        rules = protocol_config.with_route(rules, facts)
         self.traffic: dict[str, int] = {}
+        self._rules = rules
+        self._position = position
+        self._workers = workers
+        self._context = context
+        self._shared = shared
+        self._earlier_residuals = earlier_residuals
+        self._keeps_pending = keeps_pending
+        self._keeps_records = shared.signer is not None and coordinator.is_first()
         self._log = route_warnings(context.log)
         if coordinator.is_first():
             checks.report_protection(shared, self._log)
+
+        make_programs = partial(
+            OuterPrograms, workers, joint.compressor, weights=weights, slices=rules.slices
+        )
+        self._programs = make_programs()
+        self._fragments = [self._programs]
+        if workers.outer_step.fragments:
+            self._fragments = [make_programs(fragment=p) for p in range(rules.fragments)]
+
         self._member = Member(rules, position, self._log)
-        self._are_keys = partial(optimizer_keys.are_keys, trainer)
-        reseed = partial(optimizer_keys.reseeded, trainer)
+        self._store = transport.Transport(shared, joint.site, context.assert_lock_held)
+        reseed = partial(optimizer_keys.reseed, workers)
         self._arrays = SiteArrays(rules, shared, self._programs, self._fragments, context, reseed)
-        self._earlier_residuals = earlier_residuals
-        self._keeps_pending = keeps_pending
         if keeps_pending:
             self._arrays.on_encode = partial(residual_files.write_pending, context)
         self._driver = Driver(self._store, self._arrays, evaluation, context.heartbeat, budget)
@@ -153,6 +155,7 @@ class SiteExchange:
             yield
             if on_first_process(self._context.heartbeat, self._has_folder):
                 self._driver.run(self._member.finish(), lambda: False)
+
         if self._keeps_records and self._has_folder():
             self._copy_records()
         self._sum_traffic()
@@ -162,15 +165,17 @@ class SiteExchange:
         """Finishes an interrupted outer step, or catches up with the other sites; donates the state."""
         if not self._rules.is_lockstep:  # It may send other steps than it did before a kill.
             state = self._arrays.reseed(state)
-        elif step == 0 and any(self._are_keys(state)):
+        elif step == 0 and any(optimizer_keys.mark_keys(self._workers, state)):
             self._context.log(
                 "the optimizer's noise follows from its seed; if it is to hide this site's data, use a "
                 "secret seed in one training only, or jd.DPSGD"
             )
+
         self._arrays.state = state
         self._member = Member(self._fit_rules(state), self._position, self._log)
         if self._rules.has_feedback:
             self._restore_residual(step)
+
         state, outcome = self._run(self._member.join(step), state, step, stop)
         if self._keeps_pending:
             residual_files.read_pending(
@@ -204,12 +209,8 @@ class SiteExchange:
     def store_residual(self, step: int) -> None:
         """Writes the residual of error feedback, if there is one, for a checkpoint of this step."""
         if self._rules.has_feedback:
-            residual_files.write(
-                self._arrays,
-                step,
-                self._context,
-                residual_files.KEPT if self._rules.saves_outer else 1,
-            )
+            keep = residual_files.KEPT if self._rules.saves_outer else 1
+            residual_files.write(self._arrays, step, self._context, keep)
         if self._keeps_pending:
             residual_files.remove_pending(self._context, self._position.taken)
 
@@ -230,7 +231,7 @@ class SiteExchange:
         own_steps = residual_files.list_steps(context.folder)
         if own_steps and not rules.saves_outer:
             step = own_steps[-1]
-        elif rules.first_step and step < min(own_steps, default=step + 1):
+        elif rules.first_step and all(step < own_step for own_step in own_steps):
             earlier = self._earlier_residuals
             if earlier is None or not residual_files.list_steps(earlier):
                 return  # This site is new, or had no error feedback.
@@ -241,8 +242,8 @@ class SiteExchange:
     def _fit_rules(self, state: State) -> Rules:
         """Completes the rules with what depends on the shapes of the state."""
         rules = self._rules
-        outer_state = jax.eval_shape(self._programs.agreed, state)
-        messages = [jax.eval_shape(programs.message, state)[0] for programs in self._fragments]
+        outer_state = jax.eval_shape(self._programs.read_agreed, state)
+        messages = [programs.trace_message(state) for programs in self._fragments]
         period_bytes = sum(size_bytes(message.mean) for message in messages)
         return rules._replace(
             has_statistics=rules.delay > 0 and isinstance(outer_state, WithStatistics),
@@ -256,18 +257,21 @@ class SiteExchange:
         )
 
     def _sum_traffic(self) -> None:
-        others = keepalive.exchange("traffic", self._context.heartbeat)
+        processes = keepalive.exchange("traffic", self._context.heartbeat)
         total = Counter[str]()
-        for counts in others.collect(self._shared.traffic.get_counts()):
+        for counts in processes.collect(self._shared.traffic.get_counts()):
             total.update(counts)
-        self.traffic = others.announce(dict(total))
+        self.traffic = processes.announce(dict(total))
 
     def _run(
         self, procedure: Procedure[Outcome], state: State, step: int, stop: StopRequested
     ) -> tuple[State, Outcome]:
         # Otherwise the last local step would count as time of the exchange.
-        self._arrays.state, self._arrays.step = jax.block_until_ready(state), step
+        self._arrays.state = jax.block_until_ready(state)
+        self._arrays.step = step
+        # All processes but the first get lists in place of the named tuples.
         outcome = Outcome(*self._driver.run(procedure, stop))
+
         self._timer.begin(outcome.step, outcome.seconds)
         self._position = Position(*outcome.position)
         if self._keeps_records:

@@ -4,8 +4,6 @@ Other devices may round differently when they compute these arrays, so each is r
 sketch of a few numbers, which is compared with a tolerance.
 """
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 
@@ -26,11 +24,11 @@ def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
         return {}
     layout = state.shared.layout
     arrays = {i: (x, False) for i, x in layout.frozen.arrays(state.shared.frozen).items()}
-    for part, has_workers in ((state.shared, False), (state.local, True)) if is_initial else ():
-        each = layout.mutable.arrays(part.mutable).items()
-        arrays |= {
-            i: (x, has_workers) for i, x in each if x is not None and layout.entries[i].is_plain
-        }
+    if is_initial:
+        for part, has_workers in (state.shared, False), (state.local, True):
+            for i, x in layout.mutable.arrays(part.mutable).items():
+                if x is not None and layout.entries[i].is_plain:
+                    arrays[i] = (x, has_workers)
     return {
         text_of(layout.entries[i].path): sketch_of_array(x, has_workers=has_workers)
         for i, (x, has_workers) in arrays.items()
@@ -45,10 +43,10 @@ def sketch_of_array(x: jax.Array, *, has_workers: bool = False) -> list[float]:
 
 def sketch_of_trained(x: jax.Array) -> jax.Array:
     """A shorter sketch that needs no copy of the array, so one program can sketch all trained arrays."""
-    x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
-    return jnp.nan_to_num(
-        jnp.stack([1.0, jnp.sqrt((x * x).sum()), (x * factors(x.shape, 1)).sum()])
-    )
+    x = _to_float32(x)
+    norm = jnp.sqrt((x * x).sum())
+    projection = (x * factors(x.shape, 1)).sum()
+    return jnp.nan_to_num(jnp.stack([1.0, norm, projection]))
 
 
 def sketch_of_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
@@ -57,28 +55,35 @@ def sketch_of_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
     for i, x in enumerate(jax.tree.leaves(tree)):
         if not is_key(x) and jnp.issubdtype(x.dtype, jnp.inexact):
             relative = max(tolerance, 2 * float(jnp.finfo(x.dtype).eps))
-            x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
-            x = jnp.where(
-                jnp.abs(x) < 1e15, x, 0
-            )  # Placeholders such as infinity would hide all else.
+            x = _to_float32(x)
+            # Placeholders such as infinity would hide all else.
+            x = jnp.where(jnp.abs(x) < 1e15, x, 0)
             terms = [x * factors(x.shape, 2 * i + seed) for seed in (1, 2)]
-            total += _sums([relative**2 * x * x, *terms])
+            total += _sum_together([relative**2 * x * x, *terms])
     return total.at[0].power(0.5)
 
 
-def _sums(terms: list[jax.Array]) -> jax.Array:
+def _to_float32(x: jax.Array) -> jax.Array:
+    if jnp.iscomplexobj(x):
+        x = x.real + x.imag
+    return x.astype(jnp.float32)
+
+
+def _sum_together(terms: list[jax.Array]) -> jax.Array:
     """Sums arrays of one shape. XLA on CPU would store each of them, unless one reduction takes them all."""
     # Such a reduction adds one number after the other, so only a short axis keeps its rounding small.
-    if short := [(size, axis) for axis, size in enumerate(terms[0].shape) if 8 <= size <= 2**14]:
+    short_axes = [(size, axis) for axis, size in enumerate(terms[0].shape) if 8 <= size <= 2**14]
+    if short_axes:
+        _, axis = min(short_axes)
         zeros = [jnp.float32(0)] * len(terms)
-        terms = jax.lax.reduce(terms, zeros, lambda a, b: [*map(jnp.add, a, b)], min(short)[1:])
+        terms = jax.lax.reduce(terms, zeros, lambda a, b: list(map(jnp.add, a, b)), (axis,))
     return jnp.stack([x.sum() for x in terms])
 
 
 def _projections(x: jax.Array, has_workers: bool) -> jax.Array:
     """Sketches an array: its largest finite magnitude, then its norm and two projections relative to it."""
     x = x[0] if has_workers else x
-    x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
+    x = _to_float32(x)
     scale = jnp.where(jnp.isfinite(x), jnp.abs(x), 0).max()
     # XLA divides by multiplying with the reciprocal, which underflows to zero for the largest floats.
     root = jnp.sqrt(jnp.where(scale > 0, scale, 1))
@@ -89,7 +94,7 @@ def _projections(x: jax.Array, has_workers: bool) -> jax.Array:
     return jnp.stack([scale, jnp.sqrt((x * x).sum()), *sums])
 
 
-def factors(shape: tuple[int, ...], seed: int) -> Any:
+def factors(shape: tuple[int, ...], seed: int) -> jax.Array:
     """Numbers from -1 to 1 that depend only on their index, by the finalizer of MurmurHash3."""
     bits = jnp.full(shape, seed, jnp.uint32)
     for axis in range(len(shape)):

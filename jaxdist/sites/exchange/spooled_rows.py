@@ -4,7 +4,6 @@ import contextlib
 import tempfile
 import weakref
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 import jax
 import numpy as np
@@ -23,11 +22,13 @@ class SpooledRows:
     """
 
     def __init__(self, first: jax.Array) -> None:
-        self._shape, self._dtype, self._sharding = first.shape, first.dtype, first.sharding
+        self._shape = first.shape
+        self._dtype = first.dtype
+        self._sharding = first.sharding
         self._devices = [shard.device for shard in first.addressable_shards]
         self._lanes, self.columns = first.sharding.shard_shape(first.shape)
         self._count = 0
-        with _explained(), contextlib.ExitStack() as stack:
+        with _explain_disk_errors(), contextlib.ExitStack() as stack:
             self._file = stack.enter_context(tempfile.TemporaryFile(buffering=0))
             weakref.finalize(self, stack.pop_all().close)
         self.append(first)
@@ -35,9 +36,9 @@ class SpooledRows:
     def append(self, row: jax.Array) -> None:
         """Stores another array, or raises `NoRoom`."""
         self._seek(self._count, 0, 0, 0)
-        for shard in self._shards(row):
+        for shard in self._fetch_shards(row):
             data = shard.ravel().view(np.uint8).data
-            with _explained():
+            with _explain_disk_errors():
                 while data:
                     data = data[self._file.write(data) :]
         self._count += 1
@@ -46,7 +47,7 @@ class SpooledRows:
         """Removes the last array and returns it."""
         self._count -= 1
         shards = (x[:, 0] for x in self._read([self._count], 0, self.columns))
-        return self._on_devices(shards, self._shape, self._sharding)
+        return self._put_on_devices(shards, self._shape, self._sharding)
 
     def block(self, start: int, width: int) -> jax.Array:
         """Some columns of each device's shard, padded with zeros: `[workers, arrays, columns]`."""
@@ -55,15 +56,15 @@ class SpooledRows:
             spec = [*sharding.spec]
             sharding = sharding.update(spec=PartitionSpec(*spec[:1], None, *spec[1:]))
         shape = self._shape[0], self._count, self._shape[1] // self.columns * width
-        return self._on_devices(self._read(range(self._count), start, width), shape, sharding)
+        return self._put_on_devices(self._read(range(self._count), start, width), shape, sharding)
 
     def joined(self, blocks: Iterable[jax.Array]) -> jax.Array:
         """Makes an array like the stored ones from a result `[workers, columns]` for each block."""
-        by_device = zip(*map(self._shards, blocks), strict=True)
+        by_device = zip(*map(self._fetch_shards, blocks), strict=True)
         shards = (np.concatenate(parts, 1)[:, : self.columns] for parts in by_device)
-        return self._on_devices(shards, self._shape, self._sharding)
+        return self._put_on_devices(shards, self._shape, self._sharding)
 
-    def _shards(self, row: jax.Array) -> list[np.ndarray]:
+    def _fetch_shards(self, row: jax.Array) -> list[np.ndarray]:
         shards = {x.device: x.data for x in jax.device_put(row, self._sharding).addressable_shards}
         return [jax.device_get(shards[device]) for device in self._devices]
 
@@ -82,13 +83,15 @@ class SpooledRows:
         line = (row * len(self._devices) + device) * self._lanes + lane
         self._file.seek((line * self.columns + column) * self._dtype.itemsize)
 
-    def _on_devices(self, shards: Iterable[np.ndarray], shape: Any, sharding: Any) -> jax.Array:
+    def _put_on_devices(
+        self, shards: Iterable[np.ndarray], shape: tuple[int, ...], sharding: jax.sharding.Sharding
+    ) -> jax.Array:
         arrays = [*map(jax.device_put, shards, self._devices)]
         return jax.make_array_from_single_device_arrays(shape, sharding, arrays)
 
 
 @contextlib.contextmanager
-def _explained() -> Iterator[None]:
+def _explain_disk_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:

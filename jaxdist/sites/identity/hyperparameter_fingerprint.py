@@ -1,12 +1,12 @@
 """Fingerprints the hyperparameters and formulas of the optimizers, so that sites can compare them."""
 
+import dataclasses
 import math
-from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import ClosedJaxpr
 
 from jaxdist.algorithms.base import State
 from jaxdist.execution import program
@@ -16,29 +16,30 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import digests
 from jaxdist.jaxprs.traversal import constants_in
 from jaxdist.sites.exchange import optimizer_keys
-from jaxdist.sites.exchange.outer_programs import OuterPrograms, outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_workers import SiteWorkers
+from jaxdist.type_aliases import Params, PyTree
 
 OUTER = "outer optimizer"
 
 
-def optimizer_constants(trainer: Trainer, programs: OuterPrograms, state: State) -> list[float]:
+def optimizer_constants(trainer: Trainer, state: State) -> list[float]:
     """The sorted constants in the jaxprs of the inner and outer optimizers, independent of the devices.
 
     Args:
       trainer: its algorithm must have an `outer_step`.
-      programs: the jitted parts of the outer step.
       state: a state of the trainer, or its shapes.
     """
-    over_workers = program.mapping(trainer.spec, trainer.mesh)
-    mean = jax.eval_shape(programs.message, state)[0].mean
-    agreed = jax.eval_shape(programs.agreed, state)
-    traced = (
-        *_local_jaxprs(
-            trainer, over_workers, jax.eval_shape(trainer.programs.readout, state), state
-        ),
-        jax.make_jaxpr(programs.follow, static_argnums=2)(agreed, mean, 1.0),
-    )
-    numbers = (x for x in constants_in(*traced) if np.ndim(x) == 0)
+    workers = SiteWorkers.from_trainer(trainer)
+    programs = OuterPrograms(workers)
+    mean = programs.trace_message(state).mean
+    agreed = jax.eval_shape(programs.read_agreed, state)
+    params = jax.eval_shape(trainer.programs.readout, state)
+    are_keys = optimizer_keys.mark_keys(workers, state)
+    init, update = _trace_local_optimizer(workers, params, state, are_keys)
+    outer_step = jax.make_jaxpr(programs.replay, static_argnums=2)(agreed, mean, 1.0)
+
+    numbers = (x for x in constants_in(init, update, outer_step) if np.ndim(x) == 0)
     floats = (x for x in numbers if jnp.issubdtype(jnp.result_type(x), jnp.floating))
     # Some optimizers use NaN as a placeholder, and NaN would be unequal to itself.
     return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})
@@ -51,59 +52,64 @@ def formula_digests(trainer: Trainer, state: State) -> dict[str, str]:
 
     They are traced for one device and the first site, so that they are the same at every site.
     """
-    over_workers = _on_one_device(trainer, trainer.workers)
-
-    given = jax.eval_shape(trainer.programs.readout, state), state
-    params, shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
+    workers = SiteWorkers.from_trainer(trainer)
+    are_keys = optimizer_keys.mark_keys(workers, state)
+    params = _drop_shardings(jax.eval_shape(trainer.programs.readout, state))
+    on_one_device = _move_to_one_device(workers, trainer.workers)
     try:
-        init, update = _local_jaxprs(trainer, over_workers, params, shapes)
+        init, update = _trace_local_optimizer(
+            on_one_device, params, _drop_shardings(state), are_keys
+        )
     except NotImplementedError:  # Some operations cannot be mapped over the workers of one device.
         return {}
+
     # Earlier releases included the keys in the digest of the initial state.
-    without = " apart from its keys" * any(optimizer_keys.are_keys(trainer, state))
-    traced = {"local optimizer": update, f"initial state{without}": init}
-    return {name: digests.of_program(x) for name, x in traced.items()} | outer_digest(
-        trainer, state
-    )
+    init_name = "initial state apart from its keys" if any(are_keys) else "initial state"
+    return {
+        "local optimizer": digests.of_program(update),
+        init_name: digests.of_program(init),
+        **outer_digest(workers, state),
+    }
 
 
-def outer_digest(trainer: Trainer, state: State) -> dict[str, str]:
+def outer_digest(workers: SiteWorkers, state: State) -> dict[str, str]:
     """The digest of the outer step alone, which depends neither on the local optimizer nor on the workers."""
-    outer, programs = trainer.algorithm.outer_step, outer_programs(trainer)
-    assert outer is not None, "the caller has checked it"
-    given = jax.eval_shape(programs.message, state)[0].mean, jax.eval_shape(programs.agreed, state)
-    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
-    step = _on_one_device(trainer, 1)(outer.step, (None, None), None)
-    return {OUTER: digests.of_program(jax.make_jaxpr(step)(*shapes))}
+    programs = OuterPrograms(workers)
+    mean = _drop_shardings(programs.trace_message(state).mean)
+    agreed = _drop_shardings(jax.eval_shape(programs.read_agreed, state))
+    step = _move_to_one_device(workers, 1).map(workers.outer_step.step, (None, None), None)
+    return {OUTER: digests.of_program(jax.make_jaxpr(step)(mean, agreed))}
 
 
-def _on_one_device(trainer: Trainer, workers: int) -> Callable[..., Any]:
-    spec = trainer.spec._replace(first=0, workers=workers, execution=Execution())
-    return program.mapping(spec, state_sharding.default_mesh(workers, jax.devices()[:1]))
+def _drop_shardings(tree: PyTree) -> PyTree:
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), tree)
 
 
-def _local_jaxprs(
-    trainer: Trainer, over_workers: Callable[..., Any], params: Any, state: State
-) -> tuple[Any, Any]:
+def _move_to_one_device(workers: SiteWorkers, count: int) -> SiteWorkers:
+    mesh = state_sharding.default_mesh(count, jax.devices()[:1])
+    return dataclasses.replace(workers, mesh=mesh, workers=count, first=0, execution=Execution())
+
+
+def _trace_local_optimizer(
+    workers: SiteWorkers, params: Params, state: State, are_keys: list[bool]
+) -> tuple[ClosedJaxpr, ClosedJaxpr]:
     """Traces the algorithm's `init` and one local step, and returns both jaxprs."""
-    algorithm, outer, rooms = trainer.algorithm, trainer.algorithm.outer_step, program.STATE_AXES
-    assert outer is not None, "the experiment has checked it"
+    algorithm = workers.algorithm
 
-    are_keys = optimizer_keys.are_keys(trainer, state)
-
-    def init(params: Any) -> State:
+    def init(params: Params) -> State:
+        state = algorithm.init(params)
         # Each site may have a seed of its own, which a digest would give away.
-        pairs = zip(jax.tree.leaves((new := algorithm.init(params)).local), are_keys, strict=True)
-        return new._replace(local=[x for x, is_key in pairs if not is_key])
+        pairs = zip(jax.tree.leaves(state.local), are_keys, strict=True)
+        return state._replace(local=[x for x, is_key in pairs if not is_key])
 
     def update(state: State) -> State:
         grads = jax.tree.map(jnp.zeros_like, algorithm.gradient_at(state))
-        nothing = jnp.float32(0)
-        return outer.update(
-            grads, state, key=jax.random.key(0), value=nothing, objective=lambda params: nothing
+        zero = jnp.float32(0)
+        return workers.outer_step.update(
+            grads, state, key=jax.random.key(0), value=zero, objective=lambda params: zero
         )
 
-    return (
-        jax.make_jaxpr(over_workers(init, (None,), rooms))(params),
-        jax.make_jaxpr(over_workers(update, (rooms,), rooms))(state),
-    )
+    axes = program.STATE_AXES
+    init_jaxpr = jax.make_jaxpr(workers.map(init, (None,), axes))(params)
+    update_jaxpr = jax.make_jaxpr(workers.map(update, (axes,), axes))(state)
+    return init_jaxpr, update_jaxpr

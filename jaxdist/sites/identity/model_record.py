@@ -11,22 +11,25 @@ from jaxdist.adapter.leaves import path_of, text_of
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features import partition
 from jaxdist.execution.loss.worker_traces import without_axes
-from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.sites.exchange import sketches
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.policies import FIXED, INITIAL, MODEL, NORM, SHAPES
 
 
-def describe(trainer: Trainer, state: State, *, is_initial: bool) -> dict[str, Any]:
+def describe(workers: SiteWorkers, state: State, *, is_initial: bool) -> dict[str, Any]:
     """The entries of the record; all processes call this function."""
-    fixed = {FIXED: sketches.sketches_of(state, is_initial=is_initial)}
-    return shapes_in(trainer, state) | fixed | (_initial(trainer, state) if is_initial else {})
+    facts = shapes_in(workers, state)
+    facts[FIXED] = sketches.sketches_of(state, is_initial=is_initial)
+    if is_initial:
+        facts |= describe_initial_params(workers, state)
+    return facts
 
 
-def shapes_in(trainer: Trainer, state: State) -> dict[str, Any]:
+def shapes_in(workers: SiteWorkers, state: State) -> dict[str, Any]:
     """The entry with the names and types of the parameters and the statistics that the sites exchange."""
-    types = _types(without_axes(jax.eval_shape(trainer.programs.gradient_at, state), 1))
+    types = _describe_types(without_axes(jax.eval_shape(workers.read_params, state), 1))
     if isinstance(state.shared, partition.SharedEntries):
         layout = state.shared.layout
         for mutable, leading in (state.shared.mutable, 0), (state.local.mutable, 1):
@@ -35,31 +38,34 @@ def shapes_in(trainer: Trainer, state: State) -> dict[str, Any]:
     return {SHAPES: types}
 
 
-def has_names(known: Mapping[str, Any], params: PyTree) -> bool:
+def has_names(recorded: Mapping[str, Any], params: PyTree) -> bool:
     """Whether a record has the parameters under the same paths, or has no paths."""
-    return SHAPES not in known or _types(params).keys() <= known[SHAPES].keys()
+    return SHAPES not in recorded or _describe_types(params).keys() <= recorded[SHAPES].keys()
 
 
-def _types(params: PyTree) -> dict[str, str]:
+def _describe_types(params: PyTree) -> dict[str, str]:
     return {
         f"model{jax.tree_util.keystr(path)}": f"{jnp.result_type(x)}{[*getattr(x, 'shape', ())]}"
         for path, x in jax.tree.leaves_with_path(params)
     }
 
 
-def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
+def describe_initial_params(workers: SiteWorkers, state: State) -> dict[str, Any]:
     """The norm of the trained parameters of all workers, and sketches of the arrays of all and of one."""
     names: list[str] = []
 
     @jax.jit  # One program, because a large model has no room for a copy of its parameters.
     def numbers(state: State) -> tuple[jax.Array, ...]:
-        params = trainer.programs.gradient_at(state)
+        params = workers.read_params(state)
         leaves = jax.tree.leaves_with_path(params)
         names[:] = [text_of(path_of(path)) or "the only array" for path, _ in leaves]
-        each = [sketches.sketch_of_trained(x) for _, x in leaves]
+        stacked = [sketches.sketch_of_trained(x) for _, x in leaves]
         mean = [jax.vmap(sketches.sketch_of_trained)(x).mean(0) for _, x in leaves]
-        return optax.tree.norm(params), jnp.stack(each), jnp.stack(mean)
+        return optax.tree.norm(params), jnp.stack(stacked), jnp.stack(mean)
 
-    norm, *both = map(whole_array, numbers(state))
-    each, mean = (dict(zip(names, x.tolist(), strict=True)) for x in both)
-    return {NORM: float(norm), INITIAL: each, MODEL: mean}
+    norm, stacked, mean = map(whole_array, numbers(state))
+    return {
+        NORM: float(norm),
+        INITIAL: dict(zip(names, stacked.tolist(), strict=True)),
+        MODEL: dict(zip(names, mean.tolist(), strict=True)),
+    }

@@ -14,24 +14,27 @@ from jaxdist.sites.exchange import earlier_training, protocol_config
 from jaxdist.sites.folder import agreement
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.identity.hyperparameter_fingerprint import OUTER
+from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.rules import Position, Rules
 from jaxdist.sites.settings import FACTS, Joint, read_keys
 from jaxdist.storage import home, paths
+from jaxdist.type_aliases import Params
 from jaxdist.utils.policies import FORMULA, MEANING
 
 
 def open_shared_folder(joint: Joint) -> Shared:
     """Opens the shared folder in all processes, which all raise `Refused` if one lacks the right key."""
     with barriers.refusing_together("key"):
-        return agreement.opened(joint.root, read_keys(joint))[0]
+        return agreement.open_folder(joint.root, read_keys(joint))
 
 
 def common_facts(
-    joint: Joint, rules: Rules, algorithm: Algorithm, params: Any, meaning: Mapping[str, str]
+    joint: Joint, rules: Rules, algorithm: Algorithm, params: Params, meaning: Mapping[str, str]
 ) -> dict[str, Any]:
     """The facts that must be equal at all sites, whichever loop takes their local steps."""
     outer = algorithm.outer_step
     assert outer is not None, "the caller has checked it"
+    recorded = agreement.read_facts(joint.root, read_keys(joint))
     return {
         "jobs": joint.sites,
         "algorithm": algorithm.name,
@@ -49,17 +52,17 @@ def common_facts(
         "round_seconds given": joint.round_seconds is not None,
         "min_sites": rules.min_sites,
         "weight given": bool(rules.weight),
-        "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
+        "client_weights": digests.of_texts([repr(outer.weights)]) if outer.weights else None,
         **earlier_training.describe_origin(joint),
-    } | protocol_config.route_facts(
-        joint, outer, params, agreement.opened(joint.root, read_keys(joint))[1]
-    )
+        **protocol_config.route_facts(joint, outer, params, recorded),
+    }
 
 
 def formula_facts(formulas: Mapping[str, str]) -> dict[str, str]:
     """Names digests so that only sites with the same versions compare them."""
     # Earlier releases traced the outer optimizer together with the mean over their workers.
-    tracing, names = hash_versions(), {OUTER: f"{OUTER}, alone"}
+    names = {OUTER: f"{OUTER}, alone"}
+    tracing = hash_versions()
     return {
         f"{FORMULA}{names.get(name, name)}, traced by {tracing}": x for name, x in formulas.items()
     }
@@ -70,11 +73,18 @@ def hash_versions() -> str:
     return digests.of_texts(sorted(digests.versions().items()))
 
 
-def join(joint: Joint, folder: Path, position: Position) -> None:
-    """Notes in the private folder of a site to which training it belongs."""
-    taken = position.taken + position.is_due
+def join(
+    joint: Joint, folder: Path, position: Position, *, facts: Mapping[str, Any], keys: Keys
+) -> None:
+    """Notes in the private folder of a site to which training it belongs, whose record has these facts."""
     key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
-    agreement.join(joint.root, folder, taken=taken, version=position.version, key_file=key_file)
-    shared, facts = agreement.opened(joint.root, read_keys(joint))
-    if shared.is_authenticated:  # A continuation may have other keys.
+    agreement.join(
+        joint.root,
+        folder,
+        taken=position.rounds_reached,
+        version=position.version,
+        key_file=key_file,
+    )
+    # A continuation may have other keys, with which it could not open the record.
+    if keys.shared_key is not None or keys.signer is not None:
         paths.write(folder / FACTS, json.dumps(facts))

@@ -59,11 +59,11 @@ def short_text(value: Any) -> str:
 
 def _as_json(name: str, value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {str(key): _as_json(name, held) for key, held in value.items()}
+        return {str(key): _as_json(name, item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_as_json(name, held) for held in value]
+        return [_as_json(name, item) for item in value]
     if isinstance(value, Set):
-        return sorted((_as_json(name, held) for held in value), key=repr)
+        return sorted((_as_json(name, item) for item in value), key=repr)
     if hasattr(value, "dtype"):
         return _as_json(name, np.asarray(value).tolist())
     if isinstance(value, bytes):

@@ -33,14 +33,19 @@ class InitialModel:
 
     def write(self, arrays: PyTree) -> None:
         """Stores the arrays, unless the training is past its first rounds."""
-        if self._oldest_round() <= 1 and on_first_process(self._context.heartbeat, self._claim):
+        if self._find_oldest_round() <= 1 and on_first_process(
+            self._context.heartbeat, self._claim
+        ):
             self._remove_arrays()
-            ready, lock = messages.ready(arrays, Metadata()), self._context.assert_lock_held
-            messages.write(self._store, self._folder, 0, ready, assert_lock_held=lock)
+            ready = messages.ready(arrays, Metadata())
+            messages.write(
+                self._store, self._folder, 0, ready, assert_lock_held=self._context.assert_lock_held
+            )
 
     def read(self, like: PyTree) -> PyTree | None:
         """The arrays; None if the site has to start from a snapshot."""
-        if (oldest := self._oldest_round()) > 1:
+        oldest = self._find_oldest_round()
+        if oldest > 1:
             return None
         try:
             folder = on_first_process(self._context.heartbeat, self._find_copy)
@@ -74,7 +79,7 @@ class InitialModel:
         if coordinator.is_first():
             messages.prune(self._store, self._folder, 1, assert_lock_held=lambda: None)
 
-    def _oldest_round(self) -> int:
+    def _find_oldest_round(self) -> int:
         return on_first_process(
             self._context.heartbeat, lambda: min(rounds.decided(self._shared), default=0)
         )

@@ -19,15 +19,15 @@ from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.execution import program
 from jaxdist.execution.checks.arguments import check_algorithm
-from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import digests
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.sites import checks
 from jaxdist.sites.exchange import sketches
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement
 from jaxdist.sites.settings import Joint
 from jaxdist.storage import paths
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, Params
 from jaxdist.utils import keys
 from jaxdist.utils.policies import Identity, other_sketches
 
@@ -51,7 +51,9 @@ def check_settings(joint: Joint, algorithm: Algorithm, steps: int) -> None:
         joint, algorithm, steps=steps, workers=getattr(joint, "sites", 1), clock=None
     )
     assert outer is not None, "check_joint has checked it"
-    fields = getattr((algorithm.rooms or (None,))[-1], "_fields", ())
+
+    local_state_type = algorithm.rooms[-1] if algorithm.rooms else None
+    fields = getattr(local_state_type, "_fields", ())
     if algorithm.features.rebuild or "params" not in fields or outer.averages_memory:
         raise Refused(
             f"jd.Site and {algorithm!r}: expected an algorithm without a wrapper such as jd.averaged and "
@@ -66,7 +68,7 @@ def check_settings(joint: Joint, algorithm: Algorithm, steps: int) -> None:
         raise Refused("share_metrics=True, but jd.Site has no evaluations to share: leave it out")
 
 
-def _is_identity(optimizer: Any) -> bool:
+def _is_identity(optimizer: optax.GradientTransformation | None) -> bool:
     update = getattr(optimizer, "update", None)
     return getattr(update, "__code__", None) is getattr(optax.identity().update, "__code__", ())
 
@@ -81,7 +83,7 @@ def check_model(model: Any) -> None:
         )
 
 
-def check_finite(weights: Any, step: int) -> None:
+def check_finite(weights: Params, step: int) -> None:
     """Rejects a restored model that would fail at its next exchange, however the loop trains it."""
     if not jax.jit(all_finite)(weights):
         raise NotFinite(
@@ -90,22 +92,25 @@ def check_finite(weights: Any, step: int) -> None:
         )
 
 
-def check_local_step(trainer: Trainer, state: State) -> None:
-    """Rejects an algorithm whose local steps depend on the outer parameters, as those of FedProx do."""
-    algorithm, axes = trainer.algorithm, program.STATE_AXES
+def check_local_step(workers: SiteWorkers, state: State) -> None:
+    """Rejects an algorithm whose local steps depend on the outer parameters, as those of FedProx do.
 
-    def digest(which: int) -> str:
-        def moved(*states: State) -> Any:
-            state, nothing = states[0]._replace(shared=states[which].shared), jnp.float32(0)
-            loss = {"key": keys.key(0), "value": nothing, "objective": lambda params: nothing}
-            return algorithm.gradient_at(
-                algorithm.update(algorithm.gradient_at(state), state, **loss)
-            )
+    The step is traced with the shared part of either of two states. The programs differ only if it is read.
+    """
+    algorithm = workers.algorithm
 
-        mapped = program.mapping(trainer.spec, trainer.mesh)(moved, (axes, axes), 0)
+    def digest_step(shared_from: int) -> str:
+        def take_step(*states: State) -> Params:
+            state = states[0]._replace(shared=states[shared_from].shared)
+            zero = jnp.float32(0)
+            loss = {"key": keys.key(0), "value": zero, "objective": lambda params: zero}
+            state = algorithm.update(algorithm.gradient_at(state), state, **loss)
+            return algorithm.gradient_at(state)
+
+        mapped = workers.map(take_step, (program.STATE_AXES, program.STATE_AXES), 0)
         return digests.of_program(jax.make_jaxpr(mapped)(state, state))
 
-    if algorithm.name == "federated" and digest(0) != digest(1):
+    if algorithm.name == "federated" and digest_step(0) != digest_step(1):
         raise Refused(
             "jd.Site cannot apply correction=, because the loop takes the local steps: leave it out, and add "
             "the proximal term to the loss"
@@ -114,11 +119,13 @@ def check_local_step(trainer: Trainer, state: State) -> None:
 
 def check_folder(root: Path, step: int) -> None:
     """Rejects a shared folder that is missing, because the site would silently train alone in a new one."""
-    if not paths.is_remote(root) and not (root if root.exists() else root.parent).is_dir():
-        raise Refused(
-            f"{root if root.exists() else root.parent} is not a folder: expected a place that all sites "
-            "share; mount its disk, or create it"
-        )
+    if not paths.is_remote(root):
+        folder = root if root.exists() else root.parent
+        if not folder.is_dir():
+            raise Refused(
+                f"{folder} is not a folder: expected a place that all sites share; mount its disk, or "
+                "create it"
+            )
     if step and not agreement.read(root):
         raise Refused(
             f"step={step}, but {root} holds no training to resume: mount its disk, or bring it back; to "
@@ -136,9 +143,10 @@ def claim_workdir(workdir: Path, site: int) -> None:
         raise Refused(f"{workdir} belongs to site {owner}: give site {site} a workdir of its own")
 
 
-def warn_of_half_precision(params: Any) -> None:
+def warn_of_half_precision(params: Params) -> None:
     """The outer state has the dtype of the parameters."""
-    if narrow := [x.dtype for x in jax.tree.leaves(params) if x.dtype.itemsize < 4]:
+    narrow = [x.dtype for x in jax.tree.leaves(params) if x.dtype.itemsize < 4]
+    if narrow:
         warn_in_first_process(
             f"the outer optimizer works in {narrow[0]}, which rounds small outer steps away; hand "
             "over float32 master weights"
@@ -200,9 +208,10 @@ def frozen_sketches(model: Any, untrained: Untrained) -> dict[str, list[float]]:
 
 def check_frozen(before: Identity, model: Any, untrained: Untrained) -> None:
     """Rejects a loop that changes an array which is never sent."""
-    if before and (
-        names := other_sketches(before, frozen_sketches(model, untrained), tolerance=1e-6)
-    ):
+    if not before:
+        return
+    names = other_sketches(before, frozen_sketches(model, untrained), tolerance=1e-6)
+    if names:
         raise Refused(
             f"the loop has changed {names[0]}, which is frozen and not sent, so the sites would end with "
             "different models: give it optax.set_to_zero(), or leave it out of frozen="

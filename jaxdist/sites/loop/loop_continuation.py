@@ -8,13 +8,14 @@ from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
 from jaxdist.errors import Refused
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.sites.exchange import earlier_training, loop_snapshots
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.folder import agreement, rounds
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.loop import loop_state
+from jaxdist.sites.loop import loop_state, placement
 from jaxdist.sites.loop.loop_record import LoopRecord
 from jaxdist.sites.protocol.rules import Position
 from jaxdist.sites.settings import Joint, find_earlier_folder
+from jaxdist.type_aliases import Params
 
 
 def check_start(joint: Joint, checkpoint: loop_state.LoopState, workdir: Path | None) -> bool:
@@ -27,6 +28,7 @@ def check_start(joint: Joint, checkpoint: loop_state.LoopState, workdir: Path | 
         earlier_training.check_folders(joint, earlier, workdir)
         advice = "join the earlier training once more with jd.Site(..., stop=lambda: True), which stores it"
         earlier_training.check_step(joint, loop_snapshots.list_steps(earlier), advice)
+
     if not checkpoint.step or loop_state.is_of_earlier_training(checkpoint, joint):
         return True
     if not agreement.read(joint.root):
@@ -37,7 +39,21 @@ def check_start(joint: Joint, checkpoint: loop_state.LoopState, workdir: Path | 
     return False
 
 
-def restore_earlier_state(record: LoopRecord, state: State) -> tuple[State, Position]:
+def find_earlier_residuals(joint: Joint) -> Path | None:
+    """The folder in which the earlier training has left its residuals of error feedback."""
+    earlier = find_earlier_folder(joint)
+    return None if earlier is None else earlier / loop_snapshots.OUTER_STATES
+
+
+def make_first_state(record: LoopRecord, params: Params) -> tuple[State, Position | None]:
+    """The state with which a loop joins, and its position; None if the training continues no other."""
+    state = placement.init_state(record.workers, params)
+    if record.joint.continue_at is None:
+        return state, None
+    return _restore_earlier_state(record, state)
+
+
+def _restore_earlier_state(record: LoopRecord, state: State) -> tuple[State, Position]:
     """The state with which a continued training begins, unless the shared folder has to provide one."""
     rules = record.rules
     earlier = find_earlier_folder(record.joint)
@@ -53,12 +69,13 @@ def restore_earlier_state(record: LoopRecord, state: State) -> tuple[State, Posi
             f"the frozen weights, such as {other_frozen[0]}, differ from those of {earlier}: keep them as "
             "they were, or begin a new training at step 0"
         )
+
     loses_progress = on_first(partial(earlier_training.loses_progress, earlier, facts, rules))
     frozen = frozen_entries(state)
     state, position = loop_snapshots.read(
         earlier,
         with_frozen(state, {}),
-        outer_programs(record.trainer),
+        OuterPrograms(record.workers),
         rules=rules,
         loses_progress=loses_progress,
     )

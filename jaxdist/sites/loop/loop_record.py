@@ -4,12 +4,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import jax
-
 from jaxdist.algorithms.base import State
-from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.first_process import on_first_process
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement, sites
 from jaxdist.sites.identity import model_record, site_facts
 from jaxdist.sites.identity.hyperparameter_fingerprint import outer_digest
@@ -42,7 +40,7 @@ class LoopRecord(NamedTuple):
 
     joint: Joint
     rules: Rules
-    trainer: Trainer
+    workers: SiteWorkers
     shapes: PyTree
     workdir: Path | None
     step: int
@@ -50,15 +48,16 @@ class LoopRecord(NamedTuple):
 
     def check(self, state: State) -> None:
         """Rejects a folder in which other sites train something else; needs shapes, and writes nothing."""
-        joint, root = self.joint, self.joint.root
-        jax.eval_shape(outer_programs(self.trainer, joint.compressor).message, state)
+        joint = self.joint
+        OuterPrograms(self.workers, joint.compressor).trace_message(state)
 
         def compare() -> None:
-            facts = self.describe(state) | model_record.shapes_in(self.trainer, state)
-            sites.check(root, facts, keys=read_keys(joint), is_member=self._belongs())
+            facts = self.describe(state) | model_record.shapes_in(self.workers, state)
+            keys = read_keys(joint)
+            sites.check(joint.root, facts, keys=keys, is_member=self._is_member())
             if self.workdir is not None:
                 agreement.check_training(
-                    root, self.workdir, joint.site, is_new=not self.step, keys=read_keys(joint)
+                    joint.root, self.workdir, joint.site, is_new=not self.step, keys=keys
                 )
 
         on_first_process(lambda: None, compare)
@@ -67,37 +66,44 @@ class LoopRecord(NamedTuple):
         """Records the training if this site is the first, and otherwise compares its arrays too."""
         joint = self.joint
         is_initial = not self.step and joint.continue_at is None
-        arrays = model_record.describe(self.trainer, state, is_initial=is_initial)
+        arrays = model_record.describe(self.workers, state, is_initial=is_initial)
         # These two depend on the number of workers.
         arrays = {name: x for name, x in arrays.items() if name not in (NORM, INITIAL)}
 
         def record() -> None:
-            facts, keys = self.describe(state) | arrays, read_keys(joint)
-            known = sites.record(joint.root, facts, keys=keys, is_member=self._belongs(), fix=FIX)
+            facts = self.describe(state) | arrays
+            keys = read_keys(joint)
+            recorded = sites.record(
+                joint.root, facts, keys=keys, is_member=self._is_member(), fix=FIX
+            )
             if joint.sites > 1 and not self.step:
-                log(_uncompared(known, facts))
+                log(_describe_uncompared(recorded, facts))
             if self.workdir is not None:
                 paths.make(self.workdir)
-                site_facts.join(joint, self.workdir, Position())
+                site_facts.join(joint, self.workdir, Position(), facts=recorded, keys=keys)
 
         on_first_process(lambda: None, record)
 
-    def _belongs(self) -> bool:
-        return agreement.belongs(self.joint.root, self.workdir) if self.workdir else self.step > 0
+    def _is_member(self) -> bool:
+        if self.workdir is None:
+            return self.step > 0
+        return agreement.belongs(self.joint.root, self.workdir)
 
     def describe(self, state: State) -> dict[str, Any]:
         """The facts of this site that follow from the shapes of its state."""
-        given = self.joint, self.rules, self.trainer.algorithm, self.shapes, self.meaning
-        formulas = site_facts.formula_facts(outer_digest(self.trainer, state))
-        return site_facts.common_facts(*given) | formulas
+        formulas = site_facts.formula_facts(outer_digest(self.workers, state))
+        facts = site_facts.common_facts(
+            self.joint, self.rules, self.workers.algorithm, self.shapes, self.meaning
+        )
+        return facts | formulas
 
 
-def _uncompared(known: Mapping[str, Any], facts: Mapping[str, Any]) -> str:
+def _describe_uncompared(recorded: Mapping[str, Any], facts: Mapping[str, Any]) -> str:
     """Says what the user has to keep equal."""
     names = ["the local optimizer", "what the model computes"]
-    names += sorted(x for x in known.keys() ^ facts.keys() if x.startswith(MEANING))
-    if MODEL not in known:
+    names += sorted(x for x in recorded.keys() ^ facts.keys() if x.startswith(MEANING))
+    if MODEL not in recorded:
         names.append("the initial model")
-    if not any(x.startswith(FORMULA) and x in known for x in facts):
+    if not any(x.startswith(FORMULA) and x in recorded for x in facts):
         names.append("the outer optimizer before its first step")
     return f"jd.Site cannot compare these with the other sites: {', '.join(names)}"

@@ -22,18 +22,22 @@ def shift_schedules(opt_state: Any, step: int, later: int) -> tuple[Any, str]:
     >>> int(adam.count), int(schedule.count)
     (0, 5)
     """
-    steps, counts, doubts = later - step, [], ["got no opt_state"] * (opt_state is None)
+    if opt_state is None:
+        return None, "got no opt_state"
+    steps = later - step
+    counts: list[int] = []
+    doubts: list[str] = []
 
-    def added(count: Any) -> Any:
+    def shift_count(count: Any) -> Any:
         if not is_box(count):
             return count + steps if steps > 0 else count - -steps  # It may be unsigned.
-        count.set_value(added(count.get_value()))
+        count.set_value(shift_count(count.get_value()))
         return count
 
-    def shifted(node: Any) -> Any:
+    def shift_node(node: Any) -> Any:
         if is_instance(node, "flax.nnx", "Optimizer"):
-            added(node.step)
-            shifted(node.opt_state)
+            shift_count(node.step)
+            shift_node(node.opt_state)
             return node
         if isinstance(node, optax.MultiStepsState):
             if any(map(_is_schedule, jax.tree.leaves(node, _is_schedule))):
@@ -41,18 +45,17 @@ def shift_schedules(opt_state: Any, step: int, later: int) -> tuple[Any, str]:
             return node
         if _is_schedule(node):
             counts.extend(int(whole_array(x).max()) for x in jax.tree.leaves(node.count))
-            node = node._replace(count=added(node.count))
+            node = node._replace(count=shift_count(node.count))
         if is_box(node) or jax.tree_util.all_leaves([node]):
             return node
-        return jax.tree.map(shifted, node, is_leaf=lambda x: x is not node)
+        return jax.tree.map(shift_node, node, is_leaf=lambda x: x is not node)
 
-    moved = shifted(opt_state)
+    moved = shift_node(opt_state)
     doubts += [
         f"has added {steps} to a count that was {x} at step {step}" for x in counts if x != step
     ]
-    doubts += ["sees no separate count of a schedule"] * (
-        bool(jax.tree.leaves(opt_state)) and not counts
-    )
+    if jax.tree.leaves(opt_state) and not counts:
+        doubts.append("sees no separate count of a schedule")
     return moved, next(iter(doubts), "")
 
 

@@ -24,20 +24,29 @@ from jaxdist.sites import checks
 from jaxdist.sites.exchange import loop_snapshots, protocol_config
 from jaxdist.sites.exchange.driver import NoEvaluation
 from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, site_lock
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement, presence, traffic
+from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.folder.transport import Transport
 from jaxdist.sites.identity import model_record, site_facts
 from jaxdist.sites.identity.task_signature import short_texts
-from jaxdist.sites.loop import loop_checks, loop_continuation, loop_model, loop_state, open_sites
+from jaxdist.sites.loop import (
+    loop_checks,
+    loop_continuation,
+    loop_model,
+    loop_state,
+    open_sites,
+    placement,
+)
 from jaxdist.sites.loop.initial_model import InitialModel
 from jaxdist.sites.loop.loop_record import LoopRecord
 from jaxdist.sites.loop.loop_schedules import shift_schedules
 from jaxdist.sites.protocol import restart
 from jaxdist.sites.protocol.member import Outcome
 from jaxdist.sites.protocol.rules import Position
-from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
+from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.storage import paths
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, Params
 from jaxdist.utils import terminal
 from jaxdist.utils.arguments import check_count, check_period, log_nothing, log_of
 from jaxdist.utils.result_warnings import route_warnings
@@ -122,15 +131,15 @@ class Site:
         loop_checks.check_settings(joint, algorithm, steps)
         outer = algorithm.outer_step
         assert outer is not None, "it has been checked"
+
         self.step = 0
         self.is_done = False
         self.is_stopped = False
-        self._stop = stop
-        self._stops_at_join = False
-        self._stored_step = 0  # That of the newest outer state in the workdir.
-        self._loop_state = loop_state.LoopState()
         self.metrics: Mapping[str, float] = {}
-        self._joint, self._meaning = joint, short_texts(meaning or {})
+
+        self._joint = joint
+        self._stop = stop
+        self._meaning = short_texts(meaning or {})
         self._algorithm = algorithm._replace(
             init=lambda params: outer.start(algorithm.init(params)),
             update=outer.update,
@@ -142,12 +151,18 @@ class Site:
         self._untrained = roles.checked(mutable, frozen, average=False)
         self._workdir = None if workdir is None else paths.folder(workdir)
         self._keep_outer_states = check_period("keep_outer_states", keep_outer_states, least=0)
+
         log = log_of(None, log, verbose=verbose)
         coordinator.check_connected("jd.Site")
         self._log: Log = terminal.outlive_reader()(log if coordinator.is_first() else log_nothing)
+
+        self._loop_state = loop_state.LoopState()
+        self._stored_step = 0  # That of the newest outer state in the workdir.
         self._stack = contextlib.ExitStack()
         self._state: State | None = None  # None while the site is closed.
-        self._is_checked = self._has_warned = self._has_skipped = False
+        self._is_checked = False
+        self._has_warned_of_schedules = False
+        self._has_skipped = False
 
     @property
     def state(self) -> dict[str, int]:
@@ -195,19 +210,22 @@ class Site:
                 f"step={self.step} does not tell whether stop= has interrupted the exchange of a fragment: "
                 "store site.state in the checkpoint, and write site.join(..., state=...)"
             )
+
         loop_checks.check_model(model)
         open_sites.close_predecessor(self._joint)
-        with self._exchanging():
-            model, step = self._resume(model, restart.LoopCheckpoint(self.step, rounds))
+        with self._enter_exchange():
+            model, step, is_stopping = self._resume(
+                model, restart.LoopCheckpoint(self.step, rounds)
+            )
         result = self._continue_at(step, model, opt_state)
-        if self._stops_at_join and self._state is not None:
+        if is_stopping and self._state is not None:
             self._close_after_stop()
         return result
 
     def __iter__(self) -> Iterator[int]:
         """Yields `site.step` before each step, until the training is over or the site is stopped."""
         while not (self.is_done or self.is_stopped):
-            self._open_state()
+            self._require_state()
             step = self.step
             yield step
             if self.step == step and not self.is_done:
@@ -233,20 +251,22 @@ class Site:
           Refused: the model has other arrays than in `join`, or fewer than `min_sites` sites have come.
           NotFinite: the parameters are not finite. The other sites continue.
         """
-        self._open_state()
+        self._require_state()
         step = self.step + check_count("steps", steps)
         if not self._is_checked:
-            self._model.places(loop_model.arrays_of(model))
+            self._model.locate_arrays(loop_model.arrays_of(model))
             self._is_checked = True
-        if missed := self._first_due(range(self.step + 1, step)):
+        missed = self._find_first_exchange(range(self.step + 1, step))
+        if missed:
             raise Refused(
                 f"steps={steps} after step {self.step} passes the exchange at step {missed}: expected a call "
                 "of site.sync there; take fewer steps in a call"
             )
+
         self.step = step
         if self._exchange.is_due(step):
             flat = loop_model.arrays_of(model)
-            with self._exchanging():
+            with self._enter_exchange():
                 model, step = self._exchange_updates(model, flat)
         return self._continue_at(step, model, opt_state)
 
@@ -290,8 +310,12 @@ class Site:
     def _should_stop(self) -> bool:
         return self._stop is not None and bool(self._stop())
 
-    def _resume(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[Any, int]:
-        """Catches up with the shared folder, and returns the model and the step to continue with."""
+    def _resume(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[Any, int, bool]:
+        """Catches up with the shared folder.
+
+        Returns:
+          The model and the step to continue with, and whether `stop` asks to close the site there.
+        """
         is_inherited = on_first_process(
             lambda: None,
             partial(loop_continuation.check_start, self._joint, self._loop_state, self._workdir),
@@ -299,15 +323,32 @@ class Site:
         state, outcome = self._open(model, restart.LoopCheckpoint() if is_inherited else checkpoint)
         if outcome.is_interrupted:
             self._interrupt(outcome)
-            return model, checkpoint.step
-        self._stops_at_join = outcome.position.taken > 0 and self._agree_to_stop()
-        if self._is_over(outcome) or self._stops_at_join:
+            return model, checkpoint.step, False
+
+        is_stopping = outcome.position.taken > 0 and self._agree_to_stop()
+        if self._is_over(outcome) or is_stopping:
             self._store_outer_state(outcome)
         arrays = self._conclude(state, outcome)
+
         if is_inherited:
             loop_continuation.warn_of_other_step(checkpoint.step, outcome.step)
-            return self._model.write(arrays, model), outcome.step
+            action = restart.Action.REPLACE
+        else:
+            action = self._choose_action(checkpoint, outcome)
+        if action is restart.Action.REPLACE:
+            return self._model.write(arrays, model), outcome.step, is_stopping
 
+        del state, arrays  # An exchange needs their memory.
+        self._keep_restored_model(model, outcome)
+        step = checkpoint.step
+        if action is restart.Action.EXCHANGE:
+            model, step = self._exchange_updates(model, loop_model.arrays_of(model))
+        return model, step, is_stopping
+
+    def _choose_action(
+        self, checkpoint: restart.LoopCheckpoint, outcome: Outcome
+    ) -> restart.Action:
+        """Decides what becomes of the restored model, and warns if that may surprise the user."""
         has_all_rounds = checkpoint.rounds in (None, outcome.position.taken)
         if self.is_done and checkpoint.step >= outcome.step and has_all_rounds:
             warn_in_first_process(
@@ -321,19 +362,15 @@ class Site:
         )
         if action is restart.Action.REPLACE:
             self._warn_of_lost_steps(checkpoint, outcome.step)
-            return self._model.write(arrays, model), outcome.step
+        return action
 
-        del state, arrays  # An exchange needs their memory.
-        if checkpoint.step:
-            loop_checks.check_finite(
-                self._model.read_weights(loop_model.arrays_of(model)), checkpoint.step
-            )
+    def _keep_restored_model(self, model: Any, outcome: Outcome) -> None:
+        if self.step:
+            weights = self._model.read_weights(loop_model.arrays_of(model))
+            loop_checks.check_finite(weights, self.step)
         self._exchange.keep_progress()
         if outcome.step:
             self._log(f"the loop keeps its own model of step {self.step}, which builds on these")
-        if action is restart.Action.EXCHANGE:
-            return self._exchange_updates(model, loop_model.arrays_of(model))
-        return model, checkpoint.step
 
     def _warn_of_lost_steps(self, checkpoint: restart.LoopCheckpoint, new_step: int) -> None:
         if self.is_done:
@@ -358,7 +395,7 @@ class Site:
         """Sends and applies what is due, and returns the model and the step to continue with."""
         if not self.metrics or self.step == self._rules.steps:
             loop_checks.check_frozen(self._frozen, model, self._untrained)
-        state = self._model.insert(self._model.read(flat), self._open_state(), self.step)
+        state = self._model.insert(self._model.read(flat), self._require_state(), self.step)
         state, outcome = self._exchange.after_step(state, self.step, self._should_stop)
         if outcome.is_interrupted:
             if self._rules.keeps_outer:
@@ -370,13 +407,12 @@ class Site:
             self._exchange.store_residual(outcome.step)
         is_over = self._is_over(outcome)
         is_stopping = not is_over and self._agree_to_stop()
-        rules = self._rules
-        if (
-            is_over
-            or is_stopping
-            or loop_snapshots.is_due(rules, self._loop_state.rounds, outcome.position.taken)
-        ):
+        is_snapshot_due = loop_snapshots.is_due(
+            self._rules, self._loop_state.rounds, outcome.position.taken
+        )
+        if is_over or is_stopping or is_snapshot_due:
             self._store_outer_state(outcome)
+
         model = self._model.write(self._conclude(state, outcome), model)
         if is_stopping:
             self._interrupt(outcome)
@@ -406,7 +442,7 @@ class Site:
         self.close()
 
     @contextlib.contextmanager
-    def _exchanging(self) -> Iterator[None]:
+    def _enter_exchange(self) -> Iterator[None]:
         """Runs without the loop's mesh. An error closes the site, whose state has been donated."""
         with jax.set_mesh(None), jax.transfer_guard("allow"), contextlib.ExitStack() as on_error:
             on_error.push(self)
@@ -415,98 +451,131 @@ class Site:
 
     def _open(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[State, Outcome]:
         """Locks the number of this site, compares it with the others, and rebuilds the outer state."""
-        joint, workdir, step = self._joint, self._workdir, checkpoint.step
+        joint = self._joint
         flat = loop_model.arrays_of(model)
-        context = RunContext(workdir or presence.lock_folder(joint.root, joint.site), self._log)
-        in_first = partial(on_first_process, context.heartbeat)
+        context = RunContext(
+            self._workdir or presence.lock_folder(joint.root, joint.site), self._log
+        )
+
+        # These checks need only shapes, and write nothing.
+        self._check_shared_folder(checkpoint.step)
+        await_earlier_training(joint, context)
+        recorded = on_first_process(
+            context.heartbeat, lambda: agreement.read_facts(joint.root, read_keys(joint))
+        )
+        shapes = trained_part(param_shapes(split(model, self._untrained)))
+        params = self._split(model, recorded)
+        workers = placement.make_single_worker(
+            self._algorithm, flat, params, self._untrained, joint.site
+        )
+        record = LoopRecord(
+            joint, self._rules, workers, shapes, self._workdir, checkpoint.step, self._meaning
+        )
+        abstract_state = placement.trace_state(workers, params)
+        loop_checks.check_local_step(workers, abstract_state)
+        record.check(abstract_state)
+
+        context = self._stack.enter_context(site_lock(joint, self._rules, context))
+        state, position = loop_continuation.make_first_state(record, params)
+        record.write(state, self._log)
+        shared = site_facts.open_shared_folder(
+            joint
+        )  # Only now is the training sure to have a name.
+        self._training = loop_state.identify_training(shared)
+        self._check_earlier_starts(shared, checkpoint)
+        self._report_setup(model, shapes, checkpoint.step)
+
+        # The frozen arrays have been compared, and from now on only the loop holds them.
+        self._frozen = loop_checks.frozen_sketches(model, self._untrained)
+        state = with_frozen(state, {})
+        self._model = loop_model.LoopModel(workers, flat, state)
+        self._initial = InitialModel(shared, joint.site, self._workdir, context)
+        if position is None:  # The rounds are replayed from the initial model.
+            position = Position()
+            if not checkpoint.step:
+                self._initial.write(self._model.read(flat))
+            elif initial_arrays := self._initial.read(self._model.shapes):
+                del state  # The devices may have no memory for two states.
+                state = self._model.restart(initial_arrays, params)
+            else:
+                position = Position(is_lost=True)
+        self._is_extended = position.is_lost  # The initial model is removed at the end.
+
+        self._start_exchange(workers, position, shared, context)
+        return self._exchange.join(state, position.start, self._should_stop)
+
+    def _check_shared_folder(self, step: int) -> None:
+        joint = self._joint
         barriers.check_same_step(self.step)
-        in_first(partial(loop_checks.check_folder, joint.root, step))
+        on_first_process(lambda: None, partial(loop_checks.check_folder, joint.root, step))
         shared = site_facts.open_shared_folder(joint)  # A wrong key is reported first.
-        if shared.signer is not None and workdir is None:
+        if shared.signer is not None and self._workdir is None:
             raise Refused(
                 "a site that signs needs a private folder for the records of the rounds; write "
                 f'jd.Site(..., workdir="runs/site{joint.site}")'
             )
         if step:
             loop_state.check_training(self._loop_state, shared)
-        await_earlier_training(joint, context)
-        known = in_first(lambda: agreement.opened(joint.root, read_keys(joint))[1])
-        shapes = trained_part(param_shapes(split(model, self._untrained)))
-        params = self._split(model, known)
-        trainer = loop_model.trainer_for(self._algorithm, flat, params, self._untrained, joint.site)
-        record = LoopRecord(joint, self._rules, trainer, shapes, workdir, step, self._meaning)
-        abstract = loop_model.abstract_state(trainer, params)
-        loop_checks.check_local_step(trainer, abstract)
-        record.check(abstract)
-        context = self._stack.enter_context(site_lock(joint, self._rules, context))
-        state = loop_model.initial_state(trainer, params)
-        position = Position()
-        if joint.continue_at:
-            state, position = loop_continuation.restore_earlier_state(record, state)
-        record.write(state, self._log)
-        shared = site_facts.open_shared_folder(joint)
-        self._training = loop_state.identify_training(shared)
-        check = restart.check_checkpoint(self._rules, checkpoint, route_warnings(self._log))
-        in_first(partial(Transport(shared, joint.site).run, check))
-        if workdir is not None and (shared.signer or self._rules.has_feedback):
-            in_first(partial(loop_checks.claim_workdir, workdir, joint.site))
-        loop_checks.report_roles(model, self._untrained, self._log)
-        for warning in checks.warnings_of(joint, self._algorithm):
-            warn_in_first_process(warning)
 
-        if step and self._rules.has_feedback and workdir is None:
+    def _check_earlier_starts(self, shared: Shared, checkpoint: restart.LoopCheckpoint) -> None:
+        """Compares this start with what earlier ones have left in the shared folder and in the workdir."""
+        site = self._joint.site
+        check = restart.check_checkpoint(self._rules, checkpoint, route_warnings(self._log))
+        on_first_process(lambda: None, partial(Transport(shared, site).run, check))
+        if self._workdir is not None and (shared.signer or self._rules.has_feedback):
+            on_first_process(lambda: None, partial(loop_checks.claim_workdir, self._workdir, site))
+
+    def _report_setup(self, model: Any, shapes: Params, step: int) -> None:
+        loop_checks.report_roles(model, self._untrained, self._log)
+        for warning in checks.warnings_of(self._joint, self._algorithm):
+            warn_in_first_process(warning)
+        if step and self._rules.has_feedback and self._workdir is None:
             warn_in_first_process(
                 "the residual of error feedback is lost; to keep it, write jd.Site(..., workdir=...)"
             )
-        self._frozen = loop_checks.frozen_sketches(model, self._untrained)
         loop_checks.warn_of_half_precision(shapes)
-        state = with_frozen(state, {})
-        self._model = loop_model.LoopModel(trainer, flat, state)
-        self._initial = InitialModel(shared, joint.site, workdir, context)
-        if joint.continue_at is None:
-            if not step:
-                self._initial.write(self._model.read(flat))
-            elif initial := self._initial.read(self._model.shapes):
-                del state
-                state = self._model.restart(initial, params)
-            else:
-                position = Position(is_lost=True)
-        earlier = find_earlier_folder(joint)
-        self._is_extended = position.is_lost  # The initial model is removed at the end.
+
+    def _start_exchange(
+        self, workers: SiteWorkers, position: Position, shared: Shared, context: RunContext
+    ) -> None:
         self._exchange = SiteExchange(
-            joint,
+            self._joint,
             self._rules,
             position,
-            trainer,
+            workers,
             context,
             shared=shared,
             evaluation=NoEvaluation(),
-            keeps_pending=self._rules.has_feedback and workdir is not None,
-            earlier_residuals=earlier and earlier / loop_snapshots.OUTER_STATES,
+            keeps_pending=self._rules.has_feedback and self._workdir is not None,
+            earlier_residuals=loop_continuation.find_earlier_residuals(self._joint),
         )
         self._stack.callback(self._free)
         self._stack.enter_context(self._exchange.running())
-        open_sites.remember(joint, self._abandon)
-        return self._exchange.join(state, position.start, self._should_stop)
+        open_sites.remember(self._joint, self._abandon)
 
-    def _split(self, model: Any, known: Mapping[str, Any]) -> Any:
+    def _split(self, model: Any, recorded: Mapping[str, Any]) -> Params:
         """Splits a model so that its arrays have the names that a masked optimizer gave them elsewhere."""
         params = split(model, self._untrained)
-        views = itertools.chain([params], other_views(params), views_with_gaps(params))
-        return next((x for x in views if model_record.has_names(known, trained_part(x))), params)
+        for view in itertools.chain([params], other_views(params), views_with_gaps(params)):
+            if model_record.has_names(recorded, trained_part(view)):
+                return view
+        return params
 
     def _free(self) -> None:
         self._state = None
         del self._exchange
         open_sites.forget(self._joint)
 
-    def _open_state(self) -> State:
+    def _require_state(self) -> State:
         if self._state is not None:
             return self._state
+        if self.is_done:
+            raise Refused(
+                f"the training has ended at step {self.step}: expected no further step; write "
+                "for step in site:"
+            )
         raise Refused(
-            f"the training has ended at step {self.step}: expected no further step; write for step in site:"
-            if self.is_done
-            else "this site has not joined, or is closed: write model = site.join(model) before the loop"
+            "this site has not joined, or is closed: write model = site.join(model) before the loop"
         )
 
     def _conclude(self, state: State, outcome: Outcome) -> loop_model.Arrays:
@@ -521,22 +590,22 @@ class Site:
             self.close()  # The final snapshot needs the whole state.
             self.metrics = {**self.metrics, **traffic.as_metrics(exchange.traffic)}
             self._initial.remove()
-            return self._model.readout(state, self._algorithm)
+            return self._model.read_final_model(state, self._algorithm)
         arrays, self._state = self._model.extract(state)
         return arrays
 
-    def _first_due(self, steps: range) -> int:
+    def _find_first_exchange(self, steps: range) -> int:
         """The first of some steps at which an exchange is certain; 0 if there is none."""
         if self._joint.round_seconds:
-            return self._rules.steps * (self._rules.steps in steps)
+            return self._rules.steps if self._rules.steps in steps else 0
         return next(filter(self._exchange.is_due, steps), 0)
 
     def _continue_at(self, step: int, model: Any, opt_state: Any) -> Any:
         if step != self.step:
             with jax.transfer_guard("allow"):
                 opt_state, doubt = shift_schedules(opt_state, self.step, step)
-            if doubt and not (self.is_done or self._has_warned):
-                self._has_warned = True
+            if doubt and not (self.is_done or self._has_warned_of_schedules):
+                self._has_warned_of_schedules = True
                 warn_in_first_process(
                     f"the loop continues at step {step} instead of {self.step}, but any schedules "
                     f"in its optimizer may not, because jd.Site {doubt}; compute them from site.step"

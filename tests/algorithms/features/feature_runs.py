@@ -18,7 +18,8 @@ from trajectories import mesh_of
 import jaxdist as jd
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.site_experiment import share_of_site
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 
 WORKERS, RESIZED, PERIOD, STEPS = 6, 4, 2, 4
 DECAY, SPARSITY, NORM, INTERPOLATION = 0.6, 0.5, 0.3, 0.75
@@ -224,7 +225,7 @@ def programs_of(setup, workers):
         devices = np.array(jax.devices()[: 2 * mesh.size]).reshape(-1, 2)
         mesh = jax.sharding.Mesh(devices, ("worker", "fsdp"))
     trainer = trainer_of(site, mesh=mesh)
-    return trainer, outer_programs(trainer) if "joint" in setup else None
+    return trainer, OuterPrograms(SiteWorkers.from_trainer(trainer)) if "joint" in setup else None
 
 
 class Record(NamedTuple):
@@ -283,7 +284,7 @@ def _trained(setup, workers, states, batch, steps):
         if outer and step % PERIOD == 0:
             total = None
             for state in states:
-                total = outer.add(total, outer.message(state)[0].mean)
+                total = outer.add(total, outer.encode(state)[0].mean)
             states = [outer.take(x, *outer.aggregate(total, len(states), x)) for x in states]
         records.append(record())
     return records, states, stepped[0][1]

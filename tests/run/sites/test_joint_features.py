@@ -22,7 +22,8 @@ from jaxdist.run.site_experiment import share_of_site
 from jaxdist.run.sites import sites_table
 from jaxdist.sites import checks, sealing
 from jaxdist.sites.exchange.message_programs import Message
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement
 from jaxdist.sites.folder import sites as site_identity
 from jaxdist.sites.folder.shared_folder import Shared
@@ -172,12 +173,12 @@ def stepped(algorithm, task, workers):
         made = jd.Experiment(algorithm=algorithm, task=task, steps=2, workers=workers, joint=joint)
         sites.append(share_of_site(made))
     trainer = trainer_of(sites[0])
-    programs, states, total = outer_programs(trainer), [], None
+    programs, states, total = OuterPrograms(SiteWorkers.from_trainer(trainer)), [], None
     for made in sites:
         state = trainer.init(task.init(None))
         for step in range(2):
             state = trainer.step(state, made.task.stream.batch(step))[0]
-        message, is_finite, _ = programs.message(state)
+        message, is_finite, _ = programs.encode(state)
         assert is_finite
         states, total = [*states, state], programs.add(total, message.mean)
     return [trainer.readout(programs.take(state, total, 2)) for state in states]

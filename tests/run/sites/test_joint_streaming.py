@@ -13,8 +13,9 @@ from support import joint_jobs
 
 import jaxdist as jd
 from jaxdist.sites import sealing
-from jaxdist.sites.exchange.outer_programs import outer_programs
+from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.protocol_config import route_facts
+from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import message_metadata
 from jaxdist.sites.folder.shared_folder import Shared
 
@@ -214,7 +215,9 @@ def test_the_memory_for_a_message_in_slices_falls_with_the_number_of_devices():
     def needed(devices):
         mesh = jax.sharding.Mesh(np.array([jax.devices()[:devices]]), ("worker", "fsdp"))
         trainer = jd.execute(algorithm, loss, workers=1, mesh=mesh)
-        message = jax.jit(outer_programs(trainer, jd.compress.int8(), slices=5).message)
+        message = jax.jit(
+            OuterPrograms(SiteWorkers.from_trainer(trainer), jd.compress.int8(), slices=5).encode
+        )
         memory = message.lower(trainer.abstract_state(params)).compile().memory_analysis()
         return memory.temp_size_in_bytes + memory.output_size_in_bytes
 
