@@ -106,6 +106,6 @@ from .simulation import waiting as waiting
 from .simulation.load_balance import Portions as Portions
 from .simulation.load_balance import balance as balance
 from .simulation.load_balance import portions as portions
-from .sites.loop.loop_site import Site as Site
+from .sites.loop.site import Site as Site
 from .sites.settings import Joint as Joint
 from .utils.result_warnings import ResultWarning as ResultWarning

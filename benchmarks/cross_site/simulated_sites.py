@@ -15,7 +15,7 @@ from tests.joint.site_simulation import Site, World
 from benchmarks.programs import site_workload as work
 from jaxdist.sites.folder.pieces import choose_file_bytes
 from jaxdist.sites.protocol import requests
-from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.storage.lease import RENEW_SECONDS
 from jaxdist.storage.transfers import FILES_AT_ONCE
 
@@ -58,8 +58,8 @@ class LinkedSite(Site):
 
     def _cost(self, request: Any) -> tuple[int, float]:
         """The requests and bytes of the real transport. Each commit also reads the site's lock."""
-        rules, parts = self.rules, self.rules.slices or 1
-        size = self.setting.message_bytes / rules.fragments / parts
+        config, parts = self.config, self.config.slices or 1
+        size = self.setting.message_bytes / config.fragments / parts
         files = math.ceil(size / choose_file_bytes(int(size * parts)))
         size *= self.setting.packed
         match request:
@@ -75,10 +75,10 @@ class LinkedSite(Site):
                 return parts * files + 1, HEAD_BYTES
             case requests.Read(site=site):
                 return 1, bool(self.Read(*request)) * (
-                    RECORD_BYTES * rules.sites if site is None else HEAD_BYTES
+                    RECORD_BYTES * config.sites if site is None else HEAD_BYTES
                 )
             case requests.Create():
-                return 2, RECORD_BYTES * rules.sites
+                return 2, RECORD_BYTES * config.sites
             case requests.Numbers():
                 return (
                     (1, LISTED_BYTES * count) if (count := len(self.Numbers(*request))) else (2, 0)
@@ -91,7 +91,7 @@ class LinkedSite(Site):
 def simulate(setting: Setting) -> tuple[float, float, float]:
     """The bytes and requests of a site in the third period, and the fraction of it spent training."""
     period, sites = setting.period, setting.sites
-    rules = Rules(
+    config = ProtocolConfig(
         0, sites, period // setting.fragments, 100 * period, deadline_seconds=math.inf
     )._replace(
         fragments=setting.fragments,
@@ -101,7 +101,7 @@ def simulate(setting: Setting) -> tuple[float, float, float]:
         pauses=(0.1, 5.0),
         wait_for_restart=False,
     )
-    world, traffic = World(rules, kind=LinkedSite), []
+    world, traffic = World(config, kind=LinkedSite), []
     world.latency = setting.latency
     for site in world.sites:
         assert isinstance(site, LinkedSite)

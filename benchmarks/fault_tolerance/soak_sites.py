@@ -39,7 +39,7 @@ import tyro
 import jaxdist as jd
 from benchmarks.harness.s3_server import BUCKET, has_seaweedfs, serve_bucket
 from jaxdist.sites import sealing
-from jaxdist.sites.folder import agreement, message_metadata, rounds
+from jaxdist.sites.folder import agreement, message_headers, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 
 STEP_SECONDS = 0.02, 0.05, 0.25
@@ -113,7 +113,7 @@ class Witness:
     def __init__(self, application: Any, key: bytes) -> None:
         self.to_damage: dict[int, bool] = {}
         self.rounds: dict[int, rounds.Round] = {}
-        self.heads: dict[str, tuple[int, int, message_metadata.Metadata]] = {}
+        self.heads: dict[str, tuple[int, int, message_headers.Header]] = {}
         self.spoiled: set[str] = set()
         self._application, self._lock = application, threading.Lock()
         self._shared = Shared(Path(FOLDER), key)
@@ -143,8 +143,8 @@ class Witness:
         return answer
 
     def _is_to_damage(self, name: str) -> bool:
-        match = re.match(rf"{message_metadata.MESSAGES}/(\d+)/", name)
-        if not match or self.to_damage.get(int(match[1])) != name.endswith(message_metadata.HEAD):
+        match = re.match(rf"{message_headers.MESSAGES}/(\d+)/", name)
+        if not match or self.to_damage.get(int(match[1])) != name.endswith(message_headers.HEAD):
             return False
         del self.to_damage[int(match[1])]
         return True
@@ -153,16 +153,14 @@ class Witness:
         if name in (agreement.EARLY_RECORD, agreement.RECORD):
             training = json.loads(data)[agreement.TRAINING]
             self._shared = dataclasses.replace(self._shared, training=training)
-        elif name.startswith(
-            (message_metadata.MESSAGES, message_metadata.SNAPSHOTS, rounds.ROUNDS)
-        ):
-            plain = self._shared.opened(name, data)
+        elif name.startswith((message_headers.MESSAGES, message_headers.SNAPSHOTS, rounds.ROUNDS)):
+            plain = self._shared.unseal(name, data)
             if match := re.fullmatch(rf"{rounds.ROUNDS}/(\d+)", name):
                 self.rounds[int(match[1])] = rounds.from_json(json.loads(plain), int(match[1]))
             elif match := re.fullmatch(
-                rf"{message_metadata.MESSAGES}/(\d+)/(\d+){message_metadata.HEAD}", name
+                rf"{message_headers.MESSAGES}/(\d+)/(\d+){message_headers.HEAD}", name
             ):
-                stamp = rounds.known_fields(message_metadata.Metadata, json.loads(plain)["stamp"])
+                stamp = rounds.parse_fields(message_headers.Header, json.loads(plain)["stamp"])
                 self.heads[stamp.token] = int(match[1]), int(match[2]), stamp
                 self.spoiled |= {stamp.token} if is_damaged else set()
             elif is_damaged:

@@ -48,7 +48,7 @@ def run(
         _trace(workdir, trace, process)
     from jaxdist.run.sites import sites_table
 
-    trainings = sites_table.status_reader(key_file)
+    trainings = sites_table.make_status_reader(key_file)
     while True:
         # Read everything first: a consistent snapshot, and an error before the screen is cleared.
         jobs = trainings([workdir])
@@ -65,7 +65,7 @@ def run(
             for name, value in rows(seen) if is_run else ():
                 printing.row(name, value)
             for training in jobs:
-                terminal.print_line(sites_table.text(training), sys.stdout)
+                terminal.print_line(sites_table.format_table(training), sys.stdout)
         if not watch:
             return
         time.sleep(1)

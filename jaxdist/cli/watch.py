@@ -48,7 +48,7 @@ def run(
         return
     from jaxdist.run.sites import sites_table
 
-    following, trainings = tail_metrics.follow_runs(runs), sites_table.status_reader(key_file)
+    following, trainings = tail_metrics.follow_runs(runs), sites_table.make_status_reader(key_file)
 
     def read() -> tuple[list[progress.Progress], list[str]]:
         followed = following()
@@ -56,7 +56,9 @@ def run(
             progress.read(name, path, lines=lines, now=time.time())
             for name, (path, lines) in followed.items()
         ]
-        return each, [*map(sites_table.text, trainings(path for path, _ in followed.values()))]
+        return each, [
+            *map(sites_table.format_table, trainings(path for path, _ in followed.values()))
+        ]
 
     if sys.stdout.isatty():
         with contextlib.suppress(KeyboardInterrupt):
@@ -108,7 +110,7 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
     host, port = server.read_address(text)
     from jaxdist.run.sites import sites_table
 
-    following, trainings = tail_metrics.follow_runs(runs), sites_table.status_reader(key_file)
+    following, trainings = tail_metrics.follow_runs(runs), sites_table.make_status_reader(key_file)
 
     # Each new result of `following` is a new dictionary, so identity shows a change.
     known: list[tuple[object, dict[str, comparison.Run]]] = [(None, {})]

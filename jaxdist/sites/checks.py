@@ -119,7 +119,7 @@ def _check_exchange(joint: Joint, outer: OuterStep) -> None:
         )
 
 
-def needed_sites(joint: Joint, outer: OuterStep) -> int:
+def count_needed_sites(joint: Joint, outer: OuterStep) -> int:
     """The sites that the aggregator needs in a round. A median withstands a faulty site only among three."""
     if outer.reducer is None:
         return 1
@@ -127,15 +127,15 @@ def needed_sites(joint: Joint, outer: OuterStep) -> int:
     return max(outer.reducer.least, for_median)
 
 
-def default_minimum(joint: Joint, outer: OuterStep) -> int:
+def choose_min_sites(joint: Joint, outer: OuterStep) -> int:
     """The default of `min_sites`. An aggregator that relies on a majority also needs the whole quorum."""
-    needed = needed_sites(joint, outer)
+    needed = count_needed_sites(joint, outer)
     return max(needed, joint.quorum or 1) if needed > 1 else 1
 
 
 def _check_votes(joint: Joint, outer: OuterStep, workers: int) -> None:
     """Rejects a minimum or a weight that the algorithm cannot honor."""
-    needed = needed_sites(joint, outer)
+    needed = count_needed_sites(joint, outer)
     if joint.min_sites is not None and joint.min_sites < needed:
         raise Refused(
             f"jd.robust.{outer.reducer} needs at least {needed} sites in a round, and "
@@ -155,7 +155,7 @@ def _check_votes(joint: Joint, outer: OuterStep, workers: int) -> None:
         )
 
 
-def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
+def list_warnings(joint: Joint, algorithm: Algorithm) -> list[str]:
     """Warnings about combinations that `check_joint` lets pass because release 0.2.0 accepted them."""
     outer = algorithm.outer_step
     assert outer is not None, "see check_joint"

@@ -7,7 +7,7 @@ import pytest
 import runs
 
 from benchmarks.fault_tolerance import soak_sites
-from jaxdist.sites.folder.message_metadata import Metadata
+from jaxdist.sites.folder.message_headers import Header
 from jaxdist.sites.folder.rounds import CountedUpdate, Round
 
 
@@ -33,7 +33,7 @@ def test_sites_that_are_killed_frozen_and_damaged_count_every_update_once(tmp_pa
     ],
 )
 def test_the_audit_notices_a_lost_update_and_one_that_counts_twice(tokens, model, wrong):
-    heads = {x: (job, 1, Metadata(step=1, steps=1)) for job, x in enumerate("abc")}
+    heads = {x: (job, 1, Header(step=1, steps=1)) for job, x in enumerate("abc")}
     each = (CountedUpdate(heads[x][0], 1, 1, 1.0, 1, x) for x in tokens)
     rounds = {n: Round([], deliveries=[x]) for n, x in enumerate(each, 1)}
     witness = SimpleNamespace(rounds=rounds, heads=heads, spoiled=set())
@@ -45,7 +45,7 @@ def test_the_audit_notices_a_lost_update_and_one_that_counts_twice(tokens, model
 @pytest.mark.parametrize(("spoiled_round", "too_late", "lost"), [(1, 1, 0), (2, 0, 1)])
 def test_the_audit_excuses_only_the_rewrite_of_a_damaged_update(spoiled_round, too_late, lost):
     places = {"a": (0, 1), "b": (1, 1), "damaged": (2, spoiled_round), "uncounted": (2, 1)}
-    heads = {x: (*place, Metadata(step=1, steps=1)) for x, place in places.items()}
+    heads = {x: (*place, Header(step=1, steps=1)) for x, place in places.items()}
     rounds = {1: Round([], deliveries=[CountedUpdate(heads[x][0], 1, 1, 0.5, 1, x) for x in "ab"])}
     witness = SimpleNamespace(rounds=rounds, heads=heads, spoiled={"damaged"})
     result = soak_sites.audit(witness, [np.float32([[0.5], [0.5], [0]])] * 3)

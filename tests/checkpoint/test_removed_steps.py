@@ -11,10 +11,10 @@ import runs
 
 import jaxdist as jd
 from jaxdist.checkpoint import orbax_arrays, reading, step_folders, verified_files
-from jaxdist.sites.folder import message_metadata, messages
+from jaxdist.sites.folder import message_headers, messages
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.folder.transport import Transport
-from jaxdist.sites.protocol.records import Metadata
+from jaxdist.sites.protocol.records import Header
 from jaxdist.sites.protocol.requests import SNAPSHOTS, Read
 from jaxdist.storage import manifest
 
@@ -121,11 +121,11 @@ def test_a_stamp_that_is_removed_while_it_is_read_is_unknown(tmp_path, monkeypat
         raise OSError(errno.ESTALE, "Stale file handle")
 
     shared = Shared(tmp_path, has_checkpoints=True)
-    folder = shared.path(message_metadata.snapshot_folder(0))
+    folder = shared.path(message_headers.snapshot_folder(0))
     jd.checkpoint.save(folder, 8, state_of(1), extra={"version": "a"})
 
     def version():
-        return (Transport(shared, 0).answer(Read(SNAPSHOTS, 8, 0)) or Metadata()).version
+        return (Transport(shared, 0).answer(Read(SNAPSHOTS, 8, 0)) or Header()).version
 
     assert version() == "a"
     before(monkeypatch, manifest, "read", stale)

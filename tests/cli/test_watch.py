@@ -19,8 +19,7 @@ from jaxdist.processes.supervise import server
 from jaxdist.run.reports import live_page, progress, tail_metrics
 from jaxdist.run.reports.comparison import Run
 from jaxdist.sites import sealing
-from jaxdist.sites.folder import agreement, rounds
-from jaxdist.sites.folder import sites as site_identity
+from jaxdist.sites.folder import agreement, fact_checks, rounds
 from jaxdist.sites.key_files import Keys
 from jaxdist.storage import file_lock
 
@@ -336,11 +335,13 @@ def test_the_page_has_the_table_of_sealed_sites_after_their_end(tmp_path, monkey
     write(run, 1)
     key_file.write_text(sealing.new_key())
     key = sealing.read_key(key_file)
-    site_identity.record(root, {"jobs": 2}, keys=Keys(key))
+    fact_checks.record(root, {"jobs": 2}, keys=Keys(key))
     agreement.join(root, run, taken=0, version="", key_file=key_file)
     sums = [rounds.Totals(40, 40, 0, 0, 100 * x, 100 * x, x, x, x) for x in (30, 10)]
     rounds.decide(
-        agreement.opened(root, Keys(key))[0], 40, rounds.Round([0, 1], totals=sums, summed=40)
+        agreement.load_training(root, Keys(key))[0],
+        40,
+        rounds.Round([0, 1], totals=sums, summed=40),
     )
     monkeypatch.setattr(server.ThreadingHTTPServer, "serve_forever", one_request)
     assert main.main(["watch", str(run), "--http", "127.0.0.1:0"]) == 0

@@ -78,7 +78,9 @@ def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(config, tmp
         first = runs.launch(config, tmp_path / "0", *options, "--job", "0", **environment)
         killed = second()
         runs.until(
-            lambda: max(rounds.decided(Shared(root)), default=0) >= 3 or killed.poll() is not None
+            lambda: (
+                max(rounds.list_decided(Shared(root)), default=0) >= 3 or killed.poll() is not None
+            )
         )
         killed.kill()
         killed.communicate()

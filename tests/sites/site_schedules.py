@@ -6,7 +6,7 @@ import sys
 from site_simulation import PERIOD, TOLERANCE, World
 
 from jaxdist import topology
-from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.protocol.config import ProtocolConfig
 
 MODES = (
     "lockstep",
@@ -27,7 +27,7 @@ def strike(world, kind, site):
     """A task that is one fault."""
     draw = world.draw
     staying = sum(not x.has_left for x in world.sites)
-    if not site.is_up or (kind == "leave" and staying <= world.rules.min_sites):
+    if not site.is_up or (kind == "leave" and staying <= world.config.min_sites):
         return
     world.seen[kind] += 1
     seconds = draw.choice([2, 10, 50, 300]) * draw.random()
@@ -48,8 +48,8 @@ def strike(world, kind, site):
         case "outage":
             world.outage_until = world.now + seconds
         case "damage":
-            site.to_damage = draw.choice(["head", "arrays", *["slice"] * bool(world.rules.slices)])
-        case "drift" if world.rules.keeps_outer and world.seen[kind] == 1:
+            site.to_damage = draw.choice(["head", "arrays", *["slice"] * bool(world.config.slices)])
+        case "drift" if world.config.keeps_outer and world.seen[kind] == 1:
             site.drift = 10 * TOLERANCE
     yield 0.0
 
@@ -59,7 +59,7 @@ def schedule(seed, kind=None):
     draw, mode = random.Random(seed), MODES[seed % len(MODES)]
     sites = 64 if seed % 167 == 0 else draw.choice([2, 2, 2, 3, 3, 3, 4, 4, 5, 8])
     rounds = 3 if sites > 8 else draw.randint(2, 10)
-    rules = Rules(0, sites, PERIOD, PERIOD * rounds)._replace(
+    config = ProtocolConfig(0, sites, PERIOD, PERIOD * rounds)._replace(
         deadline_seconds=draw.choice([0.0, 3.0, 20.0, 100.0]),
         quorum=draw.randint(1, sites - 1) if "quorum" in mode else None,
         round_seconds=6.0 if "timed" in mode else None,
@@ -70,29 +70,29 @@ def schedule(seed, kind=None):
         snapshots=draw.choice([1, 2, 8]),
         pauses=(0.5, 5.0),
     )
-    is_plain = not (rules.topology or rules.has_votes)
-    rules = rules._replace(
+    is_plain = not (config.topology or config.has_votes)
+    config = config._replace(
         slices=sites * (is_plain and draw.random() < 0.4),
         snapshot_parts=sites * (is_plain and draw.random() < 0.5),
         wait_for_restart=draw.random() < 0.6,
-        has_feedback=rules.keeps_outer and draw.random() < 0.5,
+        has_feedback=config.keeps_outer and draw.random() < 0.5,
         initial_sites=draw.choice([None, None, draw.randint(1, sites)]),
     )
     if "streaming" in mode:
         fragments = draw.randint(1, 3)
-        rules = rules._replace(
+        config = config._replace(
             fragments=fragments,
             delay=draw.randrange(fragments * PERIOD),
             steps=PERIOD * fragments * (rounds // fragments + 1),
-            snapshots=fragments * rules.snapshots,
+            snapshots=fragments * config.snapshots,
             has_statistics=draw.random() < 0.2,
             has_votes=False,
         )
-    world = World(rules, seed, stop_at=draw.uniform(0, 2 * rules.steps), kind=kind)
+    world = World(config, seed, stop_at=draw.uniform(0, 2 * config.steps), kind=kind)
     has_weights, every = draw.random() < 0.5, draw.choice([(), (), (PERIOD,), (10,)])
     for site in world.sites:
         weight = has_weights * draw.choice([1.0, 10.0, 900.0])
-        site.rules = site.rules._replace(
+        site.config = site.config._replace(
             weight=weight,
             evaluate_every=every * (draw.random() < 0.9),
             saves_outer=draw.random() < 0.7,
@@ -115,7 +115,7 @@ def patient_schedule(seed):
     draw = random.Random(seed)
     sites = draw.randint(1, 4)
     fragments = draw.choice([1, 1, 2])
-    rules = Rules(0, sites, PERIOD, PERIOD * fragments * draw.randint(2, 6))._replace(
+    config = ProtocolConfig(0, sites, PERIOD, PERIOD * fragments * draw.randint(2, 6))._replace(
         deadline_seconds=10_000.0,
         fragments=fragments,
         delay=draw.choice([0, draw.randrange(fragments * PERIOD)]),
@@ -125,21 +125,21 @@ def patient_schedule(seed):
         has_feedback=draw.random() < 0.5,
         pauses=(0.5, 5.0),
     )
-    world = World(rules, seed)
+    world = World(config, seed)
     # A loop that restarts may lose its residual, and its unsent fragments.
-    may_be_loop = not (rules.has_feedback or rules.is_streaming)
+    may_be_loop = not (config.has_feedback or config.is_streaming)
     for site in world.sites:
         is_loop = may_be_loop and draw.random() < 0.7
-        site.rules = site.rules._replace(weight=draw.choice([1.0, 3.0]), saves_outer=not is_loop)
+        site.config = site.config._replace(weight=draw.choice([1.0, 3.0]), saves_outer=not is_loop)
         site.saves_state = draw.random() < 0.5
         site.step_seconds = draw.choice([1.0, 1.2, 3.0])
         site.start(after=10 * draw.random())
-    add_faults(world, draw, HARMLESS_FAULTS, seconds=4 * rules.steps)
+    add_faults(world, draw, HARMLESS_FAULTS, seconds=4 * config.steps)
     return world
 
 
 if __name__ == "__main__":
     replayed = schedule(int(sys.argv[1])).run(2000)
-    print(replayed.rules, dict(replayed.seen), sep="\n")
+    print(replayed.config, dict(replayed.seen), sep="\n")
     for when, number, line in replayed.lines:
         print(f"{when:8.1f} s  site {number}: {line}")

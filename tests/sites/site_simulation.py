@@ -13,9 +13,10 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.sites.protocol import guests, requests, restart
+from jaxdist.sites.protocol import observers, requests, restart
+from jaxdist.sites.protocol.config import Position
 from jaxdist.sites.protocol.member import Member
-from jaxdist.sites.protocol.records import Metadata, Report, Verdict
+from jaxdist.sites.protocol.records import EvaluationResult, Header, Report
 from jaxdist.sites.protocol.requests import (
     LOCKS,
     MESSAGES,
@@ -25,7 +26,6 @@ from jaxdist.sites.protocol.requests import (
     SNAPSHOTS,
     Summed,
 )
-from jaxdist.sites.protocol.rules import Position
 
 PERIOD, TOLERANCE, LIMIT_SECONDS = 4, 1e-6, 20_000.0
 ON_DEVICES = requests.Encode, requests.Sum, requests.Apply, requests.Load, requests.StoreSnapshot
@@ -43,7 +43,7 @@ def replaced(values, index, value):
 class File(NamedTuple):
     """A message or a snapshot; `damage` is "head", "arrays" or empty."""
 
-    stamp: Metadata
+    header: Header
     value: float
     damage: str = ""
     schedule_count: int | None = None
@@ -72,8 +72,8 @@ class Saved(NamedTuple):
 class World:
     """The store, the clock and the sites."""
 
-    def __init__(self, rules, seed=0, *, stop_at=math.inf, kind=None):
-        self.rules, self.draw, self.stop_at = rules, random.Random(seed), stop_at
+    def __init__(self, config, seed=0, *, stop_at=math.inf, kind=None):
+        self.config, self.draw, self.stop_at = config, random.Random(seed), stop_at
         self.now, self.outage_until, self.latency = 0.0, 0.0, 0.1
         self.files, self.announced = defaultdict(dict), {}
         # All that was ever written: the first record of each round, and the messages by their tokens.
@@ -83,7 +83,7 @@ class World:
         self.sliced = {}  # The messages that were averaged for each plan.
         self.opened_at = {}  # When the first site had its message for a round.
         self.lines, self.seen = [], Counter()
-        self.sites = [(kind or Site)(self, rules._replace(site=i)) for i in range(rules.sites)]
+        self.sites = [(kind or Site)(self, config._replace(site=i)) for i in range(config.sites)]
         self._queue, self._order = [], itertools.count()
 
     def spawn(self, task, site=None, *, after=0.0):
@@ -113,8 +113,8 @@ class World:
 class Site:
     """The process of a site. Each method that is named like a request answers it."""
 
-    def __init__(self, world, rules):
-        self.world, self.rules, self.zeros = world, rules, (0.0,) * rules.fragments
+    def __init__(self, world, config):
+        self.world, self.config, self.zeros = world, config, (0.0,) * config.fragments
         self.saved, self.has_started, self.stepped_at = (
             Saved(Position(), 0, *[self.zeros] * 4),
             False,
@@ -123,7 +123,7 @@ class Site:
         self.start_seconds, self.save_every = 0.0, 6
         self.life, self.is_up, self.has_left, self.result = 0, False, False, None
         self.frozen_until, self.to_damage, self.step_seconds = 0.0, "", 1.0
-        self.errors, self.verdicts, self.drift = [], {}, 0.0
+        self.errors, self.evaluations, self.drift = [], {}, 0.0
         self.lost_answers = 0
         self.ends_its_loop = False
         self.saves_state = False  # Whether a loop stores `site.state`, or only its step.
@@ -140,8 +140,8 @@ class Site:
         self.life, self.is_up = self.life + 1, False
 
     def _live(self):
-        rules, draw = self.rules, self.world.draw
-        self.has_started, self.flights, self.is_cancelled = True, {}, False
+        config, draw = self.config, self.world.draw
+        self.has_started, self.pending_exchanges, self.is_cancelled = True, {}, False
         self.is_up, self.is_asked_to_stop, self.memory, self.busy = (
             True,
             False,
@@ -149,22 +149,22 @@ class Site:
             0,
         )
         self.clock = draw.uniform(-1e5, 1e5), draw.uniform(0.99, 1.01)
-        if not rules.wait_for_restart:
-            yield from self._carry_out(guests.knock(rules))
+        if not config.wait_for_restart:
+            yield from self._carry_out(observers.request_join(config))
         yield self.start_seconds
-        member, outcome = yield from self._join_run() if rules.saves_outer else self._join_loop()
+        member, outcome = yield from self._join_run() if config.saves_outer else self._join_loop()
         while not outcome.is_interrupted:
             assert outcome.step == self.step
-            if outcome.verdict:
-                self.verdicts[outcome.position.taken] = outcome.verdict
-            if outcome.position.is_stopped_early or self.step >= rules.steps:
+            if outcome.evaluation:
+                self.evaluations[outcome.position.taken] = outcome.evaluation
+            if outcome.position.is_stopped_early or self.step >= config.steps:
                 yield from self._carry_out(member.finish())
                 self.result, self.is_up = Saved(outcome.position, self.step, self.outer), False
                 return
-            count = min(rules.period - (self.step + x) % rules.period for x in (0, rules.delay))
-            if rules.round_seconds:
+            count = min(config.period - (self.step + x) % config.period for x in (0, config.delay))
+            if config.round_seconds:
                 count = min(
-                    max(int(outcome.seconds / self.step_seconds), 1), rules.steps - self.step
+                    max(int(outcome.seconds / self.step_seconds), 1), config.steps - self.step
                 )
             for _ in range(count):
                 if self.step % self.save_every == 0:
@@ -174,13 +174,13 @@ class Site:
                 self._take_step()
                 yield self.step_seconds
             outcome = yield from self._exchange(member, outcome)
-        if self.step < rules.steps and rules.saves_outer:
+        if self.step < config.steps and config.saves_outer:
             self._save(outcome)
         self.errors += [outcome.error] * bool(outcome.error)
         self.start(after=draw.uniform(5, 60))
 
     def _log(self, line):
-        self.world.lines.append((self.world.now, self.rules.site, line))
+        self.world.lines.append((self.world.now, self.config.site, line))
 
     def _restore(self, saved):
         _, self.step, self.outer, self.delta, self.sent, self.residual = saved
@@ -189,27 +189,27 @@ class Site:
 
     def _join_run(self):
         self._restore(self.saved)
-        member = Member(self.rules, self.saved.position, self._log)
+        member = Member(self.config, self.saved.position, self._log)
         return member, (yield from self._carry_out(member.join(self.step)))
 
     def _join_loop(self):
         """Starts as `jd.Site` does, whose checkpoint has only the sum of the outer model and the delta."""
-        rules = self.rules
+        config = self.config
         saved = self.saved
         rounds = saved.position.taken if self.saves_state else None
         checkpoint = restart.LoopCheckpoint(saved.step, rounds)
         try:
-            yield from self._carry_out(restart.check_checkpoint(rules, checkpoint, self._log))
+            yield from self._carry_out(restart.check_checkpoint(config, checkpoint, self._log))
         except Refused as error:
             if "to get the final model" not in str(error):
                 raise
-            checkpoint = restart.LoopCheckpoint(rules.steps)
+            checkpoint = restart.LoopCheckpoint(config.steps)
 
         is_lost = checkpoint.step > 0 and min(self.Numbers(ROUNDS, None), default=0) > 1
         self._restore(Saved(Position(), 0, *[self.zeros] * 4))
-        member = Member(rules, Position(is_lost=is_lost), self._log)
+        member = Member(config, Position(is_lost=is_lost), self._log)
         outcome = yield from self._carry_out(member.join(0))
-        action = restart.choose_action(rules, checkpoint, outcome.position, may_be_global=False)
+        action = restart.choose_action(config, checkpoint, outcome.position, may_be_global=False)
         if outcome.is_interrupted or action is restart.Action.REPLACE:
             return member, outcome
 
@@ -229,12 +229,12 @@ class Site:
     def _exchange(self, member, previous):
         before = self._checkpoint(previous)
         outcome = yield from self._carry_out(member.exchange(self.step))
-        if outcome.is_interrupted and self.saves_state and not self.rules.saves_outer:
+        if outcome.is_interrupted and self.saves_state and not self.config.saves_outer:
             self.saved = before  # `sync` returns the model that it was given.
         return outcome
 
     def _leave(self):
-        yield from self._carry_out(guests.leave(self.rules))
+        yield from self._carry_out(observers.leave(self.config))
         yield from self.Cancel()
         yield from self.Flush()
         self.ends_its_loop = False
@@ -244,7 +244,7 @@ class Site:
 
     def _take_step(self):
         assert self.schedule_count == self.step, "wrong schedule"
-        self.delta = tuple(x + change(self.rules.site, self.schedule_count) for x in self.delta)
+        self.delta = tuple(x + change(self.config.site, self.schedule_count) for x in self.delta)
         self.steps_taken.add(self.step)
         self.unsent_steps |= {self.step}
         self.step += 1
@@ -253,10 +253,10 @@ class Site:
         self._note_what_to_send()
 
     def _note_what_to_send(self):
-        rules = self.rules
-        turn, rest = divmod(self.step + rules.delay, rules.period)
-        if rules.round_seconds or not rest:
-            p = (turn - 1) % rules.fragments
+        config = self.config
+        turn, rest = divmod(self.step + config.delay, config.period)
+        if config.round_seconds or not rest:
+            p = (turn - 1) % config.fragments
             self.sent = replaced(self.sent, p, self.delta[p])
 
     def _checkpoint(self, outcome):
@@ -269,7 +269,7 @@ class Site:
         """The seconds that a request takes."""
         return self.world.draw.random() * self.world.latency
 
-    def _carry_out(self, procedure, is_flight=False):
+    def _carry_out(self, procedure, in_background=False):
         answer = None
         while True:
             try:
@@ -277,10 +277,12 @@ class Site:
             except StopIteration as end:
                 return end.value
             kind = type(request)
-            assert not (is_flight and kind in ON_DEVICES), "a flight has used the devices"
+            assert not (in_background and kind in ON_DEVICES), (
+                "a pending exchange has used the devices"
+            )
             if kind is requests.Pause:
                 yield request.seconds
-                answer = self.is_cancelled if is_flight else self.is_asked_to_stop
+                answer = self.is_cancelled if in_background else self.is_asked_to_stop
                 continue
             if kind is not requests.Now:
                 yield self.duration(request)
@@ -310,7 +312,7 @@ class Site:
 
     def Numbers(self, folder, site):
         if folder == LOCKS:
-            return [x.rules.site for x in self.world.sites if x.has_started]
+            return [x.config.site for x in self.world.sites if x.has_started]
         if folder == SNAPSHOTS and site is None:
             return sorted(
                 x for (name, x), files in self.world.files.items() if name == folder and files
@@ -320,7 +322,7 @@ class Site:
     def Read(self, folder, number, site):
         file = self.world.files[folder, site].get(number)
         if type(file) is File:
-            return "it is damaged" if file.damage == "head" else file.stamp
+            return "it is damaged" if file.damage == "head" else file.header
         return file
 
     def Create(self, folder, number, record):
@@ -333,7 +335,7 @@ class Site:
         return is_new
 
     def WriteReport(self, number, report):
-        self.world.files[REPORTS, self.rules.site][number] = report
+        self.world.files[REPORTS, self.config.site][number] = report
 
     def Remove(self, folder, before, site):
         files = self.world.files
@@ -353,13 +355,13 @@ class Site:
 
     def Evaluate(self, earlier, best):
         # The sites disagree about when to stop.
-        is_enough = self.step >= self.world.stop_at + PERIOD * (self.rules.site % 2)
+        is_enough = self.step >= self.world.stop_at + PERIOD * (self.config.site % 2)
         return Report({"model": sum(self.outer)}, {"stop": is_enough})
 
     def Judge(self, step, reports, earlier):
         models = {site: x.sums["model"] for site, x in reports.items() if x.sums}
         votes = [x.votes["stop"] for x in reports.values() if x.votes]
-        return Verdict(
+        return EvaluationResult(
             step, {f"model/{k}": x for k, x in models.items()}, stop=bool(votes) and all(votes)
         )
 
@@ -368,35 +370,37 @@ class Site:
             yield 1.0
 
     def Launch(self, number, procedure):
-        def fly():
-            while self.flights:
-                yield from self._carry_out(self.flights[first := min(self.flights)], is_flight=True)
-                del self.flights[first]
+        def run_pending():
+            while self.pending_exchanges:
+                yield from self._carry_out(
+                    self.pending_exchanges[first := min(self.pending_exchanges)], in_background=True
+                )
+                del self.pending_exchanges[first]
 
-        if not self.flights:
-            self.world.spawn(fly(), self)
-        self.flights[number] = procedure
+        if not self.pending_exchanges:
+            self.world.spawn(run_pending(), self)
+        self.pending_exchanges[number] = procedure
 
     def Await(self, number, seconds):
         began = self.world.now
-        while number in self.flights and (waited := self.world.now - began) < seconds:
+        while number in self.pending_exchanges and (waited := self.world.now - began) < seconds:
             yield max(self.world.latency, waited / 4)
-        return number not in self.flights
+        return number not in self.pending_exchanges
 
     def Cancel(self):
         self.is_cancelled = True
-        while self.flights:
-            yield self.rules.pauses[0]
+        while self.pending_exchanges:
+            yield self.config.pauses[0]
         self.is_cancelled, self.memory = False, defaultdict(dict)
 
     def Encode(self, number):
-        rules = self.rules
-        fragment = rules.fragment_of(number)
+        config = self.config
+        fragment = config.fragment_index(number)
         exact = self.sent[fragment] + self.residual[fragment]
-        if not rules.keeps_outer:
+        if not config.keeps_outer:
             exact += self.outer[fragment]
-        message = round(exact) if rules.has_feedback else exact
-        steps_ahead = max(rules.applied_at(number) - self.step, 0) if rules.delay else 0
+        message = round(exact) if config.has_feedback else exact
+        steps_ahead = max(config.applied_at(number) - self.step, 0) if config.delay else 0
         self.memory[number].update(
             message=message,
             residual=exact - message,
@@ -406,38 +410,38 @@ class Site:
         self.world.opened_at.setdefault(number, self.world.now)
         return self.saved.step
 
-    def Send(self, number, stamp, other):
-        world, site = self.world, self.rules.site
+    def Send(self, number, header, other):
+        world, site = self.world, self.config.site
         encoded = self.memory[number]
-        stamp = stamp._replace(token=world.name(), size_bytes=8)
-        file = File(stamp, encoded["message"], schedule_count=encoded["schedule_count"])
-        world.uploads[stamp.token] = Upload(site, number, world.now, encoded["steps"])
+        header = header._replace(token=world.name(), size_bytes=8)
+        file = File(header, encoded["message"], schedule_count=encoded["schedule_count"])
+        world.uploads[header.token] = Upload(site, number, world.now, encoded["steps"])
         self.memory[number][site, number] = file
         if self.to_damage != "slice":
             file, self.to_damage = file._replace(damage=self.to_damage), ""
-        world.files[MESSAGES, site][number] = world.sent[file.stamp.token] = file
-        return file.stamp
+        world.files[MESSAGES, site][number] = world.sent[file.header.token] = file
+        return file.header
 
     def ReadBack(self, number):
-        file = self.world.files[MESSAGES, self.rules.site].get(number)
+        file = self.world.files[MESSAGES, self.config.site].get(number)
         return "it is damaged" if file is None or file.damage else ""
 
     def _mean(self, number, updates, *, keeps=False, part=0):
         """Only the first slice of a message is ever damaged."""
-        total, stamps = 0.0, []
+        total, headers = 0.0, []
         for x in updates:
             file = self.memory[number].get(x[:2])
-            if file is None or file.stamp.token != x.token:
+            if file is None or file.header.token != x.token:
                 file = self.world.files[MESSAGES, x.site].get(x.number)
             if file is None or file.damage == "head" or (file.damage and not part):
                 return None, Summed(
-                    stamps=stamps, fault="it is damaged" if file else "it is missing"
+                    headers=headers, fault="it is damaged" if file else "it is missing"
                 )
             if keeps:
                 self.memory[number][x[:2]] = file
             total += x.weight * file.value
-            stamps.append(file.stamp)
-        return total / sum(x.weight for x in updates), Summed(stamps=stamps)
+            headers.append(file.header)
+        return total / sum(x.weight for x in updates), Summed(headers=headers)
 
     def Fetch(self, number, updates):
         return self._mean(number, updates, keeps=True)[1]
@@ -450,9 +454,9 @@ class Site:
     def ReduceSlice(self, number, attempt, version, part, updates):
         mean, summed = self._mean(number, updates, part=part)
         files = self.world.files[f"{SLICES}/{number}", attempt]
-        if [x.token for x in summed.stamps] == [x.token for x in updates] and part not in files:
+        if [x.token for x in summed.headers] == [x.token for x in updates] and part not in files:
             # Each site rounds in its own way, so all have to use the same copy of a slice.
-            files[part] = File(Metadata(version), mean + 1e-13 * self.rules.site)
+            files[part] = File(Header(version), mean + 1e-13 * self.config.site)
             self.world.sliced[version] = updates
             if self.to_damage == "slice":
                 files[part], self.to_damage = files[part]._replace(damage="arrays"), ""
@@ -463,18 +467,18 @@ class Site:
         slices = self.slices(number, version)
         for part in {*parts} - slices.keys():
             file = self.world.files[f"{SLICES}/{number}", attempt].get(part)
-            if file is None or file.damage or file.stamp.version != version:
+            if file is None or file.damage or file.header.version != version:
                 return Summed(fault="it is damaged or missing")
             slices[part] = file.value
         return Summed()
 
     def Sum(self, number, updates, step, is_replay):
-        rules, self.fragment = self.rules, self.rules.fragment_of(number)
+        config, self.fragment = self.config, self.config.fragment_index(number)
         if updates:
             mean, summed = self._mean(number, updates)
         else:
             slices = self.slices(number, self.memory[number]["plan"])
-            mean, summed = sum(slices[i] for i in range(rules.slices)) / rules.slices, Summed()
+            mean, summed = sum(slices[i] for i in range(config.slices)) / config.slices, Summed()
             updates = self.world.sliced[self.memory[number]["plan"]]
         if mean is None:
             return summed
@@ -483,9 +487,9 @@ class Site:
         if is_replay:
             self.world.applied |= self.summed_tokens
         before = self.next if is_replay else self.outer
-        value, self.drift = before[self.fragment] * rules.keeps_outer + mean + self.drift, 0.0
+        value, self.drift = before[self.fragment] * config.keeps_outer + mean + self.drift, 0.0
         self.next = replaced(before, self.fragment, value)
-        return summed._replace(sketch=() if rules.delay else [TOLERANCE, *self.next])
+        return summed._replace(sketch=() if config.delay else [TOLERANCE, *self.next])
 
     def Sketch(self):
         return [TOLERANCE, *self.outer]
@@ -493,13 +497,13 @@ class Site:
     def Release(self, number, counts):
         encoded = self.memory.pop(number, {})
         if counts and "residual" in encoded:
-            fragment = self.rules.fragment_of(number)
+            fragment = self.config.fragment_index(number)
             self.residual = replaced(self.residual, fragment, encoded["residual"])
-        sent = encoded.get((self.rules.site, number))
+        sent = encoded.get((self.config.site, number))
         # A site that finds its round removed cannot know whether its message has counted.
         record = self.world.files[ROUNDS, None].get(number)
         if sent and record and record is self.world.history[number]:
-            self.residual_changes[sent.stamp.token] = counts
+            self.residual_changes[sent.header.token] = counts
 
     def _skip_to(self, step, schedules):
         """Takes the count of the schedule from the first file that has one, or else advances its own."""
@@ -523,7 +527,7 @@ class Site:
     def Load(self, number, sites):
         files = [self.world.files[SNAPSHOTS, site].get(number) for site in sites]
         if None in files:
-            return Summed(stamps=files[: files.index(None)], fault="it is missing")
+            return Summed(headers=files[: files.index(None)], fault="it is missing")
         self.next = files[-1].value if files else self.outer
         self.loaded_count = files[0].schedule_count if files else None
         return Summed([TOLERANCE, *self.next])
@@ -542,9 +546,9 @@ class Site:
     def StoreSnapshot(self, number, version, parts, has_schedules):
         def uploads(file):
             yield self.upload_seconds(parts)
-            self.world.files[SNAPSHOTS, self.rules.site][number] = file
+            self.world.files[SNAPSHOTS, self.config.site][number] = file
 
-        assert self.rules.keeps_outer or not any(self.delta), "the outer model is gone"
+        assert self.config.keeps_outer or not any(self.delta), "the outer model is gone"
         count = self.schedule_count if has_schedules else None
-        file = File(Metadata(version, parts=parts), self.outer, schedule_count=count)
+        file = File(Header(version, parts=parts), self.outer, schedule_count=count)
         self._in_background(uploads(file))

@@ -20,7 +20,7 @@ from support.joint_jobs import Stopped, together
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.sites.loop.loop_schedules import shift_schedules
+from jaxdist.sites.loop.schedules import shift_schedules
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 

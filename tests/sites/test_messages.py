@@ -13,11 +13,10 @@ from support import joint_jobs
 import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.sites import sealing
-from jaxdist.sites.folder import agreement, messages, pieces, rounds
-from jaxdist.sites.folder import sites as site_identity
+from jaxdist.sites.folder import agreement, fact_checks, messages, pieces, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import Keys
-from jaxdist.sites.protocol.records import Metadata
+from jaxdist.sites.protocol.records import Header
 from jaxdist.storage import paths
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(32)
@@ -40,8 +39,8 @@ def test_arrays_in_many_files_are_read_with_another_sharding(tmp_path, monkeypat
     message = {"w": jax.device_put(VALUES, rows), "key": jax.random.key(3), **jax.device_put(small)}
     joint_jobs.write(shared, 0, 1, message, step=5)
     like = {**message, "w": jax.ShapeDtypeStruct(VALUES.shape, VALUES.dtype, sharding=blocks)}
-    read, stamp = messages.read(shared, "messages/0", 1, like)
-    assert (stamp.step, read["w"].sharding, read["key"]) == (5, blocks, message["key"])
+    read, header = messages.read(shared, "messages/0", 1, like)
+    assert (header.step, read["w"].sharding, read["key"]) == (5, blocks, message["key"])
     for name, x in {"w": VALUES, **small}.items():
         np.testing.assert_array_equal(read[name], x, strict=True)
     with pytest.raises(jd.Refused, match=r"lacks \['w'\] as float32\[3\]"):
@@ -62,7 +61,7 @@ def test_a_store_confirms_only_an_intact_message_and_sends_no_arrays_for_that(sc
     values = jnp.asarray(np.random.default_rng(0).normal(size=10_000), jnp.float32)
     with object_stores.serving(scheme):
         shared = Shared(paths.folder(object_stores.fresh(scheme)))
-        hashes = messages.write(shared, "messages/0", 1, messages.ready(values, Metadata()))
+        hashes = messages.write(shared, "messages/0", 1, messages.prepare(values, Header()))
         is_confirmed = partial(
             messages.is_confirmed, shared, "messages/0", 1, hashes, heartbeat=lambda: None
         )
@@ -114,26 +113,26 @@ def test_a_sealed_message_is_valid_only_as_and_where_it_was_written(tmp_path, ch
 
 @pytest.mark.parametrize("key", [KEY, None])
 def test_no_copy_or_deletion_turns_off_the_comparison_of_sites(tmp_path, key):
-    site_identity.record(tmp_path, {"steps": 1}, keys=Keys(key))
-    shared, record = agreement.opened(tmp_path, Keys(key))[0], tmp_path / agreement.RECORD
+    fact_checks.record(tmp_path, {"steps": 1}, keys=Keys(key))
+    shared, record = agreement.load_training(tmp_path, Keys(key))[0], tmp_path / agreement.RECORD
     # The second is the early record as release 0.3.0 sealed it.
     for early in ((tmp_path / agreement.EARLY_RECORD).read_text(), agreement._text(shared, {})):
         record.write_text(early)
         with pytest.raises(jd.Refused, match=r"joint\.json was altered"):
-            site_identity.check(tmp_path, {"steps": 2}, keys=Keys(key))
+            fact_checks.check(tmp_path, {"steps": 2}, keys=Keys(key))
         record.rename(tmp_path / agreement.EARLY_RECORD)
-        assert agreement.opened(tmp_path, Keys(key))[0] == shared
+        assert agreement.load_training(tmp_path, Keys(key))[0] == shared
     rounds.decide(shared, 1, rounds.Round([0]))
     with pytest.raises(jd.Refused, match=r"no joint\.json to compare"):
         agreement.check_training(tmp_path, tmp_path / "run", 1, is_new=True, keys=Keys(key))
 
 
 def test_a_sealed_training_reads_no_plain_checkpoint_round_or_record(tmp_path):
-    site_identity.record(tmp_path, {"steps": 1}, keys=Keys(KEY))
+    fact_checks.record(tmp_path, {"steps": 1}, keys=Keys(KEY))
     stored = agreement.read(tmp_path)
     del stored[agreement.FORMAT]
     (tmp_path / agreement.RECORD).write_text(str(stored).replace("'", '"'))
-    shared = agreement.opened(tmp_path, Keys(KEY))[0]
+    shared = agreement.load_training(tmp_path, Keys(KEY))[0]
     jd.checkpoint.save(tmp_path / "messages/0", 1, MESSAGE)
     with pytest.raises(jd.Refused, match="has no round 1"):
         messages.read(shared, "messages/0", 1, MESSAGE)
@@ -151,9 +150,9 @@ def test_a_sealed_training_reads_no_plain_checkpoint_round_or_record(tmp_path):
     ],
 )
 def test_all_sites_need_the_key_of_the_first(tmp_path, first, second, words):
-    site_identity.record(tmp_path, {"steps": 1}, keys=Keys(first))
+    fact_checks.record(tmp_path, {"steps": 1}, keys=Keys(first))
     with pytest.raises(jd.Refused, match=words):
-        site_identity.check(tmp_path, {"steps": 1}, keys=Keys(second))
+        fact_checks.check(tmp_path, {"steps": 1}, keys=Keys(second))
 
 
 def test_a_new_key_is_private_and_is_read_as_people_pass_it_on(tmp_path, monkeypatch, capsys):

@@ -17,7 +17,7 @@ from jaxdist.execution.execute import run_with
 from jaxdist.execution.step import Execution
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.identity.hyperparameter_fingerprint import formula_digests
+from jaxdist.sites.identity.hyperparameter_fingerprint import digest_formulas
 
 WORKERS, ROUNDS = 4, 3
 METHODS = {
@@ -47,7 +47,7 @@ def test_formulas_differ_by_the_role_of_a_number_and_not_by_the_site(standard_pr
         trainer = run_with(
             algorithm, noisy, workers=2, execution=Execution(**execution), first=first
         )
-        return formula_digests(trainer, jax.eval_shape(trainer.init, jnp.ones(6)))
+        return digest_formulas(trainer, jax.eval_shape(trainer.init, jnp.ones(6)))
 
     usual = of()
     assert of(first=2, reproducible=True, model_axes=(("fsdp", 2),)) == usual

@@ -2,8 +2,8 @@
 
 import pytest
 
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.protocol.restart import Action, LoopCheckpoint, choose_action
-from jaxdist.sites.protocol.rules import Position, Rules
 
 
 @pytest.mark.parametrize(
@@ -22,6 +22,6 @@ from jaxdist.sites.protocol.rules import Position, Rules
 def test_a_checkpoint_is_compared_with_the_round_at_step_8(
     fragments, checkpoint, may_be_global, action
 ):
-    rules = Rules(0, 2, period=4, steps=40, fragments=fragments)
+    config = ProtocolConfig(0, 2, period=4, steps=40, fragments=fragments)
     position = Position(taken=2, start=8)
-    assert choose_action(rules, checkpoint, position, may_be_global=may_be_global) is action
+    assert choose_action(config, checkpoint, position, may_be_global=may_be_global) is action

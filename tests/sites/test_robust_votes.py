@@ -52,9 +52,11 @@ def test_votes_in_blocks_give_the_reference_in_the_memory_of_a_few(x64, monkeypa
         OuterPrograms(SiteWorkers.from_trainer(trainer)),
     )
     aggregate, expected = robust.reducer(name, *AGGREGATORS[name])(SITES, SIZE), 0
-    before, held, block = live_bytes(), [], SpooledRows.block
+    before, held, block = live_bytes(), [], SpooledRows.read_block
     monkeypatch.setattr(robust_votes, "BLOCK", SITES * 100 // devices[1])
-    monkeypatch.setattr(SpooledRows, "block", lambda *x: (block(*x), held.append(live_bytes()))[0])
+    monkeypatch.setattr(
+        SpooledRows, "read_block", lambda *x: (block(*x), held.append(live_bytes()))[0]
+    )
     for seed in range(2):
         draw, total = np.random.default_rng(seed), None
         votes = draw.normal(0.3, draw.uniform(0.5, 2, (SITES, 1)), (SITES, SIZE))

@@ -7,8 +7,7 @@ import threading
 import pytest
 
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.sites.folder import agreement, rounds, transport
-from jaxdist.sites.folder import sites as site_identity
+from jaxdist.sites.folder import agreement, fact_checks, rounds, transport
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.settings import Joint
 from jaxdist.storage import paths, retries, transfers
@@ -91,7 +90,7 @@ def test_a_damaged_list_of_members_is_rejected(root):
 
 def test_sites_is_member_a_training_at_the_same_time(tmp_path):
     for steps in range(1, 20):
-        extend = functools.partial(site_identity.record, tmp_path, {"steps": steps}, is_member=True)
+        extend = functools.partial(fact_checks.record, tmp_path, {"steps": steps}, is_member=True)
         assert [x["steps"] for x in transfers.together(*[extend] * 4)] == [steps] * 4
 
 
@@ -102,25 +101,25 @@ def test_job_and_jobs_are_other_names_of_site_and_sites():
 
 
 def test_only_a_site_of_the_training_may_change_its_minimum(tmp_path):
-    site_identity.record(tmp_path, {"min_sites": 3})
+    fact_checks.record(tmp_path, {"min_sites": 3})
     with pytest.raises(Refused, match="min_sites=3 there and 2 here"):
-        site_identity.record(tmp_path, {"min_sites": 2})
-    site_identity.record(tmp_path, {"min_sites": 2}, is_member=True)
-    assert site_identity.check(tmp_path, {"min_sites": 2})["min_sites"] == 2
+        fact_checks.record(tmp_path, {"min_sites": 2})
+    fact_checks.record(tmp_path, {"min_sites": 2}, is_member=True)
+    assert fact_checks.check(tmp_path, {"min_sites": 2})["min_sites"] == 2
 
 
 def test_another_experiment_is_rejected_and_changes_nothing(root):
     root, facts = root.root, {"steps": 100, "jobs": 2}
-    assert site_identity.check(root, facts) == {}
-    assert site_identity.record(root, facts | {"norm": 1.5})["norm"] == 1.5
-    assert site_identity.record(root, facts | {"norm": 1.5001})["norm"] == 1.5
+    assert fact_checks.check(root, facts) == {}
+    assert fact_checks.record(root, facts | {"norm": 1.5})["norm"] == 1.5
+    assert fact_checks.record(root, facts | {"norm": 1.5001})["norm"] == 1.5
     with pytest.raises(Refused, match="sites=2 there and 3 here"):
-        site_identity.record(root, {**facts, "jobs": 3})
+        fact_checks.record(root, {**facts, "jobs": 3})
     # A later release may compare more.
-    assert site_identity.check(root, {**facts, "new": 1}) == agreement.read(root)
+    assert fact_checks.check(root, {**facts, "new": 1}) == agreement.read(root)
     paths.write(root / agreement.RECORD, "?")
     with pytest.raises(Refused, match="was not written by jaxdist"):
-        site_identity.check(root, facts)
+        fact_checks.check(root, facts)
 
 
 @pytest.mark.parametrize(

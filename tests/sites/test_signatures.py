@@ -13,10 +13,10 @@ from upath import UPath
 import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.sites import checks, key_files
-from jaxdist.sites.folder import agreement, message_metadata, messages, round_history, rounds
+from jaxdist.sites.folder import agreement, message_headers, messages, round_history, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import Keys
-from jaxdist.sites.protocol.records import CountedUpdate, Metadata, Round
+from jaxdist.sites.protocol.records import CountedUpdate, Header, Round
 from jaxdist.sites.settings import read_keys
 from jaxdist.utils.result_warnings import WarningMessage
 
@@ -36,7 +36,7 @@ def sites(request, tmp_path, key_options):
             shared_key=request.param
         )
         agreement.create(root, keys, {"jobs": 2})
-        folders.append(agreement.opened(root, keys)[0])
+        folders.append(agreement.load_training(root, keys)[0])
     return folders
 
 
@@ -83,14 +83,14 @@ def test_the_site_whose_key_has_changed_is_named(sites):
     renewed = second._replace(public_key=Ed25519PrivateKey.generate().public_key())
     signer = dataclasses.replace(shared.signer, members=[first, renewed])
     with pytest.raises(jd.Refused, match="has another key for site 1 than"):
-        agreement.opened(shared.root, Keys(shared.key, signer))
+        agreement.load_training(shared.root, Keys(shared.key, signer))
 
 
 def test_a_record_without_its_signature_turns_no_check_off(sites):
     shared = sites[0]
     stored = agreement.read(shared.root)
     with pytest.raises(jd.Refused, match="sign what they write"):
-        agreement.opened(shared.root, Keys(shared.key))
+        agreement.load_training(shared.root, Keys(shared.key))
 
     unsigned = dataclasses.replace(shared, signer=None).sealed(agreement.RECORD, b'{"jobs": 2}')
     field = agreement.SEALED if shared.key else agreement.SIGNED
@@ -100,15 +100,15 @@ def test_a_record_without_its_signature_turns_no_check_off(sites):
     for variant in variants:
         shared.path(agreement.RECORD).write_text(json.dumps(variant))
         with pytest.raises(jd.Refused, match="altered|is not signed|is not sealed"):
-            agreement.opened(shared.root, Keys(shared.key, shared.signer))
+            agreement.load_training(shared.root, Keys(shared.key, shared.signer))
 
 
 @pytest.mark.parametrize("claimed_steps", [4, 400])
 def test_a_member_cannot_invent_the_work_of_another(
     sites, tmp_path, capsys, key_options, claimed_steps
 ):
-    stamp = message_metadata.sign_update(sites[1], 1, Metadata(steps=4, token="a"))
-    update = CountedUpdate(1, 1, 4, 1.0, claimed_steps, "a", stamp.signature)
+    header = message_headers.sign_update(sites[1], 1, Header(steps=4, token="a"))
+    update = CountedUpdate(1, 1, 4, 1.0, claimed_steps, "a", header.signature)
     rounds.decide(sites[0], 1, Round([1], version="v", deliveries=[update], by=0))
     round_history.copy_records(sites[0], tmp_path / "run", 1, "v")
     agreement.join(sites[0].root, tmp_path / "run", taken=1, version="v")

@@ -11,7 +11,7 @@ from site_simulation import PERIOD, Site, World
 from jaxdist.dp_sgd.budget import Budget
 from jaxdist.dp_sgd.ledger import Entry, Ledger, merged, steps_in
 from jaxdist.sites.protocol import retirement
-from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.protocol.config import ProtocolConfig
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "300"))
 
@@ -19,9 +19,9 @@ SCHEDULES = int(os.environ.get("SCHEDULES", "300"))
 class PrivateSite(Site):
     """Has the real budget, and next to it the set of all steps that have gone into its state."""
 
-    def __init__(self, world, rules):
-        super().__init__(world, rules._replace(has_budget=True))
-        self.limit, self.forgets = rules.steps, False
+    def __init__(self, world, config):
+        super().__init__(world, config._replace(has_budget=True))
+        self.limit, self.forgets = config.steps, False
         self.ledger, self.released = Ledger(1.0, 1e-5, {}), set()
         self.checkpoints = [(self.saved, {}, set())]
 
@@ -41,7 +41,7 @@ class PrivateSite(Site):
         left = self.limit - steps_in(merged(self.ledger.entries, seen)).total()
         seen = {**seen, start: Entry("", 0, 0.1, 1.0, 1.0, 1)}
         self.budget = Budget(self.ledger, seen, start, left, lambda x: setattr(self, "ledger", x))
-        sent = yield from self._carry_out(retirement.steps_sent(self.rules))
+        sent = yield from self._carry_out(retirement.count_sent_steps(self.config))
         assert sent <= self.counted, "the ledger counts too little for the shared folder"
         yield from super()._live()
 
@@ -65,28 +65,31 @@ class PrivateSite(Site):
         self.memory[number]["inside"] = self.inside
         return super().Encode(number)
 
-    def Send(self, number, stamp, other):
+    def Send(self, number, header, other):
         self.released |= self.memory[number]["inside"]
         assert len(self.released) <= self.counted, "the ledger counts too little"
         assert self.counted <= self.limit, "the budget is exceeded"
-        return super().Send(number, stamp, other)
+        return super().Send(number, header, other)
 
 
 def checked(seed):
     world = schedule(seed, PrivateSite)
-    rules = world.rules
-    if rules.round_seconds or not rules.keeps_outer or rules.sites > 8:
+    config = world.config
+    if config.round_seconds or not config.keeps_outer or config.sites > 8:
         return Counter()
     for site in world.sites:
         site.limit = world.draw.choice(
-            [world.draw.randint(0, rules.steps), rules.steps, math.inf, math.inf]
+            [world.draw.randint(0, config.steps), config.steps, math.inf, math.inf]
         )
-        site.forgets, site.rules = world.draw.random() < 0.5, site.rules._replace(saves_outer=True)
+        site.forgets, site.config = (
+            world.draw.random() < 0.5,
+            site.config._replace(saves_outer=True),
+        )
     world.run(8000)
     staying = [x for x in world.sites if not x.has_left]
     retired = {site for _, site, line in world.lines if "budget is spent" in line}
     if not any(x.result for x in staying):
-        assert sum(x.rules.site not in retired for x in staying) < rules.min_sites, "no progress"
+        assert sum(x.config.site not in retired for x in staying) < config.min_sites, "no progress"
         assert all(x.errors for x in staying), "a site waits forever"
         return Counter(too_few=1)
     assert all(x.result for x in staying), "a site lacks the final model"
@@ -115,7 +118,7 @@ def test_a_ledger_that_forgets_the_unsent_steps_of_a_checkpoint_is_caught(monkey
 
 @pytest.mark.parametrize("seconds", [10.0, 14.0, 21.0, 27.0, 33.0])
 def test_a_site_that_is_killed_while_it_trains_or_waits_still_affords_every_round(seconds):
-    world = World(Rules(0, 2, PERIOD, 5 * PERIOD, min_sites=2), kind=PrivateSite)
+    world = World(ProtocolConfig(0, 2, PERIOD, 5 * PERIOD, min_sites=2), kind=PrivateSite)
     world.latency, world.sites[1].step_seconds = 1e-3, 3.0
     for site in world.sites:
         site.start()

@@ -6,7 +6,7 @@ import pytest
 from site_schedules import HARMLESS_FAULTS, add_faults
 from site_simulation import PERIOD, World, change
 
-from jaxdist.sites.protocol.rules import Position, Rules
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
 
 EARLIER_MODEL = 1000.0
 
@@ -16,7 +16,7 @@ def make_world(seed, **options):
     draw = random.Random(seed)
     sites = draw.randint(1, 5)
     first_step = draw.randint(PERIOD, 3 * PERIOD)
-    rules = Rules(0, sites, PERIOD, 7 * PERIOD)._replace(
+    config = ProtocolConfig(0, sites, PERIOD, 7 * PERIOD)._replace(
         first_step=first_step,
         slices=draw.choice([0, sites]),
         snapshot_parts=draw.choice([0, sites]),
@@ -24,12 +24,12 @@ def make_world(seed, **options):
         pauses=(0.5, 5.0),
         **options,
     )
-    world = World(rules, seed)
+    world = World(config, seed)
     for site in world.sites:
-        if site.rules.site and draw.random() < 0.5:
+        if site.config.site and draw.random() < 0.5:
             site.saved = site.saved._replace(position=Position(is_lost=True))
         else:
-            position = Position(rules.opening_round, first_step, "earlier")
+            position = Position(config.opening_round, first_step, "earlier")
             site.saved = site.saved._replace(
                 position=position, step=first_step, outer=(EARLIER_MODEL,)
             )
@@ -42,11 +42,11 @@ def make_world(seed, **options):
 def test_every_step_of_every_site_counts_on_top_of_the_earlier_model():
     for seed in range(100):
         world = make_world(seed, deadline_seconds=10_000.0).run()
-        rules = world.rules
-        steps = range(rules.first_step, rules.steps)
-        total = sum(change(site, step) for site in range(rules.sites) for step in steps)
+        config = world.config
+        steps = range(config.first_step, config.steps)
+        total = sum(change(site, step) for site in range(config.sites) for step in steps)
         for site in world.sites:
-            assert site.result.outer[0] == pytest.approx(EARLIER_MODEL + total / rules.sites), seed
+            assert site.result.outer[0] == pytest.approx(EARLIER_MODEL + total / config.sites), seed
 
 
 @pytest.mark.medium

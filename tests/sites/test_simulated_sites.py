@@ -8,27 +8,27 @@ import pytest
 from site_schedules import FAULTS, patient_schedule, schedule
 from site_simulation import TOLERANCE, Site, change, replaced
 
-from jaxdist.sites.protocol import inbox, meeting, member, restart, weights
-from jaxdist.sites.protocol.requests import VERDICTS
+from jaxdist.sites.protocol import inbox, member, open_round, restart, weights
+from jaxdist.sites.protocol.requests import EVALUATIONS
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "1000"))
 
 
 def check_weights(world, number, record):
     """Declared weights are applied as `help(jd.Joint)` says."""
-    rules, applied, wanted = world.rules, Counter(), Counter()
+    config, applied, wanted = world.config, Counter(), Counter()
     for x in record.deliveries:
-        declared = world.sites[x.site].rules.weight
+        declared = world.sites[x.site].config.weight
         applied[x.site] += x.weight
-        if rules.is_lockstep or rules.has_votes:
+        if config.is_lockstep or config.has_votes:
             is_short = (
-                rules.is_streaming
-                and sum(y.steps > x.steps for y in record.deliveries) >= rules.min_sites
+                config.is_streaming
+                and sum(y.steps > x.steps for y in record.deliveries) >= config.min_sites
             )
             wanted[x.site] = 0 if is_short else declared or 1
-        elif declared or record.step < rules.steps:
+        elif declared or record.step < config.steps:
             wanted[x.site] += (x.steps and (declared or x.steps)) / (
-                1 + (number - x.number) / rules.fragments
+                1 + (number - x.number) / config.fragments
             )
     for site in wanted if wanted.total() else ():
         assert abs(applied[site] / applied.total() - wanted[site] / wanted.total()) < 1e-9, (
@@ -38,33 +38,33 @@ def check_weights(world, number, record):
 
 def check_records(world):
     """Returns the model after each round, as the records and all messages that were ever sent imply it."""
-    rules, models, steps, version = world.rules, [world.sites[0].zeros], Counter(), ""
+    config, models, steps, version = world.config, [world.sites[0].zeros], Counter(), ""
     for number in range(1, len(world.history) + 1):
         record = world.history[number]
         assert record.before == version, "two models"
-        assert len({x.site for x in record.deliveries}) >= rules.min_sites, "below the minimum"
+        assert len({x.site for x in record.deliveries}) >= config.min_sites, "below the minimum"
         steps.update((x.site, x.step - k) for x in record.deliveries for k in range(x.steps))
         assert max(steps.values(), default=1) == 1, "counted twice"
         if record.is_void:
-            trained = {x.site for x in record.deliveries if world.sent[x.token].stamp.steps}
-            assert len(trained) < rules.min_sites, "lost work"
+            trained = {x.site for x in record.deliveries if world.sent[x.token].header.steps}
+            assert len(trained) < config.min_sites, "lost work"
         else:
             check_weights(world, number, record)
             trained = {x.site for x in record.deliveries if x.weight and x.steps}
-            assert len(trained) >= rules.min_sites or not rules.is_streaming, "below the minimum"
+            assert len(trained) >= config.min_sites or not config.is_streaming, "below the minimum"
         total = sum(x.weight * world.sent[x.token].value for x in record.deliveries)
         mean = total / (sum(x.weight for x in record.deliveries) or 1)
-        p = rules.fragment_of(number)
-        assert {rules.fragment_of(x.number) for x in record.deliveries} == {p}, "wrong fragment"
-        models.append(replaced(models[-1], p, rules.keeps_outer * models[-1][p] + mean))
+        p = config.fragment_index(number)
+        assert {config.fragment_index(x.number) for x in record.deliveries} == {p}, "wrong fragment"
+        models.append(replaced(models[-1], p, config.keeps_outer * models[-1][p] + mean))
         version = record.version
     return models
 
 
 def check_no_work_is_lost(world):
     """Compares what the sites have done with what has moved a model, whatever the records claim."""
-    rules = world.rules
-    if rules.is_lockstep or world.seen["drift"]:
+    config = world.config
+    if config.is_lockstep or world.seen["drift"]:
         return
     last_round = len(world.history)
     newest_uploads = {(x.site, x.number): token for token, x in world.uploads.items()}
@@ -73,26 +73,26 @@ def check_no_work_is_lost(world):
     for place, token in newest_uploads.items():
         upload = world.uploads[token]
         file = world.sent[token]
-        later_rounds = range(upload.number, last_round + 1, rules.fragments)
+        later_rounds = range(upload.number, last_round + 1, config.fragments)
         was_in_time = any(upload.time < world.opened_at[number] for number in later_rounds)
         # Too few sites may have trained a fragment, which `check_records` confirms.
         is_postponed = any(world.history[number].is_void for number in later_rounds)
-        if was_in_time and not is_postponed and file.stamp.steps and place not in damaged:
+        if was_in_time and not is_postponed and file.header.steps and place not in damaged:
             assert token in world.applied, "lost work"
 
     for site in world.sites:
-        if site.life == 1 and not rules.is_streaming:
-            uploads = [x.steps for x in world.uploads.values() if x.site == site.rules.site]
+        if site.life == 1 and not config.is_streaming:
+            uploads = [x.steps for x in world.uploads.values() if x.site == site.config.site]
             assert site.steps_taken <= set().union(*uploads), "unsent work"
 
 
 def check_residuals(world):
     """Error feedback continues from a message if it has counted, and in lockstep only then."""
     for site in world.sites:
-        if site.life > 1 or not world.rules.has_feedback:
+        if site.life > 1 or not world.config.has_feedback:
             continue
         for token, has_advanced in site.residual_changes.items():
-            if token in world.applied or world.rules.is_lockstep:
+            if token in world.applied or world.config.is_lockstep:
                 assert has_advanced == (token in world.applied), "wrong residual"
 
 
@@ -103,7 +103,7 @@ def checked(seed):
     assert all(results), "no progress"
     ends = {(x.position.taken, x.position.is_stopped_early) for x in results}
     # With a delay the sketches are late too, and miss a drift of the last rounds.
-    may_differ = world.rules.delay and world.seen["drift"]
+    may_differ = world.config.delay and world.seen["drift"]
     assert len(ends) == 1, "two models"
     assert may_differ or len({x.outer for x in results}) == 1, "two models"
     ((last, is_early),) = ends
@@ -111,13 +111,13 @@ def checked(seed):
     apart = max(math.dist(x.outer, models[last]) for x in results)
     max_drift = 11 * TOLERANCE if world.seen["drift"] else 0.0
     assert apart <= max_drift + 1e-9, "wrong model"
-    verdicts = world.files[VERDICTS, None]
-    assert [n for n, x in verdicts.items() if x.stop] == [last] * is_early, "a stop is ignored"
-    assert is_early or {x.step for x in results} == {world.rules.steps}
-    assert all(x == verdicts[n] for site in world.sites for n, x in site.verdicts.items())
+    evaluations = world.files[EVALUATIONS, None]
+    assert [n for n, x in evaluations.items() if x.stop] == [last] * is_early, "a stop is ignored"
+    assert is_early or {x.step for x in results} == {world.config.steps}
+    assert all(x == evaluations[n] for site in world.sites for n, x in site.evaluations.items())
     # A site may report an evaluation of a model that has drifted, and leave before it is repaired.
-    for verdict in verdicts.values():
-        evaluated = verdict.metrics.values()
+    for evaluation in evaluations.values():
+        evaluated = evaluation.metrics.values()
         assert not evaluated or max(evaluated) - min(evaluated) <= max_drift, "two models"
     errors = [error for site in world.sites for error in site.errors]
     assert all("min_sites" in error for error in errors), errors
@@ -144,19 +144,19 @@ def test_all_sites_end_with_the_model_that_the_records_describe():
 
 def train_without_faults(world):
     """The final model, computed step by step from the settings alone."""
-    rules = world.rules
-    model = [0.0] * rules.fragments
-    total_weight = sum(site.rules.weight for site in world.sites)
+    config = world.config
+    model = [0.0] * config.fragments
+    total_weight = sum(site.config.weight for site in world.sites)
     for site in world.sites:
-        unsent = [0.0] * rules.fragments
-        for step in range(rules.steps - rules.delay):
-            unsent = [x + change(site.rules.site, step) for x in unsent]
-            turn, remainder = divmod(step + 1 + rules.delay, rules.period)
+        unsent = [0.0] * config.fragments
+        for step in range(config.steps - config.delay):
+            unsent = [x + change(site.config.site, step) for x in unsent]
+            turn, remainder = divmod(step + 1 + config.delay, config.period)
             if remainder == 0:
-                fragment = (turn - 1) % rules.fragments
-                message = round(unsent[fragment]) if rules.has_feedback else unsent[fragment]
+                fragment = (turn - 1) % config.fragments
+                message = round(unsent[fragment]) if config.has_feedback else unsent[fragment]
                 unsent[fragment] -= message
-                model[fragment] += site.rules.weight / total_weight * message
+                model[fragment] += site.config.weight / total_weight * message
     return model
 
 
@@ -181,11 +181,11 @@ def test_a_schedule_replays_from_its_seed():
 
 
 def forgets_what_has_counted(real):
-    return lambda self: real(self)._replace(counted=[0] * self._rules.sites)
+    return lambda self: real(self)._replace(counted=[0] * self._config.sites)
 
 
 def ignores_the_minimum(real):
-    return lambda self, rules, *more: real(self, rules._replace(min_sites=1), *more)
+    return lambda self, config, *more: real(self, config._replace(min_sites=1), *more)
 
 
 def overwrites(real):
@@ -197,12 +197,12 @@ def overwrites(real):
 
 
 def stops_alone(real):
-    return lambda self: real(self) if self._rules.site else iter(())
+    return lambda self: real(self) if self._config.site else iter(())
 
 
 def drops_late_updates(real):
-    def add(self, place, stamp):
-        return real(self, place, stamp) if place[1] == self._number else iter(())
+    def add(self, place, header):
+        return real(self, place, header) if place[1] == self._number else iter(())
 
     return add
 
@@ -224,12 +224,12 @@ PLANTED = {
     "wrong residual": (Site, "Release", always_advances_the_residual),
     "wrong schedule": (Site, "Adopt", trusts_any_snapshot),
     "a model of another round": (restart, "choose_action", keeps_any_checkpoint),
-    "counted twice": (inbox.Inbox, "proposal", forgets_what_has_counted),
-    "below the minimum": (meeting.Meeting, "__init__", ignores_the_minimum),
-    "wrong weight": (weights, "claim", lambda real: lambda stamp: stamp.steps),
+    "counted twice": (inbox.Inbox, "propose_record", forgets_what_has_counted),
+    "below the minimum": (open_round.OpenRound, "__init__", ignores_the_minimum),
+    "wrong weight": (weights, "compute_claim", lambda real: lambda header: header.steps),
     "two models": (member, "distance", lambda real: lambda *sketches: 0),
     "two models|wrong model|no progress": (Site, "Create", overwrites),
-    "two models|a stop is ignored|no progress": (member.Member, "_await_verdict", stops_alone),
+    "two models|a stop is ignored|no progress": (member.Member, "_await_evaluation", stops_alone),
 }
 
 

@@ -6,13 +6,15 @@ import re
 import pytest
 from site_simulation import PERIOD, Site, World, change
 
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.requests import MESSAGES, ROUNDS, SNAPSHOTS, ReduceSlice, Send
-from jaxdist.sites.protocol.rules import Rules
 from jaxdist.utils.result_warnings import WarningMessage
 
 
 def started(sites=3, rounds=5, *, late=(), speeds=(), kind=Site, latency=0.001, **options):
-    world = World(Rules(0, sites, PERIOD, PERIOD * rounds, pauses=(0.1, 0.5), **options), kind=kind)
+    world = World(
+        ProtocolConfig(0, sites, PERIOD, PERIOD * rounds, pauses=(0.1, 0.5), **options), kind=kind
+    )
     world.latency = latency
     for number, site in enumerate(world.sites):
         site.step_seconds = dict(speeds).get(number, 1.0)
@@ -83,8 +85,8 @@ def test_a_site_asks_for_a_snapshot_if_a_message_is_damaged_after_its_round(min_
 @pytest.mark.parametrize("options", [{}, {"delay": 2, "has_statistics": True}], ids=str)
 def test_all_sites_report_in_each_round_in_which_an_evaluation_is_due(options):
     world = started(rounds=7, evaluate_every=(10,), **options).run()
-    verdicts = world.sites[0].verdicts.values()
-    assert [(x.step, len(x.metrics)) for x in verdicts] == [(12, 3), (20, 3), (28, 3)]
+    evaluations = world.sites[0].evaluations.values()
+    assert [(x.step, len(x.metrics)) for x in evaluations] == [(12, 3), (20, 3), (28, 3)]
 
 
 def test_the_totals_have_the_steps_and_the_examples_of_each_site():
@@ -146,10 +148,10 @@ def test_a_quorum_waits_for_a_slow_site_only_in_the_last_round():
 class WithAnotherModel(Site):
     """Site 2 claims to have started each round from a model that no other site has."""
 
-    def Send(self, number, stamp, other):
-        if self.rules.site == 2:
-            stamp = stamp._replace(version="another")
-        return super().Send(number, stamp, other)
+    def Send(self, number, header, other):
+        if self.config.site == 2:
+            header = header._replace(version="another")
+        return super().Send(number, header, other)
 
 
 def test_a_late_message_that_started_from_another_model_is_ignored():
@@ -244,7 +246,7 @@ def test_a_slow_site_in_a_quorum_sends_all_its_fragments_and_holds_nobody_up():
 def test_one_site_takes_over_the_slice_of_an_owner_that_hangs():
     class Hanging(Site):
         def duration(self, request):
-            return 100 if type(request) is ReduceSlice and self.rules.site == 1 else 0.001
+            return 100 if type(request) is ReduceSlice and self.config.site == 1 else 0.001
 
     world = started(5, slices=5, kind=Hanging).run(7)
     assert members(world) == [[0, 1, 2, 3, 4]]
@@ -268,7 +270,7 @@ def test_nobody_waits_for_a_site_that_dies_or_catches_up(options, down):
 def test_a_training_grows_from_two_sites_to_five_and_shrinks():
     options = {"initial_sites": 2, "wait_for_restart": False, "slices": 5, "snapshot_parts": 5}
     world = started(5, 30, late={2: 10.0, 3: 30.0, 4: 50.0}, **options).run(80)
-    assert [world.files[SNAPSHOTS, x][16].stamp.parts for x in range(5)] == [[x] for x in range(5)]
+    assert [world.files[SNAPSHOTS, x][16].header.parts for x in range(5)] == [[x] for x in range(5)]
     for site in world.sites[1:4]:
         site.kill()
     assert [n for n, _ in itertools.groupby(map(len, members(world.run())))] == [2, 3, 4, 5, 2]
@@ -313,7 +315,7 @@ def test_a_site_that_froze_with_all_messages_does_not_decide_a_removed_round():
 
     class Freezing(Site):
         def Sum(self, number, *rest):
-            if (self.rules.site, number) == (0, 3):
+            if (self.config.site, number) == (0, 3):
                 self.frozen_until = 200
             return super().Sum(number, *rest)
 

@@ -10,7 +10,7 @@ from references.problem import quadratic
 
 import jaxdist as jd
 from jaxdist.cli import key as key_command
-from jaxdist.sites.folder import message_metadata, messages, rounds
+from jaxdist.sites.folder import message_headers, messages, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 
 WORKERS, PERIOD = 4, 3
@@ -95,7 +95,7 @@ def stops():
 
 def stored(root, job):
     """The rounds for which a job has written a message."""
-    return message_metadata.stored(Shared(root), message_metadata.message_folder(job))
+    return message_headers.list_rounds(Shared(root), message_headers.message_folder(job))
 
 
 def has_message(root, job, number):
@@ -103,11 +103,11 @@ def has_message(root, job, number):
     return number in stored(root, job)
 
 
-def write(shared, job, number, message, **stamp):
+def write(shared, job, number, message, **header):
     """Writes a message in the name of a job."""
-    ready = messages.ready(message, message_metadata.Metadata(**stamp))
-    ready = ready._replace(stamp=message_metadata.sign_update(shared, number, ready.stamp))
-    messages.write(shared, message_metadata.message_folder(job), number, ready)
+    ready = messages.prepare(message, message_headers.Header(**header))
+    ready = ready._replace(header=message_headers.sign_update(shared, number, ready.header))
+    messages.write(shared, message_headers.message_folder(job), number, ready)
 
 
 def make_signing_keys(folder, sites):
@@ -122,8 +122,8 @@ def make_signing_keys(folder, sites):
 
 def files_of(root, job, number):
     """The files of a message: those of its arrays, and last its head."""
-    folder = root / message_metadata.message_folder(job)
-    return [*sorted(folder.glob(f"arrays/{number}/*")), folder / f"{number}{message_metadata.HEAD}"]
+    folder = root / message_headers.message_folder(job)
+    return [*sorted(folder.glob(f"arrays/{number}/*")), folder / f"{number}{message_headers.HEAD}"]
 
 
 def damage(file):

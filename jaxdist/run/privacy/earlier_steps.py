@@ -12,7 +12,7 @@ from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, merged, steps_in
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.sites import site_rules
+from jaxdist.run.sites import protocol_setup
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites.folder import agreement, transport
 from jaxdist.sites.protocol import retirement
@@ -115,8 +115,8 @@ def of_run(
         shared = agreement.open_folder(joint.root, read_keys(joint))
         if PRIVACY not in run.extra:
             training = shared.training
-        rules = site_rules.rules_of(run.experiment, joint)
-        sent = transport.Transport(shared, joint.site).run(retirement.steps_sent(rules))
+        protocol = protocol_setup.make_protocol_config(run.experiment, joint)
+        sent = transport.Transport(shared, joint.site).run(retirement.count_sent_steps(protocol))
         counted = steps_in(ledger.entries, training).total()
         if sent > counted:
             raise Refused(

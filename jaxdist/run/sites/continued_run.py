@@ -28,14 +28,14 @@ from jaxdist.run.identity import fingerprint
 from jaxdist.run.loop.restore_or_init import InitialState
 from jaxdist.run.record import run_folder
 from jaxdist.run.restore import warm_start
-from jaxdist.run.sites import joint_record, site_rules
-from jaxdist.run.sites.site_rules import OUTER_DUE, OUTER_REJOINED, OUTER_ROUND, OUTER_VERSION
+from jaxdist.run.sites import protocol_setup, registration
+from jaxdist.run.sites.protocol_setup import OUTER_DUE, OUTER_REJOINED, OUTER_ROUND, OUTER_VERSION
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites.exchange import earlier_training, optimizer_keys
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.protocol.rules import Position, Rules
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.settings import Joint
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import Sums
@@ -46,7 +46,7 @@ SENT = re.compile(r"local(\.algorithm)*\.sent\b")  # The leaves of `StreamingDil
 SCHEDULE_COUNT = re.compile(r"local(\.algorithm)*\.inner(\[\d+\])+\.count")
 
 
-def choose_checkpoint(joint: Joint, rules: Rules, earlier: Path) -> int:
+def choose_checkpoint(joint: Joint, protocol: ProtocolConfig, earlier: Path) -> int:
     """The step of the first checkpoint with the outer state of `continue_at`, or else of an earlier one.
 
     A checkpoint in the middle of a round still has the outer state with which that round began.
@@ -55,20 +55,20 @@ def choose_checkpoint(joint: Joint, rules: Rules, earlier: Path) -> int:
     for step in manifest.saved(earlier / CHECKPOINTS):
         extra = manifest.read_extra(earlier / CHECKPOINTS / str(step))
         _, start = extra.get(OUTER_ROUND) or (0, 0)
-        next_round = rules.applied_at(rules.rounds_until(start) + 1)
-        is_in_round = rules.round_seconds is not None or step <= next_round
-        if start and (step == start or (rules.keeps_outer and is_in_round)):
+        next_round = protocol.applied_at(protocol.rounds_until(start) + 1)
+        is_in_round = protocol.round_seconds is not None or step <= next_round
+        if start and (step == start or (protocol.keeps_outer and is_in_round)):
             by_outer_step.setdefault(start, step)
 
     earlier_training.check_step(joint, by_outer_step, "resume the earlier training until it saves")
-    if rules.first_step in by_outer_step:
-        return by_outer_step[rules.first_step]
+    if protocol.first_step in by_outer_step:
+        return by_outer_step[protocol.first_step]
 
-    older = [step for step in manifest.saved(earlier / CHECKPOINTS) if step <= rules.first_step]
+    older = [step for step in manifest.saved(earlier / CHECKPOINTS) if step <= protocol.first_step]
     if not older:
         raise Refused(
-            f"{earlier} has no checkpoint up to step {rules.first_step:,}: leave out continue_from, so that "
-            "this site joins like a new one; with differential privacy, name its earlier ledger then"
+            f"{earlier} has no checkpoint up to step {protocol.first_step:,}: leave out continue_from, so "
+            "that this site joins like a new one; with differential privacy, name its earlier ledger then"
         )
     return max(older)
 
@@ -85,8 +85,8 @@ def restore_earlier_state(
     joint = experiment.joint
     assert joint is not None, "only a site continues a training"
     on_first = partial(on_first_process, context.heartbeat)
-    rules = site_rules.rules_of(experiment, joint)
-    facts = on_first(partial(joint_record.describe_site, experiment, joint, checked.trained))
+    protocol = protocol_setup.make_protocol_config(experiment, joint)
+    facts = on_first(partial(registration.describe_site, experiment, joint, checked.trained))
     on_first(partial(earlier_training.check_facts, earlier, facts))
 
     _warn_of_other_frozen(earlier, checked)
@@ -102,23 +102,23 @@ def restore_earlier_state(
     workers = SiteWorkers.from_trainer(checked.trainer)
     state = optimizer_keys.reseed(workers, state)
 
-    position = _translate_position(old_extra, step, rules)
+    position = _translate_position(old_extra, step, protocol)
     if position.is_lost:
         warn_in_first_process(
-            f"{earlier} lacks the outer state of step {rules.first_step:,}, so this site takes over that of "
-            f"the others, and continues its own optimizer from step {step:,}"
+            f"{earlier} lacks the outer state of step {protocol.first_step:,}, so this site takes over that "
+            f"of the others, and continues its own optimizer from step {step:,}"
         )
-    elif on_first(partial(earlier_training.loses_progress, earlier, facts, rules)):
-        warn_in_first_process(earlier_training.describe_lost_progress(rules.first_step))
+    elif on_first(partial(earlier_training.loses_progress, earlier, facts, protocol)):
+        warn_in_first_process(earlier_training.describe_lost_progress(protocol.first_step))
         state = _drop_local_progress(workers, state, step)
         position = position._replace(rejoined=step)
 
-    if step > rules.first_step:
+    if step > protocol.first_step:
         context.log(
-            f"the outer state of step {rules.first_step:,} is in the checkpoint of step {step:,}, so this "
+            f"the outer state of step {protocol.first_step:,} is in the checkpoint of step {step:,}, so this "
             "site keeps its own steps between them"
         )
-    extra = site_rules.as_extra(position, rules)
+    extra = protocol_setup.as_extra(position, protocol)
     extra |= {name: old_extra[name] for name in (STREAM, PRIVACY) if name in old_extra}
     return InitialState(state, step, Sums(began=step), "other run", extra)
 
@@ -137,17 +137,17 @@ def _warn_of_other_frozen(earlier: Path, checked: Checked) -> None:
         )
 
 
-def _translate_position(extra: Mapping[str, Any], step: int, rules: Rules) -> Position:
+def _translate_position(extra: Mapping[str, Any], step: int, protocol: ProtocolConfig) -> Position:
     """The position of an earlier checkpoint among the rounds of the new training."""
     _, start = extra.get(OUTER_ROUND) or (0, 0)
-    if start != rules.first_step:
+    if start != protocol.first_step:
         return Position(is_lost=True)
-    is_at_exchange = step == rules.applied_at(rules.opening_round + 1)
+    is_at_exchange = step == protocol.applied_at(protocol.opening_round + 1)
     return Position(
-        rules.opening_round,
+        protocol.opening_round,
         start,
         extra.get(OUTER_VERSION, ""),
-        is_due=bool(extra.get(OUTER_DUE)) if rules.round_seconds else is_at_exchange,
+        is_due=bool(extra.get(OUTER_DUE)) if protocol.round_seconds else is_at_exchange,
         rejoined=extra.get(OUTER_REJOINED, 0),
     )
 

@@ -62,8 +62,8 @@ def _find_agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | Non
             return None
         return stored
 
-    shared, facts = agreement.opened(joint.root, read_keys(joint))
-    stored = summaries.agreed(shared)
+    shared, facts = agreement.load_training(joint.root, read_keys(joint))
+    stored = summaries.read_agreed(shared)
     if stored:
         return stored
     return {} if "jobs" in facts else None
@@ -104,7 +104,7 @@ def _exchange_summaries(
     def exchange_stage(name: str, value: Any) -> dict[str, Any]:
         def try_stage() -> dict[str, Any] | None:
             with contextlib.suppress(summaries.Changed):
-                return exchange.stage(name, value)
+                return exchange.run_stage(name, value)
 
         values = on_first_process(heartbeat, try_stage, heartbeats)
         if values is None:
@@ -113,7 +113,7 @@ def _exchange_summaries(
 
     try:
         while True:
-            stages = on_first_process(heartbeat, lambda: summaries.agreed(shared))
+            stages = on_first_process(heartbeat, lambda: summaries.read_agreed(shared))
             if stages is not None:
                 return stages
             exchange.begin()
@@ -121,7 +121,7 @@ def _exchange_summaries(
                 site_experiment.fitted_by(experiment, exchange_stage)
                 return on_first_process(heartbeat, exchange.conclude)
     except Refused as error:
-        raise exchange.explained(error) from None
+        raise exchange.explain_mismatch(error) from None
     finally:
         if coordinator.is_first():
             exchange.end()

@@ -49,7 +49,7 @@ def probe(run: PreparedRun) -> dict[str, Any]:
             jax.tree.map(filled, params), inputs
         )
         output_bytes.append(sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(result)))
-        return sketches.sketch_of_tree(result, tolerance=1.0)
+        return sketches.sketch_tree(result, tolerance=1.0)
 
     def of_state(state: PyTree, inputs: PyTree) -> jax.Array:
         sketch_on_mesh = as_in_a_step(sketch, trainer.mesh, trainer.spec.axes)
@@ -119,5 +119,5 @@ def filled(x: jax.Array) -> jax.Array:
     """Replaces zeros, with which many models begin, and behind which all functions look the same."""
     if keys.is_key(x) or not jnp.issubdtype(x.dtype, jnp.floating) or x.size > SMALL:
         return x
-    values = sketches.factors(x.shape, 3) / max([1, *x.shape]) ** 0.5
+    values = sketches.make_factors(x.shape, 3) / max([1, *x.shape]) ** 0.5
     return jnp.where(x == 0, values.astype(x.dtype), x)

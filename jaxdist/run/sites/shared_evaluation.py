@@ -15,7 +15,7 @@ from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.state.best_checkpoint import evaluations_changed_at
-from jaxdist.sites.protocol.records import Report, Verdict
+from jaxdist.sites.protocol.records import EvaluationResult, Report
 from jaxdist.sites.settings import Joint
 from jaxdist.storage.metric_records import POOLED
 from jaxdist.tasks.base import Pooling
@@ -27,7 +27,7 @@ BEST = "best"
 VETO = "veto"
 
 
-def intervals(experiment: Experiment, joint: Joint) -> list[int]:
+def list_intervals(experiment: Experiment, joint: Joint) -> list[int]:
     """The intervals at which a site evaluates with the others; none if it has nothing to share or decide."""
     # Between the rounds of all sites, each site of a topology has a model of its own, and so its own best.
     has_best = experiment.keep.best is not None and joint.topology is None
@@ -39,10 +39,10 @@ def intervals(experiment: Experiment, joint: Joint) -> list[int]:
     return sorted(periods or {experiment.evaluate_every})
 
 
-def pooled_names(metrics: Mapping[str, float]) -> dict[str, float]:
+def prefix_pooled(metrics: Mapping[str, float]) -> dict[str, float]:
     """Names pooled metrics as a run records them.
 
-    >>> pooled_names({"test/auc": 0.5})
+    >>> prefix_pooled({"test/auc": 0.5})
     {'test/pooled_auc': 0.5}
     """
     return {name.replace("/", f"/{POOLED}", 1): x for name, x in metrics.items()}
@@ -141,11 +141,11 @@ class SharedEvaluation:
         return {key: np.asarray(x).tolist() for key, x in arrays.items()}
 
     def judge(
-        self, step: int, reports: Mapping[int, Report], earlier: Sequence[Verdict]
-    ) -> Verdict:
+        self, step: int, reports: Mapping[int, Report], earlier: Sequence[EvaluationResult]
+    ) -> EvaluationResult:
         """Decides for all sites."""
         metrics, sites = self._pool_reports(reports)
-        result = Verdict(step, metrics, sites, best=earlier[-1].best if earlier else 0)
+        result = EvaluationResult(step, metrics, sites, best=earlier[-1].best if earlier else 0)
         changed_at = max(report.changed_at for report in reports.values())
         earlier = [x for x in earlier if x.step > changed_at]
         result = result._replace(stop=self._decide_stop(result, reports, earlier))
@@ -173,7 +173,10 @@ class SharedEvaluation:
         return metrics, sites
 
     def _decide_stop(
-        self, result: Verdict, reports: Mapping[int, Report], earlier: Sequence[Verdict]
+        self,
+        result: EvaluationResult,
+        reports: Mapping[int, Report],
+        earlier: Sequence[EvaluationResult],
     ) -> bool:
         if result.sites:
             comparable = [x for x in (*earlier, result) if _is_comparable(x, result)]
@@ -189,11 +192,11 @@ class SharedEvaluation:
 
     def _choose_best(
         self,
-        result: Verdict,
+        result: EvaluationResult,
         reports: Mapping[int, Report],
-        earlier: Sequence[Verdict],
+        earlier: Sequence[EvaluationResult],
         changed_at: int,
-    ) -> Verdict:
+    ) -> EvaluationResult:
         """The same result, with its own model as the best one if it is."""
         name, _, _ = (self._experiment.keep.best or "").partition("/")
         sums = {str(site): reports[site].sums[name] for site in result.sites.get(name, ())}
@@ -276,7 +279,7 @@ def _collect_votes(reports: Mapping[int, Report], question: str) -> list[bool | 
     return [report.votes[question] for report in reports.values() if question in report.votes]
 
 
-def _is_comparable(result: Verdict, newest: Verdict) -> bool:
+def _is_comparable(result: EvaluationResult, newest: EvaluationResult) -> bool:
     """Metrics of the examples of other sites cannot be compared with the newest ones."""
     common = result.sites.keys() & newest.sites.keys()
     return bool(result.sites) and all(result.sites[name] == newest.sites[name] for name in common)
@@ -284,7 +287,7 @@ def _is_comparable(result: Verdict, newest: Verdict) -> bool:
 
 def _add_pooled_names(metrics: Mapping[str, float]) -> dict[str, float]:
     """A criterion may name a metric with the prefix of the pooled ones, or without."""
-    return {**metrics, **pooled_names(metrics)}
+    return {**metrics, **prefix_pooled(metrics)}
 
 
 def _keep_finite(metrics: Mapping[str, float]) -> dict[str, float]:

@@ -17,18 +17,18 @@ from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.preparing import EarlierRun
-from jaxdist.run.sites import continued_run, input_encoding, joint_record, site_rules
+from jaxdist.run.sites import continued_run, input_encoding, protocol_setup, registration
 from jaxdist.run.sites.local_counts import warn_of_local_counts
-from jaxdist.run.sites.shared_evaluation import SharedEvaluation, pooled_names
+from jaxdist.run.sites.shared_evaluation import SharedEvaluation, prefix_pooled
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites import checks
 from jaxdist.sites.exchange import earlier_training
-from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, site_lock
+from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, lock_site
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.folder import agreement, sites
+from jaxdist.sites.folder import agreement, fact_checks
 from jaxdist.sites.identity import site_facts
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.member import Outcome
-from jaxdist.sites.protocol.rules import Rules
 from jaxdist.sites.settings import RUN_FILES, Agreed, Joint, find_earlier_folder, read_keys
 from jaxdist.storage import manifest, paths, scratch
 from jaxdist.type_aliases import PyTree, StopRequested
@@ -51,13 +51,13 @@ def joining(
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
-    protocol = site_rules.rules_of(config.experiment, joint)
+    protocol = protocol_setup.make_protocol_config(config.experiment, joint)
     choose_step = partial(
         _choose_earlier_step, joint, protocol, context.folder, overwrites=overwrites
     )
     earlier_step = first_process.on_first_process(context.heartbeat, choose_step)
     with contextlib.ExitStack() as stack:
-        locked = stack.enter_context(site_lock(joint, protocol, context))
+        locked = stack.enter_context(lock_site(joint, protocol, context))
         await_earlier_training(joint, context)
 
         folder = context.folder
@@ -86,15 +86,17 @@ def describe_start(experiment: Experiment, folder: Path | None) -> str:
     if joint is None or joint.continue_from is None:
         return ""
     with scratch.folder() as empty:
-        protocol = site_rules.rules_of(experiment, joint)
+        protocol = protocol_setup.make_protocol_config(experiment, joint)
         step = _choose_earlier_step(joint, protocol, folder or empty, overwrites=False)
     return f"from step {step:,} of {joint.continue_from}" if step else ""
 
 
-def _choose_earlier_step(joint: Joint, protocol: Rules, folder: Path, *, overwrites: bool) -> int:
+def _choose_earlier_step(
+    joint: Joint, protocol: ProtocolConfig, folder: Path, *, overwrites: bool
+) -> int:
     """The step of the checkpoint in `continue_from` to start with; 0 if the run needs none."""
-    if joint.continue_at is None and not overwrites and agreement.belongs(joint.root, folder):
-        sites.check_first_step(joint.root, agreement.read_own_facts(folder), None)
+    if joint.continue_at is None and not overwrites and agreement.has_joined(joint.root, folder):
+        fact_checks.check_first_step(joint.root, agreement.read_own_facts(folder), None)
 
     earlier = find_earlier_folder(joint)
     if earlier is None:
@@ -148,13 +150,15 @@ class SiteHook:
 
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
         """Rejects a shared folder in which the other sites train another experiment."""
-        joint_record.check(self.config.experiment, shapes, self._folder, is_new=is_new)
+        registration.check(self.config.experiment, shapes, self._folder, is_new=is_new)
 
     def register(self, run: PreparedRun, shapes: PyTree) -> None:
         """Records the experiment in the shared folder, or compares it with the record there."""
-        self._protocol = site_rules.rules_of(run.experiment, self._joint, run.meter.examples)
-        self._position = site_rules.position_of(run, self._protocol, self._folder)
-        joint_record.write(
+        self._protocol = protocol_setup.make_protocol_config(
+            run.experiment, self._joint, run.meter.examples
+        )
+        self._position = protocol_setup.read_position(run, self._protocol, self._folder)
+        registration.write(
             run,
             shapes,
             self._context._replace(folder=self._folder),
@@ -175,12 +179,12 @@ class SiteHook:
         protocol = self._protocol
         context = self._context
         shared = site_facts.open_shared_folder(joint)
-        weights = site_rules.worker_weights(run.experiment)
+        weights = protocol_setup.find_worker_weights(run.experiment)
         if weights is not None and not protocol.weight:
             context.log(
                 "each site has one vote, whatever its size, because the aggregator is robust"
             )
-        for warning in checks.warnings_of(joint, run.experiment.algorithm):
+        for warning in checks.list_warnings(joint, run.experiment.algorithm):
             warn_in_first_process(warning)
         warn_of_local_counts(run)
 
@@ -215,13 +219,13 @@ class SiteHook:
     def checkpoint_extra(self, step: int) -> dict[str, Any]:
         """The round that this site is in. Its residual is written first."""
         self._exchange.store_residual(step)
-        return site_rules.as_extra(self._position, self._protocol)
+        return protocol_setup.as_extra(self._position, self._protocol)
 
     def _make_result(self, state: State, outcome: Outcome) -> HookResult:
         position = outcome.position
         is_new_best = position.best == outcome.step and position.best != self._position.best
         self._position = position
-        pooled = pooled_names(outcome.verdict.metrics) if outcome.verdict else {}
+        pooled = prefix_pooled(outcome.evaluation.metrics) if outcome.evaluation else {}
         return HookResult(
             state,
             outcome.step,

@@ -29,10 +29,12 @@ def read_status(folder: Path, key_file: Path | None = None) -> dict[str, Any] | 
     """
     root = None
     try:
-        root = overview.shared_folder(folder)
+        root = overview.find_shared_folder(folder)
         if root is None:
             return None
-        parts = overview.parts(root, now=time.time(), key=overview.key_for(root, folder, key_file))
+        parts = overview.read_statuses(
+            root, now=time.time(), key=overview.find_key(root, folder, key_file)
+        )
     except (OSError, Refused) as error:  # The run itself can still be shown.
         return {"folder": str(root or folder), "error": _describe_error(error)}
     return {"folder": str(root), "parts": [part._asdict() for part in parts]}
@@ -44,7 +46,9 @@ def _describe_error(error: Exception) -> str:
     return str(error).replace("key_file=FILE", "--key-file FILE")
 
 
-def status_reader(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[dict[str, Any]]]:
+def make_status_reader(
+    key_file: Path | None = None,
+) -> Callable[[Iterable[Path]], list[dict[str, Any]]]:
     """Returns `read(folders)`, which gives the status of each training once, and caches slow reads."""
     cache: dict[Path, tuple[float, dict[str, Any] | None]] = {}
 
@@ -64,12 +68,12 @@ def status_reader(key_file: Path | None = None) -> Callable[[Iterable[Path]], li
     return read
 
 
-def text(status: dict[str, Any]) -> str:
+def format_table(status: dict[str, Any]) -> str:
     """Formats a status as a table. Bytes and waiting times are those of each site's last update.
 
     >>> first = SiteStatus(0, 9, 10, 0.75, 0, 60, 19_000, 0.04, 2.0, 0.7, 540, 540, 1, 0)
     >>> parts = [first, SiteStatus(1, 0, 10, 0.0)]
-    >>> print(text({"folder": "gs://b/m", "parts": [part._asdict() for part in parts]}))
+    >>> print(format_table({"folder": "gs://b/m", "parts": [part._asdict() for part in parts]}))
     sites in gs://b/m
     site     included in  weight  work  steps  late  ignored  rounds behind     sent  waited  last update
     0     9 of 10 rounds    75 %  70 %    540     1        0              0  19.0 kB   0.0 s      2 s ago
@@ -85,7 +89,7 @@ def text(status: dict[str, Any]) -> str:
 def section(trainings: Iterable[dict[str, Any]]) -> str:
     """Formats several statuses as a section of the HTML page; empty if there are none."""
     tables = "".join(
-        f'<div class="table"><pre>{html.escape(text(x))}</pre></div>' for x in trainings
+        f'<div class="table"><pre>{html.escape(format_table(x))}</pre></div>' for x in trainings
     )
     return f"<h2>Sites</h2>\n{tables}" if tables else ""
 

@@ -17,7 +17,7 @@ from jaxdist.sites.exchange.site_arrays import SiteArrays
 from jaxdist.sites.folder import messages
 from jaxdist.sites.folder.transport import Transport
 from jaxdist.sites.protocol import requests
-from jaxdist.sites.protocol.records import Report, Verdict
+from jaxdist.sites.protocol.records import EvaluationResult, Report
 from jaxdist.type_aliases import StopRequested
 
 # The first process announces one of these in place of a request when a procedure ends.
@@ -33,8 +33,8 @@ class Evaluations(Protocol):
         ...
 
     def judge(
-        self, step: int, reports: Mapping[int, Report], earlier: Sequence[Verdict]
-    ) -> Verdict:
+        self, step: int, reports: Mapping[int, Report], earlier: Sequence[EvaluationResult]
+    ) -> EvaluationResult:
         """Decides for all sites."""
         ...
 
@@ -224,7 +224,7 @@ class NoEvaluation:
         return Report()
 
     def judge(
-        self, step: int, reports: Mapping[int, Report], earlier: Sequence[Verdict]
-    ) -> Verdict:
+        self, step: int, reports: Mapping[int, Report], earlier: Sequence[EvaluationResult]
+    ) -> EvaluationResult:
         """The training continues, and its best model stays."""
-        return Verdict(step, best=earlier[-1].best if earlier else 0)
+        return EvaluationResult(step, best=earlier[-1].best if earlier else 0)

@@ -9,9 +9,9 @@ from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
 from jaxdist.sites.exchange import sketches
-from jaxdist.sites.folder import agreement, rounds, sites, transport
+from jaxdist.sites.folder import agreement, fact_checks, rounds, transport
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.protocol.rules import PATIENCE_SECONDS, Rules, poll_intervals
+from jaxdist.sites.protocol.config import PATIENCE_SECONDS, ProtocolConfig, poll_intervals
 from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
@@ -49,12 +49,12 @@ def check_folders(joint: Joint, earlier: Path, workdir: Path | None) -> None:
         raise Refused(
             f"continue_from={earlier} is missing or empty: name the earlier workdir of this site"
         )
-    if not agreement.read(earlier) or rounds.decided(Shared(earlier)):
+    if not agreement.read(earlier) or rounds.list_decided(Shared(earlier)):
         raise Refused(
             f"continue_from={earlier} is not the private folder of a site: name the workdir that this site "
             "had in the earlier training; a new site leaves it out"
         )
-    if agreement.read(joint.root) and agreement.belongs(joint.root, earlier):
+    if agreement.read(joint.root) and agreement.has_joined(joint.root, earlier):
         raise Refused(
             f"{joint.root} holds the training of {earlier}: give all sites a new shared folder"
         )
@@ -67,7 +67,9 @@ def check_step(joint: Joint, steps: Collection[int], advice: str) -> None:
       steps: the steps of the outer states in the earlier folder.
       advice: says how to get that of the newest round.
     """
-    if joint.continue_at in steps or (joint.continue_at and rounds.decided(Shared(joint.root))):
+    if joint.continue_at in steps or (
+        joint.continue_at and rounds.list_decided(Shared(joint.root))
+    ):
         return
     if not steps:
         raise Refused(f"{joint.continue_from} has no outer state to continue from: {advice}")
@@ -92,7 +94,7 @@ def find_other_frozen(earlier: Path, state: State) -> list[str]:
     """The frozen arrays that differ from those of the earlier training. All processes call this."""
     facts = agreement.read_own_facts(earlier) if coordinator.is_first() else {}
     recorded = coordinator.broadcast_json("earlier frozen", facts.get(FIXED, {}))
-    return other_sketches(recorded, sketches.sketches_of(state, is_initial=False))
+    return other_sketches(recorded, sketches.sketch_untrained(state, is_initial=False))
 
 
 def check_facts(earlier: Path, facts: Mapping[str, Any]) -> None:
@@ -107,10 +109,10 @@ def check_facts(earlier: Path, facts: Mapping[str, Any]) -> None:
             )
 
 
-def loses_progress(earlier: Path, facts: Mapping[str, Any], rules: Rules) -> bool:
+def loses_progress(earlier: Path, facts: Mapping[str, Any], config: ProtocolConfig) -> bool:
     """Whether a streaming site has to drop its unsent steps, which another schedule could send twice."""
     old_facts = agreement.read_own_facts(earlier)
-    is_streaming = rules.is_streaming or bool(old_facts.get("delay"))
+    is_streaming = config.is_streaming or bool(old_facts.get("delay"))
     return is_streaming and any(old_facts.get(name) != facts[name] for name in SCHEDULE)
 
 
@@ -127,11 +129,11 @@ def await_opening(joint: Joint, log: Log, heartbeat: Callable[[], None]) -> None
     seconds = max(joint.deadline_seconds, PATIENCE_SECONDS)
     deadline = time.monotonic() + seconds
     keys = read_keys(joint)
-    for attempt, pause in enumerate(poll_intervals(*transport.pauses(joint.root))):
+    for attempt, pause in enumerate(poll_intervals(*transport.choose_pauses(joint.root))):
         if agreement.read(joint.root):
             facts = agreement.read_facts(joint.root, keys)
-            sites.check_first_step(joint.root, facts, joint.continue_at)
-            if rounds.decided(Shared(joint.root)):
+            fact_checks.check_first_step(joint.root, facts, joint.continue_at)
+            if rounds.list_decided(Shared(joint.root)):
                 return
 
         if time.monotonic() > deadline:

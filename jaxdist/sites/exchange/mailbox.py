@@ -18,11 +18,11 @@ from jaxdist.sites.exchange.message_programs import Message
 from jaxdist.sites.exchange.slicing import SliceFormat, SliceMean, errors_like
 from jaxdist.sites.folder import host_arrays, messages
 from jaxdist.sites.folder.host_arrays import HostArray, HostArrays
-from jaxdist.sites.folder.message_metadata import message_folder, sign_update
+from jaxdist.sites.folder.message_headers import message_folder, sign_update
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.protocol.records import CountedUpdate, MessageId, Metadata, names_match
+from jaxdist.sites.protocol.config import ProtocolConfig
+from jaxdist.sites.protocol.records import CountedUpdate, Header, MessageId, names_match
 from jaxdist.sites.protocol.requests import SLICES, Summed
-from jaxdist.sites.protocol.rules import Rules
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.shapes import size_bytes
 
@@ -36,7 +36,7 @@ class Mail:
     Attributes:
       message: its own message, on the devices, without the mean once that is in `outgoing`.
       outgoing: the slices of that message.
-      stamp: the metadata with which this process has sent it; None if it has not.
+      header: the header with which this process has sent it; None if it has not.
       hashes: what `messages.write` has returned then.
       fetched: whole messages that were read.
       plan: the version of the plan that `slices` and `offered` belong to.
@@ -46,9 +46,9 @@ class Mail:
 
     message: Message | None = None
     outgoing: dict[int, HostArrays] = field(default_factory=dict)
-    stamp: Metadata | None = None
+    header: Header | None = None
     hashes: dict[str, str] = field(default_factory=dict)
-    fetched: dict[MessageId, tuple[HostArrays, Metadata]] = field(default_factory=dict)
+    fetched: dict[MessageId, tuple[HostArrays, Header]] = field(default_factory=dict)
     plan: str = ""
     slices: dict[int, HostArrays] = field(default_factory=dict)
     offered: dict[int, tuple[HostArrays, HostArrays]] = field(default_factory=dict)
@@ -70,7 +70,7 @@ class Mailbox:
 
     def __init__(
         self,
-        rules: Rules,
+        config: ProtocolConfig,
         shared: Shared,
         context: RunContext,
         message_like: Callable[[int], Message],
@@ -78,51 +78,53 @@ class Mailbox:
     ) -> None:
         self.rounds: dict[int, Mail] = defaultdict(Mail)
         self.errors: dict[int, dict[int, HostArrays]] = {}
-        self._rules = rules
+        self._config = config
         self._shared = shared
         self._context = context
         self._message_like = message_like
         self._slice_format = slice_format
 
-    def send(self, number: int, stamp: Sequence[Any], other: int | None) -> Metadata:
+    def send(self, number: int, header: Sequence[Any], other: int | None) -> Header:
         """Writes the message. A link carries both directions at once, so another is read meanwhile."""
-        rules = self._rules
+        config = self._config
         mail = self.rounds[number]
         assert mail.message is not None, "a message is encoded before it is sent"
-        if rules.slices and not mail.outgoing:
+        if config.slices and not mail.outgoing:
             mail.outgoing = host_arrays.split(
-                host_arrays.of_tree(mail.message.mean), range(rules.slices)
+                host_arrays.from_tree(mail.message.mean), range(config.slices)
             )
             mail.message = mail.message._replace(mean=())
 
-        stamp = Metadata(*stamp)  # All processes but the first get it as a list.
-        stamp = stamp._replace(size_bytes=size_bytes(self._message_like(number)), time=time.time())
-        ready = messages.ready(mail.message, stamp, mail.outgoing)
-        ready = ready._replace(stamp=sign_update(self._shared, number, ready.stamp))
+        header = Header(*header)  # All processes but the first get it as a list.
+        header = header._replace(
+            size_bytes=size_bytes(self._message_like(number)), time=time.time()
+        )
+        prepared = messages.prepare(mail.message, header, mail.outgoing)
+        prepared = prepared._replace(header=sign_update(self._shared, number, prepared.header))
 
         with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
-            write = self.make_writer(message_folder(rules.site), number, ready)
+            write = self.make_writer(message_folder(config.site), number, prepared)
             writing = pool.submit(contextvars.copy_context().run, write)
             if other is not None:
                 self.fetch(number, [CountedUpdate(other, number, 0, 0.0)])
             mail.hashes = writing.result()
-        mail.stamp = ready.stamp
-        return ready.stamp
+        mail.header = prepared.header
+        return prepared.header
 
     def read_back(self, number: int) -> str:
         """Verifies the stored message of this site."""
-        rules = self._rules
+        config = self._config
         like = self._message_like(number)
-        folder = message_folder(rules.site)
+        folder = message_folder(config.site)
         mail = self.rounds[number]
-        if mail.stamp is not None and messages.is_confirmed(
+        if mail.header is not None and messages.is_confirmed(
             self._shared, folder, number, mail.hashes, heartbeat=self._context.heartbeat
         ):
             return ""
 
-        if rules.slices:
+        if config.slices:
             _, fault = self.read(
-                [(folder, number, part) for part in range(rules.slices)], like.mean
+                [(folder, number, part) for part in range(config.slices)], like.mean
             )
             return fault
 
@@ -133,8 +135,8 @@ class Mailbox:
             except Refused:
                 return fault
             return ""
-        if results and mail.stamp is None:
-            mail.fetched[rules.site, number] = results[0]
+        if results and mail.header is None:
+            mail.fetched[config.site, number] = results[0]
         return fault
 
     def fetch(self, number: int, updates: Sequence[Any]) -> Summed:
@@ -152,36 +154,36 @@ class Mailbox:
             first_invalid = unread[len(results)]
             updates = updates[: updates.index(first_invalid)]
         # A rewritten message has another token, which the protocol has to see.
-        stamps = [self._find_header(number, x) or mail.fetched[x.message_id][1] for x in updates]
-        return Summed(stamps=stamps, fault=fault)
+        headers = [self._find_header(number, x) or mail.fetched[x.message_id][1] for x in updates]
+        return Summed(headers=headers, fault=fault)
 
-    def take(self, number: int, update: CountedUpdate) -> tuple[PyTree, Metadata]:
+    def take(self, number: int, update: CountedUpdate) -> tuple[PyTree, Header]:
         """The mean of a message on the devices, from memory or else from the store; raises `Refused`."""
         mail = self.rounds[number]
         like = self._message_like(number)._replace(schedules=[])
-        stamp = self._find_header(number, update)
-        if stamp is None:
-            message, stamp = self.read_onto_devices(
+        header = self._find_header(number, update)
+        if header is None:
+            message, header = self.read_onto_devices(
                 message_folder(update.site), update.number, like
             )
             mail.read_bytes += size_bytes(like)
-        elif stamp is mail.stamp and mail.message is not None:
+        elif header is mail.header and mail.message is not None:
             message = mail.message
         else:
             arrays, _ = mail.fetched.pop(update.message_id)
-            message = host_arrays.on_devices(arrays, like)
-        return message.mean, stamp
+            message = host_arrays.put_on_devices(arrays, like)
+        return message.mean, header
 
-    def _find_header(self, number: int, update: CountedUpdate) -> Metadata | None:
+    def _find_header(self, number: int, update: CountedUpdate) -> Header | None:
         """The header of a message if it is in memory."""
         mail = self.rounds[number]
-        is_own = update.message_id == (self._rules.site, number)
-        if is_own and mail.stamp and names_match(mail.stamp.token, update.token):
-            return mail.stamp
+        is_own = update.message_id == (self._config.site, number)
+        if is_own and mail.header and names_match(mail.header.token, update.token):
+            return mail.header
         if update.message_id in mail.fetched:
-            _, stamp = mail.fetched[update.message_id]
-            if names_match(stamp.token, update.token):
-                return stamp
+            _, header = mail.fetched[update.message_id]
+            if names_match(header.token, update.token):
+                return header
         return None
 
     def reduce_slice(
@@ -190,11 +192,11 @@ class Mailbox:
         """Averages a slice of some messages, and publishes it."""
         mail = self._switch_to_plan(number, version)
         like = self._message_like(number).mean
-        slice_bytes = size_bytes(like) // self._rules.slices
+        slice_bytes = size_bytes(like) // self._config.slices
         updates = [CountedUpdate(*fields) for fields in updates]
 
         mean = SliceMean(like, self._slice_format(number))
-        stamps = []
+        headers = []
         for start in range(0, len(updates), SLICES_AT_ONCE):
             batch = updates[start : start + SLICES_AT_ONCE]
             unread = [update for update in batch if self._find_header(number, update) is None]
@@ -204,25 +206,25 @@ class Mailbox:
             for update in batch:
                 if update not in unread:
                     arrays = mail.outgoing[part]
-                    stamp = mail.stamp
+                    header = mail.header
                 elif results:
-                    arrays, stamp = results.pop(0)
+                    arrays, header = results.pop(0)
                 else:
-                    return Summed(stamps=stamps, fault=fault)
-                stamps.append(stamp)
-                if stamp is None or stamp.token != update.token:
-                    return Summed(stamps=stamps)
+                    return Summed(headers=headers, fault=fault)
+                headers.append(header)
+                if header is None or header.token != update.token:
+                    return Summed(headers=headers)
                 mean.add(arrays, update.weight)
 
-        errors = self.errors.get(self._rules.fragment_of(number), {}).get(part, {})
+        errors = self.errors.get(self._config.fragment_index(number), {}).get(part, {})
         arrays, errors = mean.encode(errors, number, part)
-        ready = messages.ready((), Metadata(version), {part: arrays})
+        prepared = messages.prepare((), Header(version), {part: arrays})
         mail.published_bytes += slice_bytes
-        write = self.make_writer(f"{SLICES}/{number}/{attempt}", part, ready)
+        write = self.make_writer(f"{SLICES}/{number}/{attempt}", part, prepared)
         write()
         if errors:
             mail.offered[part] = (arrays, errors)
-        return Summed(stamps=stamps)
+        return Summed(headers=headers)
 
     def fetch_slices(self, number: int, attempt: int, version: str, parts: Sequence[int]) -> Summed:
         """Reads those published slices that are not in memory yet."""
@@ -233,18 +235,18 @@ class Mailbox:
             [(f"{SLICES}/{number}/{attempt}", part, part) for part in unread], like
         )
 
-        for part, (arrays, stamp) in zip(unread, results, strict=False):
-            if stamp.version != version:
+        for part, (arrays, header) in zip(unread, results, strict=False):
+            if header.version != version:
                 return Summed(fault=f"slice {part} of round {number} belongs to another plan")
             mail.slices[part] = arrays
-            mail.read_bytes += size_bytes(like) // self._rules.slices
+            mail.read_bytes += size_bytes(like) // self._config.slices
         return Summed(fault=fault)
 
     def take_slices(self, number: int) -> PyTree:
         """All published slices on the devices, like the mean of a message."""
         slices = self.rounds[number].slices
-        arrays = host_arrays.joined([slices[part] for part in range(self._rules.slices)])
-        return host_arrays.on_devices(arrays, self._message_like(number).mean)
+        arrays = host_arrays.join([slices[part] for part in range(self._config.slices)])
+        return host_arrays.put_on_devices(arrays, self._message_like(number).mean)
 
     def _switch_to_plan(self, number: int, version: str) -> Mail:
         mail = self.rounds[number]
@@ -257,10 +259,10 @@ class Mailbox:
     def release(self, number: int, is_applied: bool) -> None:
         """Frees a round. The residual of a slice stays as it is if another site has published it first."""
         mail = self.rounds.pop(number, Mail())
-        if not (is_applied and mail.offered and len(mail.slices) == self._rules.slices):
+        if not (is_applied and mail.offered and len(mail.slices) == self._config.slices):
             return
 
-        fragment = self._rules.fragment_of(number)
+        fragment = self._config.fragment_index(number)
         old_errors = self.errors.get(fragment, {})
         new_errors = {}
         for part, (own_slice, error) in mail.offered.items():
@@ -272,23 +274,23 @@ class Mailbox:
 
     def errors_like(self, fragment: int) -> PyTree:
         """The shapes of the `errors` of all slices of a fragment."""
-        number = next(n for n in itertools.count(1) if self._rules.fragment_of(n) == fragment)
+        number = next(n for n in itertools.count(1) if self._config.fragment_index(n) == fragment)
         return errors_like(self._message_like(number).mean, self._slice_format(number))
 
     def read(
         self, sources: Sequence[messages.Source], like: PyTree
-    ) -> tuple[list[tuple[HostArrays, Metadata]], str]:
+    ) -> tuple[list[tuple[HostArrays, Header]], str]:
         """See `messages.fetch`."""
         if not sources:
             return [], ""
         return messages.fetch(self._shared, sources, like, heartbeat=self._context.heartbeat)
 
-    def read_onto_devices(self, folder: str, number: int, like: PyTree) -> tuple[PyTree, Metadata]:
+    def read_onto_devices(self, folder: str, number: int, like: PyTree) -> tuple[PyTree, Header]:
         """See `messages.read`."""
         return messages.read(self._shared, folder, number, like, heartbeat=self._context.heartbeat)
 
     def make_writer(
-        self, folder: str, number: int, ready: messages.Ready
+        self, folder: str, number: int, prepared: messages.PreparedMessage
     ) -> Callable[[], dict[str, str]]:
         """The function that writes a message, a slice or a snapshot."""
         return partial(
@@ -296,7 +298,7 @@ class Mailbox:
             self._shared,
             folder,
             number,
-            ready,
+            prepared,
             assert_lock_held=self._context.assert_lock_held,
             heartbeat=self._context.heartbeat,
         )

@@ -73,7 +73,7 @@ class Coding:
         self._row_compression = compression
         self.compression = compression
         if compression is not None and slices:
-            self.compression = slicing.in_slices(compression, slices)
+            self.compression = slicing.compress_by_rows(compression, slices)
         self._like: PyTree = None  # A payload does not carry the shapes of the model delta.
 
     def encode(self, mean: PyTree, error: PyTree, step: jax.Array) -> tuple[PyTree, PyTree]:
@@ -97,7 +97,7 @@ class Coding:
 
         if self._slices:
             statistics = self.cut(jax.tree.leaves(mean)[len(payloads) :], self._slices)
-            sent = [*slicing.by_rows(payloads, workers.mesh), *statistics]
+            sent = [*slicing.shard_rows(payloads, workers.mesh), *statistics]
         else:
             sent = _replace_delta(mean, workers.shard(payloads))
         return sent, workers.shard(error)
@@ -129,7 +129,7 @@ class Coding:
             return [slicing.cut(x, slices) for x in leaves]
 
         sliced = self._workers.call_in_worker(cut_leaves, jax.tree.leaves(tree))
-        return slicing.by_rows(sliced, self._workers.mesh)
+        return slicing.shard_rows(sliced, self._workers.mesh)
 
     def uncut(self, sliced: list[jax.Array], like: PyTree) -> PyTree:
         """The inverse of `cut`."""

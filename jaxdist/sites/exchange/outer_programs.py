@@ -23,7 +23,7 @@ from jaxdist.sites.exchange.message_programs import (
 )
 from jaxdist.sites.exchange.robust_votes import RobustAggregator
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.exchange.sketches import sketch_of_tree
+from jaxdist.sites.exchange.sketches import sketch_tree
 from jaxdist.type_aliases import PyTree
 
 
@@ -253,4 +253,4 @@ def _jit_state_update(
 def _sketch(agreed: PyTree) -> jax.Array:
     """Statistics and averages are left out. They forget a difference, and their size could hide one."""
     is_wrapped = isinstance(agreed, (Averaged, *WITH_VALUES))
-    return _sketch(agreed.algorithm) if is_wrapped else sketch_of_tree(agreed)
+    return _sketch(agreed.algorithm) if is_wrapped else sketch_tree(agreed)

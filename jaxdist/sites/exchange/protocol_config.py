@@ -10,7 +10,7 @@ from jaxdist.compress import Feedback
 from jaxdist.errors import Refused
 from jaxdist.sites import checks
 from jaxdist.sites.folder import transport
-from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.settings import Joint
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.shapes import size_bytes
@@ -24,19 +24,19 @@ SLICE_BYTES = 2**15
 WHOLE_SNAPSHOT_BYTES = 2**20  # One site stores the snapshot of a smaller model.
 
 
-def rules_for(
+def make_config(
     joint: Joint,
     outer: OuterStep,
     *,
     steps: int,
     save_every: int,
     weights: np.ndarray | None = None,
-) -> Rules:
+) -> ProtocolConfig:
     """The config of a site that evaluates nothing with the others, before `with_route`."""
     fragments = len(outer.fragments) or 1
     # An outer state is stored about as often as a checkpoint.
     snapshots = -(-save_every // outer.period) * fragments
-    return Rules(
+    return ProtocolConfig(
         joint.site,
         joint.sites,
         outer.period // fragments,
@@ -45,12 +45,12 @@ def rules_for(
         quorum=joint.quorum,
         round_seconds=joint.round_seconds,
         topology=joint.topology,
-        min_sites=joint.min_sites or checks.default_minimum(joint, outer),
+        min_sites=joint.min_sites or checks.choose_min_sites(joint, outer),
         weight=_choose_weight(joint, outer, weights),
         has_votes=outer.reducer is not None,
         keeps_outer=outer.compressible,
         snapshots=TIMED_SNAPSHOTS if joint.round_seconds else snapshots,
-        pauses=transport.pauses(joint.root),
+        pauses=transport.choose_pauses(joint.root),
         folder=str(joint.root),
         fragments=fragments,
         delay=outer.delay,
@@ -71,7 +71,7 @@ def _choose_weight(joint: Joint, outer: OuterStep, worker_weights: np.ndarray | 
     return 0.0
 
 
-def route_facts(
+def describe_route(
     joint: Joint, outer: OuterStep, shapes: PyTree, recorded: Mapping[str, Any]
 ) -> dict[str, Any]:
     """How the sites divide their arrays. What a site leaves open follows the `recorded` facts.
@@ -126,8 +126,8 @@ def _should_split_snapshots(joint: Joint, outer: OuterStep, model_bytes: int) ->
     return model_bytes >= WHOLE_SNAPSHOT_BYTES or not joint.wait_for_restart
 
 
-def with_route(rules: Rules, recorded: Mapping[str, Any]) -> Rules:
-    """Completes the rules from the facts of the training."""
-    return rules._replace(
+def with_route(config: ProtocolConfig, recorded: Mapping[str, Any]) -> ProtocolConfig:
+    """Completes the config from the facts of the training."""
+    return config._replace(
         slices=recorded.get(SLICES, 0), snapshot_parts=recorded.get(SNAPSHOT_PARTS, 0)
     )

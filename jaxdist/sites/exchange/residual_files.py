@@ -9,10 +9,10 @@ from jaxdist.processes.first_process import on_first_process, warn_in_first_proc
 from jaxdist.sites.exchange.mailbox import Mailbox
 from jaxdist.sites.exchange.site_arrays import SiteArrays
 from jaxdist.sites.folder import messages, rounds
-from jaxdist.sites.folder.message_metadata import message_folder, read_metadata, snapshot_folder
+from jaxdist.sites.folder.message_headers import message_folder, read_header, snapshot_folder
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.protocol.records import Metadata
-from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.protocol.config import ProtocolConfig
+from jaxdist.sites.protocol.records import Header
 from jaxdist.sites.settings import RESIDUALS
 from jaxdist.type_aliases import PyTree
 
@@ -28,25 +28,25 @@ def write(arrays: SiteArrays, step: int, context: RunContext, keep: int) -> None
     """Stores the residuals at a step, before its checkpoint. All processes call this function."""
     store = Shared(context.folder / RESIDUALS)
 
-    def write_folder(folder: str, ready: messages.Ready) -> None:
-        messages.write(store, folder, step, ready, heartbeat=context.heartbeat)
+    def write_folder(folder: str, prepared: messages.PreparedMessage) -> None:
+        messages.write(store, folder, step, prepared, heartbeat=context.heartbeat)
         if coordinator.is_first():
-            earlier = [n for n in store.numbers(folder, messages.HEAD) if n <= step]
+            earlier = [n for n in store.list_numbers(folder, messages.HEAD) if n <= step]
             messages.prune(store, folder, min(earlier[-keep:]), assert_lock_held=lambda: None)
 
     with messages.use_channel(" of residuals"):  # A snapshot may be on its way.
         for fragment, errors in sorted(arrays.mailbox.errors.items()):
-            stamp = Metadata(parts=sorted(errors))
-            write_folder(snapshot_folder(1 + fragment), messages.ready((), stamp, errors))
-        stamp = Metadata(parts=sorted(arrays.residuals))
-        write_folder(FOLDER, messages.ready(arrays.residuals, stamp))
+            header = Header(parts=sorted(errors))
+            write_folder(snapshot_folder(1 + fragment), messages.prepare((), header, errors))
+        header = Header(parts=sorted(arrays.residuals))
+        write_folder(FOLDER, messages.prepare(arrays.residuals, header))
 
 
 def write_pending(context: RunContext, number: int, residual: PyTree) -> None:
     """Stores the residual of a message that is about to be sent. All processes call this function."""
     store = Shared(context.folder / RESIDUALS)
     messages.write(
-        store, PENDING, number, messages.ready(residual, Metadata()), heartbeat=context.heartbeat
+        store, PENDING, number, messages.prepare(residual, Header()), heartbeat=context.heartbeat
     )
 
 
@@ -58,7 +58,7 @@ def remove_pending(context: RunContext, taken: int) -> None:
 
 
 def read_pending(
-    arrays: SiteArrays, context: RunContext, *, rules: Rules, shared: Shared, taken: int
+    arrays: SiteArrays, context: RunContext, *, config: ProtocolConfig, shared: Shared, taken: int
 ) -> None:
     """Continues error feedback from the messages that have counted while this site was away."""
     store = Shared(context.folder / RESIDUALS)
@@ -67,16 +67,18 @@ def read_pending(
         record = rounds.read(shared, number)
         if record is None or record.is_void:
             return False
-        weights = [x.weight for x in record.deliveries if x.message_id == (rules.site, number)]
+        weights = [x.weight for x in record.deliveries if x.message_id == (config.site, number)]
         if not weights:
-            return not rules.is_lockstep  # A late message counts later.
+            return not config.is_lockstep  # A late message counts later.
         return any(weights)
 
     def list_counted() -> list[int]:
-        return [n for n in store.numbers(PENDING, messages.HEAD) if n <= taken and has_counted(n)]
+        return [
+            n for n in store.list_numbers(PENDING, messages.HEAD) if n <= taken and has_counted(n)
+        ]
 
     for number in on_first_process(context.heartbeat, list_counted):
-        fragment = rules.fragment_of(number)
+        fragment = config.fragment_index(number)
         try:
             residual, _ = messages.read(store, PENDING, number, arrays.residual_like(fragment))
         except Refused as error:
@@ -87,15 +89,15 @@ def read_pending(
 
 def list_steps(folder: Path) -> list[int]:
     """The steps for which the private folder of a site has residuals."""
-    return Shared(folder / RESIDUALS).numbers(FOLDER, messages.HEAD)
+    return Shared(folder / RESIDUALS).list_numbers(FOLDER, messages.HEAD)
 
 
 def read(arrays: SiteArrays, step: int, context: RunContext, *, has_slices: bool) -> None:
     """Restores the residuals of a step, or says that they are lost."""
     store = Shared(context.folder / RESIDUALS)
     try:
-        _, stamp = messages.read(store, FOLDER, step, ())
-        fragments = stamp.parts
+        _, header = messages.read(store, FOLDER, step, ())
+        fragments = header.parts
         like = {fragment: arrays.residual_like(fragment) for fragment in fragments}
         arrays.residuals, _ = messages.read(store, FOLDER, step, like, heartbeat=context.heartbeat)
         if has_slices:
@@ -110,14 +112,14 @@ def read(arrays: SiteArrays, step: int, context: RunContext, *, has_slices: bool
 def _read_slice_errors(mailbox: Mailbox, fragment: int, step: int, context: RunContext) -> None:
     store = Shared(context.folder / RESIDUALS)
     folder = snapshot_folder(1 + fragment)
-    stamp = read_metadata(store, folder, step)
-    if stamp is None:
+    header = read_header(store, folder, step)
+    if header is None:
         return
 
-    sources = [(folder, step, part) for part in stamp.parts]
+    sources = [(folder, step, part) for part in header.parts]
     like = mailbox.errors_like(fragment)
     results, fault = messages.fetch(store, sources, like, heartbeat=context.heartbeat)
     if fault:
         raise Refused(fault)
     errors = [arrays for arrays, _ in results]
-    mailbox.errors[fragment] = dict(zip(stamp.parts, errors, strict=True))
+    mailbox.errors[fragment] = dict(zip(header.parts, errors, strict=True))

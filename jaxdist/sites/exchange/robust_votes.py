@@ -169,8 +169,8 @@ def _aggregate_in_passes(
     width = min(max(BLOCK // len(weights), 1), votes.columns)
 
     def load_block(start: int) -> tuple[jax.Array, jax.Array | None, np.ndarray]:
-        rows = votes.block(start, width)
-        center_row = None if center is None else center.block(start, width)
+        rows = votes.read_block(start, width)
+        center_row = None if center is None else center.read_block(start, width)
         return rows, center_row, weights
 
     def run_pass(totals: list[jax.Array]) -> Iterator[tuple[jax.Array, list[jax.Array]]]:
@@ -190,4 +190,4 @@ def _aggregate_in_passes(
         totals = next(results)[1]
         for _, terms in results:
             totals = [*map(jnp.add, totals, terms)]
-    return votes.joined(result for result, _ in run_pass(totals))
+    return votes.join_blocks(result for result, _ in run_pass(totals))

@@ -17,11 +17,11 @@ from jaxdist.sites.exchange.message_programs import Message
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.slicing import SliceFormat
 from jaxdist.sites.folder import host_arrays, messages
-from jaxdist.sites.folder.message_metadata import message_folder, snapshot_folder
+from jaxdist.sites.folder.message_headers import message_folder, snapshot_folder
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.protocol.records import CountedUpdate, MessageId, Metadata
+from jaxdist.sites.protocol.config import ProtocolConfig
+from jaxdist.sites.protocol.records import CountedUpdate, Header, MessageId
 from jaxdist.sites.protocol.requests import Summed
-from jaxdist.sites.protocol.rules import Rules
 from jaxdist.storage import manifest
 from jaxdist.storage.run_files import CHECKPOINTS
 from jaxdist.type_aliases import PyTree
@@ -59,7 +59,7 @@ class SiteArrays:
 
     def __init__(
         self,
-        rules: Rules,
+        config: ProtocolConfig,
         shared: Shared,
         programs: OuterPrograms,
         fragments: Sequence[OuterPrograms],
@@ -71,9 +71,9 @@ class SiteArrays:
         self.step = 0
         self.on_encode: Callable[[int, PyTree], None] = lambda number, residual: None
         self.residuals: dict[int, PyTree] = {}
-        self.mailbox = Mailbox(rules, shared, context, self._message_like, self._describe_slices)
+        self.mailbox = Mailbox(config, shared, context, self._message_like, self._describe_slices)
 
-        self._rules = rules
+        self._config = config
         self._programs = programs
         self._fragments = fragments
         self._context = context
@@ -85,9 +85,9 @@ class SiteArrays:
 
     def encode(self, number: int) -> int:
         """Computes the mean model delta of this site's workers, or raises `NotFinite`."""
-        rules = self._rules
-        fragment = rules.fragment_of(number)
-        step = rules.applied_at(number) if rules.delay else self.step
+        config = self._config
+        fragment = config.fragment_index(number)
+        step = config.applied_at(number) if config.delay else self.step
         programs = self._get_programs(number)
         message, is_finite, residual = programs.encode(
             self.state, self.residuals.get(fragment), step
@@ -105,7 +105,7 @@ class SiteArrays:
         self.mailbox.rounds[number].message = message
         self.on_encode(number, residual)
 
-        if not (rules.repeats_steps and coordinator.is_first()):
+        if not (config.repeats_steps and coordinator.is_first()):
             return 0
         return max(manifest.saved(self._context.folder / CHECKPOINTS), default=0)
 
@@ -119,14 +119,14 @@ class SiteArrays:
             total = programs.add(None, self.mailbox.take_slices(number), 1.0)
             weight = 1.0
 
-        stamps = []
+        headers = []
         previous_site = None
         for update in map(CountedUpdate._make, updates):
             try:
-                mean, stamp = self.mailbox.take(number, update)
+                mean, header = self.mailbox.take(number, update)
             except Refused as error:
-                return Summed(stamps=stamps, fault=str(error))
-            stamps.append(stamp)
+                return Summed(headers=headers, fault=str(error))
+            headers.append(header)
             total = programs.add(
                 total, mean, update.weight, is_same_site=update.site == previous_site
             )
@@ -146,9 +146,9 @@ class SiteArrays:
 
         mail = self.mailbox.rounds[number]
         summed = Summed(
-            stamps=stamps, read_bytes=mail.read_bytes, published_bytes=mail.published_bytes
+            headers=headers, read_bytes=mail.read_bytes, published_bytes=mail.published_bytes
         )
-        if self._rules.delay:
+        if self._config.delay:
             return summed
         if is_replay:
             sketch = self._programs.sketch(self._loaded)
@@ -166,7 +166,7 @@ class SiteArrays:
         self.mailbox.release(number, is_applied=is_applied)
         residual = self._next_residuals.pop(number, None)
         if residual is not None and counts:
-            self.residuals[self._rules.fragment_of(number)] = residual
+            self.residuals[self._config.fragment_index(number)] = residual
 
     def apply(self, step: int, schedules: Sequence[MessageId], with_statistics: bool) -> None:
         """Takes the outer step."""
@@ -218,11 +218,11 @@ class SiteArrays:
         sources = [(snapshot_folder(site), number, part) for part, site in enumerate(sites)]
         parts, fault = self.mailbox.read(sources, like)
         if fault:
-            return Summed(stamps=[stamp for _, stamp in parts], fault=fault)
+            return Summed(headers=[header for _, header in parts], fault=fault)
 
-        arrays = host_arrays.joined([part for part, _ in parts])
+        arrays = host_arrays.join([part for part, _ in parts])
         del parts  # The host would hold the snapshot twice.
-        self._loaded = self._programs.uncut(self.state, host_arrays.on_devices(arrays, like))
+        self._loaded = self._programs.uncut(self.state, host_arrays.put_on_devices(arrays, like))
         return Summed()
 
     def adopt(self, step: int, schedules: Sequence[MessageId], is_snapshot_current: bool) -> None:
@@ -247,13 +247,13 @@ class SiteArrays:
         if has_schedules:
             whole["schedules"] = programs.read_schedules(self.state)
         if parts:
-            sliced = programs.cut(self.state, self._rules.snapshot_parts)
-            slices = host_arrays.split(host_arrays.of_tree(sliced), parts)
+            sliced = programs.cut(self.state, self._config.snapshot_parts)
+            slices = host_arrays.split(host_arrays.from_tree(sliced), parts)
         else:
             whole["agreed"] = programs.read_agreed(self.state)
 
-        ready = messages.ready(whole, Metadata(version, number, parts=parts), slices)
-        return self.mailbox.make_writer(snapshot_folder(self._rules.site), number, ready)
+        prepared = messages.prepare(whole, Header(version, number, parts=parts), slices)
+        return self.mailbox.make_writer(snapshot_folder(self._config.site), number, prepared)
 
     def residual_like(self, fragment: int) -> PyTree:
         """The shapes and shardings of a residual."""
@@ -264,11 +264,11 @@ class SiteArrays:
         return self._get_programs(number).describe_slices()
 
     def _get_programs(self, number: int) -> OuterPrograms:
-        return self._fragments[self._rules.fragment_of(number)]
+        return self._fragments[self._config.fragment_index(number)]
 
     def _message_like(self, number: int) -> Message:
         """The shapes and shardings of a message. In the background they are known, because of `encode`."""
-        fragment = self._rules.fragment_of(number)
+        fragment = self._config.fragment_index(number)
         if fragment not in self._shapes:
             message, _, _ = self._get_programs(number).encode(self.state, step=0)
             self._shapes[fragment] = abstract_like(message)

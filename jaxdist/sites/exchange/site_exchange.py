@@ -19,8 +19,8 @@ from jaxdist.processes.first_process import on_first_process
 from jaxdist.sites import checks
 from jaxdist.sites.exchange import (
     earlier_training,
-    loop_snapshots,
     optimizer_keys,
+    outer_state_files,
     protocol_config,
     residual_files,
 )
@@ -31,11 +31,11 @@ from jaxdist.sites.exchange.site_arrays import SiteArrays
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement, presence, round_history, traffic, transport
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.protocol import guests, snapshots
+from jaxdist.sites.protocol import observers, snapshots
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.protocol.member import Member, Outcome
-from jaxdist.sites.protocol.records import Verdict
+from jaxdist.sites.protocol.records import EvaluationResult
 from jaxdist.sites.protocol.requests import Procedure
-from jaxdist.sites.protocol.rules import Position, Rules
 from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.type_aliases import StopRequested
 from jaxdist.utils.result_warnings import route_warnings
@@ -43,7 +43,7 @@ from jaxdist.worker.shapes import size_bytes
 
 
 @contextlib.contextmanager
-def site_lock(joint: Joint, rules: Rules, context: RunContext) -> Iterator[RunContext]:
+def lock_site(joint: Joint, config: ProtocolConfig, context: RunContext) -> Iterator[RunContext]:
     """Locks the number of this site in the shared folder, and yields a context that checks this lock.
 
     Raises:
@@ -63,7 +63,7 @@ def site_lock(joint: Joint, rules: Rules, context: RunContext) -> Iterator[RunCo
 
         if not joint.wait_for_restart:
             store = transport.Transport(Shared(joint.root), joint.site)
-            on_first_process(context.heartbeat, lambda: store.run(guests.knock(rules)))
+            on_first_process(context.heartbeat, lambda: store.run(observers.request_join(config)))
         if joint.sites > 1:
             on_first_process(
                 context.heartbeat, partial(transport.check_store, joint.root, joint.site)
@@ -89,7 +89,7 @@ class SiteExchange:
 
     Args:
       workers: the mesh, and the algorithm with its outer step.
-      context: the result of `site_lock`.
+      context: the result of `lock_site`.
       weights: the weights of this site's workers; None means equal ones.
       budget: the privacy budget, if the site has one.
       keeps_pending: whether to store the residual of each message before it is sent, as a loop needs.
@@ -102,7 +102,7 @@ class SiteExchange:
     def __init__(
         self,
         joint: Joint,
-        rules: Rules,
+        config: ProtocolConfig,
         position: Position,
         workers: SiteWorkers,
         context: RunContext,
@@ -115,9 +115,9 @@ class SiteExchange:
         earlier_residuals: Path | None = None,
     ) -> None:
         facts = agreement.read_facts(shared.root, read_keys(joint))
-        rules = protocol_config.with_route(rules, facts)
+        config = protocol_config.with_route(config, facts)
         self.traffic: dict[str, int] = {}
-        self._rules = rules
+        self._config = config
         self._position = position
         self._workers = workers
         self._context = context
@@ -130,17 +130,17 @@ class SiteExchange:
             checks.report_protection(shared, self._log)
 
         make_programs = partial(
-            OuterPrograms, workers, joint.compressor, weights=weights, slices=rules.slices
+            OuterPrograms, workers, joint.compressor, weights=weights, slices=config.slices
         )
         self._programs = make_programs()
         self._fragments = [self._programs]
         if workers.outer_step.fragments:
-            self._fragments = [make_programs(fragment=p) for p in range(rules.fragments)]
+            self._fragments = [make_programs(fragment=p) for p in range(config.fragments)]
 
-        self._member = Member(rules, position, self._log)
+        self._member = Member(config, position, self._log)
         self._store = transport.Transport(shared, joint.site, context.assert_lock_held)
         reseed = partial(optimizer_keys.reseed, workers)
-        self._arrays = SiteArrays(rules, shared, self._programs, self._fragments, context, reseed)
+        self._arrays = SiteArrays(config, shared, self._programs, self._fragments, context, reseed)
         if keeps_pending:
             self._arrays.on_encode = partial(residual_files.write_pending, context)
         self._driver = Driver(self._store, self._arrays, evaluation, context.heartbeat, budget)
@@ -163,7 +163,7 @@ class SiteExchange:
 
     def join(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Finishes an interrupted outer step, or catches up with the other sites; donates the state."""
-        if not self._rules.is_lockstep:  # It may send other steps than it did before a kill.
+        if not self._config.is_lockstep:  # It may send other steps than it did before a kill.
             state = self._arrays.reseed(state)
         elif step == 0 and any(optimizer_keys.mark_keys(self._workers, state)):
             self._context.log(
@@ -172,8 +172,8 @@ class SiteExchange:
             )
 
         self._arrays.state = state
-        self._member = Member(self._fit_rules(state), self._position, self._log)
-        if self._rules.has_feedback:
+        self._member = Member(self._fit_config(state), self._position, self._log)
+        if self._config.has_feedback:
             self._restore_residual(step)
 
         state, outcome = self._run(self._member.join(step), state, step, stop)
@@ -181,7 +181,7 @@ class SiteExchange:
             residual_files.read_pending(
                 self._arrays,
                 self._context,
-                rules=self._rules,
+                config=self._config,
                 shared=self._shared,
                 taken=outcome.position.taken,
             )
@@ -194,13 +194,13 @@ class SiteExchange:
     def leave(self) -> None:
         """Tells the other sites not to wait for this one. It needs no other process."""
         if coordinator.is_first() and self._has_folder():
-            self._store.run(guests.leave(self._rules))
+            self._store.run(observers.leave(self._config))
 
     def is_due(self, step: int) -> bool:
         """Whether to call `after_step`; ask once after each call of the compiled step."""
-        if self._rules.round_seconds:
-            return step == self._rules.steps or self._timer.is_over(step)
-        return self._rules.exchanges_at(step)
+        if self._config.round_seconds:
+            return step == self._config.steps or self._timer.is_over(step)
+        return self._config.exchanges_at(step)
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Sends and applies what is due; donates the state."""
@@ -208,46 +208,46 @@ class SiteExchange:
 
     def store_residual(self, step: int) -> None:
         """Writes the residual of error feedback, if there is one, for a checkpoint of this step."""
-        if self._rules.has_feedback:
-            keep = residual_files.KEPT if self._rules.saves_outer else 1
+        if self._config.has_feedback:
+            keep = residual_files.KEPT if self._config.saves_outer else 1
             residual_files.write(self._arrays, step, self._context, keep)
         if self._keeps_pending:
             residual_files.remove_pending(self._context, self._position.taken)
 
     def store_outer_state(self, keep: int) -> None:
         """Writes the outer state of a loop to its private folder, which keeps so many."""
-        loop_snapshots.write(
+        outer_state_files.write(
             self._arrays,
             self._programs,
-            rules=self._rules,
+            config=self._config,
             position=self._position,
             context=self._context,
             keep=keep,
         )
 
     def _restore_residual(self, step: int) -> None:
-        rules = self._rules
+        config = self._config
         context = self._context
         own_steps = residual_files.list_steps(context.folder)
-        if own_steps and not rules.saves_outer:
+        if own_steps and not config.saves_outer:
             step = own_steps[-1]
-        elif rules.first_step and all(step < own_step for own_step in own_steps):
+        elif config.first_step and all(step < own_step for own_step in own_steps):
             earlier = self._earlier_residuals
             if earlier is None or not residual_files.list_steps(earlier):
                 return  # This site is new, or had no error feedback.
             context = context._replace(folder=earlier)
         if step:
-            residual_files.read(self._arrays, step, context, has_slices=rules.slices > 0)
+            residual_files.read(self._arrays, step, context, has_slices=config.slices > 0)
 
-    def _fit_rules(self, state: State) -> Rules:
-        """Completes the rules with what depends on the shapes of the state."""
-        rules = self._rules
+    def _fit_config(self, state: State) -> ProtocolConfig:
+        """Completes the config with what depends on the shapes of the state."""
+        config = self._config
         outer_state = jax.eval_shape(self._programs.read_agreed, state)
         messages = [programs.trace_message(state) for programs in self._fragments]
         period_bytes = sum(size_bytes(message.mean) for message in messages)
-        return rules._replace(
-            has_statistics=rules.delay > 0 and isinstance(outer_state, WithStatistics),
-            snapshots=snapshots.choose_interval(rules, size_bytes(outer_state), period_bytes),
+        return config._replace(
+            has_statistics=config.delay > 0 and isinstance(outer_state, WithStatistics),
+            snapshots=snapshots.choose_interval(config, size_bytes(outer_state), period_bytes),
         )
 
     def _copy_records(self) -> None:
@@ -276,8 +276,8 @@ class SiteExchange:
         self._position = Position(*outcome.position)
         if self._keeps_records:
             self._driver.start_unless_busy("records", self._copy_records)
-        verdict = Verdict(*outcome.verdict) if outcome.verdict else None
-        return self._arrays.state, outcome._replace(position=self._position, verdict=verdict)
+        evaluation = EvaluationResult(*outcome.evaluation) if outcome.evaluation else None
+        return self._arrays.state, outcome._replace(position=self._position, evaluation=evaluation)
 
     def _has_folder(self) -> bool:
         """The user may remove the shared folder as soon as one site has ended."""

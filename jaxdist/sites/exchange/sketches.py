@@ -15,7 +15,7 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
 
 
-def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
+def sketch_untrained(state: State, *, is_initial: bool) -> dict[str, list[float]]:
     """Sketches each untrained array, by its path.
 
     A loss may change plain arrays, so they are sketched only in an initial state.
@@ -30,26 +30,26 @@ def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
                 if x is not None and layout.entries[i].is_plain:
                     arrays[i] = (x, has_workers)
     return {
-        text_of(layout.entries[i].path): sketch_of_array(x, has_workers=has_workers)
+        text_of(layout.entries[i].path): sketch_array(x, has_workers=has_workers)
         for i, (x, has_workers) in arrays.items()
         if x is not None and x.size and not is_key(x)
     }
 
 
-def sketch_of_array(x: jax.Array, *, has_workers: bool = False) -> list[float]:
+def sketch_array(x: jax.Array, *, has_workers: bool = False) -> list[float]:
     """The sketch of one array, or of the first worker's."""
     return whole_array(_sketch(x, has_workers)).tolist()
 
 
-def sketch_of_trained(x: jax.Array) -> jax.Array:
+def sketch_trained(x: jax.Array) -> jax.Array:
     """A shorter sketch that needs no copy of the array, so one program can sketch all trained arrays."""
     x = _to_float32(x)
     norm = jnp.sqrt((x * x).sum())
-    projection = (x * factors(x.shape, 1)).sum()
+    projection = (x * make_factors(x.shape, 1)).sum()
     return jnp.nan_to_num(jnp.stack([1.0, norm, projection]))
 
 
-def sketch_of_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
+def sketch_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
     """The distance that rounding explains, and two projections of all floats; see `records.distance`."""
     total = jnp.zeros(3, jnp.float32)
     for i, x in enumerate(jax.tree.leaves(tree)):
@@ -58,7 +58,7 @@ def sketch_of_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
             x = _to_float32(x)
             # Placeholders such as infinity would hide all else.
             x = jnp.where(jnp.abs(x) < 1e15, x, 0)
-            terms = [x * factors(x.shape, 2 * i + seed) for seed in (1, 2)]
+            terms = [x * make_factors(x.shape, 2 * i + seed) for seed in (1, 2)]
             total += _sum_together([relative**2 * x * x, *terms])
     return total.at[0].power(0.5)
 
@@ -90,11 +90,11 @@ def _projections(x: jax.Array, has_workers: bool) -> jax.Array:
     # The selection keeps the two divisions apart. A barrier would too, but with a copy of the array.
     x = jnp.where(x == 0, x, x / root) / root
     x = jnp.nan_to_num(x, nan=3, posinf=2, neginf=-2)
-    sums = [(x * factors(x.shape, seed)).sum() for seed in (1, 2)]
+    sums = [(x * make_factors(x.shape, seed)).sum() for seed in (1, 2)]
     return jnp.stack([scale, jnp.sqrt((x * x).sum()), *sums])
 
 
-def factors(shape: tuple[int, ...], seed: int) -> jax.Array:
+def make_factors(shape: tuple[int, ...], seed: int) -> jax.Array:
     """Numbers from -1 to 1 that depend only on their index, by the finalizer of MurmurHash3."""
     bits = jnp.full(shape, seed, jnp.uint32)
     for axis in range(len(shape)):

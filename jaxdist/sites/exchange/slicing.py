@@ -29,10 +29,10 @@ COMPRESSED_WIDTH = 2**14
 SHORTEST_COMPRESSED = 64  # A shorter row would be mostly padding, and is sent as it is.
 
 
-def row_shape(size: int, slices: int, min_width: int) -> tuple[int, int]:
+def choose_row_shape(size: int, slices: int, min_width: int) -> tuple[int, int]:
     """The rows and the width for an array. The usual numbers of devices divide the rows of a large one.
 
-    >>> row_shape(100, 3, 256), row_shape(4096 * 4096, 8, 2**14)
+    >>> choose_row_shape(100, 3, 256), choose_row_shape(4096 * 4096, 8, 2**14)
     ((1, 34), (128, 16384))
     """
     length = -(-size // slices)
@@ -46,7 +46,7 @@ def row_shape(size: int, slices: int, min_width: int) -> tuple[int, int]:
 def cut(x: jax.Array, slices: int, min_width: int = WIDTH) -> jax.Array:
     """An array as `[rows, slices, width]`, padded with zeros; call it inside a worker."""
     x = jax.random.key_data(x) if keys.is_key(x) else x
-    rows, width = row_shape(x.size, slices, min_width)
+    rows, width = choose_row_shape(x.size, slices, min_width)
     if not x.size:
         return jnp.zeros((rows, slices, 0), x.dtype)
 
@@ -73,7 +73,7 @@ def uncut(sliced: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
     return flat.unflatten(layout.with_length(parts, slice_length, 1), like.shape)
 
 
-def by_rows(tree: PyTree, mesh: Mesh) -> PyTree:
+def shard_rows(tree: PyTree, mesh: Mesh) -> PyTree:
     """Shards the rows over all devices that divide them, so that each process reads only its share."""
 
     def choose_sharding(x: jax.Array) -> NamedSharding:
@@ -88,11 +88,11 @@ def by_rows(tree: PyTree, mesh: Mesh) -> PyTree:
 
 def row_like(like: jax.ShapeDtypeStruct, slices: int) -> jax.ShapeDtypeStruct:
     """The shape of what a compressor gets of an array."""
-    _, width = row_shape(like.size, slices, COMPRESSED_WIDTH)
+    _, width = choose_row_shape(like.size, slices, COMPRESSED_WIDTH)
     return jax.ShapeDtypeStruct((width,), like.dtype)
 
 
-def in_slices(compression: Compressor | Feedback, slices: int) -> Compressor | Feedback:
+def compress_by_rows(compression: Compressor | Feedback, slices: int) -> Compressor | Feedback:
     """The same compression of each row of each slice."""
     compressor = compression.compressor if isinstance(compression, Feedback) else compression
 
@@ -165,12 +165,12 @@ class SliceMean:
 
     def __init__(self, like: list[PyTree], slice_format: SliceFormat) -> None:
         self._format = slice_format
-        self._shapes = host_arrays.shapes_of(like)
+        self._shapes = host_arrays.flatten_shapes(like)
         self._compressor = slice_format.compression
         self._error_shapes: dict[str, jax.ShapeDtypeStruct] = {}
         if isinstance(slice_format.compression, Feedback):
             self._compressor = slice_format.compression.compressor
-            self._error_shapes = host_arrays.shapes_of(errors_like(like, slice_format))
+            self._error_shapes = host_arrays.flatten_shapes(errors_like(like, slice_format))
 
         names = iter(self._shapes)
         # An empty array is not stored, and stands for itself in place of its name.

@@ -49,7 +49,7 @@ class SpooledRows:
         shards = (x[:, 0] for x in self._read([self._count], 0, self.columns))
         return self._put_on_devices(shards, self._shape, self._sharding)
 
-    def block(self, start: int, width: int) -> jax.Array:
+    def read_block(self, start: int, width: int) -> jax.Array:
         """Some columns of each device's shard, padded with zeros: `[workers, arrays, columns]`."""
         sharding = self._sharding
         if isinstance(sharding, NamedSharding):
@@ -58,7 +58,7 @@ class SpooledRows:
         shape = self._shape[0], self._count, self._shape[1] // self.columns * width
         return self._put_on_devices(self._read(range(self._count), start, width), shape, sharding)
 
-    def joined(self, blocks: Iterable[jax.Array]) -> jax.Array:
+    def join_blocks(self, blocks: Iterable[jax.Array]) -> jax.Array:
         """Makes an array like the stored ones from a result `[workers, columns]` for each block."""
         by_device = zip(*map(self._fetch_shards, blocks), strict=True)
         shards = (np.concatenate(parts, 1)[:, : self.columns] for parts in by_device)

@@ -13,10 +13,10 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.sites import sealing
-from jaxdist.sites.folder import message_metadata, rounds
+from jaxdist.sites.folder import message_headers, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import KEY_VARIABLE, MEMBERS_VARIABLE, NO_KEYS, Keys
-from jaxdist.sites.protocol.narration import listed
+from jaxdist.sites.protocol.round_logger import format_sites
 from jaxdist.sites.settings import FACTS, KEY_PLACE, PLACE, RECORD
 from jaxdist.sites.signing import Signer
 from jaxdist.storage import paths
@@ -59,7 +59,7 @@ def read_own_facts(run: Path) -> dict[str, Any]:
     return read(run, FACTS) or read(run)
 
 
-def opened(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
+def load_training(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
     """The shared folder and the facts of its training, which are empty if it has none yet.
 
     Raises:
@@ -91,14 +91,14 @@ def opened(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
 
 
 def open_folder(root: Path, keys: Keys) -> Shared:
-    """The folder of `opened`, without the facts."""
-    shared, _ = opened(root, keys)
+    """The folder of `load_training`, without the facts."""
+    shared, _ = load_training(root, keys)
     return shared
 
 
 def read_facts(root: Path, keys: Keys) -> dict[str, Any]:
-    """The facts of `opened`, without the folder."""
-    _, facts = opened(root, keys)
+    """The facts of `load_training`, without the folder."""
+    _, facts = load_training(root, keys)
     return facts
 
 
@@ -120,7 +120,7 @@ def _extract_facts(shared: Shared, name: str, stored: dict[str, Any]) -> dict[st
             "another folder"
         )
 
-    if is_of_loop(facts):
+    if is_from_loop(facts):
         late_facts = shared.read_json(LATE_RECORD)
         if isinstance(late_facts, dict):
             return late_facts | facts
@@ -146,13 +146,13 @@ def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None
         )
         different = [site for site, (recorded, own) in enumerate(pairs) if recorded != own]
         raise Refused(
-            f"the training in {folder} has another key for {listed(different)} than this file of members: "
-            "if this file is outdated, use the one that the training began with; to change the members, "
-            "write continue_from= with a new shared folder and new workdirs"
+            f"the training in {folder} has another key for {format_sites(different)} than this file of "
+            "members: if this file is outdated, use the one that the training began with; to change the "
+            "members, write continue_from= with a new shared folder and new workdirs"
         )
 
 
-def is_of_loop(facts: Mapping[str, Any]) -> bool:
+def is_from_loop(facts: Mapping[str, Any]) -> bool:
     """Whether these are the facts of a `jd.Site`."""
     return "algorithm" in facts and WORKERS not in facts
 
@@ -161,7 +161,7 @@ def _unseal_facts(shared: Shared, name: str, text: Any) -> dict[str, Any] | None
     """The facts of a sealed record; None if they are not authentic."""
     for context in (name, RECORD):
         with contextlib.suppress(ValueError):
-            facts = json.loads(shared.opened(context, base64.b64decode(str(text))))
+            facts = json.loads(shared.unseal(context, base64.b64decode(str(text))))
             # Release 0.3.0 sealed its early record, which has no facts, under the name of the other.
             return facts if context == name or not facts else None
     return None
@@ -203,7 +203,7 @@ def _serialize_record(shared: Shared, facts: Mapping[str, Any], name: str = RECO
     if shared.signer is not None:
         plain[MEMBERS] = shared.signer.fingerprints
     field = SIGNED if shared.key is None else SEALED
-    sealed = shared.sealed(name, json.dumps(facts).encode())
+    sealed = shared.seal(name, json.dumps(facts).encode())
     return json.dumps({**plain, field: base64.b64encode(sealed).decode()})
 
 
@@ -222,7 +222,7 @@ def replace(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
         draft.replace(root / RECORD)
 
 
-def belongs(root: Path, run: Path) -> bool:
+def has_joined(root: Path, run: Path) -> bool:
     """Whether a run has joined the training in a folder."""
     own_record = read(run)
     return bool(own_record) and own_record.get(TRAINING) == read(root).get(TRAINING)
@@ -252,7 +252,7 @@ def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys
             f"{run / RECORD} to it"
         )
     # The record is read again, because another site may have begun the training meanwhile.
-    if not record and rounds.decided(Shared(root)) and not read(root):
+    if not record and rounds.list_decided(Shared(root)) and not read(root):
         raise Refused(
             f"{root} has the rounds of a training, but no {RECORD} to compare this site with: copy it back "
             "from the run of another site, or choose another folder"
@@ -276,10 +276,10 @@ def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys
 
 def has_sent(shared: Shared, site: int) -> bool:
     """Whether a site has a valid message. A forged message must not lock the real site out."""
-    folder = message_metadata.message_folder(site)
+    folder = message_headers.message_folder(site)
     return any(
-        message_metadata.read_metadata(shared, folder, n)
-        for n in message_metadata.stored(shared, folder)
+        message_headers.read_header(shared, folder, n)
+        for n in message_headers.list_rounds(shared, folder)
     )
 
 
@@ -299,7 +299,7 @@ def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | No
     record = read(root)
     own_record = read(run)
     if own_record and own_record.get(TRAINING) != record.get(TRAINING):
-        newest = max(rounds.decided(Shared(root)), default=0)
+        newest = max(rounds.list_decided(Shared(root)), default=0)
         # Without a version nobody would notice that the run has other outer parameters.
         if taken > newest or (taken and not version):
             raise Refused(

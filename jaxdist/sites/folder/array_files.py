@@ -42,7 +42,7 @@ class _Copy(NamedTuple):
     buffer_box: Box
 
 
-def share_of(arrays: HostArrays, file_bytes: int) -> Share:
+def copy_share(arrays: HostArrays, file_bytes: int) -> Share:
     """Copies this process's pieces to the host.
 
     Processes that hold the same shard split its files among them.
@@ -56,9 +56,9 @@ def share_of(arrays: HostArrays, file_bytes: int) -> Share:
     holders_by_group = list(groups)
 
     files: dict[File, list[np.ndarray]] = {}
-    for leaf, leaf_pieces in zip(leaves, pieces.pieces_of(leaves, file_bytes), strict=True):
+    for leaf, leaf_pieces in zip(leaves, pieces.divide_leaves(leaves, file_bytes), strict=True):
         for box, shard in arrays[leaf.name].blocks.items():
-            number, _ = next(leaf.shards(box))
+            number, _ = next(leaf.find_shards(box))
             holders = holders_by_group[leaf.group][number]
             for piece, values in _copy_own_pieces(shard, leaf_pieces, holders):
                 files.setdefault((leaf.group, number, piece.file), []).append(values)
@@ -82,7 +82,7 @@ def _copy_own_pieces(
     if len(own_pieces) == len(all_pieces):
         shard = np.asarray(shard)
     for piece in own_pieces:
-        index = pieces.slices(piece.box, pieces.full_box(shard.shape))
+        index = pieces.box_to_index(piece.box, pieces.full_box(shard.shape))
         yield piece, np.asarray(shard[index])
 
 
@@ -93,7 +93,7 @@ def _find_holders(leaf: Leaf, sharding: jax.sharding.Sharding) -> tuple[tuple[in
         return ((jax.process_index(),),)
     holders: dict[int, set[int]] = {}
     for device, index in sharding.devices_indices_map(tuple(leaf.shape)).items():
-        number, _ = next(leaf.shards(pieces.box_of(index, leaf.shape)))
+        number, _ = next(leaf.find_shards(pieces.index_to_box(index, leaf.shape)))
         holders.setdefault(number, set()).add(device.process_index)
     return tuple(tuple(sorted(holders[number])) for number in sorted(holders))
 
@@ -154,7 +154,7 @@ def read(
     file_sizes: dict[
         tuple[int, int], int
     ] = {}  # By group and index, which is the same for all shards.
-    for leaf, leaf_pieces in zip(leaves, pieces.pieces_of(leaves, file_bytes), strict=True):
+    for leaf, leaf_pieces in zip(leaves, pieces.divide_leaves(leaves, file_bytes), strict=True):
         pieces_by_name[leaf.name] = leaf_pieces
         for piece in leaf_pieces:
             file_sizes[leaf.group, piece.file] = piece.offset + piece.size_bytes
@@ -165,8 +165,8 @@ def read(
         leaf = leaves_by_name.get(name)
         if leaf is None or (tuple(leaf.shape), leaf.dtype) != (like.shape, like.dtype.name):
             raise Invalid(f"it lacks {name} as {like.dtype}{list(like.shape)}")
-        boxes = host_arrays.boxes(like)
-        buffers = {box: np.empty(pieces.shape_of(box), like.dtype) for box in boxes}
+        boxes = host_arrays.find_local_boxes(like)
+        buffers = {box: np.empty(pieces.box_shape(box), like.dtype) for box in boxes}
         arrays[name] = HostArray(like, buffers)
         for file, copy in _plan_copies(leaf, pieces_by_name[name], buffers):
             copies.setdefault(file, []).append(copy)
@@ -176,9 +176,11 @@ def read(
         data = _read_content(shared, _name_file(prefix, file), compressor, file_sizes[group, index])
         for piece, piece_box, buffer, buffer_box in copies.pop(file):
             stored = np.frombuffer(data, np.uint8, piece.size_bytes, piece.offset)
-            stored = stored.view(buffer.dtype).reshape(pieces.shape_of(piece_box))
-            common = pieces.overlap(buffer_box, piece_box) or ()
-            buffer[pieces.slices(common, buffer_box)] = stored[pieces.slices(common, piece_box)]
+            stored = stored.view(buffer.dtype).reshape(pieces.box_shape(piece_box))
+            common = pieces.intersect(buffer_box, piece_box) or ()
+            buffer[pieces.box_to_index(common, buffer_box)] = stored[
+                pieces.box_to_index(common, piece_box)
+            ]
         heartbeat()
 
     transfers.each(read_file, list(copies))
@@ -189,10 +191,10 @@ def _plan_copies(
     leaf: Leaf, leaf_pieces: list[Piece], buffers: Mapping[Box, np.ndarray]
 ) -> Iterator[tuple[File, _Copy]]:
     for buffer_box, buffer in buffers.items():
-        for number, origin in leaf.shards(buffer_box):
+        for number, origin in leaf.find_shards(buffer_box):
             for piece in leaf_pieces:
                 piece_box = pieces.shift_box(piece.box, origin)
-                if pieces.overlap(buffer_box, piece_box) is not None:
+                if pieces.intersect(buffer_box, piece_box) is not None:
                     file = (leaf.group, number, piece.file)
                     yield file, _Copy(piece, piece_box, buffer, buffer_box)
 

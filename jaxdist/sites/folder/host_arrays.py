@@ -17,7 +17,7 @@ class HostArray(NamedTuple):
 
     Attributes:
       like: the shape, dtype and sharding of the whole array.
-      blocks: the values in each of `boxes(like)`. Until they are needed, they may still be on a device.
+      blocks: the values in each box of this process. Until they are needed, they may still be on a device.
     """
 
     like: jax.ShapeDtypeStruct
@@ -28,7 +28,7 @@ class HostArray(NamedTuple):
 HostArrays = dict[str, HostArray]
 
 
-def boxes(like: jax.ShapeDtypeStruct) -> set[Box]:
+def find_local_boxes(like: jax.ShapeDtypeStruct) -> set[Box]:
     """The whole array if this process has all its devices, and else the shards of this process."""
     if like.sharding.is_fully_addressable:
         return {pieces.full_box(like.shape)}
@@ -37,17 +37,19 @@ def boxes(like: jax.ShapeDtypeStruct) -> set[Box]:
 
 def _find_device_boxes(like: jax.ShapeDtypeStruct) -> dict[Any, Box]:
     indices = like.sharding.addressable_devices_indices_map(like.shape)
-    return {device: pieces.box_of(index or (), like.shape) for device, index in indices.items()}
+    return {
+        device: pieces.index_to_box(index or (), like.shape) for device, index in indices.items()
+    }
 
 
-def shapes_of(tree: PyTree) -> dict[str, jax.ShapeDtypeStruct]:
+def flatten_shapes(tree: PyTree) -> dict[str, jax.ShapeDtypeStruct]:
     """The field `like` of the `HostArrays` of a pytree of arrays or shapes."""
     named = orbax_arrays.leaves_with_paths(tree)
     targets = orbax_arrays.targets_of(dict(enumerate(x for _, x in named)))
     return {named[int(i)][0]: like for i, like in targets.items()}
 
 
-def of_tree(tree: PyTree) -> HostArrays:
+def from_tree(tree: PyTree) -> HostArrays:
     """The blocks of a pytree of arrays. It starts no program that needs other devices."""
     named = orbax_arrays.leaves_with_paths(tree)
     return {name: _take_blocks(orbax_arrays.data_of(leaf)) for name, leaf in named if leaf.size}
@@ -57,12 +59,14 @@ def _take_blocks(x: jax.Array) -> HostArray:
     like = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding)
     if x.is_fully_addressable:
         return HostArray(like, {pieces.full_box(x.shape): x})
-    blocks = {pieces.box_of(shard.index, x.shape): shard.data for shard in x.addressable_shards}
+    blocks = {
+        pieces.index_to_box(shard.index, x.shape): shard.data for shard in x.addressable_shards
+    }
     return HostArray(like, blocks)
 
 
-def on_devices(arrays: HostArrays, like: PyTree) -> PyTree:
-    """The inverse of `of_tree`. It empties `arrays`, so that the host does not hold all of them twice."""
+def put_on_devices(arrays: HostArrays, like: PyTree) -> PyTree:
+    """The inverse of `from_tree`. It empties `arrays`, so that the host does not hold all of them twice."""
     named = orbax_arrays.leaves_with_paths(like)
     data = {str(i): _put_array(arrays.pop(name)) for i, (name, x) in enumerate(named) if x.size}
     leaves = orbax_arrays.leaves_of(data, dict(enumerate(x for _, x in named)))
@@ -75,7 +79,7 @@ def _put_array(x: HostArray) -> jax.Array:
     for device, box in _find_device_boxes(x.like).items():
         block = x.blocks.get(box)
         if block is None:
-            block = x.blocks[whole][pieces.slices(box, whole)]
+            block = x.blocks[whole][pieces.box_to_index(box, whole)]
         shards.append(jax.device_put(block, device))
     jax.block_until_ready(shards)
     return jax.make_array_from_single_device_arrays(x.like.shape, x.like.sharding, shards)
@@ -101,7 +105,7 @@ def split(arrays: HostArrays, parts: Sequence[int]) -> dict[int, HostArrays]:
     return result
 
 
-def joined(parts: Sequence[HostArrays]) -> HostArrays:
+def join(parts: Sequence[HostArrays]) -> HostArrays:
     """The inverse of `split`, from all slices."""
     count = len(parts)
     result = {}

@@ -17,12 +17,12 @@ from jaxdist.checkpoint import orbax_arrays, step_folders
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.errors import NoRoom
 from jaxdist.processes import coordinator, keepalive
-from jaxdist.sites.folder import array_files, host_arrays, message_metadata
+from jaxdist.sites.folder import array_files, host_arrays, message_headers
 from jaxdist.sites.folder.host_arrays import HostArrays
-from jaxdist.sites.folder.message_metadata import HEAD, Head
+from jaxdist.sites.folder.message_headers import HEAD, HeadFile
 from jaxdist.sites.folder.pieces import Leaf, choose_file_bytes
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
-from jaxdist.sites.protocol.records import Metadata
+from jaxdist.sites.protocol.records import Header
 from jaxdist.storage import manifest, paths, transfers
 from jaxdist.type_aliases import PyTree
 
@@ -34,17 +34,17 @@ CHANNEL = contextvars.ContextVar("channel", default="")
 Source = tuple[str, int, int | None]
 
 
-class Ready(NamedTuple):
+class PreparedMessage(NamedTuple):
     """A message that has been copied to the host, and can be written only once.
 
     Attributes:
-      stamp: the metadata of the message, with its token.
+      header: the header of the message, with its token.
       share: the pieces that this process writes.
       slices: those of each slice.
       file_bytes: the largest size of a file.
     """
 
-    stamp: Metadata
+    header: Header
     share: array_files.Share
     slices: Mapping[int, array_files.Share]
     file_bytes: int
@@ -60,22 +60,22 @@ def use_channel(name: str) -> Iterator[None]:
         CHANNEL.reset(token)
 
 
-def ready(
-    message: PyTree, stamp: Metadata, slices: Mapping[int, HostArrays] | None = None
-) -> Ready:
+def prepare(
+    message: PyTree, header: Header, slices: Mapping[int, HostArrays] | None = None
+) -> PreparedMessage:
     """Copies the share of this process to its host; all processes call this function."""
     processes = keepalive.exchange(f"token{CHANNEL.get()}", lambda: None)
     processes.collect(None)
     token = processes.announce(secrets.token_hex(8))
 
-    whole = host_arrays.of_tree(message)
+    whole = host_arrays.from_tree(message)
     slices = slices or {}
     shapes = [x.like for arrays in (whole, *slices.values()) for x in arrays.values()]
     size_bytes = sum(x.size * x.dtype.itemsize for x in shapes)
     file_bytes = choose_file_bytes(size_bytes // jax.process_count())
-    shares = {part: array_files.share_of(x, file_bytes) for part, x in slices.items()}
-    return Ready(
-        stamp._replace(token=token), array_files.share_of(whole, file_bytes), shares, file_bytes
+    shares = {part: array_files.copy_share(x, file_bytes) for part, x in slices.items()}
+    return PreparedMessage(
+        header._replace(token=token), array_files.copy_share(whole, file_bytes), shares, file_bytes
     )
 
 
@@ -83,7 +83,7 @@ def write(
     shared: Shared,
     folder: str,
     number: int,
-    message: Ready,
+    message: PreparedMessage,
     *,
     assert_lock_held: Callable[[], None] = lambda: None,
     heartbeat: Callable[[], None] = lambda: None,
@@ -94,7 +94,7 @@ def write(
       shared: the folder of the sites.
       folder: the subfolder for this site's messages or snapshots.
       number: the number of the round.
-      message: the result of `ready`.
+      message: the result of `prepare`.
       assert_lock_held: raises an error if the shared folder has been removed or replaced.
       heartbeat: called whenever any process makes progress.
 
@@ -106,9 +106,9 @@ def write(
     """
     processes = keepalive.exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
     is_remote = bool(paths.is_remote(shared.root))
-    stamp, share, slices, file_bytes = message
+    header, share, slices, file_bytes = message
     sliced = next((x.leaves for x in slices.values()), ())
-    head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "", sliced, file_bytes)
+    head = HeadFile(header, share.leaves, array_files.ZSTD if is_remote else "", sliced, file_bytes)
     hashes: dict[str, str] = {}
 
     def catch_fault(work: Callable[[], None]) -> str:
@@ -126,12 +126,12 @@ def write(
         if not is_remote:  # This would silently create a folder that has been removed.
             assert_lock_held()
         by_part = {None: share, **slices}
-        shares = {_make_prefix((folder, number, part), stamp): x for part, x in by_part.items()}
+        shares = {_make_prefix((folder, number, part), header): x for part, x in by_part.items()}
         hashes.update(array_files.write(shared, shares, codec=head.codec, heartbeat=processes.tell))
 
     def commit() -> None:
         assert_lock_held()
-        message_metadata.write_head(shared, folder, number, head)
+        message_headers.write_head_file(shared, folder, number, head)
 
     faults = processes.collect(catch_fault(write_arrays))
     fault = next(filter(None, faults), "")
@@ -163,7 +163,7 @@ def is_confirmed(
 
     checks: list[Callable[[], object]] = [partial(has_hash, name) for name in hashes]
     if coordinator.is_first():
-        checks.append(partial(message_metadata.read_metadata, shared, folder, number))
+        checks.append(partial(message_headers.read_header, shared, folder, number))
     processes = keepalive.exchange(f"confirm message{CHANNEL.get()}", heartbeat)
     answers = processes.collect(all(transfers.together(*checks)))
     return processes.announce(all(answers))
@@ -176,7 +176,7 @@ def read(
     like: PyTree,
     *,
     heartbeat: Callable[[], None] = lambda: None,
-) -> tuple[PyTree, Metadata]:
+) -> tuple[PyTree, Header]:
     """Reads a part of what a site has stored for a round; all processes call this function.
 
     Args:
@@ -197,15 +197,15 @@ def read(
     results, fault = fetch(shared, [(folder, number, None)], like, heartbeat=heartbeat)
     if fault:
         raise Invalid(fault)
-    ((arrays, stamp),) = results
-    return host_arrays.on_devices(arrays, like), stamp
+    ((arrays, header),) = results
+    return host_arrays.put_on_devices(arrays, like), header
 
 
 def _read_checkpoint(
     shared: Shared, folder: str, number: int, like: PyTree, heartbeat: Callable[[], None]
-) -> tuple[PyTree, Metadata] | None:
+) -> tuple[PyTree, Header] | None:
     """Reads a message of an early release; None if it is not one."""
-    head = message_metadata.read_head(shared, folder, number)
+    head = message_headers.read_head_file(shared, folder, number)
     if head is None or head.leaves is not None:
         return None
     named = orbax_arrays.leaves_with_paths(like)
@@ -213,24 +213,24 @@ def _read_checkpoint(
         shared.path(folder), named, step=number, heartbeat=heartbeat, partial=manifest.FORMAT
     )
     assert old is not None, "a named round is read or refused"
-    return jax.tree.unflatten(jax.tree.structure(like), old.state), head.stamp
+    return jax.tree.unflatten(jax.tree.structure(like), old.state), head.header
 
 
 def fetch(
     shared: Shared, sources: Sequence[Source], like: PyTree, *, heartbeat: Callable[[], None]
-) -> tuple[list[tuple[HostArrays, Metadata]], str]:
+) -> tuple[list[tuple[HostArrays, Header]], str]:
     """Reads messages or slices into host memory, several at a time; all processes call this function.
 
     Returns:
-      The arrays and the metadata of the sources before the first one that any process cannot read, and what
+      The arrays and the header of the sources before the first one that any process cannot read, and what
       is wrong with that one.
     """
     processes = keepalive.exchange(f"read message{CHANNEL.get()}", heartbeat)
-    read_share = partial(_read_share, shared, host_arrays.shapes_of(like), processes.tell)
+    read_share = partial(_read_share, shared, host_arrays.flatten_shapes(like), processes.tell)
     results = transfers.together(*(partial(read_share, source) for source in sources))
-    reports = processes.collect([(stamp.token, fault) for _, stamp, fault in results])
+    reports = processes.collect([(header.token, fault) for _, header, fault in results])
     count, fault = processes.announce(_find_first_fault(reports))
-    return [(arrays, stamp) for arrays, stamp, _ in results[:count]], fault
+    return [(arrays, header) for arrays, header, _ in results[:count]], fault
 
 
 def _find_first_fault(reports: Sequence[Sequence[tuple[str, str]]]) -> tuple[int, str]:
@@ -254,10 +254,10 @@ def _read_share(
     targets: Mapping[str, jax.ShapeDtypeStruct],
     heartbeat: Callable[[], None],
     source: Source,
-) -> tuple[HostArrays, Metadata, str]:
+) -> tuple[HostArrays, Header, str]:
     folder, number, part = source
     try:
-        head = message_metadata.read_head(shared, folder, number)
+        head = message_headers.read_head_file(shared, folder, number)
         if head is None:
             raise Invalid(f"{shared.path(folder)} has no round {number}")
         if part is None:
@@ -265,7 +265,7 @@ def _read_share(
         else:
             leaves = [Leaf(*fields) for fields in head.sliced]
             targets = {name: host_arrays.with_slices(x, 1) for name, x in targets.items()}
-        prefix = _make_prefix(source, head.stamp)
+        prefix = _make_prefix(source, head.header)
         arrays = array_files.read(
             shared,
             prefix,
@@ -276,13 +276,13 @@ def _read_share(
             heartbeat=heartbeat,
         )
     except Invalid as error:
-        return {}, Metadata(), str(error)
-    return arrays, head.stamp, ""
+        return {}, Header(), str(error)
+    return arrays, head.header, ""
 
 
-def _make_prefix(source: Source, stamp: Metadata) -> str:
+def _make_prefix(source: Source, header: Header) -> str:
     folder, number, part = source
-    prefix = f"{folder}/{ARRAYS}/{number}/{stamp.token}"
+    prefix = f"{folder}/{ARRAYS}/{number}/{header.token}"
     return prefix if part is None else f"{prefix}-{part}"
 
 
@@ -290,9 +290,9 @@ def prune(
     shared: Shared, folder: str, oldest: int, *, assert_lock_held: Callable[[], None]
 ) -> None:
     """Removes the files of earlier rounds from a folder, including those of interrupted writes."""
-    heads = shared.numbers(folder, HEAD)
-    arrays = shared.numbers(f"{folder}/{ARRAYS}")
-    old = shared.numbers(folder) if shared.has_checkpoints else []
+    heads = shared.list_numbers(folder, HEAD)
+    arrays = shared.list_numbers(f"{folder}/{ARRAYS}")
+    old = shared.list_numbers(folder) if shared.has_checkpoints else []
     numbers = sorted(number for number in {*heads, *arrays, *old} if number < oldest)
     if numbers:
         assert_lock_held()

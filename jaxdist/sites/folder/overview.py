@@ -4,12 +4,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.sites import sealing
-from jaxdist.sites.folder import agreement, message_metadata, presence, rounds
+from jaxdist.sites.folder import agreement, message_headers, presence, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.records import Round
 from jaxdist.sites.protocol.requests import ROUNDS
-from jaxdist.sites.protocol.weights import shares
+from jaxdist.sites.protocol.weights import normalize
 from jaxdist.storage import paths
 
 RECENT = 10  # Rounds of earlier releases carry no totals, so this many recent rounds are summed.
@@ -51,7 +51,7 @@ class SiteStatus(NamedTuple):
     ignored: int | None = None
 
 
-def shared_folder(folder: Path) -> Path | None:
+def find_shared_folder(folder: Path) -> Path | None:
     """Resolves a shared folder or a site's run folder to the shared folder; None for any other folder."""
     location = _read_note(folder, agreement.PLACE)
     if location:
@@ -63,7 +63,7 @@ def shared_folder(folder: Path) -> Path | None:
     return folder if has_sites else None
 
 
-def key_for(root: Path, folder: Path, key_file: Path | None) -> bytes | None:
+def find_key(root: Path, folder: Path, key_file: Path | None) -> bytes | None:
     """The key of a sealed training: from a file, else from the run in `folder`, else from the environment."""
     if agreement.SEALED not in agreement.read(root):
         return None
@@ -77,10 +77,10 @@ def _read_note(folder: Path, name: str) -> str:
         return ""
 
 
-def parts(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatus]:
+def read_statuses(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatus]:
     """Reads the status of each site; `now` is seconds since the epoch."""
-    shared, facts = agreement.opened(root, Keys(key, is_unverified=True))
-    numbers = rounds.decided(shared)[-RECENT:]
+    shared, facts = agreement.load_training(root, Keys(key, is_unverified=True))
+    numbers = rounds.list_decided(shared)[-RECENT:]
     newest = rounds.read(shared, numbers[-1]) if numbers else None
     if newest and newest.totals:
         statuses = _summarize_totals(newest)
@@ -93,26 +93,26 @@ def parts(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatu
 def _add_last_update(
     status: SiteStatus, shared: Shared, newest_round: int, now: float
 ) -> SiteStatus:
-    folder = message_metadata.message_folder(status.job)
-    sent_rounds = message_metadata.stored(shared, folder)
+    folder = message_headers.message_folder(status.job)
+    sent_rounds = message_headers.list_rounds(shared, folder)
     if not sent_rounds:
         return status
     status = status._replace(behind=max(newest_round - sent_rounds[-1], 0))
 
-    stamp = message_metadata.read_metadata(shared, folder, sent_rounds[-1])
-    if stamp is None or not stamp.time:
+    header = message_headers.read_header(shared, folder, sent_rounds[-1])
+    if header is None or not header.time:
         return status
     return status._replace(
-        steps=stamp.steps,
-        size_bytes=stamp.size_bytes,
-        waited_seconds=stamp.waited_seconds,
-        seconds_ago=max(now - stamp.time, 0),
+        steps=header.steps,
+        size_bytes=header.size_bytes,
+        waited_seconds=header.waited_seconds,
+        seconds_ago=max(now - header.time, 0),
     )
 
 
 def _summarize_totals(record: Round) -> list[SiteStatus]:
-    weights = shares([totals.weight for totals in record.totals])
-    work = shares([totals.work for totals in record.totals])
+    weights = normalize([totals.weight for totals in record.totals])
+    work = normalize([totals.work for totals in record.totals])
     return [
         SiteStatus(
             job=site,
@@ -143,7 +143,7 @@ def _summarize_recent_rounds(shared: Shared, numbers: list[int], sites: int) -> 
 def _sum_weights(record: Round) -> dict[int, float]:
     """The weight of each site that counts in a round."""
     weights = dict.fromkeys(record.members(), 0.0)
-    update_shares = shares([update.weight for update in record.deliveries])
+    update_shares = normalize([update.weight for update in record.deliveries])
     for update, share in zip(record.deliveries, update_shares, strict=True):
         weights[update.site] += share
     return weights

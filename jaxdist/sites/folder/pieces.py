@@ -43,7 +43,7 @@ class Leaf(NamedTuple):
         """The shape of each shard."""
         return tuple(size // count for size, count in zip(self.shape, self.grid, strict=True))
 
-    def shards(self, box: Box) -> Iterator[tuple[int, tuple[int, ...]]]:
+    def find_shards(self, box: Box) -> Iterator[tuple[int, tuple[int, ...]]]:
         """The number and the first index of each shard that overlaps a box."""
         sizes = self.shard_shape
         spans = (range(a // n, -(-b // n)) for (a, b), n in zip(box, sizes, strict=True))
@@ -84,11 +84,11 @@ def choose_file_bytes(bytes_per_process: int) -> int:
     return file_bytes
 
 
-def pieces_of(leaves: Sequence[Leaf], file_bytes: int) -> list[list[Piece]]:
+def divide_leaves(leaves: Sequence[Leaf], file_bytes: int) -> list[list[Piece]]:
     """The pieces of a shard of each array, which are the same for all its shards.
 
     >>> small, large = (Leaf("w", shape, "float32", 4, (1, 1), 0) for shape in [(2, 3), (2048, 1024)])
-    >>> for leaf_pieces in pieces_of([small, large], FILE_BYTES):
+    >>> for leaf_pieces in divide_leaves([small, large], FILE_BYTES):
     ...     print([(piece.file, piece.box) for piece in leaf_pieces])
     [(0, ((0, 2), (0, 3)))]
     [(1, ((0, 1024), (0, 1024))), (2, ((1024, 2048), (0, 1024)))]
@@ -98,7 +98,7 @@ def pieces_of(leaves: Sequence[Leaf], file_bytes: int) -> list[list[Piece]]:
     for i, leaf in enumerate(leaves):
         result.append([])
         for box in _cut(full_box(leaf.shard_shape), file_bytes // leaf.item_bytes):
-            size = math.prod(shape_of(box)) * leaf.item_bytes
+            size = math.prod(box_shape(box)) * leaf.item_bytes
             file, used = ends.get(leaf.group, (0, 0))
             if used + size > file_bytes:
                 file += 1
@@ -110,7 +110,7 @@ def pieces_of(leaves: Sequence[Leaf], file_bytes: int) -> list[list[Piece]]:
 
 def _cut(box: Box, max_size: int) -> Iterator[Box]:
     """Halves a box along its longest axis, because a reader may be sharded along any."""
-    shape = shape_of(box)
+    shape = box_shape(box)
     if math.prod(shape) <= max_size:
         yield box
         return
@@ -126,12 +126,12 @@ def full_box(shape: Sequence[int]) -> Box:
     return tuple((0, size) for size in shape)
 
 
-def box_of(index: Sequence[slice], shape: Sequence[int]) -> Box:
+def index_to_box(index: Sequence[slice], shape: Sequence[int]) -> Box:
     """Converts the slices of a shard to a box."""
     return tuple(part.indices(size)[:2] for part, size in zip(index, shape, strict=True))
 
 
-def shape_of(box: Box) -> tuple[int, ...]:
+def box_shape(box: Box) -> tuple[int, ...]:
     """The shape of a box."""
     return tuple(stop - start for start, stop in box)
 
@@ -141,13 +141,13 @@ def shift_box(box: Box, origin: Sequence[int]) -> Box:
     return tuple((a + offset, b + offset) for (a, b), offset in zip(box, origin, strict=True))
 
 
-def overlap(box: Box, other: Box) -> Box | None:
+def intersect(box: Box, other: Box) -> Box | None:
     """The part that two boxes have in common; None if there is none."""
     common = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(box, other, strict=True))
     return common if all(start < stop for start, stop in common) else None
 
 
-def slices(part: Box, within: Box) -> tuple[slice, ...]:
+def box_to_index(part: Box, within: Box) -> tuple[slice, ...]:
     """The slices that select the box `part` from an array that covers the box `within`."""
     return tuple(
         slice(a - offset, b - offset) for (a, b), (offset, _) in zip(part, within, strict=True)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.sites.folder import agreement, message_metadata, rounds
+from jaxdist.sites.folder import agreement, message_headers, rounds
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.sites.protocol.records import Round
 from jaxdist.sites.protocol.requests import ROUNDS
@@ -80,7 +80,7 @@ def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
     """
     training = agreement.read(run)
     shared = Shared(run, training=str(training.get(agreement.TRAINING)), signer=signer)
-    numbers = shared.numbers(SIGNED_ROUNDS)
+    numbers = shared.list_numbers(SIGNED_ROUNDS)
     if not numbers:
         raise Refused(
             f"{run} has no signed rounds: name the workdir of a site that has trained with members_file="
@@ -99,7 +99,7 @@ def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
         if record.before != version:
             raise Refused(f"{file} does not start from the model of the round before it")
         for update in record.deliveries:
-            if not message_metadata.is_update_signed(shared, update.site, update.number, update):
+            if not message_headers.is_update_signed(shared, update.site, update.number, update):
                 raise Refused(f"{file} counts an update that site {update.site} has not signed")
         version = record.version
         yield record

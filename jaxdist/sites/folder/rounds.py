@@ -11,14 +11,14 @@ from jaxdist.sites.protocol.requests import ROUNDS
 FIX = "remove it, and resume all sites"
 
 
-def known_fields(kind: Any, fields: Mapping[str, Any]) -> Any:
+def parse_fields(kind: Any, fields: Mapping[str, Any]) -> Any:
     """Makes a record from stored fields, and ignores those of later releases."""
     return kind(**{name: fields[name] for name in kind._fields if name in fields})
 
 
-def decided(shared: Shared) -> list[int]:
+def list_decided(shared: Shared) -> list[int]:
     """The rounds that have a record, oldest first; old ones are removed."""
-    return shared.numbers(ROUNDS)
+    return shared.list_numbers(ROUNDS)
 
 
 def read_decision(shared: Shared, name: str) -> Any:
@@ -44,7 +44,7 @@ def read(shared: Shared, number: int, folder: str = ROUNDS) -> Round | None:
 
 def from_json(fields: Mapping[str, Any], number: int) -> Round:
     """Parses a record. In lockstep, earlier releases listed only the sites, which had equal weights."""
-    record: Round = known_fields(Round, {**fields, "sites": fields["jobs"]})
+    record: Round = parse_fields(Round, {**fields, "sites": fields["jobs"]})
     deliveries = record.deliveries
     if not (deliveries or record.is_opening):
         deliveries = [CountedUpdate(x, number, 0, 1.0) for x in record.sites]

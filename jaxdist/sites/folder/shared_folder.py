@@ -34,10 +34,10 @@ OWNED = re.compile(r"(?:messages|snapshots|initial|reports|inputs)/([0-9]+)(?:/|
 DECIDED = re.compile(r"members/|slices/[0-9]+/plans/")
 
 
-def kind_of(name: str) -> str:
+def classify_file(name: str) -> str:
     """The entry of `ALLOWED` that a file belongs to. Any other name is a bug.
 
-    >>> kind_of("messages/3/12.head")
+    >>> classify_file("messages/3/12.head")
     'messages/S/N.head'
     """
     for kind in ALLOWED:
@@ -83,7 +83,7 @@ class Shared:
         """The path of a file or a folder."""
         return self.root.joinpath(*name.split("/"))
 
-    def numbers(self, folder: str, suffix: str = "") -> list[int]:
+    def list_numbers(self, folder: str, suffix: str = "") -> list[int]:
         """The sorted numbers that name the files in a folder, without their suffix."""
         names = (path.name for path in paths.children(self.path(folder)))
         stems = (name.removesuffix(suffix) for name in names if name.endswith(suffix))
@@ -106,13 +106,11 @@ class Shared:
 
     def _protect(self, name: str, data: bytes) -> bytes:
         return (
-            self.sealed(name, data)
-            if self.is_authenticated
-            else _compute_checksum(name, data) + data
+            self.seal(name, data) if self.is_authenticated else _compute_checksum(name, data) + data
         )
 
     def _prepare_path(self, name: str) -> Path:
-        kind_of(name)  # It raises an error for a file that must not leave the site.
+        classify_file(name)  # It raises an error for a file that must not leave the site.
         paths.make(self.path(name).parent)
         return self.path(name)
 
@@ -123,7 +121,7 @@ class Shared:
           FileNotFoundError: there is no such file.
           Invalid: it is not what was written.
         """
-        data = self.opened(name, self.read_plain(name))
+        data = self.unseal(name, self.read_plain(name))
         if self.is_authenticated:
             return data
         content = memoryview(data)[CHECKSUM_BYTES:]
@@ -133,11 +131,11 @@ class Shared:
 
     def write_json(self, name: str, value: Any) -> None:
         """Writes JSON, which is encrypted if there is a key."""
-        self.write_plain(name, self.sealed(name, json.dumps(value).encode()))
+        self.write_plain(name, self.seal(name, json.dumps(value).encode()))
 
     def create_json(self, name: str, value: Any) -> bool:
         """As `write_json`, but returns False if the file exists."""
-        return self.create_plain(name, self.sealed(name, json.dumps(value).encode()))
+        return self.create_plain(name, self.seal(name, json.dumps(value).encode()))
 
     def read_json(self, name: str) -> Any:
         """Reads what `write_json` has written; None if there is no such file.
@@ -146,7 +144,7 @@ class Shared:
           Invalid: it is no JSON, or not sealed for this place.
         """
         try:
-            text = self.opened(name, self.read_plain(name))
+            text = self.unseal(name, self.read_plain(name))
         except FileNotFoundError:
             return None
         try:
@@ -154,14 +152,14 @@ class Shared:
         except ValueError:
             raise Invalid(f"{self.path(name)} was not written by jaxdist") from None
 
-    def sealed(self, name: str, data: bytes) -> bytes:
+    def seal(self, name: str, data: bytes) -> bytes:
         """Signs and encrypts data for a file name; without keys, returns the data unchanged."""
         if self.signer is not None:
             data = self.signer.sign(data, self._make_context(name))
         return data if self.key is None else sealing.seal(self.key, data, self._make_context(name))
 
-    def opened(self, name: str, stored: bytes) -> bytes:
-        """The reverse of `sealed`; raises `Invalid`."""
+    def unseal(self, name: str, stored: bytes) -> bytes:
+        """The reverse of `seal`; raises `Invalid`."""
         return self.verify(name, self.decrypt(name, stored))
 
     def verify(self, name: str, signed: bytes) -> bytes:

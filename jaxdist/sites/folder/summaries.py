@@ -16,9 +16,9 @@ from typing import Any
 from jaxdist.errors import Refused
 from jaxdist.sites.folder import presence, transport
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
-from jaxdist.sites.protocol.meeting import QUIET_SECONDS
-from jaxdist.sites.protocol.narration import listed
-from jaxdist.sites.protocol.rules import poll_intervals
+from jaxdist.sites.protocol.config import poll_intervals
+from jaxdist.sites.protocol.open_round import QUIET_SECONDS
+from jaxdist.sites.protocol.round_logger import format_sites
 from jaxdist.sites.settings import Agreed, Joint
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
@@ -33,7 +33,7 @@ class Changed(Exception):
     """The set of sites has changed, or they have agreed already, so this site starts the exchange again."""
 
 
-def agreed(shared: Shared) -> Agreed | None:
+def read_agreed(shared: Shared) -> Agreed | None:
     """The summaries on which the sites have agreed; None if they have not yet."""
     try:
         return shared.read_json(AGREED)
@@ -75,7 +75,7 @@ class Exchange:
         self.used = {}
         self._written = {}
 
-    def stage(self, name: str, value: Any) -> dict[str, Any]:
+    def run_stage(self, name: str, value: Any) -> dict[str, Any]:
         """Sends this site's summary for a stage, and returns the summary of each site by its number.
 
         Raises:
@@ -92,7 +92,7 @@ class Exchange:
         if self.used:
             began = self._clock()
             seconds = max(seconds, LEAST_SECONDS)
-        pauses = poll_intervals(*transport.pauses(self._shared.root))
+        pauses = poll_intervals(*transport.choose_pauses(self._shared.root))
         has_logged = False
         while True:
             summaries, missing = self._poll_stage(name, basis)
@@ -102,7 +102,7 @@ class Exchange:
             if waited >= QUIET_SECONDS and not has_logged:
                 has_logged = True
                 self._log(
-                    f"waiting for {listed(missing)}, up to {seconds:g} s, for a summary of the inputs"
+                    f"waiting for {format_sites(missing)}, up to {seconds:g} s, for a summary of the inputs"
                 )
             self._pause(next(pauses))
 
@@ -125,7 +125,7 @@ class Exchange:
             if site_basis == basis:
                 summaries[str(site)] = summary
 
-        if agreed(self._shared) is not None:
+        if read_agreed(self._shared) is not None:
             raise Changed
         if self.used and first_summaries != self.used[first_stage]:
             raise Changed
@@ -135,16 +135,16 @@ class Exchange:
     def conclude(self) -> Agreed:
         """Proposes the summaries that this site has used, and returns whichever proposal came first."""
         self._shared.create_json(AGREED, self.used)
-        return agreed(self._shared) or self.used
+        return read_agreed(self._shared) or self.used
 
-    def explained(self, error: Refused) -> Refused:
+    def explain_mismatch(self, error: Refused) -> Refused:
         """Returns the error for mismatched summaries, after giving the other sites time to see it too."""
         root = self._shared.root
         senders = {int(site) for stage in self.used.values() for site in stage}
         if senders <= {self._joint.site}:
             return error
 
-        _, longest_pause = transport.pauses(root)
+        _, longest_pause = transport.choose_pauses(root)
         self._pause(2 * longest_pause)
         if not paths.is_remote(root):
             return error

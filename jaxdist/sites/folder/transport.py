@@ -9,25 +9,25 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.sites.folder import message_metadata, messages, presence, round_history, rounds
+from jaxdist.sites.folder import message_headers, messages, presence, round_history, rounds
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.sites.protocol import requests
-from jaxdist.sites.protocol.records import Metadata, Report, Round, Verdict
+from jaxdist.sites.protocol.records import EvaluationResult, Header, Report, Round
 from jaxdist.sites.protocol.requests import (
+    EVALUATIONS,
     MESSAGES,
     PLANS,
     REPORTS,
     ROUNDS,
     SLICES,
     SNAPSHOTS,
-    VERDICTS,
 )
 from jaxdist.storage import paths, transfers
 
 RETURNING = "returning"
 
 
-def pauses(root: Path) -> tuple[float, float]:
+def choose_pauses(root: Path) -> tuple[float, float]:
     """The shortest and the longest time between polls. An object store limits the rate of requests."""
     return (0.1, 5.0) if paths.is_remote(root) else (0.02, 1.0)
 
@@ -89,12 +89,12 @@ class Transport:
             case requests.IsRunning(site):
                 return self._presence.is_running(site, time.monotonic())
             case requests.Numbers(folder, None):
-                numbers = shared.numbers(folder)
+                numbers = shared.list_numbers(folder)
                 if not numbers:  # The whole shared folder may have been removed.
                     self._assert_lock_held()
                 return numbers
             case requests.Numbers(folder, site):
-                return message_metadata.stored(shared, f"{folder}/{site}")
+                return message_headers.list_rounds(shared, f"{folder}/{site}")
             case requests.Read(folder, number, site):
                 return self._read(folder, number, site)
             case requests.Create(folder, number, record):
@@ -127,22 +127,22 @@ class Transport:
 
     def _read(
         self, folder: str, number: int, site: int | None
-    ) -> Round | Verdict | Report | Metadata | str | None:
+    ) -> Round | EvaluationResult | Report | Header | str | None:
         shared = self._shared
         if folder == ROUNDS or folder.endswith(PLANS):
             return rounds.read(shared, number, folder)
-        if folder == VERDICTS:
+        if folder == EVALUATIONS:
             fields = rounds.read_decision(shared, f"{folder}/{number}")
-            return rounds.known_fields(Verdict, fields) if fields else None
+            return rounds.parse_fields(EvaluationResult, fields) if fields else None
 
         try:
             if folder == REPORTS:
                 fields = shared.read_json(f"{folder}/{site}/{number}")
-                return rounds.known_fields(Report, fields) if fields else None
-            head = message_metadata.read_head(shared, f"{folder}/{site}", number)
+                return rounds.parse_fields(Report, fields) if fields else None
+            head = message_headers.read_head_file(shared, f"{folder}/{site}", number)
         except Invalid as error:
             return str(error)
-        return None if head is None else head.stamp
+        return None if head is None else head.header
 
     def _remove(self, folder: str, before: int) -> None:
         shared = self._shared
@@ -150,7 +150,7 @@ class Transport:
             messages.prune(shared, folder, before, assert_lock_held=self._assert_lock_held)
             return
 
-        numbers = [number for number in shared.numbers(folder) if number < before]
+        numbers = [number for number in shared.list_numbers(folder) if number < before]
         if folder == ROUNDS and shared.signer is not None:
             transfers.each(partial(round_history.preserve_record, shared), numbers)
         for number in numbers:
@@ -162,7 +162,7 @@ class Transport:
 
     def _read_announcements(self) -> dict[int, int]:
         numbers = {}
-        for site in self._shared.numbers(RETURNING):
+        for site in self._shared.list_numbers(RETURNING):
             try:
                 numbers[site] = int(paths.read(self._shared.path(f"{RETURNING}/{site}")))
             except (FileNotFoundError, ValueError):

@@ -23,7 +23,7 @@ from jaxdist.type_aliases import Params, PyTree
 OUTER = "outer optimizer"
 
 
-def optimizer_constants(trainer: Trainer, state: State) -> list[float]:
+def find_optimizer_constants(trainer: Trainer, state: State) -> list[float]:
     """The sorted constants in the jaxprs of the inner and outer optimizers, independent of the devices.
 
     Args:
@@ -45,7 +45,7 @@ def optimizer_constants(trainer: Trainer, state: State) -> list[float]:
     return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})
 
 
-def formula_digests(trainer: Trainer, state: State) -> dict[str, str]:
+def digest_formulas(trainer: Trainer, state: State) -> dict[str, str]:
     """Digests of what each optimizer computes.
 
     Unlike the sorted constants, they notice swapped hyperparameters.
@@ -68,11 +68,11 @@ def formula_digests(trainer: Trainer, state: State) -> dict[str, str]:
     return {
         "local optimizer": digests.of_program(update),
         init_name: digests.of_program(init),
-        **outer_digest(workers, state),
+        **digest_outer_step(workers, state),
     }
 
 
-def outer_digest(workers: SiteWorkers, state: State) -> dict[str, str]:
+def digest_outer_step(workers: SiteWorkers, state: State) -> dict[str, str]:
     """The digest of the outer step alone, which depends neither on the local optimizer nor on the workers."""
     programs = OuterPrograms(workers)
     mean = _drop_shardings(programs.trace_message(state).mean)

@@ -20,14 +20,14 @@ from jaxdist.utils.policies import FIXED, INITIAL, MODEL, NORM, SHAPES
 
 def describe(workers: SiteWorkers, state: State, *, is_initial: bool) -> dict[str, Any]:
     """The entries of the record; all processes call this function."""
-    facts = shapes_in(workers, state)
-    facts[FIXED] = sketches.sketches_of(state, is_initial=is_initial)
+    facts = describe_shapes(workers, state)
+    facts[FIXED] = sketches.sketch_untrained(state, is_initial=is_initial)
     if is_initial:
         facts |= describe_initial_params(workers, state)
     return facts
 
 
-def shapes_in(workers: SiteWorkers, state: State) -> dict[str, Any]:
+def describe_shapes(workers: SiteWorkers, state: State) -> dict[str, Any]:
     """The entry with the names and types of the parameters and the statistics that the sites exchange."""
     types = _describe_types(without_axes(jax.eval_shape(workers.read_params, state), 1))
     if isinstance(state.shared, partition.SharedEntries):
@@ -59,8 +59,8 @@ def describe_initial_params(workers: SiteWorkers, state: State) -> dict[str, Any
         params = workers.read_params(state)
         leaves = jax.tree.leaves_with_path(params)
         names[:] = [text_of(path_of(path)) or "the only array" for path, _ in leaves]
-        stacked = [sketches.sketch_of_trained(x) for _, x in leaves]
-        mean = [jax.vmap(sketches.sketch_of_trained)(x).mean(0) for _, x in leaves]
+        stacked = [sketches.sketch_trained(x) for _, x in leaves]
+        mean = [jax.vmap(sketches.sketch_trained)(x).mean(0) for _, x in leaves]
         return optax.tree.norm(params), jnp.stack(stacked), jnp.stack(mean)
 
     norm, stacked, mean = map(whole_array, numbers(state))

@@ -15,7 +15,7 @@ from jaxdist.sites.folder import agreement
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.identity.hyperparameter_fingerprint import OUTER
 from jaxdist.sites.key_files import Keys
-from jaxdist.sites.protocol.rules import Position, Rules
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.settings import FACTS, Joint, read_keys
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Params
@@ -28,8 +28,12 @@ def open_shared_folder(joint: Joint) -> Shared:
         return agreement.open_folder(joint.root, read_keys(joint))
 
 
-def common_facts(
-    joint: Joint, rules: Rules, algorithm: Algorithm, params: Params, meaning: Mapping[str, str]
+def collect_common_facts(
+    joint: Joint,
+    config: ProtocolConfig,
+    algorithm: Algorithm,
+    params: Params,
+    meaning: Mapping[str, str],
 ) -> dict[str, Any]:
     """The facts that must be equal at all sites, whichever loop takes their local steps."""
     outer = algorithm.outer_step
@@ -40,7 +44,7 @@ def common_facts(
         "algorithm": algorithm.name,
         "period": outer.period,
         "decay of the EMA": algorithm.features.decay,
-        "steps": rules.steps,
+        "steps": config.steps,
         # The meaning is compared before the parameters, because their shapes follow from it.
         **{f"{MEANING}{name}": x for name, x in meaning.items()},
         "parameters": shapes_text(params),
@@ -50,15 +54,15 @@ def common_facts(
         "topology": repr(joint.topology),
         "quorum below jobs or round_seconds": not joint.is_lockstep,
         "round_seconds given": joint.round_seconds is not None,
-        "min_sites": rules.min_sites,
-        "weight given": bool(rules.weight),
+        "min_sites": config.min_sites,
+        "weight given": bool(config.weight),
         "client_weights": digests.of_texts([repr(outer.weights)]) if outer.weights else None,
         **earlier_training.describe_origin(joint),
-        **protocol_config.route_facts(joint, outer, params, recorded),
+        **protocol_config.describe_route(joint, outer, params, recorded),
     }
 
 
-def formula_facts(formulas: Mapping[str, str]) -> dict[str, str]:
+def name_formulas(formulas: Mapping[str, str]) -> dict[str, str]:
     """Names digests so that only sites with the same versions compare them."""
     # Earlier releases traced the outer optimizer together with the mean over their workers.
     names = {OUTER: f"{OUTER}, alone"}

@@ -19,35 +19,35 @@ MEANINGFUL = (
 SHOWN = 120  # A value of up to this many characters is recorded in full.
 
 
-def meaning_of(task: Task) -> dict[str, str]:
+def describe_meaning(task: Task) -> dict[str, str]:
     """Maps each entry of `Task.meaning` to a short string that is the same on every machine.
 
     Raises:
       Refused: a value is neither an array nor JSON.
 
     >>> task = Task(None, None, None, metadata={"classes": ("cat", "dog"), "site": "north"})
-    >>> meaning_of(task)
+    >>> describe_meaning(task)
     {'classes': '["cat", "dog"]'}
-    >>> meaning_of(task._replace(meaning={"mean": np.zeros(100)}))
+    >>> describe_meaning(task._replace(meaning={"mean": np.zeros(100)}))
     {'mean': '[0, 0, 0, 0, 0, 0, 0, 0, 0, 0,... (100 entries, checksum ...)'}
     """
     declared = task.meaning
     if declared is None:
         declared = {name: x for name, x in task.metadata.items() if name in MEANINGFUL}
-    return short_texts(declared)
+    return abbreviate_meaning(declared)
 
 
-def short_texts(declared: Any) -> dict[str, str]:
+def abbreviate_meaning(declared: Any) -> dict[str, str]:
     """The same for a meaning that is given without a task."""
     if not isinstance(declared, Mapping):
         raise Refused(
             f"meaning is a {type(declared).__name__}: expected a dict; write "
             'meaning={"classes": ["cat", "dog"]}'
         )
-    return {str(name): short_text(_as_json(name, value)) for name, value in declared.items()}
+    return {str(name): abbreviate(_as_json(name, value)) for name, value in declared.items()}
 
 
-def short_text(value: Any) -> str:
+def abbreviate(value: Any) -> str:
     """Serializes a value as JSON, abbreviated to a prefix and a checksum if it is long."""
     text = json.dumps(value, sort_keys=True, ensure_ascii=False)
     if len(text) <= SHOWN:

@@ -12,7 +12,7 @@ from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process
 from jaxdist.sites.folder import messages, rounds
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.protocol.records import Metadata
+from jaxdist.sites.protocol.records import Header
 from jaxdist.storage import paths
 from jaxdist.type_aliases import PyTree
 
@@ -37,9 +37,13 @@ class InitialModel:
             self._context.heartbeat, self._claim
         ):
             self._remove_arrays()
-            ready = messages.ready(arrays, Metadata())
+            prepared = messages.prepare(arrays, Header())
             messages.write(
-                self._store, self._folder, 0, ready, assert_lock_held=self._context.assert_lock_held
+                self._store,
+                self._folder,
+                0,
+                prepared,
+                assert_lock_held=self._context.assert_lock_held,
             )
 
     def read(self, like: PyTree) -> PyTree | None:
@@ -81,5 +85,5 @@ class InitialModel:
 
     def _find_oldest_round(self) -> int:
         return on_first_process(
-            self._context.heartbeat, lambda: min(rounds.decided(self._shared), default=0)
+            self._context.heartbeat, lambda: min(rounds.list_decided(self._shared), default=0)
         )

@@ -1,11 +1,11 @@
 """After some rounds the sites evaluate their model, and one result tells all whether it is best or final."""
 
 from jaxdist.sites.protocol import requests
-from jaxdist.sites.protocol.meeting import QUIET_SECONDS
-from jaxdist.sites.protocol.narration import listed
-from jaxdist.sites.protocol.records import Report, Round, Verdict
-from jaxdist.sites.protocol.requests import REPORTS, VERDICTS, Procedure
-from jaxdist.sites.protocol.rules import Rules, poll_intervals
+from jaxdist.sites.protocol.config import ProtocolConfig, poll_intervals
+from jaxdist.sites.protocol.open_round import QUIET_SECONDS
+from jaxdist.sites.protocol.records import EvaluationResult, Report, Round
+from jaxdist.sites.protocol.requests import EVALUATIONS, REPORTS, Procedure
+from jaxdist.sites.protocol.round_logger import format_sites
 from jaxdist.type_aliases import Log
 from jaxdist.utils.result_warnings import WarningMessage
 
@@ -13,60 +13,60 @@ from jaxdist.utils.result_warnings import WarningMessage
 LEAST_SECONDS = 60.0
 
 
-class Verdicts:
+class EvaluationHistory:
     """The evaluation results of a training. They are never removed, so all sites know the same history."""
 
-    def __init__(self, rules: Rules, log: Log) -> None:
-        self._rules = rules
+    def __init__(self, config: ProtocolConfig, log: Log) -> None:
+        self._config = config
         self._log = log
-        self._results: dict[int, Verdict] = {}
+        self._results: dict[int, EvaluationResult] = {}
 
-    def evaluate(self, number: int, record: Round, best: int) -> Procedure[Verdict]:
+    def evaluate(self, number: int, record: Round, best: int) -> Procedure[EvaluationResult]:
         """Evaluates the model after a round, and waits for the result; `best` is that of `Position`."""
-        rules = self._rules
+        config = self._config
         yield from self._read_new_results()
         earlier = [self._results[n] for n in sorted(self._results) if n < number]
 
         own_report = Report()
-        if rules.evaluate_every:
+        if config.evaluate_every:
             best = max([best, *(result.best for result in earlier)])
             own_report = yield requests.Evaluate([result.step for result in earlier], best)
         if number in self._results:
             return self._results[number]
 
-        if rules.evaluate_every:
+        if config.evaluate_every:
             yield requests.WriteReport(number, own_report)
         reports = yield from self._collect_reports(number, record, own_report)
         if reports:
-            proposal = yield requests.Judge(rules.step_after(number, record), reports, earlier)
-            yield requests.Create(VERDICTS, number, proposal._replace(steps=rules.steps))
+            proposal = yield requests.Judge(config.step_after(number, record), reports, earlier)
+            yield requests.Create(EVALUATIONS, number, proposal._replace(steps=config.steps))
 
         # Another site may have created its result first.
-        self._results[number] = yield requests.Read(VERDICTS, number)
-        yield requests.Remove(REPORTS, number + 1, rules.site)
+        self._results[number] = yield requests.Read(EVALUATIONS, number)
+        yield requests.Remove(REPORTS, number + 1, config.site)
         return self._results[number]
 
     def _read_new_results(self) -> Procedure[None]:
-        numbers = yield requests.Numbers(VERDICTS)
+        numbers = yield requests.Numbers(EVALUATIONS)
         unread = [number for number in numbers if number not in self._results]
-        results = yield [requests.Read(VERDICTS, number) for number in unread]
+        results = yield [requests.Read(EVALUATIONS, number) for number in unread]
         self._results.update(zip(unread, results, strict=True))
 
     def _collect_reports(
         self, number: int, record: Round, own_report: Report
     ) -> Procedure[dict[int, Report]]:
         """The reports that arrive in time; empty if another site has created the result meanwhile."""
-        rules = self._rules
+        config = self._config
         began = yield requests.Now()
-        reports = {rules.site: own_report}
-        pauses = poll_intervals(*rules.pauses)
+        reports = {config.site: own_report}
+        pauses = poll_intervals(*config.pauses)
         has_logged = False
         while True:
             waited = (yield requests.Now()) - began
             reports |= yield from _read_reports(
                 number, [site for site in record.evaluators if site not in reports]
             )
-            result, announced = yield [requests.Read(VERDICTS, number), requests.Announced()]
+            result, announced = yield [requests.Read(EVALUATIONS, number), requests.Announced()]
             if result is not None:
                 return {}
 
@@ -75,18 +75,20 @@ class Verdicts:
             awaited = [site for site in missing if announced.get(site, 0) <= number + 1]
             own_criteria = _count_criteria(own_report)
             awaited += [site for site in reports if _count_criteria(reports[site]) > own_criteria]
-            if waited >= max(rules.deadline_seconds, LEAST_SECONDS):
+            if waited >= max(config.deadline_seconds, LEAST_SECONDS):
                 awaited = []
-            elif waited >= rules.deadline_seconds:
-                awaited = yield from requests.running(awaited)
+            elif waited >= config.deadline_seconds:
+                awaited = yield from requests.filter_running(awaited)
             if not awaited:
                 if missing:
-                    self._log(WarningMessage(f"the evaluation of {listed(missing)} is missing"))
+                    self._log(
+                        WarningMessage(f"the evaluation of {format_sites(missing)} is missing")
+                    )
                 return dict(sorted(reports.items()))
 
             if waited >= QUIET_SECONDS and not has_logged:
                 has_logged = True
-                self._log(f"waiting for the evaluation of {listed(awaited)}")
+                self._log(f"waiting for the evaluation of {format_sites(awaited)}")
             yield from requests.pause(next(pauses))
 
 

@@ -4,17 +4,17 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.records import CountedUpdate, Round
-from jaxdist.sites.protocol.rules import Rules
 
 ROUNDING = 1e-9  # A smaller weight counts as zero, and its message is not read.
 
 
-def updates_for(rules: Rules, number: int, record: Round) -> list[CountedUpdate]:
+def select_updates(config: ProtocolConfig, number: int, record: Round) -> list[CountedUpdate]:
     """The messages that this site sums in a round, with their weights."""
-    if rules.topology is not None and rules.is_gossip(number, record):
+    if config.topology is not None and config.is_gossip(number, record):
         members = {x.site: x.weight for x in record.deliveries}
-        row = mixing_row(rules.topology.matrix(number - 1), rules.site, members)
+        row = compute_mixing_row(config.topology.matrix(number - 1), config.site, members)
         return [x._replace(weight=row[x.site]) for x in record.deliveries if x.site in row]
 
     # If no site has taken a step, all model deltas are zero, and so is their mean.
@@ -22,7 +22,9 @@ def updates_for(rules: Rules, number: int, record: Round) -> list[CountedUpdate]
     return weighted or [x._replace(weight=1.0) for x in record.deliveries]
 
 
-def mixing_row(matrix: np.ndarray, site: int, members: Mapping[int, float]) -> dict[int, float]:
+def compute_mixing_row(
+    matrix: np.ndarray, site: int, members: Mapping[int, float]
+) -> dict[int, float]:
     """The gossip weights of a site, given the declared weights of the members; divide by their sum.
 
     They preserve the weighted mean of the members: a site with k times the smallest weight moves 1 / k of
@@ -31,7 +33,7 @@ def mixing_row(matrix: np.ndarray, site: int, members: Mapping[int, float]) -> d
     or late, only its neighbors count, or all members if none of them took part.
 
     >>> ring = np.array([[2, 1, 0, 1], [1, 2, 1, 0], [0, 1, 2, 1], [1, 0, 1, 2]]) / 4
-    >>> mixing_row(ring, 0, {0: 1.0, 2: 1.0, 3: 1.0}), mixing_row(ring, 0, {2: 1.0})
+    >>> compute_mixing_row(ring, 0, {0: 1.0, 2: 1.0, 3: 1.0}), compute_mixing_row(ring, 0, {2: 1.0})
     ({0: 0.75, 3: 0.25}, {2: 1.0})
     """
     if site not in members:
@@ -64,22 +66,24 @@ def _restrict_to_members(matrix: np.ndarray, members: list[int]) -> np.ndarray:
     return submatrix + matrix[members][:, absent] @ hops @ matrix[absent][:, members]
 
 
-def senders(rules: Rules, number: int) -> list[int]:
+def list_senders(config: ProtocolConfig, number: int) -> list[int]:
     """The other sites whose messages this one will read in a round, if all take part."""
-    if rules.topology is None:
-        return [site for site in range(rules.sites) if site != rules.site]
-    row = rules.topology.matrix(number - 1)[rules.site]
-    return [site for site, weight in enumerate(row) if weight and site != rules.site]
+    if config.topology is None:
+        return [site for site in range(config.sites) if site != config.site]
+    row = config.topology.matrix(number - 1)[config.site]
+    return [site for site, weight in enumerate(row) if weight and site != config.site]
 
 
-def readers(rules: Rules) -> list[int]:
+def list_readers(config: ProtocolConfig) -> list[int]:
     """The sites that read the messages of this one before the last round.
 
     >>> import jaxdist as jd
-    >>> readers(Rules(0, 8, 1, 9, topology=jd.topology.exponential(8)))
+    >>> list_readers(ProtocolConfig(0, 8, 1, 9, topology=jd.topology.exponential(8)))
     [0, 1, 2, 4]
     """
-    if rules.topology is None:
-        return [*range(rules.sites)]
-    columns = [rules.topology.matrix(step)[:, rules.site] for step in range(rules.topology.period)]
+    if config.topology is None:
+        return [*range(config.sites)]
+    columns = [
+        config.topology.matrix(step)[:, config.site] for step in range(config.topology.period)
+    ]
     return [int(site) for site in np.flatnonzero(np.any(columns, axis=0))]

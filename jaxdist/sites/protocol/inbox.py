@@ -3,17 +3,17 @@
 from collections.abc import Collection, Sequence
 
 from jaxdist.sites.protocol import weights
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.polling import read_round
 from jaxdist.sites.protocol.records import (
     CountedUpdate,
+    Header,
     MessageId,
-    Metadata,
     Round,
     Totals,
     names_match,
 )
 from jaxdist.sites.protocol.requests import MESSAGES, Numbers, Procedure, Read, Summed
-from jaxdist.sites.protocol.rules import Rules
 from jaxdist.type_aliases import Log
 from jaxdist.utils.result_warnings import WarningMessage
 
@@ -28,7 +28,7 @@ class Inbox:
 
     def __init__(
         self,
-        rules: Rules,
+        config: ProtocolConfig,
         number: int,
         before: Round,
         version: str,
@@ -36,13 +36,13 @@ class Inbox:
         counted: Sequence[int] = (),
     ) -> None:
         self.before = before
-        self.counting: dict[MessageId, Metadata] = {}
-        self._rules = rules
+        self.counting: dict[MessageId, Header] = {}
+        self._config = config
         self._number = number
         self._log = log
         # A late message counts in the next round of its fragment.
-        self._previous = number - rules.fragments
-        self._counted = counted or [self._previous] * rules.sites
+        self._previous = number - config.fragments
+        self._counted = counted or [self._previous] * config.sites
         self._start_versions = {number: version}  # The version that each round starts from.
         self._damaged: set[MessageId] = set()  # Even their headers are invalid.
         self._rejected: dict[MessageId, str] = {}  # The tokens of the other invalid messages.
@@ -52,7 +52,7 @@ class Inbox:
         """The sites that would count, in time or late."""
         return {site for site, _ in self.counting}
 
-    def arrived(self) -> set[int]:
+    def arrived_sites(self) -> set[int]:
         """The sites that have sent a message for this round, even if it does not count."""
         return {site for site, n in (*self.counting, *self._rejected) if n == self._number}
 
@@ -62,13 +62,13 @@ class Inbox:
         if not message_ids:
             return
 
-        stamps = yield [Read(MESSAGES, number, site) for site, number in message_ids]
-        for message_id, stamp in zip(message_ids, stamps, strict=True):
-            if isinstance(stamp, str):
+        headers = yield [Read(MESSAGES, number, site) for site, number in message_ids]
+        for message_id, header in zip(message_ids, headers, strict=True):
+            if isinstance(header, str):
                 self._damaged.add(message_id)
-                self.log_ignored(message_id, stamp)
-            elif stamp is not None and stamp.token != self._rejected.get(message_id):
-                yield from self.add(message_id, stamp)
+                self.log_ignored(message_id, header)
+            elif header is not None and header.token != self._rejected.get(message_id):
+                yield from self.add(message_id, header)
 
     def _list_unread(self, sites: Collection[int]) -> Procedure[list[MessageId]]:
         """The messages to look for. A site that has missed rounds may have sent late ones."""
@@ -80,21 +80,21 @@ class Inbox:
 
         listings = yield [Numbers(MESSAGES, site) for site in behind]
         for site, numbers in zip(behind, listings, strict=True):
-            uncounted = range(self._number, self._counted[site], -self._rules.fragments)
+            uncounted = range(self._number, self._counted[site], -self._config.fragments)
             message_ids += [(site, number) for number in numbers if number in uncounted]
         return [message_id for message_id in message_ids if message_id not in self.counting]
 
-    def add(self, message_id: MessageId, stamp: Metadata) -> Procedure[None]:
+    def add(self, message_id: MessageId, header: Header) -> Procedure[None]:
         """Takes in a valid header."""
         self._damaged.discard(message_id)
         self._rejected.pop(message_id, None)
-        self.counting[message_id] = stamp
+        self.counting[message_id] = header
 
         _, number = message_id
         if number not in self._start_versions:
             record = yield from read_round(number)
             self._start_versions[number] = record.before
-        if not names_match(stamp.version, self._start_versions[number]):
+        if not names_match(header.version, self._start_versions[number]):
             self.reject(message_id, "it started from another model")
 
     def reject(self, message_id: MessageId, reason: str) -> None:
@@ -104,14 +104,14 @@ class Inbox:
 
     def accepts(self, updates: Sequence[CountedUpdate], summed: Summed) -> Procedure[bool]:
         """Whether the arrays were those of some updates. If not, it notes which is invalid or rewritten."""
-        for update, stamp in zip(updates, [*summed.stamps, None], strict=False):
+        for update, header in zip(updates, [*summed.headers, None], strict=False):
             message_id = update.site, update.number
-            if stamp is None:
-                self.counting.setdefault(message_id, Metadata(token=update.token))
+            if header is None:
+                self.counting.setdefault(message_id, Header(token=update.token))
                 self.reject(message_id, summed.fault)
                 return False
-            if stamp.token != update.token:
-                yield from self.add(message_id, stamp)
+            if header.token != update.token:
+                yield from self.add(message_id, header)
                 return False
         return True
 
@@ -124,39 +124,41 @@ class Inbox:
 
     def step(self) -> int:
         """The step of the training after this round."""
-        if self._rules.round_seconds is None:
-            return self._rules.applied_at(self._number)
+        if self._config.round_seconds is None:
+            return self._config.applied_at(self._number)
         return max([self.before.step, *(x.step for x in self.counting.values())])
 
     def may_end(self) -> bool:
         """Whether the training may end with this round: it is the last one, or an evaluation is due."""
-        first = self._rules.step_after(self._number - 1, self.before)
+        first = self._config.step_after(self._number - 1, self.before)
         last = self.step()
         intervals = {every for x in self.counting.values() for every in x.evaluate_every}
-        return last >= self._rules.steps or any(first // n < last // n for n in intervals)
+        return last >= self._config.steps or any(first // n < last // n for n in intervals)
 
-    def proposal(self) -> Round:
+    def propose_record(self) -> Round:
         """The record of the round, without what is known only after the messages are summed."""
-        rules = self._rules
+        config = self._config
         number = self._number
         counting = self._unify_weights()
-        totals = self.before.totals or [Totals()] * rules.sites
-        is_last = self.step() >= rules.steps
-        message_weights = weights.of_round(rules, counting, number, totals if is_last else ())
+        totals = self.before.totals or [Totals()] * config.sites
+        is_last = self.step() >= config.steps
+        message_weights = weights.weigh_messages(
+            config, counting, number, totals if is_last else ()
+        )
 
         # A site that has just caught up has no steps for the exchanges that were pending then.
-        sites_with_steps = {site for (site, _), stamp in counting.items() if stamp.steps}
-        is_void = rules.delay > 0 and len(sites_with_steps) < rules.min_sites
+        sites_with_steps = {site for (site, _), header in counting.items() if header.steps}
+        is_void = config.delay > 0 and len(sites_with_steps) < config.min_sites
         counted = list(self._counted)
         if is_void:
             message_weights = dict.fromkeys(message_weights, 0.0)
-            counted = [number] * rules.sites
+            counted = [number] * config.sites
         for site, n in (*counting, *self._rejected):
             counted[site] = max(counted[site], n)
 
         # With a quorum, a damaged message may still be rewritten, and count in a later round.
         expired = {
-            (site, n) for site, n in self._damaged if rules.is_lockstep or n <= counted[site]
+            (site, n) for site, n in self._damaged if config.is_lockstep or n <= counted[site]
         }
         ignored = sorted({*expired, *self._rejected})
         on_time = [site for site, n in counting if n == number]
@@ -167,30 +169,30 @@ class Inbox:
             )
             for message_id, x in counting.items()
         ]
-        totals = weights.totals_after(
+        totals = weights.update_totals(
             totals,
             counting,
             message_weights,
             ignored=ignored,
             number=number,
-            fragments=rules.fragments,
+            fragments=config.fragments,
         )
         return Round(
             sites=on_time,
             before=self._start_versions[number],
             deliveries=updates,
-            counted=() if rules.is_lockstep else counted,
+            counted=() if config.is_lockstep else counted,
             step=self.step(),
-            by=rules.site,
+            by=config.site,
             ignored=ignored,
             totals=totals,
             summed=self.before.summed if is_void else self.before.summed + 1,
             is_void=is_void,
-            last_step=rules.steps,
+            last_step=config.steps,
             evaluators=evaluators if self.may_end() else (),
         )
 
-    def _unify_weights(self) -> dict[MessageId, Metadata]:
+    def _unify_weights(self) -> dict[MessageId, Header]:
         """The messages in order. If one has no weight, as after an upgrade, the others lose theirs."""
         counting = dict(sorted(self.counting.items()))
         unweighted = [site for (site, _), x in counting.items() if not x.weight]

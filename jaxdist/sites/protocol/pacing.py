@@ -2,8 +2,8 @@
 
 import math
 
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.records import Round
-from jaxdist.sites.protocol.rules import Rules
 
 # However long messages take, a site trains for at least this fraction of a round.
 LEAST_PART = 0.5
@@ -24,12 +24,12 @@ class Pacing:
       due: when the round ends at the latest.
     """
 
-    def __init__(self, rules: Rules) -> None:
+    def __init__(self, config: ProtocolConfig) -> None:
         self.due = 0.0
         self._earliest = -math.inf
         self._was_seen = False  # Whether this site saw the previous round while it was open.
-        self._seconds = rules.round_seconds or 0.0
-        self._steps = rules.steps
+        self._seconds = config.round_seconds or 0.0
+        self._steps = config.steps
 
     def note(self, now: float, *, open_at: float = -math.inf) -> None:
         """Notes that a round is decided now, and when it was last seen undecided."""

@@ -5,9 +5,9 @@ messages of a round. A site therefore reads the one record. Only a listing shows
 ahead that they have removed it, so a site asks for one when it has a reason to doubt.
 """
 
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.records import FORGOTTEN, Round
-from jaxdist.sites.protocol.requests import ROUNDS, VERDICTS, Numbers, Procedure, Read
-from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.protocol.requests import EVALUATIONS, ROUNDS, Numbers, Procedure, Read
 
 
 def poll(number: int, *, in_doubt: bool) -> Numbers | Read:
@@ -36,10 +36,10 @@ def read_newest_round() -> Procedure[tuple[int, Round]]:
     return number, (yield from read_round(number))
 
 
-def ends_training(rules: Rules, number: int, record: Round) -> Procedure[bool]:
+def ends_training(config: ProtocolConfig, number: int, record: Round) -> Procedure[bool]:
     """Whether a round is the last one, or the sites have decided to stop after it."""
     if record.evaluators:
-        result = yield Read(VERDICTS, number)
-        if result is not None and result.stop and result.steps >= rules.steps:
+        result = yield Read(EVALUATIONS, number)
+        if result is not None and result.stop and result.steps >= config.steps:
             return True
-    return rules.is_last(number, record)
+    return config.is_last(number, record)

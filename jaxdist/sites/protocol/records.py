@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 MessageId = tuple[int, int]
 
 
-class Metadata(NamedTuple):
-    """The metadata of a message. Snapshots, and messages of early releases, have only the first two fields.
+class Header(NamedTuple):
+    """The header of a message. Snapshots, and messages of early releases, have only the first two fields.
 
     Attributes:
       version: the version of the outer parameters that the message starts from, or that the snapshot holds.
@@ -78,7 +78,7 @@ class Totals(NamedTuple):
       ignored: updates that were invalid, or started from another model.
       steps: the local steps of the updates that have counted.
       examples: the examples in these steps.
-      work: the sum of `weights.claim` over these updates.
+      work: the sum of `weights.compute_claim` over these updates.
       claims: the same sum, with each update divided by 1 + its delay in rounds.
       weight: the sum of its shares in the means, which add up to 1 in each round.
     """
@@ -171,7 +171,7 @@ class Report(NamedTuple):
     changed_at: int = 0
 
 
-class Verdict(NamedTuple):
+class EvaluationResult(NamedTuple):
     """What follows from the reports after a round. The first site that creates it has decided for all.
 
     Attributes:

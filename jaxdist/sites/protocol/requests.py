@@ -8,11 +8,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from jaxdist.sites.protocol.records import (
     CountedUpdate,
+    EvaluationResult,
+    Header,
     MessageId,
-    Metadata,
     Report,
     Round,
-    Verdict,
 )
 
 Result = TypeVar("Result")
@@ -20,7 +20,7 @@ Procedure = Generator[Any, Any, Result]
 
 # The folders of the store, under the names that released versions have given them.
 ROUNDS = "members"
-VERDICTS = "verdicts"
+EVALUATIONS = "verdicts"
 # Each of these has a subfolder for each site.
 MESSAGES = "messages"
 SNAPSHOTS = "snapshots"
@@ -72,7 +72,7 @@ class Create(NamedTuple):
 
     folder: str
     number: int
-    record: Round | Verdict
+    record: Round | EvaluationResult
 
 
 class WriteReport(NamedTuple):
@@ -108,11 +108,11 @@ class InBackground(NamedTuple):
 
 
 class Judge(NamedTuple):
-    """The `Verdict` that follows from the reports, by site, and from the earlier results."""
+    """The `EvaluationResult` that follows from the reports, by site, and from the earlier results."""
 
     step: int
     reports: Mapping[int, Report]
-    earlier: Sequence[Verdict]
+    earlier: Sequence[EvaluationResult]
 
 
 class StepsLeft(NamedTuple):
@@ -134,10 +134,10 @@ class Pause(NamedTuple):
 
 
 class Send(NamedTuple):
-    """Writes this site's message, and answers with its metadata. It may read that of `other` meanwhile."""
+    """Writes this site's message, and answers with its header. It may read that of `other` meanwhile."""
 
     number: int
-    stamp: Metadata
+    header: Header
     other: int | None
 
 
@@ -218,14 +218,14 @@ class Summed(NamedTuple):
 
     Attributes:
       sketch: a sketch of the outer parameters that result.
-      stamps: the metadata of the messages that were read, in order. With a fault, the next one is to blame.
+      headers: the headers of the messages that were read, in order. With a fault, the next one is to blame.
       fault: why a file cannot be read; empty if all can.
       read_bytes: the size of the messages that came from the store.
       published_bytes: the size of the slices that this site has published.
     """
 
     sketch: Sequence[float] = ()
-    stamps: Sequence[Metadata] = ()
+    headers: Sequence[Header] = ()
     fault: str = ""
     read_bytes: int = 0
     published_bytes: int = 0
@@ -295,7 +295,7 @@ def pause(seconds: float) -> Procedure[None]:
         raise Interrupted
 
 
-def running(sites: Iterable[int]) -> Procedure[list[int]]:
+def filter_running(sites: Iterable[int]) -> Procedure[list[int]]:
     """Those of some sites that are running, in order."""
     sites = sorted(sites)
     answers = yield [IsRunning(site) for site in sites]

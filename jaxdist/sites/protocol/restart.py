@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.sites.protocol import polling, requests
-from jaxdist.sites.protocol.records import Metadata
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
+from jaxdist.sites.protocol.records import Header
 from jaxdist.sites.protocol.requests import MESSAGES, Procedure
-from jaxdist.sites.protocol.rules import Position, Rules
 from jaxdist.type_aliases import Log
 from jaxdist.utils.result_warnings import WarningMessage
 
@@ -41,47 +41,49 @@ class Action(enum.Enum):
     REPLACE = "continue with the model and the step of the newest round"
 
 
-def check_checkpoint(rules: Rules, checkpoint: LoopCheckpoint, log: Log) -> Procedure[None]:
+def check_checkpoint(
+    config: ProtocolConfig, checkpoint: LoopCheckpoint, log: Log
+) -> Procedure[None]:
     """Rejects a start that would return an earlier training's model, or discard all of this one."""
     number, record = yield from polling.read_newest_round()
     if checkpoint.step:
-        if not number and _has_taken_a_round(rules, checkpoint):
+        if not number and _has_taken_a_round(config, checkpoint):
             raise Refused(
-                f"the model has taken {checkpoint.step:,} steps, and {rules.folder} has lost their rounds: "
+                f"the model has taken {checkpoint.step:,} steps, and {config.folder} has lost their rounds: "
                 f"bring them back, or first resume a site of jaxdist train, or {NEW_TRAINING_ADVICE}"
             )
         return
 
-    is_finished = yield from polling.ends_training(rules, number, record)
-    if is_finished and rules.site in record.members():
+    is_finished = yield from polling.ends_training(config, number, record)
+    if is_finished and config.site in record.members():
         raise Refused(
-            f"site {rules.site} has finished the training in {rules.folder}, and now joins it at step "
-            f"{rules.first_step}: to train again, {NEW_FOLDERS_ADVICE}; to get the final model, write "
-            f"site.join(model, step={rules.steps})"
+            f"site {config.site} has finished the training in {config.folder}, and now joins it at step "
+            f"{config.first_step}: to train again, {NEW_FOLDERS_ADVICE}; to get the final model, write "
+            f"site.join(model, step={config.steps})"
         )
-    has_counted = bool(record.totals) and record.totals[rules.site].rounds > 0
-    next_header = yield requests.Read(MESSAGES, number + 1, rules.site)
-    if has_counted or isinstance(next_header, Metadata):
+    has_counted = bool(record.totals) and record.totals[config.site].rounds > 0
+    next_header = yield requests.Read(MESSAGES, number + 1, config.site)
+    if has_counted or isinstance(next_header, Header):
         log(
             WarningMessage(
-                f"site {rules.site} joins at step {rules.first_step}, but {rules.folder} has updates from an "
-                "earlier start of it, which stay in the model; if the data or the optimizer have changed, "
+                f"site {config.site} joins at step {config.first_step}, but {config.folder} has updates from "
+                "an earlier start of it, which stay in the model; if the data or the optimizer have changed, "
                 f"{NEW_FOLDERS_ADVICE}"
             )
         )
 
 
-def _has_taken_a_round(rules: Rules, checkpoint: LoopCheckpoint) -> bool:
+def _has_taken_a_round(config: ProtocolConfig, checkpoint: LoopCheckpoint) -> bool:
     if checkpoint.rounds is not None:
         return checkpoint.rounds > 0
-    if rules.round_seconds:
+    if config.round_seconds:
         return False  # The step does not tell.
     # The loop may have been stopped while it waited for the round of its last step.
-    return rules.rounds_until(checkpoint.step - 1) > 0
+    return config.rounds_until(checkpoint.step - 1) > 0
 
 
 def choose_action(
-    rules: Rules, checkpoint: LoopCheckpoint, position: Position, *, may_be_global: bool
+    config: ProtocolConfig, checkpoint: LoopCheckpoint, position: Position, *, may_be_global: bool
 ) -> Action:
     """Keeps a restored model if it has only taken local steps since the newest round.
 
@@ -90,19 +92,19 @@ def choose_action(
       may_be_global: whether the checkpoint may be the end of a training that has been extended since. With
         streaming, the loop has then saved the global model in place of its own.
     """
-    is_over = position.is_stopped_early or position.start >= rules.steps
-    if is_over or rules.round_seconds or checkpoint.rounds not in (None, position.taken):
+    is_over = position.is_stopped_early or position.start >= config.steps
+    if is_over or config.round_seconds or checkpoint.rounds not in (None, position.taken):
         return Action.REPLACE
-    if position.start and rules.delay >= rules.period:
+    if position.start and config.delay >= config.period:
         return Action.REPLACE  # The merge would need the fragments as they were sent.
 
     local_steps = range(position.start + 1, checkpoint.step + 1)
     if not local_steps:
-        has_unsent_progress = rules.is_streaming and not may_be_global
+        has_unsent_progress = config.is_streaming and not may_be_global
         is_current = checkpoint.step == position.start
         return Action.KEEP if is_current and has_unsent_progress else Action.REPLACE
 
-    first_exchange = next(filter(rules.exchanges_at, local_steps), None)
+    first_exchange = next(filter(config.exchanges_at, local_steps), None)
     if first_exchange is None:
         return Action.KEEP
     if first_exchange == checkpoint.step and checkpoint.rounds is not None:

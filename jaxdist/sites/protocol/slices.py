@@ -6,12 +6,12 @@ the record of the round. One that finds an invalid message or slice proposes the
 """
 
 from jaxdist.sites.protocol import gossip, requests
+from jaxdist.sites.protocol.config import ProtocolConfig, poll_intervals
 from jaxdist.sites.protocol.inbox import Inbox
 from jaxdist.sites.protocol.polling import is_decided, poll
 from jaxdist.sites.protocol.records import Round
 from jaxdist.sites.protocol.requests import PLANS, SLICES, Procedure
-from jaxdist.sites.protocol.rules import Rules, poll_intervals
-from jaxdist.sites.protocol.waiting import Deaths
+from jaxdist.sites.protocol.waiting import FailureDetector
 from jaxdist.type_aliases import Log
 
 
@@ -20,12 +20,12 @@ def read_plan(number: int, attempt: int) -> requests.Read:
     return requests.Read(f"{SLICES}/{number}/{PLANS}", attempt)
 
 
-def published(number: int, plan: Round) -> requests.Numbers:
+def list_published(number: int, plan: Round) -> requests.Numbers:
     """The request for the numbers of the slices that a plan has so far."""
     return requests.Numbers(f"{SLICES}/{number}", plan.attempt)
 
 
-def agree(number: int, proposal: Round) -> Procedure[Round | None]:
+def agree_on_plan(number: int, proposal: Round) -> Procedure[Round | None]:
     """The plan of the first site that has proposed one; None if it has been removed since."""
     read = read_plan(number, proposal.attempt)
     if (yield requests.Create(read.folder, read.number, proposal)):
@@ -36,33 +36,33 @@ def agree(number: int, proposal: Round) -> Procedure[Round | None]:
 class Averaging:
     """One site's work on one plan."""
 
-    def __init__(self, rules: Rules, number: int, plan: Round, log: Log) -> None:
-        self._rules = rules
+    def __init__(self, config: ProtocolConfig, number: int, plan: Round, log: Log) -> None:
+        self._config = config
         self._number = number
         self._plan = plan
         self._log = log
         self._plan_id = number, plan.attempt, plan.version
-        self._updates = gossip.updates_for(rules, number, plan)
+        self._updates = gossip.select_updates(config, number, plan)
 
     def run(self, inbox: Inbox, writing_seconds: float) -> Procedure[bool]:
         """Returns whether all slices are in memory; if not, the round is decided, or needs another plan."""
-        rules = self._rules
+        config = self._config
         number = self._number
         began = yield requests.Now()
         if not (yield from self.reduce_own_slices(inbox)):
             return False
         reduced_at = yield requests.Now()
-        patience = 2 * max(reduced_at - began + writing_seconds, rules.pauses[1])
+        patience = 2 * max(reduced_at - began + writing_seconds, config.pauses[1])
 
-        missing = set(range(rules.slices))
-        detector = Deaths(rules)
+        missing = set(range(config.slices))
+        detector = FailureDetector(config)
         dead: set[int] = set()
-        pauses = poll_intervals(*rules.pauses)
+        pauses = poll_intervals(*config.pauses)
         while missing:
             now = yield requests.Now()
             stored, decision, next_plan = yield [
-                published(number, self._plan),
-                poll(number, in_doubt=now - reduced_at >= rules.pauses[1]),
+                list_published(number, self._plan),
+                poll(number, in_doubt=now - reduced_at >= config.pauses[1]),
                 read_plan(number, self._plan.attempt + 1),
             ]
             new_parts = missing.intersection(stored)
@@ -91,7 +91,7 @@ class Averaging:
     def reduce_own_slices(self, inbox: Inbox) -> Procedure[bool]:
         """Averages the slices that this site owns, and returns whether all messages were valid."""
         parts = {
-            part for part in range(self._rules.slices) if self._find_own_rank(part, set()) == 0
+            part for part in range(self._config.slices) if self._find_own_rank(part, set()) == 0
         }
         return (yield from self._reduce(inbox, parts))
 
@@ -105,10 +105,10 @@ class Averaging:
         sites = self._plan.sites
         first = part % max(len(sites), 1)
         rotated = sites[first:] + sites[:first]
-        return [site for site in rotated if site not in dead] + [self._rules.site]
+        return [site for site in rotated if site not in dead] + [self._config.site]
 
     def _find_own_rank(self, part: int, dead: set[int]) -> int:
-        return self._list_owners(part, dead).index(self._rules.site)
+        return self._list_owners(part, dead).index(self._config.site)
 
     def _reduce(self, inbox: Inbox, parts: set[int]) -> Procedure[bool]:
         for part in sorted(parts):
@@ -120,6 +120,6 @@ class Averaging:
     def _learn_from(self, next_plan: Round, inbox: Inbox) -> None:
         """A message may be invalid in one slice only, and must not return in a third plan."""
         for update in self._updates:
-            stamp = inbox.counting.get(update.message_id)
-            if update.message_id in next_plan.ignored and stamp and stamp.token == update.token:
+            header = inbox.counting.get(update.message_id)
+            if update.message_id in next_plan.ignored and header and header.token == update.token:
                 inbox.reject(update.message_id, f"site {next_plan.by} found it invalid")

@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
+from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.inbox import Inbox
-from jaxdist.sites.protocol.requests import LOCKS, Numbers, Procedure, running
-from jaxdist.sites.protocol.rules import Rules
+from jaxdist.sites.protocol.requests import LOCKS, Numbers, Procedure, filter_running
 
 # Sites whose rounds end at the same time never send at quite the same moment. So a quorum waits for the
 # others for this fraction of `round_seconds` after the end of the round, unless they missed the previous
@@ -12,11 +12,11 @@ from jaxdist.sites.protocol.rules import Rules
 GRACE = 0.05
 
 
-class Deaths:
+class FailureDetector:
     """Looks at the locks of missing sites, though not in a short wait, and not at every poll."""
 
-    def __init__(self, rules: Rules) -> None:
-        self._interval_seconds = rules.pauses[1] / 2
+    def __init__(self, config: ProtocolConfig) -> None:
+        self._interval_seconds = config.pauses[1] / 2
         self._dead: set[int] = set()
         self._checked_at: float | None = None
 
@@ -26,7 +26,7 @@ class Deaths:
             self._checked_at = now
         if sites and now - self._checked_at >= self._interval_seconds:
             self._checked_at = now
-            alive = yield from running(sites)
+            alive = yield from filter_running(sites)
             self._dead = (self._dead | sites) - set(alive)
         return self._dead
 
@@ -43,42 +43,46 @@ class Waiting:
       quorum_at: when the quorum was reached; None while there is none.
     """
 
-    def __init__(self, rules: Rules, number: int, inbox: Inbox, due: float) -> None:
+    def __init__(self, config: ProtocolConfig, number: int, inbox: Inbox, due: float) -> None:
         self.quorum_at: float | None = None
-        self._rules = rules
+        self._config = config
         self._number = number
         self._inbox = inbox
         self._due = due
-        self._regular = inbox.before.members() or rules.first_sites()
-        self._detector = Deaths(rules)
-        if rules.is_lockstep:
+        self._regular = inbox.before.members() or config.first_sites()
+        self._detector = FailureDetector(config)
+        if config.is_lockstep:
             self._regular |= inbox.before.ignored_sites()
 
-    def missing(self, announced: Mapping[int, int], now: float) -> Procedure[list[int]]:
+    def list_missing(self, announced: Mapping[int, int], now: float) -> Procedure[list[int]]:
         """The sites to wait for, given the rounds that returning sites have announced."""
-        rules = self._rules
+        config = self._config
         inbox = self._inbox
         # A site that waits for a snapshot cannot send an update for this round.
         unable = {site for site, n in announced.items() if n > self._number}
-        if not rules.wait_for_restart:
-            expected = {*self._regular, *announced, *inbox.members()} - unable - inbox.arrived()
+        if not config.wait_for_restart:
+            expected = (
+                {*self._regular, *announced, *inbox.members()} - unable - inbox.arrived_sites()
+            )
             dead = yield from self._detector.find_dead(expected, now)
-            if dead and self._number == rules.opening_round + 1:
+            if dead and self._number == config.opening_round + 1:
                 # The first round waits for a site that has not been started yet.
                 started = yield Numbers(LOCKS)
                 dead = dead.intersection(started)
             unable |= dead
 
-        if rules.is_lockstep:
-            return sorted({*self._regular, *announced} - unable - inbox.arrived())
+        if config.is_lockstep:
+            return sorted({*self._regular, *announced} - unable - inbox.arrived_sites())
         if inbox.may_end():
             self.quorum_at = None
-            return (yield from running({*range(rules.sites)} - unable - inbox.arrived()))
+            return (
+                yield from filter_running({*range(config.sites)} - unable - inbox.arrived_sites())
+            )
 
         members = inbox.members()
-        missing = sorted((self._regular | members) - unable - inbox.arrived())
+        missing = sorted((self._regular | members) - unable - inbox.arrived_sites())
         reachable = members.union(missing)
-        if len(members) < min(rules.quorum or rules.sites, len(reachable)):
+        if len(members) < min(config.quorum or config.sites, len(reachable)):
             self.quorum_at = None  # It is lost again if a message turns out to be invalid.
             return missing
         if self.quorum_at is None:
@@ -87,8 +91,8 @@ class Waiting:
 
     def _has_time_left(self, now: float, quorum_at: float) -> bool:
         """Whether a round that has its quorum still waits for stragglers."""
-        if self._rules.delay:
+        if self._config.delay:
             return now < self._due
-        if self._rules.round_seconds:
-            return now < max(quorum_at, self._due) + GRACE * self._rules.round_seconds
+        if self._config.round_seconds:
+            return now < max(quorum_at, self._due) + GRACE * self._config.round_seconds
         return False

@@ -15,7 +15,7 @@ from support import joint_jobs
 from support.source_tree import ROOT
 
 import jaxdist as jd
-from jaxdist.run.sites import joint_record, model_probe
+from jaxdist.run.sites import model_probe, registration
 from jaxdist.sites.folder import overview, shared_folder
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.protocol import records
@@ -71,7 +71,9 @@ def test_declared_weights_are_applied_in_the_mean_and_shown(tmp_path, how):
         return site(tmp_path, number, **given[how]).params
 
     np.testing.assert_allclose(both(train), model_at(4, sizes), rtol=1e-6)
-    assert [x.share for x in overview.parts(tmp_path / "joint", now=0)] == pytest.approx([0.9, 0.1])
+    assert [x.share for x in overview.read_statuses(tmp_path / "joint", now=0)] == pytest.approx(
+        [0.9, 0.1]
+    )
 
 
 @pytest.mark.filterwarnings("ignore:changed after step 12. the stopping criterion")
@@ -156,7 +158,7 @@ def test_a_site_below_the_minimum_ends_and_its_resumed_round_can_be_the_last(tmp
 def test_a_site_with_another_outer_step_is_stopped_and_then_takes_over_the_model(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(joint_record, "formula_digests", lambda *given: {})
+    monkeypatch.setattr(registration, "digest_formulas", lambda *given: {})
     lines, messages = [], []
 
     def train(number):
@@ -266,7 +268,7 @@ def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, m
     files = {
         str(x).removeprefix(f"{root}/"): x.read_bytes() for x in root.rglob("*") if x.is_file()
     } | files
-    assert [x.share for x in overview.parts(root, now=0)] == pytest.approx([0.4, 0.6])
+    assert [x.share for x in overview.read_statuses(root, now=0)] == pytest.approx([0.4, 0.6])
     assert not [x for x in (*losses, b"770003") for data in files.values() if x in data]
 
     page = (ROOT / "docs/site_security.md").read_text().partition("## What leaves a site")[2]
@@ -275,7 +277,7 @@ def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, m
     ]
     listed = {name: {*row[1]} for row in rows if row for name in row[0]}
     assert {*listed} == {*shared_folder.ALLOWED}
-    assert {*records.Metadata._fields} <= listed["messages/S/N.head"]
+    assert {*records.Header._fields} <= listed["messages/S/N.head"]
     for name, data in files.items():
         if "/arrays/" in name or not data:
             continue
@@ -283,9 +285,9 @@ def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, m
         keys = {*value}
         if name.endswith(".head"):
             keys |= {re.search(r"\w+", leaf[0])[0] for leaf in value["leaves"]}
-            assert [*value["stamp"]] == [*records.Metadata._fields]
+            assert [*value["stamp"]] == [*records.Header._fields]
         elif name.startswith("inputs"):
             keys = keys_in(value) - {"0", "1", "dose", "days"}
         families = policies.NUMBERS, policies.FORMULA, policies.MEANING
         keys = {next((x.strip() for x in families if key.startswith(x)), key) for key in keys}
-        assert keys <= listed[shared_folder.kind_of(name)], name
+        assert keys <= listed[shared_folder.classify_file(name)], name

@@ -183,7 +183,7 @@ def test_only_rounds_that_a_site_may_need_are_kept(tmp_path, job):
     assert [joint_jobs.stored(root, x) for x in (0, 1)] == [[last]] * 2
     assert {path.stem for path in root.glob("snapshots/**/[0-9]*.head")} == {str(last)}
     assert {path.name for path in root.glob("*/*/arrays/*")} == {str(last)}
-    assert rounds.decided(Shared(root)) == [last]
+    assert rounds.list_decided(Shared(root)) == [last]
 
 
 @pytest.mark.slow

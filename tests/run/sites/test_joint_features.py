@@ -24,8 +24,7 @@ from jaxdist.sites import checks, sealing
 from jaxdist.sites.exchange.message_programs import Message
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.folder import agreement
-from jaxdist.sites.folder import sites as site_identity
+from jaxdist.sites.folder import agreement, fact_checks
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.utils import policies
 
@@ -75,7 +74,7 @@ def test_sealed_sites_ignore_a_forged_message_and_leave_nothing_to_read(tmp_path
 @pytest.mark.slow
 def test_a_site_that_has_waited_writes_its_damaged_message_again(tmp_path, monkeypatch):
     monkeypatch.setattr(
-        "jaxdist.sites.protocol.meeting.QUIET_SECONDS", runs.crowd()
+        "jaxdist.sites.protocol.open_round.QUIET_SECONDS", runs.crowd()
     )  # much longer than the writing takes
     root, lines = tmp_path / "joint", []
 
@@ -110,13 +109,13 @@ def test_an_extended_training_has_one_ema_though_a_site_has_missed_rounds(tmp_pa
 
 def test_only_a_site_of_the_training_extends_it_and_its_schedules(tmp_path):
     short, long = ({"steps": n, "seed": 0, f"{policies.NUMBERS} of A": [float(n)]} for n in (1, 2))
-    site_identity.record(tmp_path, short | {"norm": 1.0})
+    fact_checks.record(tmp_path, short | {"norm": 1.0})
     with pytest.raises(jd.Refused, match="steps=1 there and 2 here"):
-        site_identity.record(tmp_path, long)
+        fact_checks.record(tmp_path, long)
     with pytest.raises(jd.Refused, match=r"\(seed=0 there and 1 here\)"):
-        site_identity.record(tmp_path, {**long, "seed": 1}, is_member=True)
-    site_identity.record(tmp_path, long, is_member=True)
-    assert site_identity.check(tmp_path, long)["norm"] == 1.0
+        fact_checks.record(tmp_path, {**long, "seed": 1}, is_member=True)
+    fact_checks.record(tmp_path, long, is_member=True)
+    assert fact_checks.check(tmp_path, long)["norm"] == 1.0
 
 
 @pytest.mark.medium
@@ -129,8 +128,8 @@ def test_a_schedule_free_optimizer_fits_its_own_record_and_that_of_a_release(tmp
     site(tmp_path, 0, 1, **given)()
     facts = agreement.read(tmp_path / "joint")
     (name,) = (x for x in facts if x.startswith(policies.NUMBERS))
-    site_identity.record(tmp_path / "old", {name: [*facts[name][::-1], math.nan]})
-    site_identity.check(tmp_path / "old", {name: facts[name]})
+    fact_checks.record(tmp_path / "old", {name: [*facts[name][::-1], math.nan]})
+    fact_checks.check(tmp_path / "old", {name: facts[name]})
 
 
 @pytest.mark.slow
@@ -139,7 +138,7 @@ def test_evaluated_parameters_are_the_same_at_all_sites_or_a_warning_says_how(tm
         local = jd.local_sgd(optax.contrib.schedule_free_sgd(0.1), period=PERIOD, **memory)
         return jd.with_eval_params(local, optax.contrib.schedule_free_eval_params)
 
-    (warning,) = checks.warnings_of(jd.Joint(tmp_path, site=0, sites=2), algorithm())
+    (warning,) = checks.list_warnings(jd.Joint(tmp_path, site=0, sites=2), algorithm())
     assert 'write jd.local_sgd(..., memory="averaged")' in warning
     given = {"algorithm": algorithm(memory="averaged"), "lines": []}
     left, right = joint_jobs.together(*(site(tmp_path, number, 2, **given) for number in (0, 1)))
@@ -150,10 +149,10 @@ def test_evaluated_parameters_are_the_same_at_all_sites_or_a_warning_says_how(tm
 def test_a_median_needs_three_sites_and_its_quorum_in_every_round():
     algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=1, reducer=jd.robust.median())
     joints = [jd.Joint("shared", site=0, sites=4, quorum=x) for x in (None, 2, 4)]
-    assert [checks.default_minimum(x, algorithm.outer_step) for x in joints] == [3, 3, 4]
+    assert [checks.choose_min_sites(x, algorithm.outer_step) for x in joints] == [3, 3, 4]
     with pytest.raises(jd.Refused, match="write min_sites=3"):
         joint_jobs.experiment(algorithm, steps=1, joint=dataclasses.replace(joints[0], min_sites=2))
-    (warning,) = checks.warnings_of(jd.Joint("shared", site=0, sites=2), algorithm)
+    (warning,) = checks.list_warnings(jd.Joint("shared", site=0, sites=2), algorithm)
     assert "use three" in warning
 
 

@@ -12,7 +12,7 @@ from support import joint_jobs
 from support.joint_jobs import PERIOD, PROBLEM, returning, stops
 
 import jaxdist as jd
-from jaxdist.sites.protocol.gossip import mixing_row
+from jaxdist.sites.protocol.gossip import compute_mixing_row
 
 JOBS = 4
 # Each round has two pairs, and a round without the partner changes nothing.
@@ -93,8 +93,8 @@ def test_before_the_last_round_each_site_has_a_model_of_its_own(tmp_path, x64, s
 
 def test_a_late_site_follows_its_neighbors_or_else_all():
     ring = jd.topology.ring(5).matrix(0)
-    assert mixing_row(ring, 0, {1: 1, 2: 1, 4: 1}) == pytest.approx({1: 1 / 3, 4: 1 / 3})
-    assert mixing_row(ring, 0, {2: 1, 3: 1}) == {2: 1, 3: 1}
+    assert compute_mixing_row(ring, 0, {1: 1, 2: 1, 4: 1}) == pytest.approx({1: 1 / 3, 4: 1 / 3})
+    assert compute_mixing_row(ring, 0, {2: 1, 3: 1}) == {2: 1, 3: 1}
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_whichever_site_is_absent_the_weighted_mean_of_the_others_stays(graph):
     for step, members, power in itertools.product(range(3), MEMBERS, (0, 1)):
         total, sizes = dict.fromkeys(members, 0.0), {x: (1 + x) ** power for x in members}
         for site in members:
-            row = mixing_row(graph.matrix(step), site, sizes)
+            row = compute_mixing_row(graph.matrix(step), site, sizes)
             assert sum(row.values()) == pytest.approx(1)
             for other, weight in row.items():
                 total[other] += sizes[site] * weight

@@ -10,7 +10,7 @@ from support.joint_jobs import PERIOD
 
 import jaxdist as jd
 from jaxdist.sites.exchange import sketches
-from jaxdist.sites.identity.task_signature import meaning_of
+from jaxdist.sites.identity.task_signature import describe_meaning
 from jaxdist.utils.policies import other_sketches
 
 ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=PERIOD)
@@ -40,7 +40,7 @@ def test_a_site_with_other_task_metadata_is_rejected_with_its_name(tmp_path):
 
 def test_equal_values_mean_the_same_in_any_container():
     def texts(**meaning):
-        return meaning_of(jd.tasks.Task(None, None, None, meaning=meaning))
+        return describe_meaning(jd.tasks.Task(None, None, None, meaning=meaning))
 
     assert texts(a={"x": 1, "y": (2.0, 0.5)}) == texts(a={"y": np.float32([2, 0.5]), "x": 1})
     with pytest.raises(jd.Refused, match=r"meaning\['tokenizer'\] holds a object"):

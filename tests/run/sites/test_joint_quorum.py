@@ -113,7 +113,7 @@ def recorded(folder):
             for x in rounds.read(Shared(folder / "joint"), number).deliveries
             if x.weight
         ]
-        for number in rounds.decided(Shared(folder / "joint"))
+        for number in rounds.list_decided(Shared(folder / "joint"))
     ]
 
 

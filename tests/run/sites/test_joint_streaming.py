@@ -14,9 +14,9 @@ from support import joint_jobs
 import jaxdist as jd
 from jaxdist.sites import sealing
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
-from jaxdist.sites.exchange.protocol_config import route_facts
+from jaxdist.sites.exchange.protocol_config import describe_route
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.folder import message_metadata
+from jaxdist.sites.folder import message_headers
 from jaxdist.sites.folder.shared_folder import Shared
 
 pytestmark = pytest.mark.slow
@@ -134,7 +134,7 @@ def killed_and_resumed(site, made):
 
 
 @pytest.mark.essential
-def test_a_kill_with_messages_in_flight_changes_nothing_and_keeps_the_residual(tmp_path):
+def test_a_kill_with_pending_exchanges_changes_nothing_and_keeps_the_residual(tmp_path):
     made = experiment(streaming(3, merge="progress"), 2)
     site = partial(train, tmp_path, compressor=jd.compress.error_feedback(jd.compress.sign()))
     results = joint_jobs.together(partial(site, made, 0), partial(killed_and_resumed, site, made))
@@ -146,7 +146,7 @@ def test_a_slice_is_compressed_again_with_the_feedback_of_its_owner_also_across_
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(
-        "jaxdist.sites.folder.transport.pauses", lambda root: (0.02, 30.0)
+        "jaxdist.sites.folder.transport.choose_pauses", lambda root: (0.02, 30.0)
     )  # No takeover.
     made = experiment(streaming(1, merge="progress"), 2)
     options = {"route": "exchange", "compressor": jd.compress.error_feedback(jd.compress.sign())}
@@ -167,7 +167,7 @@ def test_a_late_site_reads_a_snapshot_of_which_each_site_has_stored_some_parts(t
     site = partial(train, tmp_path, made, sites=3, initial_sites=2, wait_for_restart=False)
     results = joint_jobs.together(partial(site, 0), partial(site, 1))
     shared = Shared(tmp_path / "shared")
-    assert [message_metadata.read_metadata(shared, f"snapshots/{i}", 6).parts for i in (0, 1)] == [
+    assert [message_headers.read_header(shared, f"snapshots/{i}", 6).parts for i in (0, 1)] == [
         [0, 2],
         [1],
     ]
@@ -199,7 +199,7 @@ def test_slices_are_chosen_where_they_save_bytes_and_never_for_a_stored_training
             jd.Joint("shared", site=0, sites=sites, **options),
             jax.ShapeDtypeStruct((size,), "f"),
         )
-        return route_facts(joint, outer, shapes, dict(known))["slices"]
+        return describe_route(joint, outer, shapes, dict(known))["slices"]
 
     assert [slices(n) for n in (2, 3, 4, 256)] == [0, 0, 4, 256]
     assert slices(8, 100) == slices(8, known={"jobs": 8}) == slices(8, route="gather") == 0

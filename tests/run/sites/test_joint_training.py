@@ -145,7 +145,7 @@ def test_a_site_may_begin_when_the_first_rounds_are_not_stored_any_more(tmp_path
     job(0, deadline=0, s30=stops)()
     stored = joint_jobs.stored(root, 0)
     assert len(stored) < 7
-    assert rounds.decided(Shared(root))[0] > 1
+    assert rounds.list_decided(Shared(root))[0] > 1
     back = returning(root, 1, 11)
     left, right = joint_jobs.together(job(0, s30=back), job(1))
     np.testing.assert_array_equal(left, right)

@@ -50,7 +50,7 @@ def verify(joint, capsys):
 def test_each_site_keeps_the_proof_of_all_rounds(joints, tmp_path, capsys, route):
     sites = [partial(train, joint, route=route, weight=3 - 2 * joint.site) for joint in joints]
     assert joint_jobs.together(*sites) == pytest.approx([40, 40])
-    assert [x.counted for x in overview.parts(tmp_path / "shared", now=0)] == [10, 10]
+    assert [x.counted for x in overview.read_statuses(tmp_path / "shared", now=0)] == [10, 10]
     assert main(["status", str(tmp_path / "run0")]) == 0
     shutil.rmtree(tmp_path / "shared")
     for joint in joints:

@@ -1,4 +1,4 @@
-"""Translates an experiment and its checkpoint into the rules and the position of the protocol."""
+"""Translates an experiment and its checkpoint into the config and the position of the protocol."""
 
 import contextlib
 from pathlib import Path
@@ -14,8 +14,8 @@ from jaxdist.run.sites import shared_evaluation
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import BEST_STEP, STOPPED_EARLY
-from jaxdist.sites.exchange.protocol_config import rules_for
-from jaxdist.sites.protocol.rules import Position, Rules
+from jaxdist.sites.exchange.protocol_config import make_config
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.settings import Joint
 
 # The keys under which the `extra` of a checkpoint stores a position.
@@ -25,7 +25,7 @@ OUTER_ROUND = "outer_round"
 OUTER_REJOINED = "outer_rejoined"
 
 
-def worker_weights(experiment: Experiment) -> np.ndarray | None:
+def find_worker_weights(experiment: Experiment) -> np.ndarray | None:
     """The weights of this site's workers: `client_weights`, or else those of the task; None if equal."""
     joint = experiment.joint
     outer = experiment.algorithm.outer_step
@@ -36,35 +36,35 @@ def worker_weights(experiment: Experiment) -> np.ndarray | None:
     return None
 
 
-def rules_of(experiment: Experiment, joint: Joint, examples: int = 1) -> Rules:
-    """The rules of a site, which takes so many examples in a step."""
+def make_protocol_config(experiment: Experiment, joint: Joint, examples: int = 1) -> ProtocolConfig:
+    """The config of a site, which takes so many examples in a step."""
     outer = experiment.algorithm.outer_step
-    weights = worker_weights(experiment)
+    weights = find_worker_weights(experiment)
     assert outer is not None, "the experiment has checked it"
-    rules = rules_for(
+    protocol = make_config(
         joint, outer, steps=experiment.steps, save_every=experiment.save_every, weights=weights
     )
-    return rules._replace(
+    return protocol._replace(
         examples=examples,
-        evaluate_every=shared_evaluation.intervals(experiment, joint),
+        evaluate_every=shared_evaluation.list_intervals(experiment, joint),
         has_budget=experiment.privacy is not None,
     )
 
 
-def position_of(run: PreparedRun, rules: Rules, folder: Path) -> Position:
+def read_position(run: PreparedRun, protocol: ProtocolConfig, folder: Path) -> Position:
     """Where a run starts. Early releases stored no round, and had `period` steps in each."""
     extra = run.extra
     is_due = extra.get(OUTER_DUE) is True
     if extra.get(OUTER_ROUND):
         taken, start = extra[OUTER_ROUND]
     else:
-        taken = rules.rounds_until(run.first_step)
+        taken = protocol.rounds_until(run.first_step)
         if is_due:
             taken -= 1
-        start = rules.applied_at(taken)
+        start = protocol.applied_at(taken)
 
     best = extra.get(BEST_STEP, 0)
-    if extra and BEST_STEP not in extra and rules.evaluate_every and run.experiment.keep.best:
+    if extra and BEST_STEP not in extra and protocol.evaluate_every and run.experiment.keep.best:
         with contextlib.suppress(Refused):  # The site has chosen alone so far.
             best = best_step(folder, ranking(run.experiment)[saved_state.BEST])
     return Position(
@@ -74,17 +74,17 @@ def position_of(run: PreparedRun, rules: Rules, folder: Path) -> Position:
         is_due,
         best=best,
         rejoined=extra.get(OUTER_REJOINED, 0),
-        is_lost=start < rules.first_step,
+        is_lost=start < protocol.first_step,
     )
 
 
-def as_extra(position: Position, rules: Rules) -> dict[str, Any]:
+def as_extra(position: Position, protocol: ProtocolConfig) -> dict[str, Any]:
     """A position as a checkpoint stores it."""
     return {
         OUTER_DUE: position.is_due,
         OUTER_VERSION: position.version,
         OUTER_ROUND: [position.taken, position.start],
         OUTER_REJOINED: position.rejoined,
-        STOPPED_EARLY: rules.steps if position.is_stopped_early else 0,
+        STOPPED_EARLY: protocol.steps if position.is_stopped_early else 0,
         BEST_STEP: position.best,
     }

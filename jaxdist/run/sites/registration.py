@@ -15,17 +15,25 @@ from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run import site_experiment
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.sites import model_probe, site_rules
+from jaxdist.run.sites import model_probe, protocol_setup
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.folder import agreement, sites, summaries
+from jaxdist.sites.folder import agreement, fact_checks, summaries
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.identity import model_record
-from jaxdist.sites.identity.hyperparameter_fingerprint import formula_digests, optimizer_constants
-from jaxdist.sites.identity.site_facts import common_facts, formula_facts, hash_versions, join
-from jaxdist.sites.identity.task_signature import meaning_of
+from jaxdist.sites.identity.hyperparameter_fingerprint import (
+    digest_formulas,
+    find_optimizer_constants,
+)
+from jaxdist.sites.identity.site_facts import (
+    collect_common_facts,
+    hash_versions,
+    join,
+    name_formulas,
+)
+from jaxdist.sites.identity.task_signature import describe_meaning
+from jaxdist.sites.protocol.config import Position
 from jaxdist.sites.protocol.records import distance
-from jaxdist.sites.protocol.rules import Position
 from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.type_aliases import Log, Params
 from jaxdist.utils.policies import (
@@ -51,7 +59,7 @@ def check(experiment: Experiment, params: Params, folder: Path, *, is_new: bool)
             root = joint.root
             keys = read_keys(joint)
             facts = describe_site(experiment, joint, params)
-            sites.check(root, facts, keys=keys, is_member=agreement.belongs(root, folder))
+            fact_checks.check(root, facts, keys=keys, is_member=agreement.has_joined(root, folder))
             agreement.check_training(root, folder, joint.site, is_new=is_new, keys=keys)
 
 
@@ -90,8 +98,8 @@ def write(
             STOP: [hash_versions(), digests.of_function(run.config.stop)],
         }
         keys = read_keys(joint)
-        is_member = agreement.belongs(joint.root, context.folder)
-        recorded = sites.record(joint.root, facts, keys=keys, is_member=is_member)
+        is_member = agreement.has_joined(joint.root, context.folder)
+        recorded = fact_checks.record(joint.root, facts, keys=keys, is_member=is_member)
 
         if is_initial and STOP in recorded:
             _warn_of_other_stop(recorded[STOP], facts[STOP])
@@ -126,8 +134,8 @@ def _describe_optimizers(run: PreparedRun) -> dict[str, Any]:
     # Other versions of JAX or optax may compute the same with other constants, so each has its own entry.
     versions = f"JAX {jax.__version__} and optax {optax.__version__}"
     return {
-        f"{NUMBERS} of {versions}": optimizer_constants(run.trainer, run.state),
-        **formula_facts(formula_digests(run.trainer, run.state)),
+        f"{NUMBERS} of {versions}": find_optimizer_constants(run.trainer, run.state),
+        **name_formulas(digest_formulas(run.trainer, run.state)),
     }
 
 
@@ -196,7 +204,7 @@ def _keep_summaries(shared: Shared, folder: Path) -> None:
     if stored:
         shared.create_json(summaries.AGREED, stored)
         return
-    stored = summaries.agreed(shared)
+    stored = summaries.read_agreed(shared)
     if stored:
         site_experiment.store(folder, stored)
 
@@ -204,8 +212,10 @@ def _keep_summaries(shared: Shared, folder: Path) -> None:
 def describe_site(experiment: Experiment, joint: Joint, params: Params) -> dict[str, Any]:
     """The identity of a site that trains an experiment, as far as it is known without a state."""
     task = experiment.task
-    rules = site_rules.rules_of(experiment, joint)
-    facts = common_facts(joint, rules, experiment.algorithm, params, meaning_of(task))
+    protocol = protocol_setup.make_protocol_config(experiment, joint)
+    facts = collect_common_facts(
+        joint, protocol, experiment.algorithm, params, describe_meaning(task)
+    )
     facts[agreement.WORKERS] = joint.workers
     facts["seed"] = experiment.seed
     facts["personal"] = sorted(

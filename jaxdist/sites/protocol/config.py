@@ -10,7 +10,7 @@ from jaxdist.topology import Topology
 PATIENCE_SECONDS = 600.0
 
 
-class Rules(NamedTuple):
+class ProtocolConfig(NamedTuple):
     """How a site takes part in a training; `jd.Joint` explains the fields that it has too.
 
     Attributes:
@@ -95,8 +95,8 @@ class Rules(NamedTuple):
     def applied_at(self, number: int) -> int:
         """The step at the end of a round that is not timed. No message is sent before the first step.
 
-        >>> rules = Rules(0, 2, period=5, steps=20, fragments=2, delay=7)
-        >>> [rules.applied_at(number) for number in range(3)]
+        >>> config = ProtocolConfig(0, 2, period=5, steps=20, fragments=2, delay=7)
+        >>> [config.applied_at(number) for number in range(3)]
         [0, 10, 15]
         """
         if number == 0:
@@ -111,11 +111,11 @@ class Rules(NamedTuple):
         """Whether a message is sent or applied after a step, if rounds are not timed."""
         return step % self.period == 0 or (step + self.delay) % self.period == 0
 
-    def fragment_of(self, number: int) -> int:
+    def fragment_index(self, number: int) -> int:
         """The fragment that a round exchanges."""
         return (self.applied_at(number) // self.period - 1) % self.fragments
 
-    def steps_of_fragment(self, step: int, rejoined: int) -> int:
+    def count_fragment_steps(self, step: int, rejoined: int) -> int:
         """The steps of a message that is sent at a step. A step is in all fragments, which share it."""
         if not rejoined:
             return self.period

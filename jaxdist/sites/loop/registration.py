@@ -8,10 +8,10 @@ from jaxdist.algorithms.base import State
 from jaxdist.processes.first_process import on_first_process
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.folder import agreement, sites
+from jaxdist.sites.folder import agreement, fact_checks
 from jaxdist.sites.identity import model_record, site_facts
-from jaxdist.sites.identity.hyperparameter_fingerprint import outer_digest
-from jaxdist.sites.protocol.rules import Position, Rules
+from jaxdist.sites.identity.hyperparameter_fingerprint import digest_outer_step
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log, PyTree
@@ -35,11 +35,11 @@ class LoopRecord(NamedTuple):
       shapes: the shapes of the trained parameters.
       workdir: the private folder of the site, which remembers its training; None if it has none.
       step: the step of its model.
-      meaning: the result of `task_signature.short_texts`.
+      meaning: the result of `task_signature.abbreviate_meaning`.
     """
 
     joint: Joint
-    rules: Rules
+    config: ProtocolConfig
     workers: SiteWorkers
     shapes: PyTree
     workdir: Path | None
@@ -52,9 +52,9 @@ class LoopRecord(NamedTuple):
         OuterPrograms(self.workers, joint.compressor).trace_message(state)
 
         def compare() -> None:
-            facts = self.describe(state) | model_record.shapes_in(self.workers, state)
+            facts = self.describe(state) | model_record.describe_shapes(self.workers, state)
             keys = read_keys(joint)
-            sites.check(joint.root, facts, keys=keys, is_member=self._is_member())
+            fact_checks.check(joint.root, facts, keys=keys, is_member=self._is_member())
             if self.workdir is not None:
                 agreement.check_training(
                     joint.root, self.workdir, joint.site, is_new=not self.step, keys=keys
@@ -73,7 +73,7 @@ class LoopRecord(NamedTuple):
         def record() -> None:
             facts = self.describe(state) | arrays
             keys = read_keys(joint)
-            recorded = sites.record(
+            recorded = fact_checks.record(
                 joint.root, facts, keys=keys, is_member=self._is_member(), fix=FIX
             )
             if joint.sites > 1 and not self.step:
@@ -87,13 +87,13 @@ class LoopRecord(NamedTuple):
     def _is_member(self) -> bool:
         if self.workdir is None:
             return self.step > 0
-        return agreement.belongs(self.joint.root, self.workdir)
+        return agreement.has_joined(self.joint.root, self.workdir)
 
     def describe(self, state: State) -> dict[str, Any]:
         """The facts of this site that follow from the shapes of its state."""
-        formulas = site_facts.formula_facts(outer_digest(self.workers, state))
-        facts = site_facts.common_facts(
-            self.joint, self.rules, self.workers.algorithm, self.shapes, self.meaning
+        formulas = site_facts.name_formulas(digest_outer_step(self.workers, state))
+        facts = site_facts.collect_common_facts(
+            self.joint, self.config, self.workers.algorithm, self.shapes, self.meaning
         )
         return facts | formulas
 

@@ -7,29 +7,29 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
 from jaxdist.errors import Refused
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
-from jaxdist.sites.exchange import earlier_training, loop_snapshots
+from jaxdist.sites.exchange import earlier_training, outer_state_files
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.folder import agreement, rounds
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.loop import loop_state, placement
-from jaxdist.sites.loop.loop_record import LoopRecord
-from jaxdist.sites.protocol.rules import Position
+from jaxdist.sites.loop import checkpoint_state, placement
+from jaxdist.sites.loop.registration import LoopRecord
+from jaxdist.sites.protocol.config import Position
 from jaxdist.sites.settings import Joint, find_earlier_folder
 from jaxdist.type_aliases import Params
 
 
-def check_start(joint: Joint, checkpoint: loop_state.LoopState, workdir: Path | None) -> bool:
+def check_start(joint: Joint, checkpoint: checkpoint_state.LoopState, workdir: Path | None) -> bool:
     """Checks `continue_from`, and returns whether the loop has no checkpoint of the new training yet."""
     earlier = find_earlier_folder(joint)
     if earlier is None:
         return False
-    has_joined = workdir is not None and agreement.belongs(joint.root, workdir)
+    has_joined = workdir is not None and agreement.has_joined(joint.root, workdir)
     if agreement.read(earlier) or not has_joined:  # The earlier folder may be removed afterwards.
         earlier_training.check_folders(joint, earlier, workdir)
         advice = "join the earlier training once more with jd.Site(..., stop=lambda: True), which stores it"
-        earlier_training.check_step(joint, loop_snapshots.list_steps(earlier), advice)
+        earlier_training.check_step(joint, outer_state_files.list_steps(earlier), advice)
 
-    if not checkpoint.step or loop_state.is_of_earlier_training(checkpoint, joint):
+    if not checkpoint.step or checkpoint_state.is_of_earlier_training(checkpoint, joint):
         return True
     if not agreement.read(joint.root):
         raise Refused(
@@ -42,7 +42,7 @@ def check_start(joint: Joint, checkpoint: loop_state.LoopState, workdir: Path | 
 def find_earlier_residuals(joint: Joint) -> Path | None:
     """The folder in which the earlier training has left its residuals of error feedback."""
     earlier = find_earlier_folder(joint)
-    return None if earlier is None else earlier / loop_snapshots.OUTER_STATES
+    return None if earlier is None else earlier / outer_state_files.OUTER_STATES
 
 
 def make_first_state(record: LoopRecord, params: Params) -> tuple[State, Position | None]:
@@ -55,7 +55,7 @@ def make_first_state(record: LoopRecord, params: Params) -> tuple[State, Positio
 
 def _restore_earlier_state(record: LoopRecord, state: State) -> tuple[State, Position]:
     """The state with which a continued training begins, unless the shared folder has to provide one."""
-    rules = record.rules
+    config = record.config
     earlier = find_earlier_folder(record.joint)
     on_first = partial(on_first_process, lambda: None)
     if earlier is None or not on_first(partial(_is_usable, record, earlier)):
@@ -70,22 +70,22 @@ def _restore_earlier_state(record: LoopRecord, state: State) -> tuple[State, Pos
             "they were, or begin a new training at step 0"
         )
 
-    loses_progress = on_first(partial(earlier_training.loses_progress, earlier, facts, rules))
+    loses_progress = on_first(partial(earlier_training.loses_progress, earlier, facts, config))
     frozen = frozen_entries(state)
-    state, position = loop_snapshots.read(
+    state, position = outer_state_files.read(
         earlier,
         with_frozen(state, {}),
         OuterPrograms(record.workers),
-        rules=rules,
+        config=config,
         loses_progress=loses_progress,
     )
     return with_frozen(state, frozen), position
 
 
 def _is_usable(record: LoopRecord, earlier: Path) -> bool:
-    oldest_round = min(rounds.decided(Shared(record.joint.root)), default=0)
-    has_state = record.rules.first_step in loop_snapshots.list_steps(earlier)
-    return has_state and oldest_round <= record.rules.opening_round
+    oldest_round = min(rounds.list_decided(Shared(record.joint.root)), default=0)
+    has_state = record.config.first_step in outer_state_files.list_steps(earlier)
+    return has_state and oldest_round <= record.config.opening_round
 
 
 def warn_of_other_step(checkpoint_step: int, step: int) -> None:

@@ -28,7 +28,7 @@ from jaxdist.utils import keys
 Arrays = dict[int, Any]  # Some arrays of a model, by their index in it.
 
 
-def arrays_of(model: Any) -> Flat:
+def flatten_model(model: Any) -> Flat:
     """Takes a model apart, and rejects one whose arrays cannot be read."""
     flat = flatten(model)
     for leaf in flat.leaves:
@@ -45,7 +45,7 @@ def arrays_of(model: Any) -> Flat:
     return flat
 
 
-class LoopModel:
+class ModelAdapter:
     """Converts between a model and a state. Between exchanges, the state holds no array of the model.
 
     Only parameters and floating-point statistics are exchanged. All other arrays stay with the loop.

@@ -197,10 +197,10 @@ def _summarize(names: list[str]) -> str:
     return ", ".join(names) or "none"
 
 
-def frozen_sketches(model: Any, untrained: Untrained) -> dict[str, list[float]]:
+def sketch_frozen(model: Any, untrained: Untrained) -> dict[str, list[float]]:
     """Sketches the frozen floating-point arrays of a model, by their paths."""
     return {
-        text_of(entry.path): sketches.sketch_of_array(x)
+        text_of(entry.path): sketches.sketch_array(x)
         for entry, x in entries_of(split(model, untrained))
         if entry.role == Role.FROZEN and x.size and jnp.issubdtype(x.dtype, jnp.inexact)
     }
@@ -210,7 +210,7 @@ def check_frozen(before: Identity, model: Any, untrained: Untrained) -> None:
     """Rejects a loop that changes an array which is never sent."""
     if not before:
         return
-    names = other_sketches(before, frozen_sketches(model, untrained), tolerance=1e-6)
+    names = other_sketches(before, sketch_frozen(model, untrained), tolerance=1e-6)
     if names:
         raise Refused(
             f"the loop has changed {names[0]}, which is frozen and not sent, so the sites would end with "

@@ -37,7 +37,7 @@ def check(
       is_member: whether the site belongs to the training already, and so may extend it.
       fix: what to suggest if the initial or the frozen arrays differ.
     """
-    shared, recorded = agreement.opened(root, keys)
+    shared, recorded = agreement.load_training(root, keys)
     if "jobs" in recorded:
         check_first_step(root, recorded, facts.get(FIRST_STEP))
     if recorded.keys() <= BLANK:
@@ -59,7 +59,7 @@ def check(
         raise Refused(_explain_differences(root, names, recorded, facts, fix))
 
     # Earlier releases recorded no meaning, and a training that has only a name has no facts yet.
-    if "jobs" in recorded and not (shared.has_checkpoints or agreement.is_of_loop(facts)):
+    if "jobs" in recorded and not (shared.has_checkpoints or agreement.is_from_loop(facts)):
         _check_declared(root, recorded, facts)
     return recorded
 
@@ -92,7 +92,7 @@ def record(
     """Like `check`, but records the facts of the first site, and those that a member may change."""
     agreement.create(root, keys, facts)
     recorded = check(root, facts, keys=keys, is_member=is_member, fix=fix)
-    if agreement.is_of_loop(recorded) and agreement.WORKERS in facts:
+    if agreement.is_from_loop(recorded) and agreement.WORKERS in facts:
         agreement.open_folder(root, keys).create_json(agreement.LATE_RECORD, facts)
         recorded = check(root, facts, keys=keys, is_member=is_member, fix=fix)
     if not is_member:
@@ -183,7 +183,7 @@ def _check_declared(root: Path, recorded: Identity, facts: Identity) -> None:
     problems = []
     if only_there:
         problems.append(f"only the other sites declare {_abbreviate(only_there, 5)}")
-    if only_here and not agreement.is_of_loop(recorded):
+    if only_here and not agreement.is_from_loop(recorded):
         problems.append(f"only this site declares {_abbreviate(only_here, 5)}")
     if problems:
         raise Refused(

@@ -21,29 +21,29 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.sites import checks
-from jaxdist.sites.exchange import loop_snapshots, protocol_config
+from jaxdist.sites.exchange import outer_state_files, protocol_config
 from jaxdist.sites.exchange.driver import NoEvaluation
-from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, site_lock
+from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, lock_site
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.folder import agreement, presence, traffic
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.folder.transport import Transport
 from jaxdist.sites.identity import model_record, site_facts
-from jaxdist.sites.identity.task_signature import short_texts
+from jaxdist.sites.identity.task_signature import abbreviate_meaning
 from jaxdist.sites.loop import (
-    loop_checks,
-    loop_continuation,
-    loop_model,
-    loop_state,
+    checkpoint_state,
+    continuation,
+    input_checks,
+    model_adapter,
     open_sites,
     placement,
 )
 from jaxdist.sites.loop.initial_model import InitialModel
-from jaxdist.sites.loop.loop_record import LoopRecord
-from jaxdist.sites.loop.loop_schedules import shift_schedules
+from jaxdist.sites.loop.registration import LoopRecord
+from jaxdist.sites.loop.schedules import shift_schedules
 from jaxdist.sites.protocol import restart
+from jaxdist.sites.protocol.config import Position
 from jaxdist.sites.protocol.member import Outcome
-from jaxdist.sites.protocol.rules import Position
 from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log, Params
@@ -128,7 +128,7 @@ class Site:
         if stop is not None and not callable(stop):
             raise Refused(f"stop={stop!r}: expected a function; write stop=event.is_set")
         steps = check_count("steps", steps)
-        loop_checks.check_settings(joint, algorithm, steps)
+        input_checks.check_settings(joint, algorithm, steps)
         outer = algorithm.outer_step
         assert outer is not None, "it has been checked"
 
@@ -139,15 +139,15 @@ class Site:
 
         self._joint = joint
         self._stop = stop
-        self._meaning = short_texts(meaning or {})
+        self._meaning = abbreviate_meaning(meaning or {})
         self._algorithm = algorithm._replace(
             init=lambda params: outer.start(algorithm.init(params)),
             update=outer.update,
             outer_step=outer,
         )
         every = check_count("snapshot_periods", snapshot_periods) * outer.period
-        rules = protocol_config.rules_for(joint, outer, steps=steps, save_every=every)
-        self._rules = rules._replace(saves_outer=False)
+        config = protocol_config.make_config(joint, outer, steps=steps, save_every=every)
+        self._config = config._replace(saves_outer=False)
         self._untrained = roles.checked(mutable, frozen, average=False)
         self._workdir = None if workdir is None else paths.folder(workdir)
         self._keep_outer_states = check_period("keep_outer_states", keep_outer_states, least=0)
@@ -156,7 +156,7 @@ class Site:
         coordinator.check_connected("jd.Site")
         self._log: Log = terminal.outlive_reader()(log if coordinator.is_first() else log_nothing)
 
-        self._loop_state = loop_state.LoopState()
+        self._loop_state = checkpoint_state.LoopState()
         self._stored_step = 0  # That of the newest outer state in the workdir.
         self._stack = contextlib.ExitStack()
         self._state: State | None = None  # None while the site is closed.
@@ -196,22 +196,22 @@ class Site:
         """
         if self._state is not None:
             raise Refused("this site has joined already: after a step, write site.sync(model)")
-        self._loop_state = loop_state.parse_state(step, state)
+        self._loop_state = checkpoint_state.parse_state(step, state)
         self.step = self._loop_state.step
         self.is_stopped = False
-        if self.step > self._rules.steps:
+        if self.step > self._config.steps:
             raise Refused(
-                f"step={self.step} of steps={self._rules.steps}: expected a step of this training; to begin "
+                f"step={self.step} of steps={self._config.steps}: expected a step of this training; to begin "
                 "a new one from this model, write step=0"
             )
         rounds = self._loop_state.rounds if self._loop_state.training else None
-        if self.step and rounds is None and self._stop and self._rules.is_streaming:
+        if self.step and rounds is None and self._stop and self._config.is_streaming:
             raise Refused(
                 f"step={self.step} does not tell whether stop= has interrupted the exchange of a fragment: "
                 "store site.state in the checkpoint, and write site.join(..., state=...)"
             )
 
-        loop_checks.check_model(model)
+        input_checks.check_model(model)
         open_sites.close_predecessor(self._joint)
         with self._enter_exchange():
             model, step, is_stopping = self._resume(
@@ -254,7 +254,7 @@ class Site:
         self._require_state()
         step = self.step + check_count("steps", steps)
         if not self._is_checked:
-            self._model.locate_arrays(loop_model.arrays_of(model))
+            self._model.locate_arrays(model_adapter.flatten_model(model))
             self._is_checked = True
         missed = self._find_first_exchange(range(self.step + 1, step))
         if missed:
@@ -265,7 +265,7 @@ class Site:
 
         self.step = step
         if self._exchange.is_due(step):
-            flat = loop_model.arrays_of(model)
+            flat = model_adapter.flatten_model(model)
             with self._enter_exchange():
                 model, step = self._exchange_updates(model, flat)
         return self._continue_at(step, model, opt_state)
@@ -302,8 +302,8 @@ class Site:
         self._exchange.leave()
         self._log(f"step {self.step}: this site leaves, and the others do not wait for it")
         warn_in_first_process(
-            f"the loop has ended after {self.step:,} of {self._rules.steps:,} steps, so its model is not the "
-            "final one of all sites; if its data ran out, repeat them until the iteration over the site "
+            f"the loop has ended after {self.step:,} of {self._config.steps:,} steps, so its model is not "
+            "the final one of all sites; if its data ran out, repeat them until the iteration over the site "
             "ends, or begin a new training with fewer steps"
         )
 
@@ -318,7 +318,7 @@ class Site:
         """
         is_inherited = on_first_process(
             lambda: None,
-            partial(loop_continuation.check_start, self._joint, self._loop_state, self._workdir),
+            partial(continuation.check_start, self._joint, self._loop_state, self._workdir),
         )
         state, outcome = self._open(model, restart.LoopCheckpoint() if is_inherited else checkpoint)
         if outcome.is_interrupted:
@@ -331,7 +331,7 @@ class Site:
         arrays = self._conclude(state, outcome)
 
         if is_inherited:
-            loop_continuation.warn_of_other_step(checkpoint.step, outcome.step)
+            continuation.warn_of_other_step(checkpoint.step, outcome.step)
             action = restart.Action.REPLACE
         else:
             action = self._choose_action(checkpoint, outcome)
@@ -342,7 +342,7 @@ class Site:
         self._keep_restored_model(model, outcome)
         step = checkpoint.step
         if action is restart.Action.EXCHANGE:
-            model, step = self._exchange_updates(model, loop_model.arrays_of(model))
+            model, step = self._exchange_updates(model, model_adapter.flatten_model(model))
         return model, step, is_stopping
 
     def _choose_action(
@@ -352,13 +352,13 @@ class Site:
         has_all_rounds = checkpoint.rounds in (None, outcome.position.taken)
         if self.is_done and checkpoint.step >= outcome.step and has_all_rounds:
             warn_in_first_process(
-                f"the training in {self._rules.folder} had already finished, so this start takes no step, "
+                f"the training in {self._config.folder} had already finished, so this start takes no step, "
                 "and returns its model; to train again, start without a checkpoint, "
                 f"{restart.NEW_FOLDERS_ADVICE}"
             )
 
         action = restart.choose_action(
-            self._rules, checkpoint, outcome.position, may_be_global=self._is_extended
+            self._config, checkpoint, outcome.position, may_be_global=self._is_extended
         )
         if action is restart.Action.REPLACE:
             self._warn_of_lost_steps(checkpoint, outcome.step)
@@ -366,8 +366,8 @@ class Site:
 
     def _keep_restored_model(self, model: Any, outcome: Outcome) -> None:
         if self.step:
-            weights = self._model.read_weights(loop_model.arrays_of(model))
-            loop_checks.check_finite(weights, self.step)
+            weights = self._model.read_weights(model_adapter.flatten_model(model))
+            input_checks.check_finite(weights, self.step)
         self._exchange.keep_progress()
         if outcome.step:
             self._log(f"the loop keeps its own model of step {self.step}, which builds on these")
@@ -383,22 +383,22 @@ class Site:
             )
         if new_step < self.step:
             warn_in_first_process(
-                f"this loop goes back from step {self.step:,} to the newest round in {self._rules.folder}, "
+                f"this loop goes back from step {self.step:,} to the newest round in {self._config.folder}, "
                 f"at step {new_step:,}, and loses the local steps that are not in that round"
             )
-        elif self._rules.is_streaming and self.step:
+        elif self._config.is_streaming and self.step:
             warn_in_first_process(
                 "this loop loses the local steps that it had not sent, at most a period of them"
             )
 
     def _exchange_updates(self, model: Any, flat: Flat) -> tuple[Any, int]:
         """Sends and applies what is due, and returns the model and the step to continue with."""
-        if not self.metrics or self.step == self._rules.steps:
-            loop_checks.check_frozen(self._frozen, model, self._untrained)
+        if not self.metrics or self.step == self._config.steps:
+            input_checks.check_frozen(self._frozen, model, self._untrained)
         state = self._model.insert(self._model.read(flat), self._require_state(), self.step)
         state, outcome = self._exchange.after_step(state, self.step, self._should_stop)
         if outcome.is_interrupted:
-            if self._rules.keeps_outer:
+            if self._config.keeps_outer:
                 self._store_outer_state(outcome)
             self._interrupt(outcome)
             return model, self.step
@@ -407,8 +407,8 @@ class Site:
             self._exchange.store_residual(outcome.step)
         is_over = self._is_over(outcome)
         is_stopping = not is_over and self._agree_to_stop()
-        is_snapshot_due = loop_snapshots.is_due(
-            self._rules, self._loop_state.rounds, outcome.position.taken
+        is_snapshot_due = outer_state_files.is_due(
+            self._config, self._loop_state.rounds, outcome.position.taken
         )
         if is_over or is_stopping or is_snapshot_due:
             self._store_outer_state(outcome)
@@ -422,7 +422,7 @@ class Site:
         return self._stop is not None and on_first_process(lambda: None, self._should_stop)
 
     def _is_over(self, outcome: Outcome) -> bool:
-        return outcome.position.is_stopped_early or outcome.step >= self._rules.steps
+        return outcome.position.is_stopped_early or outcome.step >= self._config.steps
 
     def _store_outer_state(self, outcome: Outcome) -> None:
         if self._workdir is not None and self._keep_outer_states and outcome.position.taken:
@@ -452,7 +452,7 @@ class Site:
     def _open(self, model: Any, checkpoint: restart.LoopCheckpoint) -> tuple[State, Outcome]:
         """Locks the number of this site, compares it with the others, and rebuilds the outer state."""
         joint = self._joint
-        flat = loop_model.arrays_of(model)
+        flat = model_adapter.flatten_model(model)
         context = RunContext(
             self._workdir or presence.lock_folder(joint.root, joint.site), self._log
         )
@@ -469,26 +469,26 @@ class Site:
             self._algorithm, flat, params, self._untrained, joint.site
         )
         record = LoopRecord(
-            joint, self._rules, workers, shapes, self._workdir, checkpoint.step, self._meaning
+            joint, self._config, workers, shapes, self._workdir, checkpoint.step, self._meaning
         )
         abstract_state = placement.trace_state(workers, params)
-        loop_checks.check_local_step(workers, abstract_state)
+        input_checks.check_local_step(workers, abstract_state)
         record.check(abstract_state)
 
-        context = self._stack.enter_context(site_lock(joint, self._rules, context))
-        state, position = loop_continuation.make_first_state(record, params)
+        context = self._stack.enter_context(lock_site(joint, self._config, context))
+        state, position = continuation.make_first_state(record, params)
         record.write(state, self._log)
         shared = site_facts.open_shared_folder(
             joint
         )  # Only now is the training sure to have a name.
-        self._training = loop_state.identify_training(shared)
+        self._training = checkpoint_state.identify_training(shared)
         self._check_earlier_starts(shared, checkpoint)
         self._report_setup(model, shapes, checkpoint.step)
 
         # The frozen arrays have been compared, and from now on only the loop holds them.
-        self._frozen = loop_checks.frozen_sketches(model, self._untrained)
+        self._frozen = input_checks.sketch_frozen(model, self._untrained)
         state = with_frozen(state, {})
-        self._model = loop_model.LoopModel(workers, flat, state)
+        self._model = model_adapter.ModelAdapter(workers, flat, state)
         self._initial = InitialModel(shared, joint.site, self._workdir, context)
         if position is None:  # The rounds are replayed from the initial model.
             position = Position()
@@ -507,7 +507,7 @@ class Site:
     def _check_shared_folder(self, step: int) -> None:
         joint = self._joint
         barriers.check_same_step(self.step)
-        on_first_process(lambda: None, partial(loop_checks.check_folder, joint.root, step))
+        on_first_process(lambda: None, partial(input_checks.check_folder, joint.root, step))
         shared = site_facts.open_shared_folder(joint)  # A wrong key is reported first.
         if shared.signer is not None and self._workdir is None:
             raise Refused(
@@ -515,39 +515,39 @@ class Site:
                 f'jd.Site(..., workdir="runs/site{joint.site}")'
             )
         if step:
-            loop_state.check_training(self._loop_state, shared)
+            checkpoint_state.check_training(self._loop_state, shared)
 
     def _check_earlier_starts(self, shared: Shared, checkpoint: restart.LoopCheckpoint) -> None:
         """Compares this start with what earlier ones have left in the shared folder and in the workdir."""
         site = self._joint.site
-        check = restart.check_checkpoint(self._rules, checkpoint, route_warnings(self._log))
+        check = restart.check_checkpoint(self._config, checkpoint, route_warnings(self._log))
         on_first_process(lambda: None, partial(Transport(shared, site).run, check))
-        if self._workdir is not None and (shared.signer or self._rules.has_feedback):
-            on_first_process(lambda: None, partial(loop_checks.claim_workdir, self._workdir, site))
+        if self._workdir is not None and (shared.signer or self._config.has_feedback):
+            on_first_process(lambda: None, partial(input_checks.claim_workdir, self._workdir, site))
 
     def _report_setup(self, model: Any, shapes: Params, step: int) -> None:
-        loop_checks.report_roles(model, self._untrained, self._log)
-        for warning in checks.warnings_of(self._joint, self._algorithm):
+        input_checks.report_roles(model, self._untrained, self._log)
+        for warning in checks.list_warnings(self._joint, self._algorithm):
             warn_in_first_process(warning)
-        if step and self._rules.has_feedback and self._workdir is None:
+        if step and self._config.has_feedback and self._workdir is None:
             warn_in_first_process(
                 "the residual of error feedback is lost; to keep it, write jd.Site(..., workdir=...)"
             )
-        loop_checks.warn_of_half_precision(shapes)
+        input_checks.warn_of_half_precision(shapes)
 
     def _start_exchange(
         self, workers: SiteWorkers, position: Position, shared: Shared, context: RunContext
     ) -> None:
         self._exchange = SiteExchange(
             self._joint,
-            self._rules,
+            self._config,
             position,
             workers,
             context,
             shared=shared,
             evaluation=NoEvaluation(),
-            keeps_pending=self._rules.has_feedback and self._workdir is not None,
-            earlier_residuals=loop_continuation.find_earlier_residuals(self._joint),
+            keeps_pending=self._config.has_feedback and self._workdir is not None,
+            earlier_residuals=continuation.find_earlier_residuals(self._joint),
         )
         self._stack.callback(self._free)
         self._stack.enter_context(self._exchange.running())
@@ -578,9 +578,9 @@ class Site:
             "this site has not joined, or is closed: write model = site.join(model) before the loop"
         )
 
-    def _conclude(self, state: State, outcome: Outcome) -> loop_model.Arrays:
+    def _conclude(self, state: State, outcome: Outcome) -> model_adapter.Arrays:
         """Keeps the outer state after an exchange, and returns the arrays for the loop."""
-        self._loop_state = loop_state.LoopState(
+        self._loop_state = checkpoint_state.LoopState(
             outcome.step, outcome.position.taken, self._training
         )
         self.metrics = outcome.metrics or self.metrics
@@ -597,7 +597,7 @@ class Site:
     def _find_first_exchange(self, steps: range) -> int:
         """The first of some steps at which an exchange is certain; 0 if there is none."""
         if self._joint.round_seconds:
-            return self._rules.steps if self._rules.steps in steps else 0
+            return self._config.steps if self._config.steps in steps else 0
         return next(filter(self._exchange.is_due, steps), 0)
 
     def _continue_at(self, step: int, model: Any, opt_state: Any) -> Any:
@@ -612,6 +612,6 @@ class Site:
                 )
             if not (self.is_done or self._has_skipped):
                 self._has_skipped = True
-                loop_checks.warn_of_counters(model, self._untrained)
+                input_checks.warn_of_counters(model, self._untrained)
             self.step = step
         return model if opt_state is None else (model, opt_state)

@@ -20,10 +20,10 @@ from jaxdist.sites.exchange import earlier_training, residual_files
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_arrays import SiteArrays, abstract_like
 from jaxdist.sites.folder import messages
-from jaxdist.sites.folder.message_metadata import read_metadata, snapshot_folder
+from jaxdist.sites.folder.message_headers import read_header, snapshot_folder
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.protocol.records import Metadata
-from jaxdist.sites.protocol.rules import Position, Rules
+from jaxdist.sites.protocol.config import Position, ProtocolConfig
+from jaxdist.sites.protocol.records import Header
 
 OUTER_STATES = "joint_outer_states"
 FOLDER = snapshot_folder(0)
@@ -31,20 +31,20 @@ FOLDER = snapshot_folder(0)
 
 def list_steps(workdir: Path) -> list[int]:
     """The steps of the outer states in a private folder."""
-    return Shared(workdir / OUTER_STATES).numbers(FOLDER, messages.HEAD)
+    return Shared(workdir / OUTER_STATES).list_numbers(FOLDER, messages.HEAD)
 
 
-def is_due(rules: Rules, before: int, after: int) -> bool:
+def is_due(config: ProtocolConfig, before: int, after: int) -> bool:
     """Whether a loop that has gone from one round to another has passed a multiple of the interval."""
-    interval = rules.snapshots * rules.period
-    return rules.applied_at(after) // interval > rules.applied_at(before) // interval
+    interval = config.snapshots * config.period
+    return config.applied_at(after) // interval > config.applied_at(before) // interval
 
 
 def write(
     arrays: SiteArrays,
     programs: OuterPrograms,
     *,
-    rules: Rules,
+    config: ProtocolConfig,
     position: Position,
     context: RunContext,
     keep: int,
@@ -53,38 +53,41 @@ def write(
     context = context._replace(folder=context.folder / OUTER_STATES)
     store = Shared(context.folder)
     # A state that was stored at its own step also has the local model of that step.
-    stored = on_first_process(
-        context.heartbeat, lambda: read_metadata(store, FOLDER, position.start)
-    )
-    if stored and Metadata(*stored).version == position.version:
+    stored = on_first_process(context.heartbeat, lambda: read_header(store, FOLDER, position.start))
+    if stored and Header(*stored).version == position.version:
         return
-    if rules.has_feedback:
+    if config.has_feedback:
         residual_files.write(arrays, position.start, context, keep + 1)
 
     tree = {"agreed": programs.read_agreed(arrays.state)}
-    if rules.is_streaming:
+    if config.is_streaming:
         tree["local"] = partition.inner_state(arrays.state).local
-    stamp = Metadata(position.version, step=arrays.step)
+    header = Header(position.version, step=arrays.step)
     with messages.use_channel(" of outer states"):  # A snapshot may be on its way.
-        messages.write(store, FOLDER, position.start, messages.ready(tree, stamp))
+        messages.write(store, FOLDER, position.start, messages.prepare(tree, header))
     if coordinator.is_first():
-        oldest = min(store.numbers(FOLDER, messages.HEAD)[-keep:])
+        oldest = min(store.list_numbers(FOLDER, messages.HEAD)[-keep:])
         messages.prune(store, FOLDER, oldest, assert_lock_held=lambda: None)
 
 
 def read(
-    workdir: Path, state: State, programs: OuterPrograms, *, rules: Rules, loses_progress: bool
+    workdir: Path,
+    state: State,
+    programs: OuterPrograms,
+    *,
+    config: ProtocolConfig,
+    loses_progress: bool,
 ) -> tuple[State, Position]:
     """Restores the outer state with which a continuation begins; donates the initial state."""
     store = Shared(workdir / OUTER_STATES)
-    step = rules.first_step
+    step = config.first_step
     programs.trace_message(state)
     hyperparameters = {
         path: float(whole_array(x)) for path, x in find_hyperparameters(state).items() if not x.ndim
     }
     like = {"agreed": abstract_like(programs.read_agreed(state))}
     try:
-        tree, stamp = messages.read(store, FOLDER, step, like)
+        tree, header = messages.read(store, FOLDER, step, like)
     except Refused as error:
         raise Refused(
             f"this site cannot continue {workdir}: {error}; keep the model and the kind of outer optimizer"
@@ -92,13 +95,13 @@ def read(
 
     state = programs.rejoin(state, tree.pop("agreed"), [], step)
     state = replace_hyperparameters(state, hyperparameters)
-    position = Position(rules.opening_round, step, stamp.version)
+    position = Position(config.opening_round, step, header.version)
 
     # A loop that was stopped in a later round has stored the local model of that step.
-    if loses_progress or (rules.is_streaming and stamp.step != step):
+    if loses_progress or (config.is_streaming and header.step != step):
         warn_in_first_process(earlier_training.describe_lost_progress(step))
         return state, position._replace(rejoined=step)
-    if rules.is_streaming:
+    if config.is_streaming:
         inner = partition.inner_state(state)
         tree, _ = messages.read(store, FOLDER, step, {"local": abstract_like(inner.local)})
         state = partition.with_inner_state(state, inner._replace(local=tree["local"]))

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from jaxdist.sites.protocol import recovery, requests
-from jaxdist.sites.protocol.meeting import Meeting, NeedsDevices
-from jaxdist.sites.protocol.records import Metadata, Round
+from jaxdist.sites.protocol.config import ProtocolConfig, poll_intervals
+from jaxdist.sites.protocol.open_round import NeedsDevices, OpenRound
+from jaxdist.sites.protocol.records import Header, Round
 from jaxdist.sites.protocol.requests import Interrupted, Procedure
-from jaxdist.sites.protocol.rules import Rules, poll_intervals
 from jaxdist.type_aliases import Log
 
 TOLERATED_WAITING = (
@@ -21,7 +21,7 @@ DELAY_MARGIN = 1.1  # The suggested delay is this much longer than the measured 
 
 
 @dataclass
-class Flight:
+class PendingExchange:
     """A round in the background.
 
     Attributes:
@@ -37,24 +37,24 @@ class Flight:
     began: float = 0.0
     ended: float = 0.0
     waited_seconds: float = 0.0
-    result: tuple[Meeting, Round] | None = None
+    result: tuple[OpenRound, Round] | None = None
     error: str = ""
 
 
-class Flights:
+class PendingExchanges:
     """Launches the background exchanges of a site, and waits for them.
 
     Attributes:
       settled: the newest round after which the training is known to continue.
     """
 
-    def __init__(self, rules: Rules, log: Log) -> None:
+    def __init__(self, config: ProtocolConfig, log: Log) -> None:
         self.settled = 0
-        self._rules = rules
+        self._config = config
         self._log = log
-        self._pending: dict[int, Flight] = {}
+        self._pending: dict[int, PendingExchange] = {}
         self._step_seconds: deque[float] = deque(maxlen=9)
-        self._finished: deque[Flight] = deque(maxlen=2 * max(rules.fragments, 2))
+        self._finished: deque[PendingExchange] = deque(maxlen=2 * max(config.fragments, 2))
         self._finished_count = 0
         self._has_advised = False
 
@@ -64,18 +64,20 @@ class Flights:
 
     def list_due_rounds(self, taken: int, step: int) -> list[int]:
         """The rounds to launch now."""
-        rules = self._rules
-        if not rules.delay:
+        config = self._config
+        if not config.delay:
             return []
 
         first = max([taken, *self._pending]) + 1
-        last = rules.rounds_until(min(step + rules.delay, rules.steps))
+        last = config.rounds_until(min(step + config.delay, config.steps))
         numbers = []
         for number in range(first, last + 1):
-            start = rules.applied_at(number - 1)
-            end = rules.applied_at(number)
-            may_end = end == rules.steps or any(start // n < end // n for n in rules.evaluate_every)
-            if may_end and rules.has_statistics:
+            start = config.applied_at(number - 1)
+            end = config.applied_at(number)
+            may_end = end == config.steps or any(
+                start // n < end // n for n in config.evaluate_every
+            )
+            if may_end and config.has_statistics:
                 break  # The final model needs the statistics of its own step.
             numbers.append(number)
         return numbers
@@ -89,26 +91,26 @@ class Flights:
 
         Only some do: if two sites published sketches before either saw the other's, both would give way.
         """
-        rules = self._rules
-        return number % max(rules.delay // rules.period + 3, rules.fragments) == 0
+        config = self._config
+        return number % max(config.delay // config.period + 3, config.fragments) == 0
 
-    def launch(self, number: int, stamp: Metadata, sketch: Sequence[Any]) -> Procedure[None]:
+    def launch(self, number: int, header: Header, sketch: Sequence[Any]) -> Procedure[None]:
         """Starts a round whose message has been encoded; `sketch` is the `earlier_sketch` of its record."""
-        exchange = Flight(launched=(yield requests.Now()))
+        exchange = PendingExchange(launched=(yield requests.Now()))
         self._pending[number] = exchange
         previous = self._pending.get(number - 1)
         yield requests.Launch(
-            number, self._run_in_background(number, exchange, previous, stamp, sketch)
+            number, self._run_in_background(number, exchange, previous, header, sketch)
         )
 
-    def wait_for(self, number: int) -> Procedure[Flight | None]:
+    def wait_for(self, number: int) -> Procedure[PendingExchange | None]:
         """Waits for a round; None means that the site has to run it now, in the foreground."""
         exchange = self._pending.get(number)
         if exchange is None:
             return None
 
         began = yield requests.Now()
-        while not (yield requests.Await(number, self._rules.pauses[1])):
+        while not (yield requests.Await(number, self._config.pauses[1])):
             yield from requests.pause(0.0)
         yield requests.Await(number, None)
         exchange.waited_seconds = (yield requests.Now()) - began
@@ -120,7 +122,7 @@ class Flights:
 
         del self._pending[number]
         self._finished_count += 1
-        if self._finished_count > self._rules.fragments:  # The first period compiles.
+        if self._finished_count > self._config.fragments:  # The first period compiles.
             self._finished.append(exchange)
             self._advise()
         return exchange
@@ -134,34 +136,34 @@ class Flights:
     def _run_in_background(
         self,
         number: int,
-        exchange: Flight,
-        previous: Flight | None,
-        stamp: Metadata,
+        exchange: PendingExchange,
+        previous: PendingExchange | None,
+        header: Header,
         sketch: Sequence[Any],
     ) -> Procedure[None]:
-        rules = self._rules
+        config = self._config
         try:
             yield from requests.pause(0.0)
             if previous is not None:
                 version = yield from self._await_version(number - 1, previous)
                 if version is None:
                     return
-                stamp = stamp._replace(version=version)
+                header = header._replace(version=version)
 
             exchange.began = yield requests.Now()
-            meeting = Meeting(rules, number, stamp, self._log, True)
-            meeting.earlier_sketch = sketch
-            record = yield from meeting.run(
-                due=exchange.launched + rules.delay * self._estimate_step_seconds() / 2
+            open_round = OpenRound(config, number, header, self._log, True)
+            open_round.earlier_sketch = sketch
+            record = yield from open_round.run(
+                due=exchange.launched + config.delay * self._estimate_step_seconds() / 2
             )
             if self._is_usable(record):
-                yield from recovery.fetch_round(rules, number, record)
+                yield from recovery.fetch_round(config, number, record)
             exchange.ended = yield requests.Now()
-            exchange.result = (meeting, record)
+            exchange.result = (open_round, record)
         except (Interrupted, NeedsDevices) as error:
             exchange.error = str(error)
 
-    def _await_version(self, number: int, exchange: Flight) -> Procedure[str | None]:
+    def _await_version(self, number: int, exchange: PendingExchange) -> Procedure[str | None]:
         """The version after a round, once the training is known to continue; None if the round failed."""
         if exchange.result is None:
             return None
@@ -169,14 +171,14 @@ class Flights:
         if not self._is_usable(record):
             return None
 
-        pauses = poll_intervals(*self._rules.pauses)
+        pauses = poll_intervals(*self._config.pauses)
         while record.evaluators and self.settled < number:
             yield from requests.pause(next(pauses))
         return record.version
 
     def _is_usable(self, record: Round) -> bool:
-        if self._rules.is_lockstep:
-            return self._rules.site in record.sites
+        if self._config.is_lockstep:
+            return self._config.site in record.sites
         return bool(record.deliveries)
 
     def _estimate_step_seconds(self) -> float:
@@ -186,7 +188,7 @@ class Flights:
         """Says once which delay would be enough, if the site has waited in two periods in a row."""
         if self._has_advised or len(self._finished) != self._finished.maxlen:
             return
-        period = self._rules.period
+        period = self._config.period
         step_seconds = max(self._estimate_step_seconds(), 1e-9)
         waited = _summarize_better_half(
             statistics.fmean, [x.waited_seconds for x in self._finished]
@@ -203,7 +205,7 @@ class Flights:
         longest_steps = _summarize_better_half(max, durations) / step_seconds
 
         self._has_advised = True
-        fix = _suggest_delay(self._rules, busy_steps, longest_steps)
+        fix = _suggest_delay(self._config, busy_steps, longest_steps)
         self._log(
             f"this site waits for {waiting_share:.0%} of its time, because an exchange takes as long as "
             f"{longest_steps:.1f} of its steps: {fix}, unless another site takes slower steps"
@@ -218,14 +220,14 @@ def _summarize_better_half(
     return min(summarize(seconds[:middle]), summarize(seconds[middle:]))
 
 
-def _suggest_delay(rules: Rules, busy_steps: float, longest_steps: float) -> str:
-    delay = max(math.ceil(DELAY_MARGIN * longest_steps), rules.delay + 1)
-    if busy_steps <= rules.period and delay < rules.period * rules.fragments:
+def _suggest_delay(config: ProtocolConfig, busy_steps: float, longest_steps: float) -> str:
+    delay = max(math.ceil(DELAY_MARGIN * longest_steps), config.delay + 1)
+    if busy_steps <= config.period and delay < config.period * config.fragments:
         return f"delay={delay} would be enough"
 
-    spacing = max(math.ceil(DELAY_MARGIN * busy_steps), delay // rules.fragments + 1)
-    period = spacing * rules.fragments
+    spacing = max(math.ceil(DELAY_MARGIN * busy_steps), delay // config.fragments + 1)
+    period = spacing * config.fragments
     fix = f"that needs more compression, or period={period} with delay={delay}"
-    if rules.steps % period:
+    if config.steps % period:
         fix += " and steps that this period divides"
     return fix

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from jaxdist.sites.folder.pieces import FILE_BYTES
-from jaxdist.sites.folder.rounds import known_fields
+from jaxdist.sites.folder.rounds import parse_fields
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
-from jaxdist.sites.protocol.records import CountedUpdate, Metadata
+from jaxdist.sites.protocol.records import CountedUpdate, Header
 from jaxdist.sites.protocol.requests import MESSAGES, SLICES, SNAPSHOTS
 from jaxdist.storage import manifest, paths
 
@@ -15,11 +15,11 @@ HEAD = ".head"
 HEADER_KEY = "stamp"  # Released versions store the header under this key.
 
 
-class Head(NamedTuple):
+class HeadFile(NamedTuple):
     """The file with the header of a message, which is written last and so commits the message.
 
     Attributes:
-      stamp: what the protocol knows of the message.
+      header: what the protocol knows of the message.
       leaves: its arrays, as lists of the fields of `pieces.Leaf`. None means that an earlier release wrote
         the message as a checkpoint.
       codec: the compression of its files; empty if they are not compressed.
@@ -27,7 +27,7 @@ class Head(NamedTuple):
       file_bytes: the largest size of its files, before their compression.
     """
 
-    stamp: Metadata
+    header: Header
     leaves: list[Any] | None
     codec: str = ""
     sliced: Sequence[Any] = ()
@@ -44,22 +44,22 @@ def snapshot_folder(site: int) -> str:
     return f"{SNAPSHOTS}/{site}"
 
 
-def stored(shared: Shared, folder: str) -> list[int]:
+def list_rounds(shared: Shared, folder: str) -> list[int]:
     """The rounds for which a folder has a header, valid or not, oldest first."""
     old = manifest.saved(shared.path(folder)) if shared.has_checkpoints else []
-    return sorted({*shared.numbers(folder, HEAD), *old})
+    return sorted({*shared.list_numbers(folder, HEAD), *old})
 
 
-def sign_update(shared: Shared, number: int, stamp: Metadata) -> Metadata:
+def sign_update(shared: Shared, number: int, header: Header) -> Header:
     """Adds the short signature by which the record of a round proves that this site has sent an update."""
     if shared.signer is None:
-        return stamp
-    signature = shared.signer.sign(b"", _describe_update(shared, number, stamp))
-    return stamp._replace(signature=signature.hex())
+        return header
+    signature = shared.signer.sign(b"", _describe_update(shared, number, header))
+    return header._replace(signature=signature.hex())
 
 
 def is_update_signed(
-    shared: Shared, site: int, number: int, update: Metadata | CountedUpdate
+    shared: Shared, site: int, number: int, update: Header | CountedUpdate
 ) -> bool:
     """Whether an update has the signature of a site, or needs none."""
     if shared.signer is None:
@@ -71,14 +71,14 @@ def is_update_signed(
     return shared.signer.find_author(signature, _describe_update(shared, number, update)) == site
 
 
-def _describe_update(shared: Shared, number: int, update: Metadata | CountedUpdate) -> bytes:
+def _describe_update(shared: Shared, number: int, update: Header | CountedUpdate) -> bytes:
     return json.dumps(["update", shared.training, number, update.token, update.steps]).encode()
 
 
-def write_head(shared: Shared, folder: str, number: int, head: Head) -> None:
+def write_head_file(shared: Shared, folder: str, number: int, head: HeadFile) -> None:
     """Writes the header of a message. Of the sites that publish the same slice, the first one wins."""
     fields = {
-        HEADER_KEY: head.stamp._asdict(),
+        HEADER_KEY: head.header._asdict(),
         "leaves": head.leaves,
         "codec": head.codec,
         "sliced": head.sliced,
@@ -88,7 +88,7 @@ def write_head(shared: Shared, folder: str, number: int, head: Head) -> None:
     write(f"{folder}/{number}{HEAD}", json.dumps(fields).encode())
 
 
-def read_head(shared: Shared, folder: str, number: int) -> Head | None:
+def read_head_file(shared: Shared, folder: str, number: int) -> HeadFile | None:
     """Reads the head file of a round in a folder; None if there is none.
 
     Raises:
@@ -99,15 +99,15 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
     except FileNotFoundError:
         old = shared.path(f"{folder}/{number}")
         if shared.has_checkpoints and paths.exists(old / manifest.MANIFEST):
-            return Head(known_fields(Metadata, manifest.read_extra(old)), None)
+            return HeadFile(parse_fields(Header, manifest.read_extra(old)), None)
         return None
 
-    stamp = known_fields(Metadata, fields[HEADER_KEY])
+    header = parse_fields(Header, fields[HEADER_KEY])
     kind, _, site = folder.partition("/")
-    if kind == MESSAGES and not is_update_signed(shared, int(site), number, stamp):
+    if kind == MESSAGES and not is_update_signed(shared, int(site), number, header):
         raise Invalid(f"{shared.path(folder)} has no signature for the record of round {number}")
-    return Head(
-        stamp,
+    return HeadFile(
+        header,
         fields["leaves"],
         fields["codec"],
         fields.get("sliced", ()),
@@ -115,10 +115,10 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
     )
 
 
-def read_metadata(shared: Shared, folder: str, number: int) -> Metadata | None:
+def read_header(shared: Shared, folder: str, number: int) -> Header | None:
     """Reads the header of a round in a folder; None if it is missing or invalid."""
     try:
-        head = read_head(shared, folder, number)
+        head = read_head_file(shared, folder, number)
     except ValueError:
         return None
-    return None if head is None else head.stamp
+    return None if head is None else head.header
