@@ -10,14 +10,13 @@ import sys
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from tests.joint.site_simulation import Site, World
-
 from benchmarks.programs import site_workload as work
 from jaxdist.sites.folder.pieces import choose_file_bytes
 from jaxdist.sites.protocol import requests
 from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.storage.lease import RENEW_SECONDS
 from jaxdist.storage.transfers import FILES_AT_ONCE
+from tests.sites.protocol.site_simulation import Site, World
 
 # The bytes of the headers of a request and its answer, of a site in a record, and of a name in a listing.
 HTTP_BYTES, RECORD_BYTES, LISTED_BYTES = 1500, 130, 300

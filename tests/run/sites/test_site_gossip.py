@@ -27,7 +27,7 @@ def rate(t):
 
 
 def trains(root, topology, *, steps, **given):
-    """`trains(...)(number, deadline=..., s6=event)` -> a function that trains; see `test_joint_training`."""
+    """`trains(...)(number, deadline=..., s6=event)` -> a function that trains; see `test_site_training`."""
 
     def job(number, *, deadline=60, **events):
         joint = jd.Joint(

@@ -24,7 +24,7 @@ METHODS = {
     (name, label): case
     for name, labels in cases.CASES.items()
     for label, case in labels.items()
-    # test_joint_streaming.py has the outer steps of fragments.
+    # test_site_streaming.py has the outer steps of fragments.
     if (outer := case.make(WORKERS).outer_step) and not outer.fragments
 }
 

@@ -1,4 +1,4 @@
-"""Seeded settings and faults for simulated sites; `python tests/sites/site_schedules.py SEED` replays one."""
+"""Seeded settings and faults for simulated sites. Run this file with a seed to replay its schedule."""
 
 import random
 import sys

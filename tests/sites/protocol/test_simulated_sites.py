@@ -135,7 +135,7 @@ def test_all_sites_end_with_the_model_that_the_records_describe():
         try:
             seen += checked(seed)
         except Exception as error:
-            error.add_note(f"to replay it: python tests/sites/site_schedules.py {seed}")
+            error.add_note(f"to replay it: python tests/sites/protocol/site_schedules.py {seed}")
             raise
     assert all(seen[kind] > SCHEDULES / 20 for kind in (*FAULTS, "early", "too_few", "late")), seen
     assert seen["KEEP"] > 0
