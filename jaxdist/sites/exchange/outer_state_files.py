@@ -12,12 +12,12 @@ from jaxdist.algorithms.optax_tools.hyperparameters import (
     replace_hyperparameters,
 )
 from jaxdist.errors import Refused
-from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.sites.exchange import earlier_training, residual_files
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
+from jaxdist.sites.exchange.pruning import prune_on_all_hosts
 from jaxdist.sites.exchange.site_arrays import SiteArrays, abstract_like
 from jaxdist.sites.folder import messages
 from jaxdist.sites.folder.message_headers import read_header, snapshot_folder
@@ -65,9 +65,11 @@ def write(
     header = Header(position.version, step=arrays.step)
     with messages.use_channel(" of outer states"):  # A snapshot may be on its way.
         messages.write(store, FOLDER, position.start, messages.prepare(tree, header))
-    if coordinator.is_first():
-        oldest = min(store.list_numbers(FOLDER, messages.HEAD)[-keep:])
-        messages.prune(store, FOLDER, oldest, assert_lock_held=lambda: None)
+
+    def find_oldest() -> int:
+        return min(store.list_numbers(FOLDER, messages.HEAD)[-keep:])
+
+    prune_on_all_hosts(store, FOLDER, find_oldest, context.heartbeat)
 
 
 def read(

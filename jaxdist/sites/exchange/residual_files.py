@@ -1,12 +1,13 @@
 """Keeps the residual of a site's error feedback beside each checkpoint, in the format of a snapshot."""
 
+from functools import partial
 from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.sites.exchange.mailbox import Mailbox
+from jaxdist.sites.exchange.pruning import prune_on_all_hosts
 from jaxdist.sites.exchange.site_arrays import SiteArrays
 from jaxdist.sites.folder import messages, rounds
 from jaxdist.sites.folder.message_headers import message_folder, read_header, snapshot_folder
@@ -28,11 +29,13 @@ def write(arrays: SiteArrays, step: int, context: RunContext, keep: int) -> None
     """Stores the residuals at a step, before its checkpoint. All processes call this function."""
     store = Shared(context.folder / RESIDUALS)
 
+    def find_oldest(folder: str) -> int:
+        earlier = [n for n in store.list_numbers(folder, messages.HEAD) if n <= step]
+        return min(earlier[-keep:])
+
     def write_folder(folder: str, prepared: messages.PreparedMessage) -> None:
         messages.write(store, folder, step, prepared, heartbeat=context.heartbeat)
-        if coordinator.is_first():
-            earlier = [n for n in store.list_numbers(folder, messages.HEAD) if n <= step]
-            messages.prune(store, folder, min(earlier[-keep:]), assert_lock_held=lambda: None)
+        prune_on_all_hosts(store, folder, partial(find_oldest, folder), context.heartbeat)
 
     with messages.use_channel(" of residuals"):  # A snapshot may be on its way.
         for fragment, errors in sorted(arrays.mailbox.errors.items()):
@@ -52,9 +55,8 @@ def write_pending(context: RunContext, number: int, residual: PyTree) -> None:
 
 def remove_pending(context: RunContext, taken: int) -> None:
     """Removes the pending residuals up to a round, which `write` has made unnecessary."""
-    if coordinator.is_first():
-        store = Shared(context.folder / RESIDUALS)
-        messages.prune(store, PENDING, taken + 1, assert_lock_held=lambda: None)
+    store = Shared(context.folder / RESIDUALS)
+    prune_on_all_hosts(store, PENDING, lambda: taken + 1, context.heartbeat)
 
 
 def read_pending(

@@ -352,6 +352,39 @@ def test_the_processes_of_a_loop_are_one_site(tmp_path):
     assert [json.loads(out.splitlines()[-1]) for out, _ in outputs] == [[25, 25], [25, 50]]
 
 
+PRUNING = """
+import os, jax, numpy as np, optax, jaxdist as jd
+address = os.environ["JAX_COORDINATOR_ADDRESS"]
+jax.distributed.initialize(address, 2, int(os.environ["JAX_PROCESS_ID"]), coordinator_bind_address=address)
+sharding = jax.NamedSharding(jax.make_mesh((2,), ("fsdp",)), jax.P("fsdp"))
+compressor = jd.compress.error_feedback(jd.compress.int8())
+joint = jd.Joint(os.environ["FOLDER"], site=0, sites=1, compressor=compressor)
+diloco = jd.diloco(optax.identity(), optax.sgd(0.5), period=1)
+workdir = os.environ["WORKDIR"].format(jax.process_index())
+site = jd.Site(joint, diloco, steps=6, workdir=workdir, snapshot_periods=1)
+params = site.join(jax.device_put(np.ones(4096, np.float32), sharding))
+for step in site:
+    params = site.sync(2 * params)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("workdir", ["host{}", "all_hosts"])
+def test_every_host_removes_its_old_outer_states_and_residuals(tmp_path, workdir):
+    runs.together(PRUNING, FOLDER=str(tmp_path / "shared"), WORKDIR=str(tmp_path / workdir))
+
+    def list_steps(process, folder):
+        arrays = tmp_path / workdir.format(process) / folder / "0" / "arrays"
+        return sorted(int(path.name) for path in arrays.iterdir())
+
+    for process in range(2):
+        assert list_steps(process, "joint_outer_states/snapshots") == [5, 6]
+        assert list_steps(process, "joint_outer_states/joint_residuals/snapshots") == [4, 5, 6]
+        assert list_steps(process, "joint_residuals/snapshots") == [6]
+        assert list_steps(process, "joint_residuals/messages") == []
+
+
 def test_a_loop_that_changes_a_frozen_array_is_stopped(tmp_path):
     with pytest.raises(jd.Refused, match="has changed b, which is frozen"):
         loop(site_in(tmp_path, frozen="b"))
