@@ -1,4 +1,4 @@
-"""Jobs that train one model together, as threads of a test, which says where they stop and wait."""
+"""Sites that train one model together, as threads of a test, which says where they stop and wait."""
 
 import threading
 
@@ -13,12 +13,13 @@ from jaxdist.cli import key as key_command
 from jaxdist.sites.folder import message_headers, messages, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 
-WORKERS, PERIOD = 4, 3
+WORKERS = 4
+PERIOD = 3
 PROBLEM = quadratic(WORKERS, 2, seed=1, noise=0.1)
 
 
 class Stopped(Exception):
-    """Ends a job at once, as a failing host does: nothing more is saved."""
+    """Ends a site at once, as a failing host does: nothing more is saved."""
 
 
 class Batches:
@@ -59,26 +60,27 @@ def experiment(algorithm, *, steps, joint=None, events=(), loss_fn=loss, **more)
     )
 
 
-def train(made, folder, lines=None):
+def train(experiment, folder, lines=None):
     """Trains an experiment in a folder; returns its parameters, or None if the test has stopped it."""
     lines = [] if lines is None else lines
     try:
-        return np.asarray(jd.train(made, folder, log=lines.append).params)
+        return np.asarray(jd.train(experiment, folder, log=lines.append).params)
     except Stopped:
         return None
 
 
-def together(*jobs):
+def together(*functions):
     """Calls functions at the same time; returns their results, or raises the first error."""
-    results, errors = [None] * len(jobs), []
+    results = [None] * len(functions)
+    errors = []
 
-    def call(place, job):
+    def call(index, function):
         try:
-            results[place] = job()
+            results[index] = function()
         except BaseException as error:
             errors.append(error)
 
-    threads = [threading.Thread(target=call, args=item) for item in enumerate(jobs)]
+    threads = [threading.Thread(target=call, args=item) for item in enumerate(functions)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -89,25 +91,27 @@ def together(*jobs):
 
 
 def stops():
-    """An event that ends the job."""
+    """An event that ends the site."""
     raise Stopped
 
 
-def stored(root, job):
-    """The rounds for which a job has written a message."""
-    return message_headers.list_rounds(Shared(root), message_headers.message_folder(job))
+def stored(root, site):
+    """The rounds for which a site has written a message."""
+    return message_headers.list_rounds(Shared(root), message_headers.message_folder(site))
 
 
-def has_message(root, job, number):
-    """Whether a job has written its message for a round."""
-    return number in stored(root, job)
+def has_message(root, site, number):
+    """Whether a site has written its message for a round."""
+    return number in stored(root, site)
 
 
-def write(shared, job, number, message, **header):
-    """Writes a message in the name of a job."""
-    ready = messages.prepare(message, message_headers.Header(**header))
-    ready = ready._replace(header=message_headers.sign_update(shared, number, ready.header))
-    messages.write(shared, message_headers.message_folder(job), number, ready)
+def write(shared, site, number, message, **header):
+    """Writes a message in the name of a site."""
+    prepared = messages.prepare(message, message_headers.Header(**header))
+    prepared = prepared._replace(
+        header=message_headers.sign_update(shared, number, prepared.header)
+    )
+    messages.write(shared, message_headers.message_folder(site), number, prepared)
 
 
 def make_signing_keys(folder, sites):
@@ -120,9 +124,9 @@ def make_signing_keys(folder, sites):
     return [{"signing_key_file": file, "members_file": members_file} for file in files]
 
 
-def files_of(root, job, number):
+def files_of(root, site, number):
     """The files of a message: those of its arrays, and last its head."""
-    folder = root / message_headers.message_folder(job)
+    folder = root / message_headers.message_folder(site)
     return [*sorted(folder.glob(f"arrays/{number}/*")), folder / f"{number}{message_headers.HEAD}"]
 
 
@@ -137,7 +141,7 @@ def decided(root, number):
     return lambda: runs.until(lambda: rounds.read(Shared(root), number))
 
 
-def returning(root, job, number):
-    """An event that waits until a job has asked the others to wait for it in a round."""
-    file = root / "returning" / str(job)
+def returning(root, site, number):
+    """An event that waits until a site has asked the others to wait for it in a round."""
+    file = root / "returning" / str(site)
     return lambda: runs.until(lambda: file.exists() and file.read_text() == str(number))

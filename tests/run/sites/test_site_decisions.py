@@ -79,10 +79,8 @@ def test_declared_weights_are_applied_in_the_mean_and_shown(tmp_path, how):
 @pytest.mark.filterwarnings("ignore:changed after step 12. the stopping criterion")
 def test_pooled_metrics_stop_all_sites_and_choose_their_best_model(tmp_path):
     """The pooled examples have the mean 3, which the model passes at step 8."""
-    stop, keep = (
-        jd.early_stopping("valid/loss", patience=2),
-        jd.checkpoint.Keep(1, best="valid/loss"),
-    )
+    stop = jd.early_stopping("valid/loss", patience=2)
+    keep = jd.checkpoint.Keep(1, best="valid/loss")
     train = partial(site, tmp_path, joint={"share_metrics": True}, steps=40, stop=stop, keep=keep)
     for outcome in both(train):
         assert (outcome.step, outcome.finished) == (12, True)
@@ -125,10 +123,8 @@ def test_the_decisions_follow_the_others_if_a_site_cannot_evaluate_as_before(tmp
         task = {
             "evaluations": {"valid": jd.tasks.evaluation.mean(errors, examples, better="lower")}
         }
-        stop, keep = (
-            jd.early_stopping("valid/loss", patience=2),
-            jd.checkpoint.Keep(1, best="valid/loss"),
-        )
+        stop = jd.early_stopping("valid/loss", patience=2)
+        keep = jd.checkpoint.Keep(1, best="valid/loss")
         joint = {"share_metrics": True, "deadline_seconds": deadline}
         return site(
             tmp_path, number, task=task, steps=steps, joint=joint, stop=stop, keep=keep
@@ -159,7 +155,8 @@ def test_a_site_with_another_outer_step_is_stopped_and_then_takes_over_the_model
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(registration, "digest_formulas", lambda *given: {})
-    lines, messages = [], []
+    lines = []
+    messages = []
 
     def train(number):
         algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(0.7, 0.9, nesterov=number == 1), period=2)
@@ -244,7 +241,9 @@ def keys_in(value):
 @pytest.mark.filterwarnings("ignore:.* are also in the training data")
 def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, monkeypatch):
     """The tables are small, and have labels that look like classes, and an optimizer that holds the loss."""
-    files, losses, root = {}, [], paths.folder(f"memory://{tmp_path.name}")
+    files = {}
+    losses = []
+    root = paths.folder(f"memory://{tmp_path.name}")
 
     def look(model, step):
         for file in root.glob("jobs/*/lock"):

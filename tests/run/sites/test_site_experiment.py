@@ -1,4 +1,4 @@
-"""The share of a job: its workers, their batches and their local steps; and what jobs can not train."""
+"""The share of a site: its workers, their batches and their local steps; and what sites cannot train."""
 
 import jax.numpy as jnp
 import numpy as np
@@ -12,7 +12,8 @@ from jaxdist.errors import Refused
 from jaxdist.run.identity.options import signature
 from jaxdist.run.site_experiment import share_of_site, stream_of
 
-OPTIMIZER, OUTER = optax.sgd(0.1), optax.sgd(0.7)
+OPTIMIZER = optax.sgd(0.1)
+OUTER = optax.sgd(0.7)
 DILOCO = jd.diloco(OPTIMIZER, OUTER, period=PERIOD)
 
 

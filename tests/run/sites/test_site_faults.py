@@ -1,4 +1,4 @@
-"""What can go wrong between jobs that train one model: they end with one model, or one of them is refused."""
+"""What can go wrong between sites that train one model: they end with one model, or one is rejected."""
 
 import contextlib
 import random
@@ -110,13 +110,14 @@ def test_of_sites_that_began_apart_the_one_that_is_ahead_is_rejected_or_leads(tm
     job(1, deadline=0, s6=stops)()
     with pytest.raises(Refused, match="0 has taken 3 outer steps in another training than that in"):
         job(0)()
-    # As the error says. The new run of job 1 begins with the model of job 0, at step 9.
-    root, lines = tmp_path / "joint", []
+    # As the error says. The new run of site 1 begins with the model of site 0, at step 9.
+    root = tmp_path / "joint"
+    lines = []
     shutil.rmtree(root)
     root.mkdir()
     shutil.copy(tmp_path / "0" / agreement.RECORD, root)
     leads = decided(root, 3)
-    # Job 0 waits for nobody who was away, and could end before job 1 has asked to take part.
+    # Site 0 waits for nobody who was away, and could end before site 1 has asked to take part.
     waiting = job(0, s11=joint_jobs.returning(root, 1, 4))
     left, right = joint_jobs.together(waiting, job(1, run="new", lines=lines, s0=leads))
     np.testing.assert_array_equal(left, right)
@@ -127,10 +128,11 @@ def test_of_sites_that_began_apart_the_one_that_is_ahead_is_rejected_or_leads(tm
 
 @pytest.mark.slow
 def test_a_damaged_message_stops_no_site(tmp_path, job):
-    root, lines = tmp_path / "joint", []
+    root = tmp_path / "joint"
+    lines = []
 
     def damages():
-        """Before the end of round 2 of job 0, the message of job 1 has a wrong bit."""
+        """Before the end of round 2 of site 0, the message of site 1 has a wrong bit."""
         runs.until(lambda: joint_jobs.has_message(root, 1, 2))
         joint_jobs.damage(joint_jobs.files_of(root, 1, 2)[0])
 
@@ -142,7 +144,7 @@ def test_a_damaged_message_stops_no_site(tmp_path, job):
 @pytest.mark.slow
 def test_a_message_with_the_arrays_of_an_earlier_release_is_written_again(tmp_path, job):
     def stored():
-        """In round 2, as if job 0 had been stopped while it waited, and then updated."""
+        """In round 2, as if site 0 had been stopped while it waited, and then updated."""
         runs.until(lambda: rounds.read(Shared(tmp_path / "joint"), 1))
         joint_jobs.write(Shared(tmp_path / "joint"), 0, 2, {"mean": jnp.zeros(1)})
 
@@ -164,8 +166,11 @@ def test_a_folder_that_is_renamed_ends_the_sites_which_continue_when_it_is_back(
 
 @pytest.mark.slow
 def test_only_rounds_that_a_site_may_need_are_kept(tmp_path, job):
-    """A killed job repeats the steps since its checkpoint, and one that was away takes an outer state."""
-    root, counts, last, every = tmp_path / "joint", [], 24, 6
+    """A killed site repeats the steps since its checkpoint, and one that was away takes an outer state."""
+    root = tmp_path / "joint"
+    counts = []
+    last = 24
+    every = 6
     given = {"steps": last * PERIOD, "save_every": every * PERIOD}
 
     def count(number):
@@ -189,17 +194,18 @@ def test_only_rounds_that_a_site_may_need_are_kept(tmp_path, job):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_sites_end_with_one_model_whatever_happens(tmp_path, job, seed):
-    """Four jobs are killed and slow at any time, wait for each other or not, and damage messages."""
+    """Four sites are killed and slow at any time, wait for each other or not, and damage messages."""
     last = 16
 
     def damages(draw):
-        root, victim = tmp_path / "joint", draw.randrange(4)
+        root = tmp_path / "joint"
+        victim = draw.randrange(4)
         for number in joint_jobs.stored(root, victim)[-1:]:
             with contextlib.suppress(OSError):  # it may be removed now
                 joint_jobs.damage(draw.choice(joint_jobs.files_of(root, victim, number)))
 
     def lives(number):
-        """Starts a job again until it is not killed any more."""
+        """Starts a site again until it is not killed any more."""
         draw = random.Random(f"{seed} {number}")
         for kills in (True, True, True, False):
             steps = draw.sample(range(last * PERIOD), 4)

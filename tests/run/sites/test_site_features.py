@@ -29,7 +29,8 @@ from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.utils import policies
 
 pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")
-BOTH, FIRST = range(4), range(2)
+BOTH = range(4)
+FIRST = range(2)
 ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
 
 
@@ -48,7 +49,9 @@ def expected(members):
 @pytest.mark.essential
 @pytest.mark.slow
 def test_sealed_sites_ignore_a_forged_message_and_leave_nothing_to_read(tmp_path, capsys):
-    root, file, lines = tmp_path / "joint", tmp_path / "sites.key", []
+    root = tmp_path / "joint"
+    file = tmp_path / "sites.key"
+    lines = []
     file.write_text(sealing.new_key())
 
     def forges():
@@ -76,7 +79,8 @@ def test_a_site_that_has_waited_writes_its_damaged_message_again(tmp_path, monke
     monkeypatch.setattr(
         "jaxdist.sites.protocol.open_round.QUIET_SECONDS", runs.crowd()
     )  # much longer than the writing takes
-    root, lines = tmp_path / "joint", []
+    root = tmp_path / "joint"
+    lines = []
 
     def damages():
         runs.until(lambda: joint_jobs.has_message(root, 1, 1))
@@ -91,7 +95,8 @@ def test_a_site_that_has_waited_writes_its_damaged_message_again(tmp_path, monke
 
 @pytest.mark.slow
 def test_an_extended_training_has_one_ema_though_a_site_has_missed_rounds(tmp_path):
-    root, given = tmp_path / "joint", {"algorithm": jd.averaged(ALGORITHM, decay=0.8)}
+    root = tmp_path / "joint"
+    given = {"algorithm": jd.averaged(ALGORITHM, decay=0.8)}
     joint_jobs.together(*(site(tmp_path, number, 1, **given) for number in (0, 1)))
     assert site(tmp_path, 0, 4, {3 * PERIOD: stops}, deadline_seconds=0, **given)() is None
     with pytest.raises(jd.Refused, match="has 12 steps now, and this site 6: write steps=12"):
@@ -100,7 +105,8 @@ def test_an_extended_training_has_one_ema_though_a_site_has_missed_rounds(tmp_pa
     left, right = joint_jobs.together(
         site(tmp_path, 0, 4, back, **given), site(tmp_path, 1, 4, **given)
     )
-    outer, average = [np.zeros(2), *expected([(x, x) for x in (BOTH, FIRST, FIRST, BOTH)])], 0.0
+    outer = [np.zeros(2), *expected([(x, x) for x in (BOTH, FIRST, FIRST, BOTH)])]
+    average = 0.0
     for step in range(1, 4 * PERIOD + 1):
         average = 0.8 * average + 0.2 * outer[step // PERIOD]
     np.testing.assert_allclose(left, average, rtol=1e-12)
@@ -160,7 +166,8 @@ class Masked(nnx.Module):
     """A model with a statistic, and masks whose means are not finite."""
 
     def __init__(self):
-        self.w, self.mean = nnx.Param(jnp.zeros(())), nnx.BatchStat(jnp.zeros(()))
+        self.w = nnx.Param(jnp.zeros(()))
+        self.mean = nnx.BatchStat(jnp.zeros(()))
         self.mask = nnx.Variable(jnp.float32([0, -np.inf, np.finfo(np.float32).min]))
 
 
@@ -172,14 +179,17 @@ def stepped(algorithm, task, workers):
         made = jd.Experiment(algorithm=algorithm, task=task, steps=2, workers=workers, joint=joint)
         sites.append(share_of_site(made))
     trainer = trainer_of(sites[0])
-    programs, states, total = OuterPrograms(SiteWorkers.from_trainer(trainer)), [], None
+    programs = OuterPrograms(SiteWorkers.from_trainer(trainer))
+    states = []
+    total = None
     for made in sites:
         state = trainer.init(task.init(None))
         for step in range(2):
             state = trainer.step(state, made.task.stream.batch(step))[0]
         message, is_finite, _ = programs.encode(state)
         assert is_finite
-        states, total = [*states, state], programs.add(total, message.mean)
+        states = [*states, state]
+        total = programs.add(total, message.mean)
     return [trainer.readout(programs.take(state, total, 2)) for state in states]
 
 
@@ -203,7 +213,8 @@ def test_sites_share_averaged_statistics_and_keep_infinite_masks(decay):
 @pytest.mark.medium
 def test_a_bad_site_that_was_late_has_one_vote_and_a_damaged_late_message_stops_no_site(tmp_path):
     """The test writes the messages of sites 1 to 3, and site 0 does not move by itself."""
-    shared, lines = Shared(tmp_path / "joint"), []
+    shared = Shared(tmp_path / "joint")
+    lines = []
 
     def sends(number, values):
         for job, value in values.items():

@@ -1,4 +1,4 @@
-"""Jobs that average with their neighbors only: the numbers of gossip, whoever is away."""
+"""Sites that average with their neighbors only: the numbers of gossip, whoever is away."""
 
 import itertools
 
@@ -18,7 +18,7 @@ JOBS = 4
 # Each round has two pairs, and a round without the partner changes nothing.
 PAIRS = jd.topology.one_peer_hypercube(JOBS)
 
-# Of six jobs, those that are there.
+# Of six sites, those that are there.
 MEMBERS = [0, 1, 2, 3, 4, 5], [0, 1, 2, 4, 5], [1, 2, 5], [0, 3], [4]
 
 
@@ -42,7 +42,7 @@ def trains(root, topology, *, steps, **given):
 
 
 def expected(members, topology):
-    """The parameters of all jobs after each round."""
+    """The parameters of all sites after each round."""
     given = {"inner": inner.momentum(1.0, 0.5), "rate": rate, "period": PERIOD}
     return gossip_with_absences(PROBLEM, members, np.zeros(2), matrix=topology.matrix, **given)
 
@@ -53,12 +53,13 @@ def expected(members, topology):
 def test_training_with_absent_sites_equals_the_reference_recursion(
     tmp_path, x64, standard_promotion, topology
 ):
-    """Rounds 3 and 4 are without job 3, which is stopped and started."""
-    root, every = tmp_path / "joint", range(JOBS)
+    """Rounds 3 and 4 are without site 3, which is stopped and started."""
+    root = tmp_path / "joint"
+    every = range(JOBS)
     job = trains(tmp_path, topology, steps=6 * PERIOD)
 
     def others(number):
-        """An event that waits until jobs 1 and 2 have contributed."""
+        """An event that waits until sites 1 and 2 have contributed."""
         return lambda: runs.until(
             lambda: all(joint_jobs.has_message(root, x, number) for x in (1, 2))
         )
@@ -109,7 +110,8 @@ def test_a_late_site_follows_its_neighbors_or_else_all():
 )
 def test_whichever_site_is_absent_the_weighted_mean_of_the_others_stays(graph):
     for step, members, power in itertools.product(range(3), MEMBERS, (0, 1)):
-        total, sizes = dict.fromkeys(members, 0.0), {x: (1 + x) ** power for x in members}
+        total = dict.fromkeys(members, 0.0)
+        sizes = {x: (1 + x) ** power for x in members}
         for site in members:
             row = compute_mixing_row(graph.matrix(step), site, sizes)
             assert sum(row.values()) == pytest.approx(1)

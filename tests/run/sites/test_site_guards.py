@@ -1,4 +1,4 @@
-"""Jobs with a robust aggregator, a bound on their messages, or personal entries."""
+"""Sites with a robust aggregator, a bound on their messages, or personal entries."""
 
 import dataclasses
 
@@ -15,7 +15,8 @@ import jaxdist as jd
 from jaxdist.sites.exchange.message_programs import Message
 from jaxdist.sites.folder.shared_folder import Shared
 
-SGD, STEPS = optax.sgd(0.1), 3 * PERIOD
+SGD = optax.sgd(0.1)
+STEPS = 3 * PERIOD
 pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")
 
 
@@ -70,7 +71,7 @@ BOUNDED = {
     ],
 )
 def test_an_outlier_update_moves_the_model_no_further_than_its_bound(tmp_path, name, lie):
-    """The test writes the message of job 1 itself."""
+    """The test writes the message of site 1 itself."""
 
     def trained(root, value):
         def writes():

@@ -68,7 +68,8 @@ def test_a_site_with_other_frozen_or_initial_weights_is_rejected(tmp_path):
 def test_sketches_tell_arrays_apart_but_not_their_last_digits():
     x = np.random.default_rng(0).normal(size=(300, 300)).astype(np.float32)
     huge = np.where(x > 0, np.finfo(np.float32).min, 0).astype(np.float32)
-    mask, changed = np.where(x > 0, -np.inf, x).astype(np.float32), x.copy()
+    mask = np.where(x > 0, -np.inf, x).astype(np.float32)
+    changed = x.copy()
     changed[5, 7] += 1
 
     def is_same(*pair):

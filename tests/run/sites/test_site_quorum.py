@@ -1,4 +1,4 @@
-"""Jobs that do not wait for each other: a quorum, rounds of a time, and error feedback."""
+"""Sites that do not wait for each other: a quorum, rounds of a time, and error feedback."""
 
 import random
 import threading
@@ -28,7 +28,7 @@ def rate(t):
 
 
 def expected(deliveries, **given):
-    """The parameters after rounds whose deliveries are (job, the round it was written for, steps)."""
+    """The parameters after rounds whose deliveries are (site, the round it was written for, steps)."""
     each = [[(WORKERS[job], *rest, 1) for job, *rest in some] for some in deliveries]
     optimizers = {
         "inner": inner.momentum(1.0, 0.5),
@@ -59,7 +59,9 @@ def job(tmp_path, x64, standard_promotion):
 
 @pytest.mark.medium
 def test_a_late_update_counts_in_the_next_round_by_its_staleness(tmp_path, job, capsys):
-    root, steps, begun = tmp_path / "joint", 5 * PERIOD, threading.Event()
+    root = tmp_path / "joint"
+    steps = 5 * PERIOD
+    begun = threading.Event()
 
     lines = []
 
@@ -71,17 +73,15 @@ def test_a_late_update_counts_in_the_next_round_by_its_staleness(tmp_path, job, 
         begun.set()
         decided(root, 3)()
 
-    # Job 1 ends its first round when job 0 has taken three alone, and its next one after the fourth. The
+    # Site 1 ends its first round when site 0 has taken three alone, and its next one after the fourth. The
     # last round waits for it.
     fast = job(0, steps, {1: partial(begun.wait, 90), 3 * PERIOD: delivered}, quorum=1)
     slow = job(1, steps, {1: slow_step, 3 * PERIOD: decided(root, 4)}, quorum=1, lines=lines)
     left, right = joint_jobs.together(fast, slow)
     np.testing.assert_array_equal(left, right)
     alone = [[of_period(0, number)] for number in (1, 2, 3)]
-    fourth, last = (
-        [of_period(0, 4), of_period(1, 1)],
-        [of_period(0, 5), of_period(1, 4), of_period(1, 5)],
-    )
+    fourth = [of_period(0, 4), of_period(1, 1)]
+    last = [of_period(0, 5), of_period(1, 4), of_period(1, 5)]
     np.testing.assert_allclose(left, expected([*alone, fourth, last]), rtol=1e-12)
     shares = [
         [x["outer_share"] for x in runs.lines(tmp_path / j) if "outer_share" in x] for j in "01"
@@ -103,7 +103,7 @@ def test_a_late_update_counts_in_the_next_round_by_its_staleness(tmp_path, job, 
 
 
 def recorded(folder):
-    """The deliveries of all rounds, of which the folder has the members and each job its steps."""
+    """The deliveries of all rounds, of which the folder has the members and each site its steps."""
     steps = [
         {x["step"]: x.get("outer_local_steps") for x in runs.lines(folder / job)} for job in "01"
     ]
@@ -129,7 +129,8 @@ def test_in_timed_rounds_each_site_takes_as_many_steps_as_it_can(
 ):
     """Whatever the timing was, the result is that of a recursion which knows only who took which steps."""
     monkeypatch.setattr("jaxdist.sites.folder.transport.Transport._remove", lambda *given: None)
-    steps, options = 420, {"quorum": quorum, "round_seconds": 2.0}
+    steps = 420
+    options = {"quorum": quorum, "round_seconds": 2.0}
     left, right = joint_jobs.together(
         job(0, steps, paced(0.03, steps), **options), job(1, steps, paced(0.09, steps), **options)
     )
@@ -146,7 +147,8 @@ def test_a_site_whose_last_steps_are_late_ends_the_training_by_a_round_without_s
     tmp_path, job, monkeypatch
 ):
     monkeypatch.setattr("jaxdist.sites.folder.transport.Transport._remove", lambda *given: None)
-    root, steps = tmp_path / "joint", 2 * PERIOD
+    root = tmp_path / "joint"
+    steps = 2 * PERIOD
     assert job(1, steps, {1: stops}, quorum=1, round_seconds=1e-6)() is None
     chosen = rounds.read(Shared(root), 1)
     (root / rounds.ROUNDS / "1").unlink()
@@ -166,7 +168,9 @@ def test_a_site_whose_last_steps_are_late_ends_the_training_by_a_round_without_s
 @pytest.mark.slow
 def test_a_site_that_is_sixty_rounds_late_counts_again_from_its_next_update(tmp_path, job):
     """The rounds from which it has started are removed by then."""
-    root, steps, begun = tmp_path / "joint", 64 * PERIOD, threading.Event()
+    root = tmp_path / "joint"
+    steps = 64 * PERIOD
+    begun = threading.Event()
 
     def frozen():
         begun.set()
@@ -220,7 +224,8 @@ def test_a_quorum_of_all_is_lockstep_to_the_bit(tmp_path, job):
 @pytest.mark.medium
 def test_errors_are_fed_back_also_across_a_restart(tmp_path, job):
     sparse = jd.compress.error_feedback(jd.compress.chunked_top_k(1, chunk=2), decay=0.8)
-    job, errors = partial(job, steps=5 * PERIOD, compressor=sparse), {}
+    job = partial(job, steps=5 * PERIOD, compressor=sparse)
+    errors = {}
 
     def killed():
         assert job(1, events={2 * PERIOD + 1: stops})() is None

@@ -21,7 +21,9 @@ from jaxdist.sites.folder.shared_folder import Shared
 
 pytestmark = pytest.mark.slow
 
-SHAPES, PERIOD, STEPS = {"a": (64, 70), "b": (6,)}, 4, 12
+SHAPES = {"a": (64, 70), "b": (6,)}
+PERIOD = 4
+STEPS = 12
 
 
 def targets(step, workers):
@@ -42,10 +44,8 @@ def loss(params, batch, key):
 
 
 def streaming(delay, **options):
-    inner, outer = (
-        optax.sgd(lambda count: 0.3 / (1.0 + count.astype(float))),
-        optax.sgd(0.7, momentum=0.5),
-    )
+    inner = optax.sgd(lambda count: 0.3 / (1.0 + count.astype(float)))
+    outer = optax.sgd(0.7, momentum=0.5)
     return jd.streaming_diloco(inner, outer, period=PERIOD, fragments=2, delay=delay, **options)
 
 
@@ -55,7 +55,11 @@ def reference(
     """Each array is a fragment."""
     result = {}
     for p, name in enumerate(SHAPES):
-        x, z, momentum, error, sent = np.zeros((workers, *SHAPES[name])), 0.0, 0.0, 0.0, None
+        x = np.zeros((workers, *SHAPES[name]))
+        z = 0.0
+        momentum = 0.0
+        error = 0.0
+        sent = None
         of_owner = 0.0
         for step in range(1, STEPS + 1):
             x = x - 0.3 / step * (x - targets(step - 1, workers)[name].mean(1, dtype=float))
@@ -65,7 +69,8 @@ def reference(
                 messages = np.stack([compressed(d) for d in z - sent + error])
                 error = z - sent + error - messages
                 mean = np.average(messages, 0, weights) + of_owner
-                of_owner, momentum = mean - again(mean), 0.5 * momentum + again(mean)
+                of_owner = mean - again(mean)
+                momentum = 0.5 * momentum + again(mean)
                 z = z - 0.7 * momentum
                 x = z + x - sent if blend is None else (1 - blend) * z + blend * x
         result[name] = z
@@ -125,7 +130,8 @@ def test_sites_with_other_devices_and_weights_average_sealed_slices(
 
 
 def killed_and_resumed(site, made):
-    lines, dying = [], jd.Callback(lambda *given, **more: joint_jobs.stops(), every=8)
+    lines = []
+    dying = jd.Callback(lambda *given, **more: joint_jobs.stops(), every=8)
     with pytest.raises(joint_jobs.Stopped):
         site(dataclasses.replace(made, callbacks=[dying]), 1)
     params = site(made, 1, lines=lines)
@@ -195,10 +201,8 @@ def test_the_ema_and_the_statistics_of_sites_are_those_of_one_launch(tmp_path):
 def test_slices_are_chosen_where_they_save_bytes_and_never_for_a_stored_training():
     def slices(sites, size=2**20, known=(), reducer=None, **options):
         outer = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=2, reducer=reducer).outer_step
-        joint, shapes = (
-            jd.Joint("shared", site=0, sites=sites, **options),
-            jax.ShapeDtypeStruct((size,), "f"),
-        )
+        joint = jd.Joint("shared", site=0, sites=sites, **options)
+        shapes = jax.ShapeDtypeStruct((size,), "f")
         return describe_route(joint, outer, shapes, dict(known))["slices"]
 
     assert [slices(n) for n in (2, 3, 4, 256)] == [0, 0, 4, 256]

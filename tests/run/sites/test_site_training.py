@@ -1,4 +1,4 @@
-"""Several jobs that train one model: as one job would; killed, late, away, back, and new."""
+"""Several sites that train one model: as a single run would; killed, late, away, back, and new."""
 
 from functools import partial
 
@@ -17,7 +17,9 @@ from jaxdist.sites.folder import rounds
 from jaxdist.sites.folder.shared_folder import Shared
 
 OUTER = optax.sgd(0.7, momentum=0.9, nesterov=True)
-BOTH, FIRST, SECOND = range(4), range(2), range(2, 4)
+BOTH = range(4)
+FIRST = range(2)
+SECOND = range(2, 4)
 
 
 def rate(t):
@@ -85,7 +87,7 @@ def test_two_sites_equal_one_run_with_all_workers(tmp_path, job, name):
 
 @pytest.mark.slow
 def test_sites_that_compress_what_they_write_keep_the_same_parameters(tmp_path, job):
-    """The killed job writes the same message again, though its rounding is random."""
+    """The killed site writes the same message again, though its rounding is random."""
     steps = 20 * PERIOD
     options = {"compressor": jd.compress.int8(), "save_every": 2 * PERIOD}
     job = partial(job, steps=steps, options=options)
@@ -103,10 +105,12 @@ def test_sites_that_compress_what_they_write_keep_the_same_parameters(tmp_path, 
 @pytest.mark.essential
 @pytest.mark.slow
 def test_training_with_absent_sites_equals_the_reference_recursion(tmp_path, job):
-    """Jobs are really stopped and started; the recursion knows only who was there."""
-    job, root, lines = partial(job, steps=8 * PERIOD), tmp_path / "joint", []
-    # Rounds 1 and 2 have both jobs, 3 and 4 only job 0, 5 both, and 6 only job 1. In round 7 job 0 is back,
-    # but too late; the last one has both.
+    """Sites are really stopped and started; the recursion knows only who was there."""
+    job = partial(job, steps=8 * PERIOD)
+    root = tmp_path / "joint"
+    lines = []
+    # Rounds 1 and 2 have both sites, 3 and 4 only site 0, 5 both, and 6 only site 1. In round 7 site 0 is
+    # back, but too late; the last one has both.
     joint_jobs.together(job(0, s6=stops), job(1, s6=stops))
     job(0, deadline=0, lines=lines, s12=stops)()
     back = returning(root, 1, 5)
@@ -141,7 +145,8 @@ def test_a_killed_site_repeats_rounds_that_are_over_with_the_same_numbers(job):
 
 @pytest.mark.slow
 def test_a_site_may_begin_when_the_first_rounds_are_not_stored_any_more(tmp_path, job):
-    job, root = partial(job, steps=12 * PERIOD), tmp_path / "joint"
+    job = partial(job, steps=12 * PERIOD)
+    root = tmp_path / "joint"
     job(0, deadline=0, s30=stops)()
     stored = joint_jobs.stored(root, 0)
     assert len(stored) < 7
@@ -155,10 +160,13 @@ def test_a_site_may_begin_when_the_first_rounds_are_not_stored_any_more(tmp_path
 
 @pytest.mark.slow
 def test_a_site_continues_at_the_step_of_others_that_are_ahead(tmp_path, job):
-    """Job 1 takes the steps of round 2 so slowly that round 4 is over when it contributes."""
-    job, root, lines = partial(job, steps=5 * PERIOD), tmp_path / "joint", []
+    """Site 1 takes the steps of round 2 so slowly that round 4 is over when it contributes."""
+    job = partial(job, steps=5 * PERIOD)
+    root = tmp_path / "joint"
+    lines = []
     joint_jobs.together(job(0, s3=stops), job(1, s3=stops))
-    late, back = decided(root, 4), returning(root, 1, 5)
+    late = decided(root, 4)
+    back = returning(root, 1, 5)
     joint_jobs.together(job(0, deadline=0, s12=stops), job(1, lines=lines, s5=late, s12=stops))
     left, right = joint_jobs.together(job(0, s12=back), job(1))
     np.testing.assert_array_equal(left, right)

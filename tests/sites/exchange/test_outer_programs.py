@@ -1,4 +1,4 @@
-"""The outer step of a method by itself: two jobs that take it together do what its update does."""
+"""The outer step of an algorithm by itself: two sites that take it together do what its update does."""
 
 import cases
 import jax
@@ -19,7 +19,8 @@ from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.identity.hyperparameter_fingerprint import digest_formulas
 
-WORKERS, ROUNDS = 4, 3
+WORKERS = 4
+ROUNDS = 3
 METHODS = {
     (name, label): case
     for name, labels in cases.CASES.items()
@@ -75,11 +76,10 @@ def test_error_feedback_compiles_its_compressor_once(caplog):
 @pytest.mark.medium
 @pytest.mark.parametrize(("name", "label"), cases.sample([*METHODS], [("diloco", "nesterov")]))
 def test_two_sites_take_the_steps_of_the_method(x64, name, label):
-    algorithm, problem = (
-        METHODS[name, label].make(WORKERS),
-        quadratic(WORKERS, 5, seed=3, noise=0.1),
-    )
-    outer, half = algorithm.outer_step, WORKERS // 2
+    algorithm = METHODS[name, label].make(WORKERS)
+    problem = quadratic(WORKERS, 5, seed=3, noise=0.1)
+    outer = algorithm.outer_step
+    half = WORKERS // 2
     whole = run_with(algorithm, noisy, workers=WORKERS, execution=Execution())
     local = algorithm._replace(update=outer.update, outer_step=outer)
     jobs = [
@@ -123,7 +123,8 @@ def test_a_worker_that_comes_back_takes_over_schedules_and_keeps_moments(standar
         "waiting": optax.MultiSteps(optax.adam(schedule), 2).gradient_transformation(),
     }
     for name, optimizer in optimizers.items():
-        away, present = after(optimizer, 4), after(optimizer, 12)
+        away = after(optimizer, 4)
+        present = after(optimizer, 12)
         numbers = schedule_numbers(optimizer, jnp.ones(3), present)
         assert numbers, name
         back = with_schedule_numbers(optimizer, jnp.ones(3), away, numbers)

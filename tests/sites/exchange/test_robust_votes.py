@@ -17,7 +17,9 @@ from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.exchange.spooled_rows import SpooledRows
 
-SITES, SIZE, NORM = 40, 5 + 64 * 96, 90.0
+SITES = 40
+SIZE = 5 + 64 * 96
+NORM = 90.0
 AGGREGATORS = {
     "centered_clipping": (70.0, 2),
     "median": (),
@@ -47,18 +49,20 @@ def test_votes_in_blocks_give_the_reference_in_the_memory_of_a_few(x64, monkeypa
         workers=4,
         mesh=jd.make_mesh(devices, ("worker", "fsdp")),
     )
-    state, programs = (
-        trainer.init(as_tree(jnp.zeros(SIZE))),
-        OuterPrograms(SiteWorkers.from_trainer(trainer)),
-    )
-    aggregate, expected = robust.reducer(name, *AGGREGATORS[name])(SITES, SIZE), 0
-    before, held, block = live_bytes(), [], SpooledRows.read_block
+    state = trainer.init(as_tree(jnp.zeros(SIZE)))
+    programs = OuterPrograms(SiteWorkers.from_trainer(trainer))
+    aggregate = robust.reducer(name, *AGGREGATORS[name])(SITES, SIZE)
+    expected = 0
+    before = live_bytes()
+    held = []
+    block = SpooledRows.read_block
     monkeypatch.setattr(robust_votes, "BLOCK", SITES * 100 // devices[1])
     monkeypatch.setattr(
         SpooledRows, "read_block", lambda *x: (block(*x), held.append(live_bytes()))[0]
     )
     for seed in range(2):
-        draw, total = np.random.default_rng(seed), None
+        draw = np.random.default_rng(seed)
+        total = None
         votes = draw.normal(0.3, draw.uniform(0.5, 2, (SITES, 1)), (SITES, SIZE))
         for vote in votes:
             total = programs.add(total, as_tree(vote + 3), 1.0)

@@ -4,13 +4,15 @@ from jaxdist.sites.exchange.round_timer import RoundTimer
 
 
 def test_a_round_ends_in_time_though_a_machine_becomes_slow_and_processes_agree_seldom():
-    now, looks = 0.0, []
+    now = 0.0
+    looks = []
 
     def agreed(look):
         looks.append(now)
         return look()
 
-    timer, step = RoundTimer(60.0, agreed, clock=lambda: now), 0
+    timer = RoundTimer(60.0, agreed, clock=lambda: now)
+    step = 0
     while not timer.is_over(step := step + 1):
         now += 0.01 if now < 30 else 0.02
     assert 59.9 < now <= 60

@@ -19,7 +19,8 @@ from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.records import Header
 from jaxdist.storage import paths
 
-KEY, OTHER_KEY = bytes(range(32)), bytes(32)
+KEY = bytes(range(32))
+OTHER_KEY = bytes(32)
 VALUES = np.random.default_rng(0).normal(size=(8, 24)).astype(np.float32)
 MESSAGE = {"w": jnp.asarray(VALUES)}
 
@@ -114,7 +115,8 @@ def test_a_sealed_message_is_valid_only_as_and_where_it_was_written(tmp_path, ch
 @pytest.mark.parametrize("key", [KEY, None])
 def test_no_copy_or_deletion_turns_off_the_comparison_of_sites(tmp_path, key):
     fact_checks.record(tmp_path, {"steps": 1}, keys=Keys(key))
-    shared, record = agreement.load_training(tmp_path, Keys(key))[0], tmp_path / agreement.RECORD
+    shared = agreement.load_training(tmp_path, Keys(key))[0]
+    record = tmp_path / agreement.RECORD
     # The second is the early record as release 0.3.0 sealed it.
     for early in ((tmp_path / agreement.EARLY_RECORD).read_text(), agreement._text(shared, {})):
         record.write_text(early)
@@ -156,9 +158,11 @@ def test_all_sites_need_the_key_of_the_first(tmp_path, first, second, words):
 
 
 def test_a_new_key_is_private_and_is_read_as_people_pass_it_on(tmp_path, monkeypatch, capsys):
-    file, copy = tmp_path / "sites.key", tmp_path / "copy.key"
+    file = tmp_path / "sites.key"
+    copy = tmp_path / "copy.key"
     assert [main(["key", str(file)]) for _ in range(2)] == [0, 2]
-    text, key = file.read_text().strip(), sealing.read_key(file)
+    text = file.read_text().strip()
+    key = sealing.read_key(file)
     assert (file.stat().st_mode & 0o777, len(key)) == (0o600, 32)
     assert key.hex() not in "".join(capsys.readouterr())
     for encoding in ("utf-8-sig", "utf-16"):

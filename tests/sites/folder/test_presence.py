@@ -35,7 +35,9 @@ def test_a_lock_in_a_bucket_is_abandoned_twenty_seconds_after_its_last_renewal(t
 
 def test_no_site_is_taken_for_dead_because_the_store_was_down(tmp_path, monkeypatch):
     root = paths.folder(f"memory://{tmp_path.name}")
-    watch, write, recovered = presence.Presence(root), paths.write, threading.Semaphore(0)
+    watch = presence.Presence(root)
+    write = paths.write
+    recovered = threading.Semaphore(0)
     write(presence.lock_folder(root, 1) / lease.LOCK, '{"beat": 0}')
     assert watch.is_running(1, 0)
     monkeypatch.setattr(lease, "RENEW_SECONDS", 0.02)

@@ -42,7 +42,8 @@ def test_rounds_of_earlier_and_later_releases_are_read(root):
 
 def test_of_sites_that_decide_at_the_same_time_exactly_one_succeeds(tmp_path):
     for number in range(1, 21):
-        start, winners = threading.Barrier(4), []
+        start = threading.Barrier(4)
+        winners = []
 
         def propose(site, number=number, start=start, winners=winners):
             start.wait()
@@ -109,7 +110,8 @@ def test_only_a_site_of_the_training_may_change_its_minimum(tmp_path):
 
 
 def test_another_experiment_is_rejected_and_changes_nothing(root):
-    root, facts = root.root, {"steps": 100, "jobs": 2}
+    root = root.root
+    facts = {"steps": 100, "jobs": 2}
     assert fact_checks.check(root, facts) == {}
     assert fact_checks.record(root, facts | {"norm": 1.5})["norm"] == 1.5
     assert fact_checks.record(root, facts | {"norm": 1.5001})["norm"] == 1.5

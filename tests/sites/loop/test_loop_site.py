@@ -26,7 +26,8 @@ pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 
 TARGETS = np.float32([[1, 2, 3], [-3, 0, 5], [0, 0, 0]])
 START = {"a": np.float32([0.5, 1, 2]), "b": np.float32([1, -1, 0])}
-INNER, IDENTITY = optax.sgd(lambda count: 0.5 / (count + 2.0)), optax.identity()
+INNER = optax.sgd(lambda count: 0.5 / (count + 2.0))
+IDENTITY = optax.identity()
 
 
 def diloco(inner=IDENTITY, *, momentum=0.5, period=2):
@@ -51,7 +52,8 @@ def train_step(params, opt_state, target):
 
 def reference(steps, weights=(1,)):
     """The array "a" after DiLoCo in NumPy."""
-    z, momentum = START["a"].astype(float), 0
+    z = START["a"].astype(float)
+    momentum = 0
     for start in range(0, steps, 2):
         x = z
         for step in (start, start + 1):
@@ -105,7 +107,9 @@ def key_file(folder, name="key"):
 
 @pytest.mark.slow
 def test_a_loop_rejoins_a_sealed_run_and_stops_early_with_it(tmp_path):
-    root, saved, key = tmp_path / "shared", {}, key_file(tmp_path)
+    root = tmp_path / "shared"
+    saved = {}
+    key = key_file(tmp_path)
     site = partial(site_in, root, sites=2, steps=12, joint={"weight": 1, **key})
 
     def killed():
@@ -127,7 +131,8 @@ def test_a_loop_rejoins_a_sealed_run_and_stops_early_with_it(tmp_path):
 )
 @pytest.mark.filterwarnings("ignore:site 0 joins at step 0")
 def test_a_training_resumes_after_all_its_sites_were_killed(tmp_path, dies_at, step, resumed):
-    saved, steps = {}, dies_at // 2 * 2 + 4
+    saved = {}
+    steps = dies_at // 2 * 2 + 4
     loop(site_in(tmp_path, steps=steps), saved=saved, dies_at=dies_at)
     # The cases have no round yet, rounds that can be replayed, or only a snapshot to start from.
     assert (tmp_path / "members" / "1").exists() == (1 < dies_at < 69)
@@ -140,7 +145,8 @@ def test_a_training_resumes_after_all_its_sites_were_killed(tmp_path, dies_at, s
 
 def test_a_private_folder_keeps_the_residual_and_the_initial_model(tmp_path):
     joint = {"compressor": jd.compress.error_feedback(jd.compress.top_k(0.34))}
-    site, saved = partial(site_in, tmp_path / "shared", joint=joint, workdir=tmp_path / "mine"), {}
+    site = partial(site_in, tmp_path / "shared", joint=joint, workdir=tmp_path / "mine")
+    saved = {}
     loop(site(), saved=saved, dies_at=5)
     assert not (tmp_path / "shared" / "initial").exists()
     unbroken = loop(site_in(tmp_path / "other", joint=joint))
@@ -150,7 +156,8 @@ def test_a_private_folder_keeps_the_residual_and_the_initial_model(tmp_path):
 @pytest.mark.essential
 @pytest.mark.slow
 def test_a_streaming_loop_and_a_run_equal_one_launch(tmp_path):
-    root, trainer = tmp_path / "shared", jd.execute(streaming(INNER), loss, workers=2)
+    root = tmp_path / "shared"
+    trainer = jd.execute(streaming(INNER), loss, workers=2)
     state = trainer.init(START)
     for _ in range(8):
         state, _ = trainer.step(state, TARGETS[:2])
@@ -163,7 +170,8 @@ def test_a_streaming_loop_and_a_run_equal_one_launch(tmp_path):
 
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_sharded_arrays_come_back_as_they_were_and_no_copy_is_kept(tmp_path, kind):
-    mesh, shape = jax.make_mesh((2, 2), ("worker", "tensor"), axis_types=(kind,) * 2), (26, 6)
+    mesh = jax.make_mesh((2, 2), ("worker", "tensor"), axis_types=(kind,) * 2)
+    shape = (26, 6)
     specs = {"w": P("tensor", "worker"), "base": P("worker")}
     params = {
         name: jax.device_put(np.ones(shape, jnp.bfloat16), NamedSharding(mesh, spec))
@@ -195,8 +203,11 @@ def test_sharded_arrays_come_back_as_they_were_and_no_copy_is_kept(tmp_path, kin
 
 class Net(nnx.Module):
     def __init__(self, seed=0):
-        self.w, self.mean = nnx.Param(jnp.ones(3)), nnx.BatchStat(jnp.zeros(3))
-        self.tied, self.table, self.rngs = self.w, jnp.arange(3.0), nnx.Rngs(seed)
+        self.w = nnx.Param(jnp.ones(3))
+        self.mean = nnx.BatchStat(jnp.zeros(3))
+        self.tied = self.w
+        self.table = jnp.arange(3.0)
+        self.rngs = nnx.Rngs(seed)
 
 
 def loss_of_net(net, target, key=None):
@@ -206,7 +217,8 @@ def loss_of_net(net, target, key=None):
 
 @pytest.mark.slow
 def test_a_module_is_updated_in_place_with_the_statistics_of_a_run(tmp_path):
-    root, net = tmp_path / "shared", Net(seed=5)
+    root = tmp_path / "shared"
+    net = Net(seed=5)
     # This mask changes the paths under which the run sends its arrays.
     inner = optax.masked(optax.sgd(1.0), {"tied": True})
 
@@ -242,7 +254,10 @@ def test_linen_statistics_are_averaged_and_counters_are_not(tmp_path):
 
 
 def test_schedules_move_and_the_count_of_adam_does_not():
-    net, rate = Net(), lambda count: 1.0 * count
+    def rate(count):
+        return 1.0 * count
+
+    net = Net()
     optimizer = nnx.Optimizer(net, optax.inject_hyperparams(optax.adam)(rate), wrt=nnx.Param)
     assert shift_schedules(shift_schedules(optimizer, 0, 9)[0], 9, 7) == (optimizer, "")
     nnx.jit(lambda x, net: x.update(net, nnx.state(net, nnx.Param)))(optimizer, net)
@@ -257,7 +272,9 @@ def test_schedules_move_and_the_count_of_adam_does_not():
 
 
 def test_a_site_that_differs_is_rejected_in_one_line(tmp_path):
-    root, key, lines = tmp_path / "shared", key_file(tmp_path), []
+    root = tmp_path / "shared"
+    key = key_file(tmp_path)
+    lines = []
     site = partial(site_in, root, joint=key, meaning={"classes": "ab"}, log=lines.append)
     loop(site(), dies_at=3)
     for make, params, step, message in [
@@ -393,7 +410,8 @@ def test_a_loop_that_changes_a_frozen_array_is_stopped(tmp_path):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the loop continues at step")
 def test_a_streaming_loop_keeps_its_unsent_steps_or_says_that_it_loses_them(tmp_path):
-    saved, lines = {}, []
+    saved = {}
+    lines = []
     site = partial(site_in, algorithm=streaming(), steps=8, log=lines.append)
     loop(site(tmp_path / "killed"), saved=saved, dies_at=4)
     with pytest.warns(jd.ResultWarning, match="loses the local steps"):

@@ -56,7 +56,8 @@ def strike(world, kind, site):
 
 def schedule(seed, kind=None):
     """A world with random settings and faults, which has not run yet."""
-    draw, mode = random.Random(seed), MODES[seed % len(MODES)]
+    draw = random.Random(seed)
+    mode = MODES[seed % len(MODES)]
     sites = 64 if seed % 167 == 0 else draw.choice([2, 2, 2, 3, 3, 3, 4, 4, 5, 8])
     rounds = 3 if sites > 8 else draw.randint(2, 10)
     config = ProtocolConfig(0, sites, PERIOD, PERIOD * rounds)._replace(
@@ -89,7 +90,8 @@ def schedule(seed, kind=None):
             has_votes=False,
         )
     world = World(config, seed, stop_at=draw.uniform(0, 2 * config.steps), kind=kind)
-    has_weights, every = draw.random() < 0.5, draw.choice([(), (), (PERIOD,), (10,)])
+    has_weights = draw.random() < 0.5
+    every = draw.choice([(), (), (PERIOD,), (10,)])
     for site in world.sites:
         weight = has_weights * draw.choice([1.0, 10.0, 900.0])
         site.config = site.config._replace(

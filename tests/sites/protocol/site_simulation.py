@@ -27,7 +27,9 @@ from jaxdist.sites.protocol.requests import (
     Summed,
 )
 
-PERIOD, TOLERANCE, LIMIT_SECONDS = 4, 1e-6, 20_000.0
+PERIOD = 4
+TOLERANCE = 1e-6
+LIMIT_SECONDS = 20_000.0
 ON_DEVICES = requests.Encode, requests.Sum, requests.Apply, requests.Load, requests.StoreSnapshot
 
 
@@ -73,18 +75,26 @@ class World:
     """The store, the clock and the sites."""
 
     def __init__(self, config, seed=0, *, stop_at=math.inf, kind=None):
-        self.config, self.draw, self.stop_at = config, random.Random(seed), stop_at
-        self.now, self.outage_until, self.latency = 0.0, 0.0, 0.1
-        self.files, self.announced = defaultdict(dict), {}
+        self.config = config
+        self.draw = random.Random(seed)
+        self.stop_at = stop_at
+        self.now = 0.0
+        self.outage_until = 0.0
+        self.latency = 0.1
+        self.files = defaultdict(dict)
+        self.announced = {}
         # All that was ever written: the first record of each round, and the messages by their tokens.
-        self.history, self.sent = {}, {}
+        self.history = {}
+        self.sent = {}
         self.uploads = {}  # By token.
         self.applied = set()  # The tokens of the messages that have moved a model.
         self.sliced = {}  # The messages that were averaged for each plan.
         self.opened_at = {}  # When the first site had its message for a round.
-        self.lines, self.seen = [], Counter()
+        self.lines = []
+        self.seen = Counter()
         self.sites = [(kind or Site)(self, config._replace(site=i)) for i in range(config.sites)]
-        self._queue, self._order = [], itertools.count()
+        self._queue = []
+        self._order = itertools.count()
 
     def spawn(self, task, site=None, *, after=0.0):
         """Starts a generator that yields seconds. It pauses and dies with its site."""
@@ -99,8 +109,9 @@ class World:
             self.now, _, task, site, life = heapq.heappop(self._queue)
             if site and site.life != life:
                 continue
-            blocked = site and max(site.frozen_until, self.outage_until) - self.now
-            if (delay := blocked if site and blocked > 1e-9 else next(task, None)) is not None:
+            blocked_seconds = max(site.frozen_until, self.outage_until) - self.now if site else 0.0
+            delay = blocked_seconds if blocked_seconds > 1e-9 else next(task, None)
+            if delay is not None:
                 self.spawn(task, site, after=delay)
         self.now = end if self._queue else self.now
         return self
@@ -114,16 +125,24 @@ class Site:
     """The process of a site. Each method that is named like a request answers it."""
 
     def __init__(self, world, config):
-        self.world, self.config, self.zeros = world, config, (0.0,) * config.fragments
-        self.saved, self.has_started, self.stepped_at = (
-            Saved(Position(), 0, *[self.zeros] * 4),
-            False,
-            [],
-        )
-        self.start_seconds, self.save_every = 0.0, 6
-        self.life, self.is_up, self.has_left, self.result = 0, False, False, None
-        self.frozen_until, self.to_damage, self.step_seconds = 0.0, "", 1.0
-        self.errors, self.evaluations, self.drift = [], {}, 0.0
+        self.world = world
+        self.config = config
+        self.zeros = (0.0,) * config.fragments
+        self.saved = Saved(Position(), 0, *[self.zeros] * 4)
+        self.has_started = False
+        self.stepped_at = []
+        self.start_seconds = 0.0
+        self.save_every = 6
+        self.life = 0
+        self.is_up = False
+        self.has_left = False
+        self.result = None
+        self.frozen_until = 0.0
+        self.to_damage = ""
+        self.step_seconds = 1.0
+        self.errors = []
+        self.evaluations = {}
+        self.drift = 0.0
         self.lost_answers = 0
         self.ends_its_loop = False
         self.saves_state = False  # Whether a loop stores `site.state`, or only its step.
@@ -137,17 +156,19 @@ class Site:
 
     def kill(self):
         """Ends the process with all its threads."""
-        self.life, self.is_up = self.life + 1, False
+        self.life = self.life + 1
+        self.is_up = False
 
     def _live(self):
-        config, draw = self.config, self.world.draw
-        self.has_started, self.pending_exchanges, self.is_cancelled = True, {}, False
-        self.is_up, self.is_asked_to_stop, self.memory, self.busy = (
-            True,
-            False,
-            defaultdict(dict),
-            0,
-        )
+        config = self.config
+        draw = self.world.draw
+        self.has_started = True
+        self.pending_exchanges = {}
+        self.is_cancelled = False
+        self.is_up = True
+        self.is_asked_to_stop = False
+        self.memory = defaultdict(dict)
+        self.busy = 0
         self.clock = draw.uniform(-1e5, 1e5), draw.uniform(0.99, 1.01)
         if not config.wait_for_restart:
             yield from self._carry_out(observers.request_join(config))
@@ -159,7 +180,8 @@ class Site:
                 self.evaluations[outcome.position.taken] = outcome.evaluation
             if outcome.position.is_stopped_early or self.step >= config.steps:
                 yield from self._carry_out(member.finish())
-                self.result, self.is_up = Saved(outcome.position, self.step, self.outer), False
+                self.result = Saved(outcome.position, self.step, self.outer)
+                self.is_up = False
                 return
             count = min(config.period - (self.step + x) % config.period for x in (0, config.delay))
             if config.round_seconds:
@@ -170,13 +192,15 @@ class Site:
                 if self.step % self.save_every == 0:
                     self._save(outcome)
                 if self.ends_its_loop:
-                    return (yield from self._leave())
+                    yield from self._leave()
+                    return
                 self._take_step()
                 yield self.step_seconds
             outcome = yield from self._exchange(member, outcome)
         if self.step < config.steps and config.saves_outer:
             self._save(outcome)
-        self.errors += [outcome.error] * bool(outcome.error)
+        if outcome.error:
+            self.errors.append(outcome.error)
         self.start(after=draw.uniform(5, 60))
 
     def _log(self, line):
@@ -294,12 +318,12 @@ class Site:
                 answer = yield from answer
 
     def _in_background(self, task):
-        def counted():
+        def run_and_count():
             yield from task
             self.busy -= 1
 
         self.busy += 1
-        self.world.spawn(counted(), self)
+        self.world.spawn(run_and_count(), self)
 
     def Now(self):
         return self.clock[0] + self.clock[1] * self.world.now
@@ -391,7 +415,8 @@ class Site:
         self.is_cancelled = True
         while self.pending_exchanges:
             yield self.config.pauses[0]
-        self.is_cancelled, self.memory = False, defaultdict(dict)
+        self.is_cancelled = False
+        self.memory = defaultdict(dict)
 
     def Encode(self, number):
         config = self.config
@@ -411,14 +436,16 @@ class Site:
         return self.saved.step
 
     def Send(self, number, header, other):
-        world, site = self.world, self.config.site
+        world = self.world
+        site = self.config.site
         encoded = self.memory[number]
         header = header._replace(token=world.name(), size_bytes=8)
         file = File(header, encoded["message"], schedule_count=encoded["schedule_count"])
         world.uploads[header.token] = Upload(site, number, world.now, encoded["steps"])
         self.memory[number][site, number] = file
         if self.to_damage != "slice":
-            file, self.to_damage = file._replace(damage=self.to_damage), ""
+            file = file._replace(damage=self.to_damage)
+            self.to_damage = ""
         world.files[MESSAGES, site][number] = world.sent[file.header.token] = file
         return file.header
 
@@ -428,7 +455,8 @@ class Site:
 
     def _mean(self, number, updates, *, keeps=False, part=0):
         """Only the first slice of a message is ever damaged."""
-        total, headers = 0.0, []
+        total = 0.0
+        headers = []
         for x in updates:
             file = self.memory[number].get(x[:2])
             if file is None or file.header.token != x.token:
@@ -459,7 +487,8 @@ class Site:
             files[part] = File(Header(version), mean + 1e-13 * self.config.site)
             self.world.sliced[version] = updates
             if self.to_damage == "slice":
-                files[part], self.to_damage = files[part]._replace(damage="arrays"), ""
+                files[part] = files[part]._replace(damage="arrays")
+                self.to_damage = ""
                 self.world.seen["damaged slice"] += 1
         return summed
 
@@ -473,12 +502,14 @@ class Site:
         return Summed()
 
     def Sum(self, number, updates, step, is_replay):
-        config, self.fragment = self.config, self.config.fragment_index(number)
+        config = self.config
+        self.fragment = self.config.fragment_index(number)
         if updates:
             mean, summed = self._mean(number, updates)
         else:
             slices = self.slices(number, self.memory[number]["plan"])
-            mean, summed = sum(slices[i] for i in range(config.slices)) / config.slices, Summed()
+            mean = sum(slices[i] for i in range(config.slices)) / config.slices
+            summed = Summed()
             updates = self.world.sliced[self.memory[number]["plan"]]
         if mean is None:
             return summed
@@ -487,7 +518,8 @@ class Site:
         if is_replay:
             self.world.applied |= self.summed_tokens
         before = self.next if is_replay else self.outer
-        value, self.drift = before[self.fragment] * config.keeps_outer + mean + self.drift, 0.0
+        value = before[self.fragment] * config.keeps_outer + mean + self.drift
+        self.drift = 0.0
         self.next = replaced(before, self.fragment, value)
         return summed._replace(sketch=() if config.delay else [TOLERANCE, *self.next])
 
@@ -518,11 +550,10 @@ class Site:
         self.world.applied |= self.summed_tokens
         self.unsent_steps = frozenset()
         self._skip_to(step, schedules)
-        p, self.outer = self.fragment, self.next
-        self.delta, self.sent = (
-            replaced(self.delta, p, self.delta[p] - self.sent[p]),
-            replaced(self.sent, p, 0.0),
-        )
+        p = self.fragment
+        self.outer = self.next
+        self.delta = replaced(self.delta, p, self.delta[p] - self.sent[p])
+        self.sent = replaced(self.sent, p, 0.0)
 
     def Load(self, number, sites):
         files = [self.world.files[SNAPSHOTS, site].get(number) for site in sites]
@@ -537,18 +568,21 @@ class Site:
             self.loaded_count = None
         self.unsent_steps = frozenset()
         self._skip_to(step, schedules)
-        self.outer, self.delta, self.sent, self.step = self.next, self.zeros, self.zeros, step
+        self.outer = self.next
+        self.delta = self.zeros
+        self.sent = self.zeros
+        self.step = step
 
     def upload_seconds(self, parts):
         """How long a snapshot takes."""
         return 3.0
 
     def StoreSnapshot(self, number, version, parts, has_schedules):
-        def uploads(file):
+        def upload(file):
             yield self.upload_seconds(parts)
             self.world.files[SNAPSHOTS, self.config.site][number] = file
 
         assert self.config.keeps_outer or not any(self.delta), "the outer model is gone"
         count = self.schedule_count if has_schedules else None
         file = File(Header(version, parts=parts), self.outer, schedule_count=count)
-        self._in_background(uploads(file))
+        self._in_background(upload(file))

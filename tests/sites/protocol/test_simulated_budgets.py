@@ -21,8 +21,10 @@ class PrivateSite(Site):
 
     def __init__(self, world, config):
         super().__init__(world, config._replace(has_budget=True))
-        self.limit, self.forgets = config.steps, False
-        self.ledger, self.released = Ledger(1.0, 1e-5, {}), set()
+        self.limit = config.steps
+        self.forgets = False
+        self.ledger = Ledger(1.0, 1e-5, {})
+        self.released = set()
         self.checkpoints = [(self.saved, {}, set())]
 
     @property
@@ -37,7 +39,8 @@ class PrivateSite(Site):
     def _live(self):
         if self.forgets:  # It has an older checkpoint, or its run folder is gone.
             del self.checkpoints[self.world.draw.randint(1, len(self.checkpoints)) :]
-        (self.saved, seen, self.inside), start = self.checkpoints[-1], self.world.name()
+        (self.saved, seen, self.inside) = self.checkpoints[-1]
+        start = self.world.name()
         left = self.limit - steps_in(merged(self.ledger.entries, seen)).total()
         seen = {**seen, start: Entry("", 0, 0.1, 1.0, 1.0, 1)}
         self.budget = Budget(self.ledger, seen, start, left, lambda x: setattr(self, "ledger", x))
@@ -81,10 +84,8 @@ def checked(seed):
         site.limit = world.draw.choice(
             [world.draw.randint(0, config.steps), config.steps, math.inf, math.inf]
         )
-        site.forgets, site.config = (
-            world.draw.random() < 0.5,
-            site.config._replace(saves_outer=True),
-        )
+        site.forgets = world.draw.random() < 0.5
+        site.config = site.config._replace(saves_outer=True)
     world.run(8000)
     staying = [x for x in world.sites if not x.has_left]
     retired = {site for _, site, line in world.lines if "budget is spent" in line}
@@ -119,7 +120,8 @@ def test_a_ledger_that_forgets_the_unsent_steps_of_a_checkpoint_is_caught(monkey
 @pytest.mark.parametrize("seconds", [10.0, 14.0, 21.0, 27.0, 33.0])
 def test_a_site_that_is_killed_while_it_trains_or_waits_still_affords_every_round(seconds):
     world = World(ProtocolConfig(0, 2, PERIOD, 5 * PERIOD, min_sites=2), kind=PrivateSite)
-    world.latency, world.sites[1].step_seconds = 1e-3, 3.0
+    world.latency = 1e-3
+    world.sites[1].step_seconds = 3.0
     for site in world.sites:
         site.start()
     world.run(seconds).sites[0].start()

@@ -16,7 +16,9 @@ SCHEDULES = int(os.environ.get("SCHEDULES", "1000"))
 
 def check_weights(world, number, record):
     """Declared weights are applied as `help(jd.Joint)` says."""
-    config, applied, wanted = world.config, Counter(), Counter()
+    config = world.config
+    applied = Counter()
+    wanted = Counter()
     for x in record.deliveries:
         declared = world.sites[x.site].config.weight
         applied[x.site] += x.weight
@@ -38,7 +40,10 @@ def check_weights(world, number, record):
 
 def check_records(world):
     """Returns the model after each round, as the records and all messages that were ever sent imply it."""
-    config, models, steps, version = world.config, [world.sites[0].zeros], Counter(), ""
+    config = world.config
+    models = [world.sites[0].zeros]
+    steps = Counter()
+    version = ""
     for number in range(1, len(world.history) + 1):
         record = world.history[number]
         assert record.before == version, "two models"
@@ -99,7 +104,8 @@ def check_residuals(world):
 def checked(seed):
     """Runs a schedule, and returns what has happened in it."""
     world = schedule(seed).run(4000)
-    models, results = check_records(world), [x.result for x in world.sites if not x.has_left]
+    models = check_records(world)
+    results = [x.result for x in world.sites if not x.has_left]
     assert all(results), "no progress"
     ends = {(x.position.taken, x.position.is_stopped_early) for x in results}
     # With a delay the sketches are late too, and miss a drift of the last rounds.
