@@ -118,7 +118,10 @@ def test_no_copy_or_deletion_turns_off_the_comparison_of_sites(tmp_path, key):
     shared = agreement.load_training(tmp_path, Keys(key))[0]
     record = tmp_path / agreement.RECORD
     # The second is the early record as release 0.3.0 sealed it.
-    for early in ((tmp_path / agreement.EARLY_RECORD).read_text(), agreement._text(shared, {})):
+    for early in (
+        (tmp_path / agreement.EARLY_RECORD).read_text(),
+        agreement._serialize_record(shared, {}),
+    ):
         record.write_text(early)
         with pytest.raises(jd.Refused, match=r"joint\.json was altered"):
             fact_checks.check(tmp_path, {"steps": 2}, keys=Keys(key))

@@ -92,7 +92,7 @@ def test_a_record_without_its_signature_turns_no_check_off(sites):
     with pytest.raises(jd.Refused, match="sign what they write"):
         agreement.load_training(shared.root, Keys(shared.key))
 
-    unsigned = dataclasses.replace(shared, signer=None).sealed(agreement.RECORD, b'{"jobs": 2}')
+    unsigned = dataclasses.replace(shared, signer=None).seal(agreement.RECORD, b'{"jobs": 2}')
     field = agreement.SEALED if shared.key else agreement.SIGNED
     variants = [stored | {field: base64.b64encode(unsigned).decode()}]
     for removed in {field}, {agreement.MEMBERS}, {field, agreement.MEMBERS, agreement.FORMAT}:

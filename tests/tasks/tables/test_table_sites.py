@@ -107,10 +107,10 @@ def test_both_sites_hear_that_their_tables_do_not_fit(tmp_path):
 def test_the_summary_of_a_site_that_was_killed_is_ignored(tmp_path):
     shared = Shared(tmp_path / "joint")
     joint = jd.Joint(shared.root, site=0, sites=2, deadline_seconds=0)
-    summaries.Exchange(shared, dataclasses.replace(joint, job=1)).stage("first", "old")
+    summaries.Exchange(shared, dataclasses.replace(joint, job=1)).run_stage("first", "old")
     presence.lock_folder(shared.root, 1).mkdir(parents=True)
     (presence.lock_folder(shared.root, 1) / "lock").touch()
-    assert summaries.Exchange(shared, joint).stage("first", "new") == {"0": "new"}
+    assert summaries.Exchange(shared, joint).run_stage("first", "new") == {"0": "new"}
 
 
 @pytest.mark.parametrize(
@@ -154,13 +154,13 @@ def test_a_site_that_dies_within_the_exchange_is_left_out(tmp_path):
         joint = jd.Joint(tmp_path, site=job, sites=2, deadline_seconds=deadline)
         return summaries.Exchange(shared, joint, pause=now.append, clock=lambda: 10.0 * len(now))
 
-    exchange(1, 0).stage("first", "b")
+    exchange(1, 0).run_stage("first", "b")
     survivor = exchange(0, 100)
-    assert survivor.stage("first", "a") == {"0": "a", "1": "b"}
+    assert survivor.run_stage("first", "a") == {"0": "a", "1": "b"}
     with pytest.raises(summaries.Changed):
-        survivor.stage("second", "c")
+        survivor.run_stage("second", "c")
     survivor.begin()
-    assert [survivor.stage(x, "a") for x in ("first", "second")] == [{"0": "a"}] * 2
+    assert [survivor.run_stage(x, "a") for x in ("first", "second")] == [{"0": "a"}] * 2
 
 
 @pytest.mark.essential
