@@ -80,6 +80,22 @@ def test_a_line_search_sees_the_clipped_gradient_of_every_microbatch():
     np.testing.assert_allclose(1 - trainer.readout(state), [(1 + 0.5 * 3) / 4], rtol=1e-6)
 
 
+@pytest.mark.usefixtures("standard_promotion")
+def test_a_line_search_that_stores_its_gradient_takes_the_same_step_with_microbatches():
+    def loss(params, targets, key):
+        return jnp.mean((params[None] - targets) ** 2), {}
+
+    def train(accumulate):
+        search = optax.scale_by_backtracking_linesearch(5, store_grad=True)
+        algorithm = jd.gossip(optax.chain(optax.sgd(1.0), search), jd.topology.complete(2))
+        trainer = jd.execute(algorithm, loss, workers=2, accumulate=accumulate)
+        state, _ = trainer.step(trainer.init(jnp.ones(2)), SLOPES.reshape(2, 2, 2))
+        return jax.tree.leaves(state)
+
+    for actual, expected in zip(train(2), train(1), strict=True):
+        np.testing.assert_allclose(actual, expected, atol=1e-5)
+
+
 @pytest.mark.parametrize("dtype", [jnp.float16, jnp.float8_e5m2])
 @pytest.mark.parametrize("devices", [1, 4])
 def test_small_gradients_in_half_precision_do_not_depend_on_the_layout(dtype, devices):

@@ -168,6 +168,8 @@ def with_derivative(value: Callable[..., Any], value_and_grad: Callable[..., Any
 
     def backward(grads: Params, cotangents: Any) -> Any:
         scale = jax.tree.leaves(cotangents)[0]
+        if isinstance(scale, float):  # `jax.linear_transpose` passes a Python number on as it is.
+            scale = jnp.asarray(scale)
         scaled = jax.tree.map(lambda g: g * scale.astype(g.dtype), grads)
         return Weights(scaled, None), None, None
 
