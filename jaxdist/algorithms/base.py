@@ -170,23 +170,24 @@ REPLACED = (
 )
 
 
-def _dropping_stale_fields(kind: T) -> T:
+def _drop_stale_fields_on_replace(cls: T) -> T:
     """Lets `_replace` drop the fields that describe the functions which it replaces."""
-    plain = vars(kind)["_replace"]
+    original_replace = vars(cls)["_replace"]
 
     def _replace(self: Any, /, **changes: Any) -> Any:
         features = changes.get("features", self.features._replace(rebuild=None))
         if "update" in changes and "outer_step" not in changes and self.outer_step is not None:
-            changes["outer_step"], features = None, features._replace(not_joint=REPLACED)
-        return plain(self, **{**changes, "features": features})
+            changes["outer_step"] = None
+            features = features._replace(not_joint=REPLACED)
+        return original_replace(self, **{**changes, "features": features})
 
-    for name in {"_replace", "__replace__"} & vars(kind).keys():
-        setattr(kind, name, _replace)
-    return kind
+    for name in {"_replace", "__replace__"} & vars(cls).keys():
+        setattr(cls, name, _replace)
+    return cls
 
 
 @keep_arguments
-@_dropping_stale_fields
+@_drop_stale_fields_on_replace
 class Algorithm(NamedTuple):
     """A distributed training algorithm, written from the point of view of one worker.
 
@@ -262,10 +263,14 @@ class Algorithm(NamedTuple):
     def __repr__(self) -> str:
         if self.rooms is None:
             return f"Algorithm({self.name!r})"
-        shared, local = (
-            ", ".join(getattr(part, "_fields", ())) or "nothing" for part in self.rooms
-        )
+        shared_type, local_type = self.rooms
+        shared = _list_fields(shared_type)
+        local = _list_fields(local_type)
         return f"Algorithm({self.name!r}, shared: {shared}, local: {local})"
+
+
+def _list_fields(state_type: type) -> str:
+    return ", ".join(getattr(state_type, "_fields", ())) or "nothing"
 
 
 class MeanUpdate(NamedTuple):
@@ -294,9 +299,9 @@ class MeanUpdate(NamedTuple):
             return shards.scattered_mean(grads, self.dtype)
         return reduction.mean(grads)
 
-    def __call__(self, grads: Params, state: State, **given: Any) -> State:
+    def __call__(self, grads: Params, state: State, **extra_args: Any) -> State:
         """The next `State`, from this worker's own gradient."""
-        return self.step(self.mean(grads), state, **given)
+        return self.step(self.mean(grads), state, **extra_args)
 
 
 class MeanReadout(NamedTuple):
@@ -328,10 +333,10 @@ def check_real(params: Params) -> None:
             )
 
 
-def widest(tree: PyTree) -> Any:
+def widest_dtype(tree: PyTree) -> np.dtype:
     """The dtype to which all leaves promote, at least float32.
 
-    >>> widest({"w": jnp.zeros(3, jnp.bfloat16), "b": jnp.zeros(3, jnp.float16)})
+    >>> widest_dtype({"w": jnp.zeros(3, jnp.bfloat16), "b": jnp.zeros(3, jnp.float16)})
     dtype('float32')
     """
     with jax.numpy_dtype_promotion("standard"):  # the answer is about dtypes, not a silent cast
@@ -365,7 +370,8 @@ def bytes_at_steps(
     assert algorithm.bytes_per_step is not None, "the caller knows what to do without"
     with worker.with_worker_count(workers):
         if isinstance(algorithm.bytes_per_step, BytesOfModel):
-            return [*map(algorithm.bytes_per_step.prepare(params), steps)]
+            bytes_at = algorithm.bytes_per_step.prepare(params)
+            return [bytes_at(step) for step in steps]
         return [algorithm.bytes_per_step(params, step) for step in steps]
 
 
@@ -380,9 +386,10 @@ def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
         that would undo exchanges.
     """
 
-    def varying(x: Any, raw: bool) -> Any:
-        if raw:
-            return jax.random.key_data(varying(jax.random.wrap_key_data(x), False))
+    def make_per_worker(x: Any, is_raw_key: bool) -> Any:
+        if is_raw_key:
+            key = make_per_worker(jax.random.wrap_key_data(x), is_raw_key=False)
+            return jax.random.key_data(key)
         if isinstance(x, jax.Array) and keys.is_key(x):
             check_key("the inner optimizer", x)
             return keys.folded(worker.vary(x), worker.global_index())
@@ -390,7 +397,7 @@ def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
 
     state = inner.init(params)
     extra_arguments.refuse_restored_params(state)
-    return jax.tree.map(varying, state, raw_keys(inner, params))
+    return jax.tree.map(make_per_worker, state, raw_keys(inner, params))
 
 
 def check_key(name: str, key: jax.Array) -> None:
@@ -429,15 +436,15 @@ def updates(
         loss = objective if traced_objective is None else traced_objective
         return extra_arguments.update(inner, grads, state, params, value=value, objective=loss)
 
+    operands = grads, inner_state, params, traced_objective
     if not any(worker.are_per_worker(jax.tree.leaves(grads))):
-        return update(grads, inner_state, params, traced_objective, value)
+        return update(*operands, value)
+
     # `isolated` may force all its arguments to be computed. Without this check, an optimizer on shards of the
     # parameters would all-reduce the loss even if it does not use it.
-    if objective is None and not uses_last(
-        update, grads, inner_state, params, traced_objective, value
-    ):
+    if objective is None and not uses_last(update, *operands, value):
         value = None
-    return isolated(update)(grads, inner_state, params, traced_objective, value)
+    return isolated(update)(*operands, value)
 
 
 def uses_last(function: Callable[..., Any], *args: PyTree) -> bool:
@@ -463,11 +470,9 @@ def apply(
     return optax.apply_updates(params, u), inner_state
 
 
-def check_optimizer(name: str, optimizer: Any) -> None:
+def check_optimizer(name: str, optimizer: object) -> None:
     """Rejects a value that is not an optax optimizer, before anything is traced."""
-    is_optimizer = callable(getattr(optimizer, "init", None)) and callable(
-        getattr(optimizer, "update", None)
-    )
+    is_optimizer = all(callable(getattr(optimizer, method, None)) for method in ("init", "update"))
     if not is_optimizer and hasattr(optimizer, "tx"):  # Flax's TrainState and nnx.Optimizer
         raise Refused(
             f"{name} is a {type(optimizer).__name__}, which holds the state of one device: expected an optax "
@@ -479,11 +484,11 @@ def check_optimizer(name: str, optimizer: Any) -> None:
         )
 
 
-def refuse_others(method: str, others: tuple[Any, ...]) -> None:
+def refuse_others(name: str, others: tuple[Any, ...]) -> None:
     """Rejects extra positional arguments, usually a topology, of an algorithm that does not take any."""
     if others:
         raise Refused(
-            f"jd.{method} was also given {', '.join(map(repr, others))}, which it does not take: every "
+            f"jd.{name} was also given {', '.join(map(repr, others))}, which it does not take: every "
             "worker averages with all others; leave it out, or write jd.gossip(optimizer, topology)"
         )
 

@@ -1,20 +1,24 @@
 """Runs a part of a step periodically or conditionally, such as an exchange between workers."""
 
 from collections.abc import Callable
-from typing import Any
 
+import jax
 import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.type_aliases import PyTree
 
 
-def every(period: int, steps: Any, step: Callable[[PyTree], PyTree], operands: PyTree) -> PyTree:
+def every(
+    period: int, steps: jax.Array, step: Callable[[PyTree], PyTree], operands: PyTree
+) -> PyTree:
     """Applies `step` to `operands` if the period divides the number of `steps` taken; see `when`."""
-    return step(operands) if period == 1 else when(steps % period == 0, step, operands)
+    if period == 1:
+        return step(operands)
+    return when(steps % period == 0, step, operands)
 
 
-def when(due: Any, step: Callable[[PyTree], PyTree], operands: PyTree) -> PyTree:
+def when(due: jax.Array, step: Callable[[PyTree], PyTree], operands: PyTree) -> PyTree:
     """Returns `step(operands)` if `due`, and otherwise `operands` without copying it.
 
     This is a while loop of at most one iteration, because XLA updates the carry of a loop in place, but
@@ -27,7 +31,13 @@ def when(due: Any, step: Callable[[PyTree], PyTree], operands: PyTree) -> PyTree
       operands: a pytree of arrays.
     """
 
-    def once(carry: tuple[Any, PyTree]) -> tuple[Any, PyTree]:
-        return jnp.bool_(False), step(carry[1])
+    def is_due(carry: tuple[jax.Array, PyTree]) -> jax.Array:
+        due, _ = carry
+        return due
 
-    return lax.while_loop(lambda carry: carry[0], once, (due, operands))[1]
+    def run_once(carry: tuple[jax.Array, PyTree]) -> tuple[jax.Array, PyTree]:
+        _, operands = carry
+        return jnp.bool_(False), step(operands)
+
+    _, result = lax.while_loop(is_due, run_once, (due, operands))
+    return result

@@ -141,10 +141,10 @@ def test_a_delayed_momentum_of_one_update_is_nesterovs(x64):
     ],
 )
 def test_directions_are_merged_and_embeddings_averaged(vectors, weights, expected):
-    sums = merging.empty({"embedding": jnp.zeros(2), "kernel": jnp.zeros(2)}, "directions")
+    sums = merging.init_sums({"embedding": jnp.zeros(2), "kernel": jnp.zeros(2)}, "directions")
     for d, weight in zip(jnp.float32(vectors), jnp.float32(weights), strict=True):
         sums = merging.add_delta(sums, {"embedding": d, "kernel": d}, weight, "directions")
-    merged = merging.merged(sums, "directions")
+    merged = merging.merge_deltas(sums, "directions")
     np.testing.assert_allclose(merged["kernel"], expected, atol=5e-4)
     np.testing.assert_allclose(merged["embedding"], np.dot(weights, vectors) / max(sum(weights), 1))
 

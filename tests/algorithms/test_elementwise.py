@@ -185,7 +185,13 @@ def test_on_shards_an_optax_optimizer_is_exact_or_rejected(x64, standard_promoti
     part = jax.eval_shape(lambda rows: jax.tree.map(lambda r: r[0], rows), rows)
     try:
         check_elementwise(
-            OPTIMIZERS[name](), x, part, of=of, where="here", instead="there", value=jnp.zeros(())
+            OPTIMIZERS[name](),
+            x,
+            part,
+            shard_indices=of,
+            where="here",
+            instead="there",
+            value=jnp.zeros(()),
         )
     except jd.Refused:
         return
@@ -214,7 +220,9 @@ def test_elementwise_optimizers_are_not_rejected(standard_promotion, name):
     optimizer = OPTIMIZERS[name] if name in OPTIMIZERS else lambda: getattr(optax, name)(LR)
     whole = {k: jax.ShapeDtypeStruct(s, jnp.float32) for k, s in SHAPES.items()}
     part = [jax.ShapeDtypeStruct((15,), jnp.float32)]
-    check_elementwise(optimizer(), whole, part, of=[0] * 4, where="here", instead="there")
+    check_elementwise(
+        optimizer(), whole, part, shard_indices=[0] * 4, where="here", instead="there"
+    )
 
 
 HELD = {

@@ -169,7 +169,7 @@ def test_a_resize_reshards_arrays_of_any_shape(before, after):
     arrays = [draw.normal(size=shape).astype(np.float32) for shape in LEAVES]
     parts, wanted = (shards.rows(arrays, workers) for workers in (before, after))
     fresh = [np.zeros(x.shape) for x in wanted]
-    made = resize_rules.recut([*map(np.asarray, parts)], fresh, arrays)
+    made = resize_rules.reshard_rows([*map(np.asarray, parts)], fresh, arrays)
     assert [x.shape for x in made] == [x.shape for x in wanted]
     for x, array in zip(made, arrays, strict=True):
         np.testing.assert_array_equal(shards.from_rows(x, array.shape), array)

@@ -12,7 +12,7 @@ from references import matrices
 from trajectories import batch, mesh_of, problem
 
 import jaxdist as jd
-from jaxdist.algorithms.synchronous.matrix_plan import plan_of
+from jaxdist.algorithms.synchronous.matrix_plan import make_plan
 from jaxdist.testing import laws
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -123,7 +123,7 @@ def test_scanned_layers_are_assigned_individually_by_their_cost():
         name: MuonDimensionNumbers(1, -1) if len(x) > 2 else None for name, x in shapes.items()
     }
     optimizer = optax.contrib.muon(0.1, muon_weight_dimension_numbers=numbers)
-    plan = plan_of(optimizer, jax.eval_shape(lambda: start(shapes)), 4)
+    plan = make_plan(optimizer, jax.eval_shape(lambda: start(shapes)), 4)
     assert plan.rows == [1, 251, 2, 1]
     # One of `up` costs as much as three of `attention`.
     assert plan.params.assignments.tolist() == [[0, 2], [0, 2], [3, 1], [3, 1]]

@@ -10,7 +10,7 @@ from trajectories import mesh_of
 
 import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
-from jaxdist.algorithms.synchronous.matrix_plan import plan_of
+from jaxdist.algorithms.synchronous.matrix_plan import make_plan
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal
 from jaxdist.testing import laws
 
@@ -159,7 +159,7 @@ def test_the_bytes_of_a_maximum_are_declared():
 def test_clipping_does_not_change_which_worker_has_which_matrix():
     shapes = jax.eval_shape(lambda: start(SHAPES | {"c": (4, 3)}, jnp.bfloat16))
     plain, clipped = (
-        plan_of(optimizer, shapes, 4) for optimizer in (optax.contrib.muon(0.1), MUON)
+        make_plan(optimizer, shapes, 4) for optimizer in (optax.contrib.muon(0.1), MUON)
     )
     assert (clipped.rows, clipped.even, clipped.kinds) == (plain.rows, plain.even, plain.kinds)
 

@@ -96,7 +96,7 @@ def test_a_worker_of_several_devices_sends_each_layer_inside_the_backward_scan()
 
 
 def test_pruning_keeps_the_first_of_equal_weights_and_drops_nan():
-    kept = pruning_masks.largest(jnp.array([[jnp.nan, 1.0], [1.0, 2.0]]), jnp.int32(2))
+    kept = pruning_masks.mask_largest(jnp.array([[jnp.nan, 1.0], [1.0, 2.0]]), jnp.int32(2))
     assert kept.tolist() == [[False, True], [False, True]]
 
 

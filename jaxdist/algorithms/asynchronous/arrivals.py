@@ -44,32 +44,33 @@ def check_size(clock: Clock) -> None:
         )
 
 
-def initial_record(clock: Clock) -> Book:
+def init_record(clock: Clock) -> Book:
     """The arrival record before the first arrival."""
     check_size(clock)
     workers = clock.size
-    none = jnp.zeros(workers, jnp.int32)
-    bins = jnp.zeros(4 * workers, jnp.int32)
-    return Book(clock.start(), jnp.int32(0), none, bins, jnp.zeros(2, jnp.uint32))
+    pulled = jnp.zeros(workers, jnp.int32)
+    histogram = jnp.zeros(4 * workers, jnp.int32)
+    return Book(clock.start(), jnp.int32(0), pulled, histogram, jnp.zeros(2, jnp.uint32))
 
 
 def arrives(clock: Clock, times: Times, *, bound: int | None = None) -> jax.Array:
     """Whether this worker arrives in the next tick."""
-    return clock.tick(times, bound=bound, alive=worker.alive())[0].active[worker.index()]
+    tick, _ = clock.tick(times, bound=bound, alive=worker.alive())
+    return tick.active[worker.index()]
 
 
-def resized_record(clock: Clock, old: Book, fresh: Book) -> Book:
+def resize_record(clock: Clock, old: Book, fresh: Book) -> Book:
     """The record after the number of workers has changed: time continues, versions and counts are reset."""
     return fresh._replace(times=clock.afresh(old.times))
 
 
 def record_arrivals(
-    book: Book, tick: Tick, times: Times, *, pushes: jax.Array, pull_at: jax.Array
+    record: Book, tick: Tick, times: Times, *, pushes: jax.Array, pull_at: jax.Array
 ) -> tuple[Turn, Book]:
     """The server's work in this step, and the record after it.
 
     Args:
-      book: the record before the step.
+      record: the record before the step.
       tick: which workers arrive, and in which order.
       times: the times of the clock after the step.
       pushes: bool [W], which workers push if they arrive.
@@ -77,39 +78,47 @@ def record_arrivals(
     """
     workers = len(tick.rank)
     pushes = pushes & tick.active
-    # Pushes that arrive before worker j does, and pushes that have arrived when worker j pulls.
-    before = (pushes[None] & (tick.rank[None] < tick.rank[:, None])).sum(1, dtype=jnp.int32)
-    until = (pushes[None] & (tick.rank[None] <= pull_at[:, None])).sum(1, dtype=jnp.int32)
-    book = record_staleness(book, book.version + before - book.pulled, pushes)._replace(
+
+    # Entry (j, k) tells whether worker k pushes before worker j arrives, or before it pulls.
+    precedes_arrival = pushes[None] & (tick.rank[None] < tick.rank[:, None])
+    pushes_before_arrival = precedes_arrival.sum(1, dtype=jnp.int32)
+    precedes_pull = pushes[None] & (tick.rank[None] <= pull_at[:, None])
+    pushes_before_pull = precedes_pull.sum(1, dtype=jnp.int32)
+
+    staleness = record.version + pushes_before_arrival - record.pulled
+    record = record_staleness(record, staleness, pushes)
+    record = record._replace(
         times=times,
-        version=book.version + pushes.sum(dtype=jnp.int32),
-        pulled=jnp.where(pull_at < workers, book.version + until, book.pulled),
+        version=record.version + pushes.sum(dtype=jnp.int32),
+        pulled=jnp.where(pull_at < workers, record.version + pushes_before_pull, record.pulled),
     )
+
     order = jnp.argsort(tick.rank).astype(jnp.int32)
-    return Turn(order, tick.active.sum(dtype=jnp.int32), pushes, pull_at), book
+    return Turn(order, tick.active.sum(dtype=jnp.int32), pushes, pull_at), record
 
 
-def record_staleness(book: Book, staleness: jax.Array, pushes: jax.Array) -> Book:
+def record_staleness(record: Book, staleness: jax.Array, pushes: jax.Array) -> Book:
     """The record with the staleness, int32 [W], of the workers that push."""
-    bins = jnp.minimum(staleness, len(book.staleness) - 1)
-    return book._replace(
-        staleness=book.staleness.at[bins].add(pushes.astype(jnp.int32)),
-        stale=_add_uint64(book.stale, jnp.where(pushes, staleness, 0).sum().astype(jnp.uint32)),
-    )
+    bins = jnp.minimum(staleness, len(record.staleness) - 1)
+    histogram = record.staleness.at[bins].add(pushes.astype(jnp.int32))
+    increment = jnp.where(pushes, staleness, 0).sum().astype(jnp.uint32)
+    return record._replace(staleness=histogram, stale=_add_uint64(record.stale, increment))
 
 
-def report(book: Book, pushes: jax.Array | None = None) -> dict[str, Any]:
+def report(record: Book, pushes: jax.Array | None = None) -> dict[str, Any]:
     """The metrics of the run so far. Pass the number of `pushes` if it differs from the server version."""
-    low, high = book.stale.astype(jnp.float32)
-    count = jnp.maximum(book.version if pushes is None else pushes, 1).astype(jnp.float32)
+    low, high = record.stale.astype(jnp.float32)
+    if pushes is None:
+        pushes = record.version
+    count = jnp.maximum(pushes, 1).astype(jnp.float32)
     return {
-        "simulated_seconds": book.times.now,
-        "server_version": book.version,
-        "staleness": book.staleness,
+        "simulated_seconds": record.times.now,
+        "server_version": record.version,
+        "staleness": record.staleness,
         "mean_staleness": (low + high * 2.0**32) / count,
     }
 
 
-def _add_uint64(total: jax.Array, more: jax.Array) -> jax.Array:
-    low = total[0] + more
-    return jnp.stack([low, total[1] + (low < more).astype(jnp.uint32)])
+def _add_uint64(total: jax.Array, increment: jax.Array) -> jax.Array:
+    low = total[0] + increment
+    return jnp.stack([low, total[1] + (low < increment).astype(jnp.uint32)])

@@ -26,7 +26,7 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.local_updates.outer_step import model_delta
 from jaxdist.algorithms.periodic import when
-from jaxdist.algorithms.resize_rules import averaged
+from jaxdist.algorithms.resize_rules import average_workers
 from jaxdist.communication.reduction import mean_bytes
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
@@ -167,74 +167,89 @@ def asynchronous_local(
     check_choice("merge", merge, Merge)
     if weight is not None:
         check_function("weight", weight, "staleness")
-    buffer, wait = check_period("buffer", buffer), bool(wait or grace)
+
+    buffer = check_period("buffer", buffer)
+    wait = bool(wait or grace)
     if wait and buffer > clock.size:
         raise Refused(
             f"buffer={buffer} with {clock.size} workers that wait for the outer step, which would never "
             f"come; write buffer={clock.size} or less"
         )
+
     settings = Settings(
         clock, _steps_per_worker(local_steps, clock.size), buffer, wait, float(grace)
     )
-    return _algorithm(inner, outer, settings, weight or (lambda staleness: 1.0), merge)
+    return _asynchronous_local(inner, outer, settings, weight or (lambda staleness: 1.0), merge)
 
 
 def _steps_per_worker(local_steps: Any, workers: int) -> tuple[int, ...]:
     """Validates `local_steps`, and expands it to one number for each worker."""
-    given = np.asarray(local_steps).tolist() if np.ndim(local_steps) else [local_steps] * workers
-    if len(given) != workers:
+    counts = np.asarray(local_steps).tolist() if np.ndim(local_steps) else [local_steps] * workers
+    if len(counts) != workers:
         raise Refused(
-            f"local_steps has {len(given)} numbers and the clock is for {workers} workers: expected one "
+            f"local_steps has {len(counts)} numbers and the clock is for {workers} workers: expected one "
             "number, or one for each worker; write local_steps=jd.steps_by_speed(20, clock)"
         )
-    return tuple(check_period("local_steps", steps) for steps in given)
+    return tuple(check_period("local_steps", steps) for steps in counts)
 
 
-def _algorithm(
+def _asynchronous_local(
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
     settings: Settings,
     weight: Weight,
     merge: Merge,
 ) -> Algorithm:
-    delivers = server_updates.arrival_schedule(settings)
+    schedule = server_updates.ArrivalSchedule(settings)
 
     def init(params: Params) -> State:
         arrivals.check_size(settings.clock)
-        inner_state, outer_state = local_init(inner, params), outer.init(params)
+        inner_state = local_init(inner, params)
+        outer_state = outer.init(params)
         progress = server_updates.start(settings.clock)
-        shared = AsynchronousShared(params, outer_state, merging.empty(params, merge), progress)
+        shared = AsynchronousShared(params, outer_state, merging.init_sums(params, merge), progress)
         return State(jnp.int32(0), shared, AsynchronousLocal(params, params, inner_state))
 
     def active(state: State) -> jax.Array:
-        steps = server_updates.advance(settings, state.shared.progress, worker.alive())[0].active
+        events, _ = server_updates.advance(settings, state.shared.progress, worker.alive())
         # If no worker takes a step, all report their loss, so that the mean loss is defined.
-        return (steps | ~steps.any())[worker.index()]
+        return (events.active | ~events.active.any())[worker.index()]
 
-    def update(grads, state: State, *, key, **loss) -> State:
+    def update(grads: Params, state: State, *, key, **loss_args) -> State:
         events, progress = server_updates.advance(settings, state.shared.progress, worker.alive())
+
+        # x_i <- x_i + u_i, if this worker finishes a local step in this tick
         local = state.local
-        x, inner_state = apply(inner, grads, local.inner, local.params, **loss)
+        x, inner_state = apply(inner, grads, local.inner, local.params, **loss_args)
         stepped = AsynchronousLocal(x, local.origin, inner_state)
         local = worker.vary(optax.tree.where(events.active[worker.index()], stepped, local))
-        shared, local = when(
-            events.turns > 0,
-            lambda operands: _apply_arrivals(outer, weight, merge, events, *operands),
-            (state.shared._replace(progress=progress), local),
-        )
+
+        def serve(carry: tuple[AsynchronousShared, AsynchronousLocal]) -> PyTree:
+            return _apply_arrivals(outer, weight, merge, events, *carry)
+
+        shared = state.shared._replace(progress=progress)
+        shared, local = when(events.turns > 0, serve, (shared, local))
         return State(state.step + 1, shared, local)
 
-    def report(state: State) -> dict[str, Any]:
-        book = state.shared.progress.book
-        count = book.staleness.sum(dtype=jnp.int32)
-        return {**arrivals.report(book, count), "outer_steps": book.version, "deliveries": count}
+    def bytes_per_step(params: Params, step: int) -> int:
+        return mean_bytes(params) if schedule.has_arrival(step) else 0
 
-    def resized(state: State, fresh: State) -> State:
-        old, new = state.shared.progress, fresh.shared.progress
-        book = arrivals.resized_record(settings.clock, old.book, new.book)
-        book = book._replace(version=old.book.version, pulled=book.pulled + old.book.version)
-        shared = state.shared._replace(progress=new._replace(book=book, buffered=old.buffered))
-        local = fresh.local._replace(inner=averaged(state.local.inner, fresh.local.inner))
+    def report(state: State) -> dict[str, Any]:
+        record = state.shared.progress.book
+        count = record.staleness.sum(dtype=jnp.int32)
+        return {
+            **arrivals.report(record, count),
+            "outer_steps": record.version,
+            "deliveries": count,
+        }
+
+    def resize(state: State, fresh: State) -> State:
+        old = state.shared.progress
+        new = fresh.shared.progress
+        record = arrivals.resize_record(settings.clock, old.book, new.book)
+        record = record._replace(version=old.book.version, pulled=record.pulled + old.book.version)
+        shared = state.shared._replace(progress=new._replace(book=record, buffered=old.buffered))
+        local = fresh.local._replace(inner=average_workers(state.local.inner, fresh.local.inner))
         return State(state.step, shared, local)
 
     return Algorithm(
@@ -244,10 +259,10 @@ def _algorithm(
         update=update,
         readout=lambda state: state.shared.params,
         active=active,
-        bytes_per_step=lambda params, step: mean_bytes(params) * delivers(step),
+        bytes_per_step=bytes_per_step,
         report=report,
         resize=Resize(
-            resized,
+            resize,
             "the server, its buffer and simulated time are kept; every worker begins at the server's "
             "parameters with the workers' mean optimizer state, and local steps that were not sent yet are "
             "lost",
@@ -267,27 +282,31 @@ def _apply_arrivals(
     local: AsynchronousLocal,
 ) -> tuple[AsynchronousShared, AsynchronousLocal]:
     """The shared and local state after the server has processed the updates of a tick in order of arrival."""
-    buffers, restore = buckets.pack(model_delta(local.origin, local.params))
-    everyones, begins = worker.all_gather(buffers), events.begins[worker.index()]
+    buffers, unpack = buckets.pack(model_delta(local.origin, local.params))
+    all_deltas = worker.all_gather(buffers)
+    restart_turn = events.begins[worker.index()]
     order = jnp.argsort(events.turn)
 
-    def add(i: jax.Array, sums: Sums) -> Sums:
-        d = restore([lax.dynamic_index_in_dim(rows, i, keepdims=False) for rows in everyones])
+    def add_to_buffer(i: jax.Array, sums: Sums) -> Sums:
+        d = unpack([lax.dynamic_index_in_dim(rows, i, keepdims=False) for rows in all_deltas])
         staleness = events.staleness[i].astype(sums.divisor.dtype)
         return merging.add_delta(sums, d, jnp.asarray(weight(staleness)), merge)
 
-    def step(shared: AsynchronousShared) -> AsynchronousShared:
-        z, d = shared.params, merging.merged(shared.buffer, merge)
+    def take_outer_step(shared: AsynchronousShared) -> AsynchronousShared:
+        z = shared.params
+        d = merging.merge_deltas(shared.buffer, merge)
         d = jax.tree.map(lambda d, z: d.astype(z.dtype), d, z)
         z, outer_state = apply(outer, d, shared.outer, z)
-        return AsynchronousShared(z, outer_state, merging.empty(z, merge), shared.progress)
+        return AsynchronousShared(z, outer_state, merging.init_sums(z, merge), shared.progress)
 
-    def turn(k: jax.Array, carry: tuple[AsynchronousShared, Params]) -> Any:
-        (shared, origin), i = carry, order[k]
-        sums = when(events.turn[i] == k, lambda sums: add(i, sums), shared.buffer)
-        shared = when(events.steps[k], step, shared._replace(buffer=sums))
-        return shared, worker.vary(optax.tree.where(begins == k, shared.params, origin))
+    def take_turn(k: jax.Array, carry: tuple[AsynchronousShared, Params]) -> Any:
+        shared, origin = carry
+        i = order[k]
+        sums = when(events.turn[i] == k, lambda sums: add_to_buffer(i, sums), shared.buffer)
+        shared = when(events.steps[k], take_outer_step, shared._replace(buffer=sums))
+        origin = optax.tree.where(restart_turn == k, shared.params, origin)
+        return shared, worker.vary(origin)
 
-    shared, origin = lax.fori_loop(0, events.turns, turn, (shared, local.origin))
-    x = optax.tree.where(begins < events.turns, origin, local.params)
+    shared, origin = lax.fori_loop(0, events.turns, take_turn, (shared, local.origin))
+    x = optax.tree.where(restart_turn < events.turns, origin, local.params)
     return shared, worker.vary(AsynchronousLocal(x, origin, local.inner))

@@ -84,14 +84,14 @@ def delay_compensated(
             f"strength={strength!r} is not a number of at least 0; write for example strength=0.04"
         )
 
-    def compensated(x: Params, grads: Params, copy: Params) -> Params:
-        def of(x: jax.Array, g: jax.Array, copy: jax.Array) -> jax.Array:
+    def compensate(x: Params, grads: Params, copy: Params) -> Params:
+        def compensate_leaf(x: jax.Array, g: jax.Array, copy: jax.Array) -> jax.Array:
             return g + jnp.asarray(strength, g.dtype) * g * g * (x - copy)
 
-        return jax.tree.map(of, x, grads, copy)
+        return jax.tree.map(compensate_leaf, x, grads, copy)
 
     return server_algorithm(
-        make_server(inner, server, workers=clock.size, gradient=compensated),
+        make_server(inner, server, workers=clock.size, gradient=compensate),
         clock,
         name="delay_compensated",
         parts=2,

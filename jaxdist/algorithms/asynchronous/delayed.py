@@ -94,7 +94,7 @@ def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> 
 
     # Slot s mod (delay + 1) holds x(s). The slot of the oldest, x(t - delay), is the one that x(t + 1)
     # replaces.
-    def at(history: Params, step: jax.Array) -> Params:
+    def read_params(history: Params, step: jax.Array) -> Params:
         slot = step % (delay + 1)
         return jax.tree.map(lambda h: lax.dynamic_index_in_dim(h, slot, keepdims=False), history)
 
@@ -102,10 +102,13 @@ def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> 
         history = jax.tree.map(lambda x: jnp.stack([x] * (delay + 1)), params)
         return State(jnp.int32(0), DelayedShared(history, inner.init(params)), ())
 
-    def step(mean, state: State, *, key, value, objective) -> State:
-        history, inner_state = state.shared.history, state.shared.inner
+    def step(mean: Params, state: State, *, key, value, objective) -> State:
+        history = state.shared.history
+        inner_state = state.shared.inner
         t = state.step
-        x, inner_state = apply(inner, mean, inner_state, at(history, t), value=worker.mean(value))
+        x = read_params(history, t)
+        x, inner_state = apply(inner, mean, inner_state, x, value=worker.mean(value))
+
         slot = (t + 1) % (delay + 1)
         history = jax.tree.map(
             lambda h, x: lax.dynamic_update_index_in_dim(h, x, slot, 0), history, x
@@ -115,9 +118,9 @@ def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> 
     return Algorithm(
         name="delayed",
         init=init,
-        gradient_at=lambda state: at(state.shared.history, state.step + 1),
+        gradient_at=lambda state: read_params(state.shared.history, state.step + 1),
         update=MeanUpdate(step),
-        readout=lambda state: at(state.shared.history, state.step),
+        readout=lambda state: read_params(state.shared.history, state.step),
         bytes_per_step=lambda params, step: reduction.mean_bytes(params),
         resize=AVERAGED,
         synchronization=waiting.everyone(),

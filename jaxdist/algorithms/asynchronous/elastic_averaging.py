@@ -1,5 +1,6 @@
 """Elastic averaging SGD: workers explore on their own, attracted by a common center that follows them."""
 
+from functools import partial
 from typing import NamedTuple, Never
 
 import jax
@@ -12,10 +13,10 @@ from jaxdist.algorithms.asynchronous.arrivals import (
     Book,
     Turn,
     arrives,
-    initial_record,
+    init_record,
     record_arrivals,
     report,
-    resized_record,
+    resize_record,
 )
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
@@ -30,7 +31,7 @@ from jaxdist.algorithms.base import (
     size_bytes,
 )
 from jaxdist.algorithms.periodic import every
-from jaxdist.algorithms.resize_rules import AVERAGED, averaged
+from jaxdist.algorithms.resize_rules import AVERAGED, average_workers
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
@@ -157,28 +158,35 @@ def elastic_averaging(
         local = ElasticAveragingLocal(params, local_init(inner, params))
         return State(jnp.int32(0), ElasticAveragingShared(params), local)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: ElasticAveragingLocal = state.local
-        z, x, t = state.shared.center, kept.params, state.step
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
+        z = state.shared.center
+        x = state.local.params
+        t = state.step
+        adapted, inner_state = apply(
+            inner, grads, state.local.inner, x, value=value, objective=objective
+        )
 
-        def drawn(operands: tuple[Params, Params]) -> tuple[Params, Params]:
-            return _exchange(operands[0], x, attraction)
+        def exchange(carry: tuple[Params, Params]) -> tuple[Params, Params]:
+            z, _ = carry
+            return _exchange(z, x, attraction)
 
-        moved, inner_state = apply(inner, grads, kept.inner, x, value=value, objective=objective)
-        free = worker.vary(jax.tree.map(jnp.zeros_like, cached_eval_shape(pulls, x)))
-        operands = z, free
-        z, pull = every(period, t + 1, drawn, operands)
+        # The pull a (x_i - z) is zero between two exchanges.
+        no_pull = worker.vary(jax.tree.map(jnp.zeros_like, cached_eval_shape(pull_like, x)))
+        z, pull = every(period, t + 1, exchange, (z, no_pull))
         return State(
             t + 1,
             ElasticAveragingShared(z),
-            ElasticAveragingLocal(_subtract(moved, pull), inner_state),
+            ElasticAveragingLocal(_subtract(adapted, pull), inner_state),
         )
 
-    def pulls(params: Params) -> Params:
-        return jax.tree.map(lambda x: _pull(x, x, attraction), params)
+    def pull_like(params: Params) -> Params:
+        """Arrays with the shapes and dtypes of a pull."""
+        return jax.tree.map(lambda x: _compute_pull(x, x, attraction), params)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        return size_bytes(cached_eval_shape(pulls, params)) * ((step + 1) % period == 0)
+        if (step + 1) % period:
+            return 0
+        return size_bytes(cached_eval_shape(pull_like, params))
 
     return Algorithm(
         name="elastic_averaging",
@@ -197,13 +205,13 @@ def elastic_averaging(
 
 def _exchange(z: Params, x: Params, attraction: float) -> tuple[Params, Params]:
     """The center after an exchange with all workers, and the pull that it exerts on this worker."""
-    pull = jax.tree.map(lambda x, z: _pull(x, z, attraction), x, z)
-    n = jnp.asarray(worker.present_count())
+    pull = jax.tree.map(lambda x, z: _compute_pull(x, z, attraction), x, z)
+    workers = jnp.asarray(worker.present_count())
 
-    def moved(z: jax.Array, mean: jax.Array) -> jax.Array:
-        return (z.astype(mean.dtype) + mean * n.astype(mean.dtype)).astype(z.dtype)
+    def add_pulls(z: jax.Array, mean: jax.Array) -> jax.Array:
+        return (z.astype(mean.dtype) + mean * workers.astype(mean.dtype)).astype(z.dtype)
 
-    return jax.tree.map(moved, z, reduction.mean(pull)), worker.vary(pull)
+    return jax.tree.map(add_pulls, z, reduction.mean(pull)), worker.vary(pull)
 
 
 def _asynchronous(
@@ -211,34 +219,36 @@ def _asynchronous(
 ) -> Algorithm:
     def init(params: Params) -> State:
         local = ElasticAveragingLocal(params, local_init(inner, params))
-        return State(jnp.int32(0), ElasticAveragingShared(params, initial_record(clock)), local)
+        return State(jnp.int32(0), ElasticAveragingShared(params, init_record(clock)), local)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        z, book = state.shared.center, state.shared.book
-        x, inner_state = state.local.params, state.local.inner
-        tick, times = clock.tick(book.times, alive=worker.alive())
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
+        z = state.shared.center
+        record = state.shared.book
+        x = state.local.params
+        inner_state = state.local.inner
+
+        tick, times = clock.tick(record.times, alive=worker.alive())
         exchanges = tick.active & (times.counts % period == 0)
         pull_at = jnp.where(exchanges, tick.rank, clock.size)
-        turn, book = record_arrivals(book, tick, times, pushes=exchanges, pull_at=pull_at)
-        me = worker.index()
-        z, met = _exchange_in_turn(z, x, turn, exchanges, attraction)
-        pull = jax.tree.map(
-            lambda x, z: jnp.where(exchanges[me], _pull(x, z, attraction), 0), x, met
-        )
-        moved, moved_state = apply(inner, grads, inner_state, x, value=value, objective=objective)
-        active = tick.active[me]
-        moved, inner_state = jax.tree.map(
-            lambda new, old: jnp.where(active, new, old),
-            (_subtract(moved, pull), moved_state),
-            (x, inner_state),
-        )
-        local = ElasticAveragingLocal(moved, inner_state)
-        return State(state.step + 1, ElasticAveragingShared(z, book), local)
+        turn, record = record_arrivals(record, tick, times, pushes=exchanges, pull_at=pull_at)
 
-    def resized(state: State, fresh: State) -> State:
-        book = resized_record(clock, state.shared.book, fresh.shared.book)
-        shared = ElasticAveragingShared(state.shared.center, book)
-        return State(state.step, shared, averaged(state.local, fresh.local))
+        me = worker.index()
+        z, seen_z = _exchange_in_turn(z, x, turn, exchanges, attraction)
+        pull = jax.tree.map(
+            lambda x, z: jnp.where(exchanges[me], _compute_pull(x, z, attraction), 0), x, seen_z
+        )
+
+        # x_i <- x_i + u_i - a (x_i - z), if this worker has finished a gradient
+        adapted, inner_state = apply(inner, grads, inner_state, x, value=value, objective=objective)
+        is_active = tick.active[me]
+        stepped = ElasticAveragingLocal(_subtract(adapted, pull), inner_state)
+        local = jax.tree.map(partial(jnp.where, is_active), stepped, state.local)
+        return State(state.step + 1, ElasticAveragingShared(z, record), local)
+
+    def resize(state: State, fresh: State) -> State:
+        record = resize_record(clock, state.shared.book, fresh.shared.book)
+        shared = ElasticAveragingShared(state.shared.center, record)
+        return State(state.step, shared, average_workers(state.local, fresh.local))
 
     return Algorithm(
         name="elastic_averaging",
@@ -250,7 +260,7 @@ def _asynchronous(
         bytes_per_step=lambda params, step: size_bytes(params),
         report=lambda state: report(state.shared.book),
         resize=Resize(
-            resized,
+            resize,
             "the center and simulated time are kept; every worker starts from the workers' mean parameters "
             "and mean optimizer state",
         ),
@@ -264,26 +274,26 @@ def _exchange_in_turn(
 ) -> tuple[Params, Params]:
     """The center after the sequential exchanges of a step, and the one that this worker saw in its turn."""
     me = worker.index()
-    buffers, restore = buckets.pack(x)
-    everyones = worker.all_gather(buffers)
+    buffers, unpack = buckets.pack(x)
+    all_params = worker.all_gather(buffers)
 
-    def arrival(k: jax.Array, carry: tuple[Params, Params]) -> tuple[Params, Params]:
-        z, met = carry
+    def process_arrival(k: jax.Array, carry: tuple[Params, Params]) -> tuple[Params, Params]:
+        z, seen_z = carry
         i = turn.order[k]
-        met = jax.tree.map(lambda z, met: jnp.where(i == me, z, met), z, met)
-        other = restore([lax.dynamic_index_in_dim(b, i, keepdims=False) for b in everyones])
+        seen_z = jax.tree.map(lambda z, seen_z: jnp.where(i == me, z, seen_z), z, seen_z)
+        x_i = unpack([lax.dynamic_index_in_dim(b, i, keepdims=False) for b in all_params])
 
-        def pulled(z: jax.Array, x: jax.Array) -> jax.Array:
-            pull = jnp.where(exchanges[i], _pull(x, z, attraction), 0)
+        def attract(z: jax.Array, x: jax.Array) -> jax.Array:
+            pull = jnp.where(exchanges[i], _compute_pull(x, z, attraction), 0)
             return (z.astype(pull.dtype) + pull).astype(z.dtype)
 
         # jnp.where turns a leaf of size 0 into a constant, so it has to be marked as per-worker again.
-        return jax.tree.map(pulled, z, other), worker.vary(met)
+        return jax.tree.map(attract, z, x_i), worker.vary(seen_z)
 
-    return lax.fori_loop(0, turn.arrivals, arrival, (z, worker.vary(z)))
+    return lax.fori_loop(0, turn.arrivals, process_arrival, (z, worker.vary(z)))
 
 
-def _pull(x: jax.Array, z: jax.Array, attraction: float) -> jax.Array:
+def _compute_pull(x: jax.Array, z: jax.Array, attraction: float) -> jax.Array:
     """a (x - z) in at least float32: the difference of nearby bfloat16 numbers has few significant bits."""
     wide = worker.accumulation_dtype(z.dtype)
     return jnp.asarray(attraction, wide) * (x.astype(wide) - z.astype(wide))

@@ -83,14 +83,16 @@ def hogwild(
             f"missed={missed!r} is not a probability below 1; write for example missed=0.5"
         )
 
-    def torn(key: jax.Array, new: Params, old: Params) -> Params:
+    def read_inconsistently(key: jax.Array, new: Params, old: Params) -> Params:
         leaves, structure = jax.tree.flatten(new)
         keys = jax.tree.unflatten(structure, list(jax.random.split(key, len(leaves))))
 
-        def of(key: jax.Array, new: jax.Array, old: jax.Array) -> jax.Array:
+        def read_leaf(key: jax.Array, new: jax.Array, old: jax.Array) -> jax.Array:
             return jnp.where(jax.random.bernoulli(key, missed, new.shape), old, new)
 
-        return jax.tree.map(of, keys, new, old)
+        return jax.tree.map(read_leaf, keys, new, old)
 
-    made = make_server(inner, server, workers=clock.size)
-    return server_algorithm(made, clock, name="hogwild", pulled=torn, inner=inner)
+    parameter_server = make_server(inner, server, workers=clock.size)
+    return server_algorithm(
+        parameter_server, clock, name="hogwild", pulled=read_inconsistently, inner=inner
+    )

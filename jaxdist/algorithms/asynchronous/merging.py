@@ -4,8 +4,9 @@ from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.tree_util import KeyPath
 
-from jaxdist.algorithms.base import widest
+from jaxdist.algorithms.base import widest_dtype
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 
@@ -27,11 +28,11 @@ class Sums(NamedTuple):
     divisor: jax.Array
 
 
-def empty(params: Params, merge: Merge) -> Sums:
+def init_sums(params: Params, merge: Merge) -> Sums:
     """The sums of an empty buffer."""
     vectors = jax.tree.map(jnp.zeros_like, widened(params))
     lengths = jax.tree.map(lambda x: jnp.zeros((), x.dtype), vectors)
-    return Sums(vectors, () if merge == "mean" else lengths, jnp.zeros((), widest(params)))
+    return Sums(vectors, () if merge == "mean" else lengths, jnp.zeros((), widest_dtype(params)))
 
 
 def add_delta(sums: Sums, d: PyTree, weight: jax.Array, merge: Merge) -> Sums:
@@ -42,7 +43,11 @@ def add_delta(sums: Sums, d: PyTree, weight: jax.Array, merge: Merge) -> Sums:
 
     if merge == "mean":
         return Sums(jax.tree.map(add, sums.vectors, d), (), sums.divisor + 1)
-    directions = jax.tree.map_with_path(lambda path, x: x if _is_embedding(path) else _unit(x), d)
+
+    def to_direction(path: KeyPath, x: jax.Array) -> jax.Array:
+        return x if _is_embedding(path) else _normalize(x)
+
+    directions = jax.tree.map_with_path(to_direction, d)
     return Sums(
         jax.tree.map(add, sums.vectors, directions),
         jax.tree.map(add, sums.lengths, jax.tree.map(_norm, d)),
@@ -50,29 +55,30 @@ def add_delta(sums: Sums, d: PyTree, weight: jax.Array, merge: Merge) -> Sums:
     )
 
 
-def merged(sums: Sums, merge: Merge) -> PyTree:
+def merge_deltas(sums: Sums, merge: Merge) -> PyTree:
     """The merged model delta of all updates in the buffer.
 
-    >>> sums = empty(jnp.zeros(2), "directions")
+    >>> sums = init_sums(jnp.zeros(2), "directions")
     >>> for d in ([3.0, 0.0], [0.0, 1.0]):
     ...     sums = add_delta(sums, jnp.array(d), jnp.float32(1), "directions")
-    >>> [round(x, 3) for x in merged(sums, "directions").tolist()]
+    >>> [round(x, 3) for x in merge_deltas(sums, "directions").tolist()]
     [1.414, 1.414]
     """
 
     def mean(total: jax.Array) -> jax.Array:
         return total / jnp.where(sums.divisor > 0, sums.divisor, 1).astype(total.dtype)
 
+    def merge_directions(path: KeyPath, vector: jax.Array, length: jax.Array) -> jax.Array:
+        if _is_embedding(path):
+            return mean(vector)
+        return mean(length) * _normalize(mean(vector))
+
     if merge == "mean":
         return jax.tree.map(mean, sums.vectors)
-    return jax.tree.map_with_path(
-        lambda path, u, r: mean(u) if _is_embedding(path) else mean(r) * _unit(mean(u)),
-        sums.vectors,
-        sums.lengths,
-    )
+    return jax.tree.map_with_path(merge_directions, sums.vectors, sums.lengths)
 
 
-def _is_embedding(path: jax.tree_util.KeyPath) -> bool:
+def _is_embedding(path: KeyPath) -> bool:
     return "embed" in jax.tree_util.keystr(path).lower()
 
 
@@ -80,5 +86,5 @@ def _norm(x: jax.Array) -> jax.Array:
     return jnp.sqrt(jnp.square(x).sum())
 
 
-def _unit(x: jax.Array) -> jax.Array:
+def _normalize(x: jax.Array) -> jax.Array:
     return x / jnp.maximum(_norm(x), LEAST_NORM)

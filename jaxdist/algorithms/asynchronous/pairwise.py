@@ -1,6 +1,6 @@
 """AD-PSGD: a worker that finishes a gradient averages with one neighbor, without a server."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -24,7 +24,7 @@ from jaxdist.algorithms.decentralized.topology_checks import (
     check_doubly_stochastic,
     messages_per_step,
 )
-from jaxdist.algorithms.resize_rules import averaged
+from jaxdist.algorithms.resize_rules import average_workers
 from jaxdist.communication import mixing, reduction
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock, Times
@@ -123,44 +123,53 @@ def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: 
       arXiv:1710.06952
     """
     check_optimizer("inner", inner)
-    pairs = _in_pairs(topology)
+    pairs = _split_into_pairs(topology)
     check_clock("pairwise", clock)
-    partners = np.stack([_partners(pairs, t) for t in range(pairs.period)])
+    partners = np.stack([_find_partners(pairs, t) for t in range(pairs.period)])
 
     def init(params: Params) -> State:
         check_size(clock)
-        none, bins = jnp.zeros(clock.size, jnp.int32), jnp.zeros(4 * clock.size, jnp.int32)
+        missed = jnp.zeros(clock.size, jnp.int32)
+        histogram = jnp.zeros(4 * clock.size, jnp.int32)
         local = PairwiseLocal(params, params, local_init(inner, params))
-        return State(jnp.int32(0), PairwiseShared(clock.start(), none, bins), local)
+        return State(jnp.int32(0), PairwiseShared(clock.start(), missed, histogram), local)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        known: PairwiseShared = state.shared
-        kept: PairwiseLocal = state.local
-        t, me = state.step, worker.index()
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
+        shared: PairwiseShared = state.shared
+        local: PairwiseLocal = state.local
+        t = state.step
+        me = worker.index()
+
         alive = worker.alive()
-        tick, times = clock.tick(known.times, alive=alive)
+        tick, times = clock.tick(shared.times, alive=alive)
         active = tick.active
-        meets = active | active[jnp.asarray(partners)[t % pairs.period]]
-        meets = meets if alive is None else meets & alive
+        partner_is_active = active[jnp.asarray(partners)[t % pairs.period]]
+        averages = active | partner_is_active
+        if alive is not None:
+            averages &= alive
 
-        moved, moved_state = apply(
-            inner, grads, kept.inner, kept.params, value=value, objective=objective
+        adapted, inner_state = apply(
+            inner, grads, local.inner, local.params, value=value, objective=objective
         )
 
-        def met(mixed: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
-            x = jnp.where(meets[me], mixed, old)
+        def average_and_step(mixed: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
+            x = jnp.where(averages[me], mixed, old)
             return jnp.where(active[me], x + (new - old), x)
 
-        def where_active(new: Any, old: Any) -> Any:
+        def where_active(new: PyTree, old: PyTree) -> PyTree:
             return jax.tree.map(lambda new, old: jnp.where(active[me], new, old), new, old)
 
-        x = jax.tree.map(met, mixing.mix(kept.params, pairs, t), kept.params, moved)
-        local = PairwiseLocal(x, where_active(x, kept.copy), where_active(moved_state, kept.inner))
+        mixed = mixing.mix(local.params, pairs, t)
+        x = jax.tree.map(average_and_step, mixed, local.params, adapted)
+        y = where_active(x, local.copy)
+        local = PairwiseLocal(x, y, where_active(inner_state, local.inner))
 
-        return State(t + 1, PairwiseShared(times, *_staleness(known, active, meets)), local)
+        return State(
+            t + 1, PairwiseShared(times, *_count_staleness(shared, active, averages)), local
+        )
 
-    def resized(state: State, fresh: State) -> State:
-        local = averaged(state.local, fresh.local)
+    def resize(state: State, fresh: State) -> State:
+        local = average_workers(state.local, fresh.local)
         shared = fresh.shared._replace(times=clock.afresh(state.shared.times))
         return State(state.step, shared, local._replace(copy=local.params))
 
@@ -179,7 +188,7 @@ def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: 
             "staleness": state.shared.staleness,
         },
         resize=Resize(
-            resized,
+            resize,
             "simulated time is kept; every worker starts from the workers' mean parameters and mean "
             "optimizer state",
         ),
@@ -188,16 +197,16 @@ def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: 
     )
 
 
-def _staleness(
-    known: PairwiseShared, active: jax.Array, meets: jax.Array
+def _count_staleness(
+    shared: PairwiseShared, active: jax.Array, averages: jax.Array
 ) -> tuple[jax.Array, jax.Array]:
     """How many averages each worker's gradient has missed, and the histogram of those that were applied."""
-    bins = jnp.minimum(known.missed, len(known.staleness) - 1)
-    histogram = known.staleness.at[bins].add(active.astype(jnp.int32))
-    return jnp.where(active, 0, known.missed + meets.astype(jnp.int32)), histogram
+    bins = jnp.minimum(shared.missed, len(shared.staleness) - 1)
+    histogram = shared.staleness.at[bins].add(active.astype(jnp.int32))
+    return jnp.where(active, 0, shared.missed + averages.astype(jnp.int32)), histogram
 
 
-def _in_pairs(topology: Topology) -> Topology:
+def _split_into_pairs(topology: Topology) -> Topology:
     """The topology as rounds in which every worker has at most one neighbor."""
     check_doubly_stochastic("pairwise", topology)
     if topology.symmetric and topology.degree <= 1:
@@ -212,7 +221,7 @@ def _in_pairs(topology: Topology) -> Topology:
     return Topology(f"pairs of {topology.name}", tuple(rounds))
 
 
-def _partners(pairs: Topology, step: int) -> np.ndarray:
+def _find_partners(pairs: Topology, step: int) -> np.ndarray:
     """The partner of each worker; the worker itself if it has none."""
-    met = pairs.neighbors(step)
-    return np.array([others[0] if others else i for i, others in enumerate(met)], np.int32)
+    neighbors = pairs.neighbors(step)
+    return np.array([others[0] if others else i for i, others in enumerate(neighbors)], np.int32)

@@ -99,31 +99,32 @@ def make_server(
     """
     check_choice("server", placement, Placement)
     if placement == "replicated":
-        return _replicated(inner, gradient)
+        return _make_replicated_server(inner, gradient)
     check = partial(
         check_elementwise, inner, where="a sharded server", instead="server='replicated'"
     )
     check()
-    return _sharded(inner, gradient, workers, check)
+    return _make_sharded_server(inner, gradient, workers, check)
 
 
-def _replicated(inner: optax.GradientTransformation, gradient: Callable[..., PyTree]) -> Server:
-    def serve(shared, local, pushed, copy, turn):
-        buffers, restore = buckets.pack(pushed)
-        everyones = worker.all_gather(buffers)
+def _make_replicated_server(
+    inner: optax.GradientTransformation, gradient: Callable[..., PyTree]
+) -> Server:
+    def serve(
+        shared: PyTree, local: PyTree, pushed: tuple[Params, ...], copy: Params, turn: Turn
+    ) -> tuple[PyTree, PyTree, Params]:
+        buffers, unpack = buckets.pack(pushed)
+        all_pushes = worker.all_gather(buffers)
         me = worker.index()
 
-        def pushed_by(i):
-            return restore([lax.dynamic_index_in_dim(b, i, keepdims=False) for b in everyones])
-
-        def pull(pulls, x, copy):
+        def pull(pulls: jax.Array, x: Params, copy: Params) -> Params:
             return jax.tree.map(lambda new, old: jnp.where(pulls[me], new, old), x, copy)
 
-        def step(server, i):
-            x, inner_state = server
-            return ServerState(*apply(inner, gradient(x, *pushed_by(i)), inner_state, x))
+        def step(server: ServerState, i: jax.Array) -> ServerState:
+            push = unpack(_take_row(all_pushes, i))
+            return _apply_push(inner, gradient, server, push)
 
-        shared, copy = _in_order(turn, step, pull, shared, worker.vary(copy))
+        shared, copy = _process_arrivals(turn, step, pull, shared, worker.vary(copy))
         return shared, local, copy
 
     return Server(
@@ -134,52 +135,53 @@ def _replicated(inner: optax.GradientTransformation, gradient: Callable[..., PyT
     )
 
 
-def _sharded(
+def _make_sharded_server(
     inner: optax.GradientTransformation,
     gradient: Callable[..., PyTree],
     workers: int,
     check: Callable[..., None],
 ) -> Server:
-    def init(params):
-        shares = [*map(own_row, split(params, workers))]
-        dtypes = [x.dtype for x in shares]
-        check(params, shares, of=[dtypes.index(x.dtype) for x in jax.tree.leaves(params)])
-        return (), worker.vary(ServerState(shares, inner.init(shares)))
+    def init(params: Params) -> tuple[PyTree, ServerState]:
+        own_shards = [own_row(rows) for rows in split(params, workers)]
+        dtypes = [x.dtype for x in own_shards]
+        shard_indices = [dtypes.index(x.dtype) for x in jax.tree.leaves(params)]
+        check(params, own_shards, shard_indices=shard_indices)
+        return (), worker.vary(ServerState(own_shards, inner.init(own_shards)))
 
-    def serve(shared, local, pushed, copy, turn):
+    def serve(
+        shared: PyTree, local: PyTree, pushed: tuple[Params, ...], copy: Params, turn: Turn
+    ) -> tuple[PyTree, PyTree, Params]:
         faults.refuse_away(
             "each shard of the server is on one worker only", 'write server="replicated"'
         )
         # Row i of each array is what worker i pushes to this worker's shard.
-        everyones = [worker.all_to_all(split(tree, workers)) for tree in pushed]
+        all_pushes = [worker.all_to_all(split(tree, workers)) for tree in pushed]
 
-        def pull(pulls, x, copies):
+        def pull(pulls: jax.Array, x: PyTree, copies: PyTree) -> PyTree:
             return jax.tree.map(
                 lambda new, old: jnp.where(pulls[:, None], new[None], old), x, copies
             )
 
-        def step(server, i):
-            x, inner_state = server
-            mine = [
-                [lax.dynamic_index_in_dim(rows, i, keepdims=False) for rows in arrays]
-                for arrays in everyones
-            ]
-            return worker.vary(ServerState(*apply(inner, gradient(x, *mine), inner_state, x)))
+        def step(server: ServerState, i: jax.Array) -> ServerState:
+            push = _take_row(all_pushes, i)
+            return worker.vary(_apply_push(inner, gradient, server, push))
 
-        copies = worker.vary([jnp.zeros_like(rows) for rows in everyones[0]])
-        local, copies = _in_order(turn, step, pull, local, copies)
+        copies = worker.vary([jnp.zeros_like(rows) for rows in all_pushes[0]])
+        local, copies = _process_arrivals(turn, step, pull, local, copies)
+
         pulled = join(worker.all_to_all(copies), copy)
         pulls = turn.pull_at[worker.index()] < workers
         copy = jax.tree.map(lambda new, old: jnp.where(pulls, new, old), pulled, copy)
         return shared, local, copy
 
-    def bytes_per_step(params, parts):
+    def bytes_per_step(params: Params, parts: int) -> int:
         rows = cached_eval_shape(split, params, workers)
         return (parts + 1) * size_bytes(rows)
 
     def term(local: ServerState, copy: Params) -> Params:
-        mine = (jnp.arange(workers) == worker.index())[:, None]
-        return join([jnp.where(mine, workers * widened(x)[None], 0) for x in local.params], copy)
+        is_own_row = (jnp.arange(workers) == worker.index())[:, None]
+        rows = [jnp.where(is_own_row, workers * widened(x)[None], 0) for x in local.params]
+        return join(rows, copy)
 
     return Server(
         init=init,
@@ -190,12 +192,31 @@ def _sharded(
     )
 
 
-def _in_order(
-    turn: Turn, step, pull, server: ServerState, copies: PyTree
+def _take_row(tree: PyTree, i: jax.Array) -> PyTree:
+    return jax.tree.map(lambda rows: lax.dynamic_index_in_dim(rows, i, keepdims=False), tree)
+
+
+def _apply_push(
+    inner: optax.GradientTransformation,
+    gradient: Callable[..., PyTree],
+    server: ServerState,
+    push: PyTree,
+) -> ServerState:
+    grads = gradient(server.params, *push)
+    x, inner_state = apply(inner, grads, server.inner, server.params)
+    return ServerState(x, inner_state)
+
+
+def _process_arrivals(
+    turn: Turn,
+    step: Callable[[ServerState, jax.Array], ServerState],
+    pull: Callable[[jax.Array, PyTree, PyTree], PyTree],
+    server: ServerState,
+    copies: PyTree,
 ) -> tuple[ServerState, PyTree]:
     """Processes the arrivals one after another, in a loop with as many iterations as arrivals."""
 
-    def arrival(k, carry):
+    def process(k: jax.Array, carry: tuple[ServerState, PyTree]) -> tuple[ServerState, PyTree]:
         server, copies = carry
         i = turn.order[k]
         server = lax.cond(
@@ -204,4 +225,4 @@ def _in_order(
         # jnp.where turns a leaf of size 0 into a constant, so it has to be marked as per-worker again.
         return server, worker.vary(pull(turn.pull_at == k, server.params, copies))
 
-    return lax.fori_loop(0, turn.arrivals, arrival, (server, copies))
+    return lax.fori_loop(0, turn.arrivals, process, (server, copies))

@@ -3,7 +3,6 @@
 All of this follows from the clock, which every worker computes identically, so it needs no messages.
 """
 
-from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -13,7 +12,7 @@ import numpy as np
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.algorithms.asynchronous.arrivals import Book, initial_record, record_staleness
+from jaxdist.algorithms.asynchronous.arrivals import Book, init_record, record_staleness
 from jaxdist.simulation.clock.base import Clock, Times, duration
 
 # The number of ticks that are simulated ahead in one call, to find those in which an update arrives.
@@ -73,8 +72,8 @@ def start(clock: Clock) -> Progress:
     """The progress before the first tick, when all workers begin their local steps."""
     nobody = jnp.zeros(clock.size, bool)
     with worker.with_worker_count(clock.size):
-        book = initial_record(clock)
-    return Progress(book, nobody.astype(jnp.int32), nobody, nobody, jnp.int32(0))
+        record = init_record(clock)
+    return Progress(record, nobody.astype(jnp.int32), nobody, nobody, jnp.int32(0))
 
 
 def advance(
@@ -92,59 +91,84 @@ def advance(
       before: the state before the tick.
       alive: bool [W], which workers are present; None: all.
     """
-    clock, book, workers = settings.clock, before.book, settings.clock.size
-    times, present = book.times, jnp.ones(workers, bool) if alive is None else alive
-    runs = present & ~before.waits & jnp.isfinite(times.left)
+    clock = settings.clock
+    record = before.book
+    workers = settings.clock.size
+    times = record.times
+    present = jnp.ones(workers, bool) if alive is None else alive
+    running = present & ~before.waits & jnp.isfinite(times.left)
     steps_left = jnp.asarray(settings.local_steps, jnp.int32) - before.taken
-    whole, _ = clock.tick(times, alive=runs)
-    turn = _turns_of(whole.active & (steps_left == 1), whole.rank)
-    closes, awaited = _buffer_flushes(settings, before, turn, runs, steps_left)
-    seconds = jnp.where(turn < workers, times.left, -jnp.inf)  # until each update arrives
-    until = jnp.where((turn < workers).any(), seconds.max(), jnp.inf)
+
+    # The updates that would arrive in a full tick decide where it is cut off.
+    full_tick, _ = clock.tick(times, alive=running)
+    turn = _assign_turns(full_tick.active & (steps_left == 1), full_tick.rank)
+    flushes, awaited = _find_flushes(settings, before, turn, running, steps_left)
+    until = _find_cutoff(settings, times, turn, flushes)
+    tick, times = clock.tick(times, alive=running, until=until)
+    sends = tick.active & (turn < workers)
+    turn = jnp.where(sends, turn, workers)
+    count = sends.sum(dtype=jnp.int32)
+
+    # The server takes an outer step whenever it flushes a buffer that is not empty.
+    positions = jnp.arange(workers, dtype=jnp.int32)
+    flushes &= positions < jnp.maximum(count, 1)
+    steps = flushes & (before.buffered + count > 0)
+    versions = record.version + jnp.cumsum(steps, dtype=jnp.int32)  # after each turn
+    staleness = _look_up_turn(versions - steps.astype(jnp.int32), turn) - record.pulled
+
+    # A worker restarts right after its own turn or, if workers wait, after the next flush.
+    begins = turn
+    waits = before.waits
     if settings.wait:
-        ends = turn < workers if settings.grace else _at(closes, turn)
-        until = jnp.minimum(until, jnp.where(ends, seconds, jnp.inf).min())
-    tick, times = clock.tick(times, alive=runs, until=until)
-    delivers = tick.active & (turn < workers)
-    turn, count = jnp.where(delivers, turn, workers), delivers.sum(dtype=jnp.int32)
-    places = jnp.arange(workers, dtype=jnp.int32)
-    closes &= places < jnp.maximum(count, 1)
-    steps = closes & (before.buffered + count > 0)
-    versions = book.version + jnp.cumsum(steps, dtype=jnp.int32)  # after each turn
-    staleness = _at(versions - steps.astype(jnp.int32), turn) - book.pulled
-    begins, waits = turn, before.waits
-    if settings.wait:
-        following = lax.cummin(jnp.where(closes, places, workers), reverse=True)
-        waits = waits | delivers
-        begins = jnp.where(waits & present, following[jnp.where(delivers, turn, 0)], workers)
+        next_flush = lax.cummin(jnp.where(flushes, positions, workers), reverse=True)
+        waits = waits | sends
+        begins = jnp.where(waits & present, next_flush[jnp.where(sends, turn, 0)], workers)
         waits &= begins == workers
         times = _restart_times(clock, times, begins < workers)
-    last = jnp.where(closes, places, -1).max()
-    book = record_staleness(book, staleness, delivers)._replace(
+
+    last_flush = jnp.where(flushes, positions, -1).max()
+    record = record_staleness(record, staleness, sends)._replace(
         times=times,
         version=versions[-1],
-        pulled=jnp.where(begins < workers, _at(versions, begins), book.pulled),
+        pulled=jnp.where(begins < workers, _look_up_turn(versions, begins), record.pulled),
     )
     after = Progress(
-        book,
-        taken=jnp.where(delivers, 0, before.taken + tick.active.astype(jnp.int32)),
+        record,
+        taken=jnp.where(sends, 0, before.taken + tick.active.astype(jnp.int32)),
         waits=waits,
-        awaited=awaited & ~delivers & (last < 0),
-        buffered=jnp.where(last < 0, before.buffered + count, jnp.maximum(count - 1 - last, 0)),
+        awaited=awaited & ~sends & (last_flush < 0),
+        buffered=jnp.where(
+            last_flush < 0, before.buffered + count, jnp.maximum(count - 1 - last_flush, 0)
+        ),
     )
-    return Events(tick.active, turn, staleness, steps, begins, jnp.maximum(count, last + 1)), after
+    turns = jnp.maximum(count, last_flush + 1)
+    return Events(tick.active, turn, staleness, steps, begins, turns), after
 
 
-def _turns_of(chosen: jax.Array, rank: jax.Array) -> jax.Array:
+def _find_cutoff(
+    settings: Settings, times: Times, turn: jax.Array, flushes: jax.Array
+) -> jax.Array:
+    """The seconds after which a tick is cut off; infinite if no update arrives in it."""
+    workers = settings.clock.size
+    arrival_seconds = jnp.where(turn < workers, times.left, -jnp.inf)
+    last_arrival = jnp.where((turn < workers).any(), arrival_seconds.max(), jnp.inf)
+    if not settings.wait:
+        return last_arrival
+
+    ends_tick = turn < workers if settings.grace else _look_up_turn(flushes, turn)
+    return jnp.minimum(last_arrival, jnp.where(ends_tick, arrival_seconds, jnp.inf).min())
+
+
+def _assign_turns(chosen: jax.Array, rank: jax.Array) -> jax.Array:
     """0, 1, ... for the chosen workers in the order of their ranks; W for the others."""
     workers = len(rank)
-    places = jnp.argsort(jnp.argsort(jnp.where(chosen, rank, workers))).astype(jnp.int32)
-    return jnp.where(chosen, places, workers)
+    positions = jnp.argsort(jnp.argsort(jnp.where(chosen, rank, workers))).astype(jnp.int32)
+    return jnp.where(chosen, positions, workers)
 
 
-def _at(of_turns: jax.Array, turn: jax.Array) -> jax.Array:
+def _look_up_turn(values_by_turn: jax.Array, turn: jax.Array) -> jax.Array:
     """Looks up the value of each worker's turn; a worker without a turn gets zero."""
-    return jnp.append(of_turns, jnp.zeros(1, of_turns.dtype))[turn]
+    return jnp.append(values_by_turn, jnp.zeros(1, values_by_turn.dtype))[turn]
 
 
 def _restart_times(clock: Clock, times: Times, begins: jax.Array) -> Times:
@@ -153,28 +177,31 @@ def _restart_times(clock: Clock, times: Times, begins: jax.Array) -> Times:
     return times._replace(left=jnp.where(begins, seconds, times.left))
 
 
-def _buffer_flushes(
-    settings: Settings, before: Progress, turn: jax.Array, runs: jax.Array, steps_left: jax.Array
+def _find_flushes(
+    settings: Settings, before: Progress, turn: jax.Array, running: jax.Array, steps_left: jax.Array
 ) -> tuple[jax.Array, jax.Array]:
     """After which turns the buffer is emptied, bool [W], and which workers send within its grace period."""
-    workers, times = settings.clock.size, before.book.times
-    places, awaited = jnp.arange(workers, dtype=jnp.int32), before.awaited
+    workers = settings.clock.size
+    times = before.book.times
+    positions = jnp.arange(workers, dtype=jnp.int32)
+    awaited = before.awaited
     count = (turn < workers).sum(dtype=jnp.int32)
+
     if settings.grace:
-        fills = (turn < workers) & (before.buffered + turn + 1 == settings.buffer)
-        limit = jnp.where(fills, times.left + settings.grace, -jnp.inf).max()
-        awaited |= runs & (_seconds_to_update(settings.clock, times, steps_left, limit) <= limit)
-        last = jnp.where(awaited & runs, turn, 0).max()
-        closes = (before.buffered + count >= settings.buffer) & (places == last)
+        fills_buffer = (turn < workers) & (before.buffered + turn + 1 == settings.buffer)
+        limit = jnp.where(fills_buffer, times.left + settings.grace, -jnp.inf).max()
+        awaited |= running & (_seconds_to_update(settings.clock, times, steps_left, limit) <= limit)
+        last_awaited = jnp.where(awaited & running, turn, 0).max()
+        flushes = (before.buffered + count >= settings.buffer) & (positions == last_awaited)
     else:
-        held = jnp.minimum(
-            before.buffered, settings.buffer - 1
-        )  # it can be fuller only after `jd.resize`
-        closes = (places < count) & ((held + places + 1) % settings.buffer == 0)
-    if settings.wait:  # never wait for workers that have dropped out or stopped forever
-        is_stuck = ~(runs & (turn == workers)).any() & ~closes.any()
-        closes |= is_stuck & (places == jnp.maximum(count - 1, 0))
-    return closes, awaited
+        # The buffer can be fuller than this only after `jd.resize`.
+        buffered = jnp.minimum(before.buffered, settings.buffer - 1)
+        flushes = (positions < count) & ((buffered + positions + 1) % settings.buffer == 0)
+
+    if settings.wait:  # No worker waits for those that have dropped out or stopped forever.
+        is_stuck = ~(running & (turn == workers)).any() & ~flushes.any()
+        flushes |= is_stuck & (positions == jnp.maximum(count - 1, 0))
+    return flushes, awaited
 
 
 def _seconds_to_update(
@@ -188,34 +215,39 @@ def _seconds_to_update(
 
     def step(carry: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, jax.Array]:
         steps, seconds = carry
-        more = duration(clock, times.counts + steps, times.now + seconds)
-        return steps + 1, jnp.where(continues(carry), seconds + more, seconds)
+        step_seconds = duration(clock, times.counts + steps, times.now + seconds)
+        return steps + 1, jnp.where(continues(carry), seconds + step_seconds, seconds)
 
-    return lax.while_loop(lambda carry: continues(carry).any(), step, (jnp.int32(1), times.left))[1]
+    first_step = jnp.int32(1), times.left
+    _, seconds = lax.while_loop(lambda carry: continues(carry).any(), step, first_step)
+    return seconds
 
 
-def arrival_schedule(settings: Settings) -> Callable[[int], bool]:
-    """Returns `delivers(step)`: whether any update arrives in that tick, assuming that no worker drops out.
+class ArrivalSchedule:
+    """Tells on the host in which ticks updates arrive, assuming that no worker drops out.
 
     >>> import jaxdist as jd
-    >>> delivers = arrival_schedule(Settings(jd.clock.constant(2), (3, 3), buffer=2, wait=True, grace=0.0))
-    >>> [step for step in range(9) if delivers(step)]
+    >>> schedule = ArrivalSchedule(Settings(jd.clock.constant(2), (3, 3), buffer=2, wait=True, grace=0.0))
+    >>> [step for step in range(9) if schedule.has_arrival(step)]
     [2, 5, 8]
     """
-    blocks: list[np.ndarray] = []
-    newest: list[Progress] = []
 
-    def tick(progress: Progress, _: None) -> tuple[Progress, jax.Array]:
-        events, progress = advance(settings, progress, None)
-        return progress, events.turns > 0
+    def __init__(self, settings: Settings) -> None:
+        def tick(progress: Progress, _: None) -> tuple[Progress, jax.Array]:
+            events, progress = advance(settings, progress, None)
+            return progress, events.turns > 0
 
-    ticks = jax.jit(partial(lax.scan, tick, length=LOOKAHEAD_TICKS))
+        self._clock = settings.clock
+        self._simulate_block = jax.jit(partial(lax.scan, tick, length=LOOKAHEAD_TICKS))
+        self._blocks: list[np.ndarray] = []
+        self._progress: Progress | None = None
 
-    def delivers(step: int) -> bool:
-        while step >= len(blocks) * LOOKAHEAD_TICKS:
-            progress, block = ticks(newest[0] if newest else start(settings.clock))
-            newest[:] = [progress]
-            blocks.append(np.asarray(block))
-        return bool(blocks[step // LOOKAHEAD_TICKS][step % LOOKAHEAD_TICKS])
-
-    return delivers
+    def has_arrival(self, step: int) -> bool:
+        """Whether any update arrives in this tick."""
+        block, offset = divmod(step, LOOKAHEAD_TICKS)
+        while block >= len(self._blocks):
+            if self._progress is None:
+                self._progress = start(self._clock)
+            self._progress, arrivals = self._simulate_block(self._progress)
+            self._blocks.append(np.asarray(arrivals))
+        return bool(self._blocks[block][offset])

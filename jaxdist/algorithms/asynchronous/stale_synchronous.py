@@ -79,5 +79,7 @@ def stale_synchronous(
     check_optimizer("inner", inner)
     check_clock("stale_synchronous", clock)
     bound = check_period("bound", bound, least=0)
-    made = make_server(inner, server, workers=clock.size)
-    return server_algorithm(made, clock, name="stale_synchronous", bound=bound, inner=inner)
+    parameter_server = make_server(inner, server, workers=clock.size)
+    return server_algorithm(
+        parameter_server, clock, name="stale_synchronous", bound=bound, inner=inner
+    )

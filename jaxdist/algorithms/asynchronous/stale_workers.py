@@ -11,14 +11,14 @@ from jaxdist import worker
 from jaxdist.algorithms.asynchronous.arrivals import (
     Book,
     arrives,
-    initial_record,
+    init_record,
     record_arrivals,
     report,
-    resized_record,
+    resize_record,
 )
 from jaxdist.algorithms.asynchronous.parameter_server import Server, ServerState
 from jaxdist.algorithms.base import Algorithm, MeanReadout, Resize, State
-from jaxdist.algorithms.resize_rules import averaged, reshard
+from jaxdist.algorithms.resize_rules import average_workers, reshard
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
 from jaxdist.type_aliases import Params
@@ -53,11 +53,11 @@ class ServedLocal(NamedTuple):
     server: ServerState | tuple[()]
 
 
-def check_clock(method: str, clock: Any) -> None:
+def check_clock(name: str, clock: Any) -> None:
     """Rejects a value that is not a clock."""
     if not isinstance(clock, Clock):
         raise Refused(
-            f"{method} needs a clock and was given {clock!r}; write for example "
+            f"{name} needs a clock and was given {clock!r}; write for example "
             "clock=jd.clock.speeds([1.0, 1.0, 1.0, 0.25]), one speed for each worker"
         )
 
@@ -109,36 +109,45 @@ def server_algorithm(
     """
 
     def init(params: Params) -> State:
-        shared, local = server.init(params)
-        sums = jax.tree.map(jnp.zeros_like, params) if push_every > 1 else ()
-        local = ServedLocal(params, sums, local)
-        return State(jnp.int32(0), ServedShared(shared, initial_record(clock)), local)
+        server_shared, server_local = server.init(params)
+        unpushed = jax.tree.map(jnp.zeros_like, params) if push_every > 1 else ()
+        local = ServedLocal(params, unpushed, server_local)
+        return State(jnp.int32(0), ServedShared(server_shared, init_record(clock)), local)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        book, copy, sums = state.shared.book, state.local.copy, state.local.unpushed
-        tick, times = clock.tick(book.times, bound=bound, alive=worker.alive())
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
+        record = state.shared.book
+        copy = state.local.copy
+        unpushed = state.local.unpushed
+
+        tick, times = clock.tick(record.times, bound=bound, alive=worker.alive())
         pushes = times.counts % push_every == 0
         pull_at = jnp.where(times.counts % pull_every == 0, tick.begins, clock.size)
-        turn, book = record_arrivals(book, tick, times, pushes=pushes, pull_at=pull_at)
+        turn, record = record_arrivals(record, tick, times, pushes=pushes, pull_at=pull_at)
+
         me = worker.index()
         if push_every > 1:
-            grads = jax.tree.map(jnp.add, sums, grads)
-            sums = jax.tree.map(lambda g: jnp.where(turn.pushes[me], jnp.zeros_like(g), g), grads)
-        shared, local, new = server.serve(
+            grads = jax.tree.map(jnp.add, unpushed, grads)
+            unpushed = jax.tree.map(
+                lambda g: jnp.where(turn.pushes[me], jnp.zeros_like(g), g), grads
+            )
+
+        server_shared, server_local, new_copy = server.serve(
             state.shared.server, state.local.server, pushed(grads, copy), copy, turn
         )
-        copy = pulled(jax.random.fold_in(key, me), new, copy)
-        local = ServedLocal(copy, sums, local)
-        return State(state.step + 1, ServedShared(shared, book), local)
+        copy = pulled(jax.random.fold_in(key, me), new_copy, copy)
+        local = ServedLocal(copy, unpushed, server_local)
+        return State(state.step + 1, ServedShared(server_shared, record), local)
 
-    def resized(state: State, fresh: State) -> State:
-        old, new = state.local, fresh.local
+    def resize(state: State, fresh: State) -> State:
+        old = state.local
+        new = fresh.local
         # Pushes are sums of gradients, so the sum of `unpushed` over all workers is preserved.
-        share = len(state.shared.book.pulled) / len(fresh.shared.book.pulled)
-        unpushed = averaged(old.unpushed, new.unpushed)
-        unpushed = jax.tree.map(lambda x: (x * share).astype(x.dtype), unpushed)
-        book = resized_record(clock, state.shared.book, fresh.shared.book)
-        shared = state.shared._replace(book=book)
+        worker_ratio = len(state.shared.book.pulled) / len(fresh.shared.book.pulled)
+        unpushed = average_workers(old.unpushed, new.unpushed)
+        unpushed = jax.tree.map(lambda x: (x * worker_ratio).astype(x.dtype), unpushed)
+
+        record = resize_record(clock, state.shared.book, fresh.shared.book)
+        shared = state.shared._replace(book=record)
         local = new._replace(unpushed=unpushed, server=reshard(old.server, new.server))
         return State(state.step, shared, local)
 
@@ -147,12 +156,12 @@ def server_algorithm(
         init=init,
         gradient_at=lambda state: state.local.copy,
         update=update,
-        readout=_readout(server),
+        readout=_make_readout(server),
         active=lambda state: arrives(clock, state.shared.book.times, bound=bound),
         bytes_per_step=lambda params, step: server.bytes_per_step(params, parts),
         report=lambda state: report(state.shared.book),
         resize=Resize(
-            resized,
+            resize,
             "the server and simulated time are kept; every worker pulls, and takes over an equal part of the "
             "gradients that were not pushed yet",
         ),
@@ -161,10 +170,11 @@ def server_algorithm(
     )
 
 
-def _readout(server: Server) -> Callable[[State], Params]:
+def _make_readout(server: Server) -> Callable[[State], Params]:
     def read(state: State) -> Params:
         return server.readout(state.shared.server, state.local.server, state.local.copy)
 
-    if (term := server.term) is None:
+    term = server.term
+    if term is None:
         return read
     return MeanReadout(read, lambda state: term(state.local.server, state.local.copy))

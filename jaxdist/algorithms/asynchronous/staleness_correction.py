@@ -107,16 +107,17 @@ def delayed_nesterov(
 
     def update(updates: Any, state: Any, params: Any = None) -> tuple[Any, DelayedNesterovState]:
         is_due = state.gathered + 1 == every
-        total = jax.tree.map(jnp.add, state.total, updates)
-        moments = jax.tree.map(
-            lambda m, s: jnp.where(is_due, momentum * m + s / every, m), state.momentum, total
-        )
-        updates = jax.tree.map(
-            lambda d, m: -learning_rate * (d / every + jnp.where(is_due, momentum * m, 0)),
-            updates,
-            moments,
-        )
-        total = jax.tree.map(lambda s: jnp.where(is_due, 0, s), total)
-        return updates, DelayedNesterovState((state.gathered + 1) % every, total, moments)
+
+        def update_momentum(m: jax.Array, S: jax.Array) -> jax.Array:
+            return jnp.where(is_due, momentum * m + S / every, m)
+
+        def compute_update(d: jax.Array, m: jax.Array) -> jax.Array:
+            return -learning_rate * (d / every + jnp.where(is_due, momentum * m, 0))
+
+        S = jax.tree.map(jnp.add, state.total, updates)
+        m = jax.tree.map(update_momentum, state.momentum, S)
+        updates = jax.tree.map(compute_update, updates, m)
+        S = jax.tree.map(lambda S: jnp.where(is_due, 0, S), S)
+        return updates, DelayedNesterovState((state.gathered + 1) % every, S, m)
 
     return optax.GradientTransformation(init, update)

@@ -12,7 +12,7 @@ from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.communication import mixing
 from jaxdist.communication.mixing import compensated
-from jaxdist.communication.mixing.compensated import Sum, plus, scaled, zero_sum
+from jaxdist.communication.mixing.compensated import Sum, add_sums, scale_sum, zero_sum
 from jaxdist.compress import Compressor, contractive
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
@@ -118,21 +118,32 @@ def choco(
     contracting = contractive(compressor)
 
     def init(params: Params) -> ChocoLocal:
-        flow = worker.vary(zero_sum(params))
-        return ChocoLocal(params, local_init(inner, params), flow.high, flow, flow.low)
+        zeros = worker.vary(zero_sum(params))
+        return ChocoLocal(
+            params, local_init(inner, params), copy=zeros.high, flow=zeros, compensation=zeros.low
+        )
 
-    def update(grads, kept: ChocoLocal, t, *, key, **loss) -> ChocoLocal:
-        params, inner_state = apply(inner, grads, kept.inner, kept.params, **loss)
-        news = jax.tree.map(lambda x, h: x.astype(h.dtype) - h, params, kept.copy)
-        change, sent = mixing.change_compressed(news, topology, t, compressor=contracting, key=key)
-        copy = jax.tree.map(jnp.add, kept.copy, sent)
+    def update(grads: Params, local: ChocoLocal, t: jax.Array, *, key, **loss_args) -> ChocoLocal:
+        # v_i = x_i + u_i
+        v, inner_state = apply(inner, grads, local.inner, local.params, **loss_args)
+
+        # h_i <- h_i + C(v_i - h_i)
+        difference = jax.tree.map(lambda v, h: v.astype(h.dtype) - h, v, local.copy)
+        change, sent = mixing.change_compressed(
+            difference, topology, t, compressor=contracting, key=key
+        )
+        h = jax.tree.map(jnp.add, local.copy, sent)
+
+        # x_i <- v_i + c sum_j W_ij (h_j - h_i)
         # The flow is accumulated directly, not computed as the difference of two sums of copies. It has to
         # cancel over all workers, and the rounding error of a difference would move the mean at every step.
-        flow = plus(kept.flow, change)
-        params, dropped = compensated.moved(params, kept.compensation, scaled(flow, consensus_step))
-        return ChocoLocal(params, inner_state, copy, flow, dropped)
+        flow = add_sums(local.flow, change)
+        x, compensation = compensated.apply_change(
+            v, local.compensation, scale_sum(flow, consensus_step)
+        )
+        return ChocoLocal(x, inner_state, h, flow, compensation)
 
-    def message(params: Params) -> int:
+    def message_bytes(params: Params) -> int:
         return contracting.bytes(cached_eval_shape(widened, params))
 
-    return on_graph("choco", topology, ChocoLocal, init, update, message=message, inner=inner)
+    return on_graph("choco", topology, ChocoLocal, init, update, message=message_bytes, inner=inner)

@@ -9,9 +9,9 @@ import optax
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
 from jaxdist.algorithms.optax_tools.skipped_steps import (
+    expose_hidden_nan,
     unless_skipped,
     was_skipped,
-    with_hidden_nan,
 )
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.communication import reduction
@@ -108,19 +108,21 @@ def demo(
         momentum = worker.vary(jax.tree.map(jnp.zeros_like, params))
         return State(jnp.int32(0), DemoShared(params, inner.init(params)), DemoLocal(momentum))
 
-    def update(grads, state: State, *, key, value, objective) -> State:
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
         shared: DemoShared = state.shared
-        momentum = jax.tree.map(lambda m, g: decay * m + g, state.local.momentum, grads)
-        fast = reduction.average(momentum, compressor, key=key)
-        momentum = jax.tree.map(jnp.subtract, momentum, fast.decoded)
-        mean = with_hidden_nan(fast.mean, grads, shared.inner)
-        params, inner_state = apply(
-            inner, mean, shared.inner, shared.params, value=worker.mean(value)
-        )
-        momentum = unless_skipped(
-            was_skipped(shared.inner, inner_state), momentum, state.local.momentum
-        )
-        return State(state.step + 1, DemoShared(params, inner_state), DemoLocal(momentum))
+        m = jax.tree.map(lambda m, g: decay * m + g, state.local.momentum, grads)
+
+        # q_i = C(m_i);   m_i <- m_i - q_i
+        q = reduction.average(m, compressor, key=key)
+        m = jax.tree.map(jnp.subtract, m, q.decoded)
+
+        # x <- x + inner(1/W sum_i q_i)
+        mean = expose_hidden_nan(q.mean, grads, shared.inner)
+        x, inner_state = apply(inner, mean, shared.inner, shared.params, value=worker.mean(value))
+
+        skipped = was_skipped(shared.inner, inner_state)
+        m = unless_skipped(skipped, m, state.local.momentum)
+        return State(state.step + 1, DemoShared(x, inner_state), DemoLocal(m))
 
     return Algorithm(
         name="demo",

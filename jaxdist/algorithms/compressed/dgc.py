@@ -1,7 +1,6 @@
 """Deep gradient compression: sends the largest entries, with corrected momentum."""
 
-from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, Never
+from typing import Literal, NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +11,7 @@ from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.communication import reduction
 from jaxdist.compress import top_k
 from jaxdist.simulation import waiting
-from jaxdist.type_aliases import Params
+from jaxdist.type_aliases import Params, Schedule
 from jaxdist.utils.arguments import check_choice, check_learning_rate
 
 Velocity = Literal["masked", "kept"]
@@ -43,7 +42,7 @@ class DgcLocal(NamedTuple):
 
 
 def dgc(
-    learning_rate: float | Callable[[Any], Any],
+    learning_rate: float | Schedule,
     *others: Never,
     ratio: float,
     momentum: float = 0.9,
@@ -109,20 +108,20 @@ def dgc(
         zeros = worker.vary(jax.tree.map(jnp.zeros_like, params))
         return State(jnp.int32(0), DgcShared(params), DgcLocal(zeros, zeros))
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: DgcLocal = state.local
-        rate = jnp.asarray(learning_rate(state.step) if callable(learning_rate) else learning_rate)
-        u = jax.tree.map(lambda u, g: momentum * u + g, kept.velocity, grads)
-        v = jax.tree.map(lambda v, u: v + rate.astype(u.dtype) * u, kept.residual, u)
-        step = reduction.average(v, compressor, key=key)
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
+        local: DgcLocal = state.local
+        lr = jnp.asarray(learning_rate(state.step) if callable(learning_rate) else learning_rate)
 
-        def cleared(x: jax.Array, sent: jax.Array) -> jax.Array:
-            return jnp.where(sent != 0, jnp.zeros_like(x), x)
+        u = jax.tree.map(lambda u, g: momentum * u + g, local.velocity, grads)
+        v = jax.tree.map(lambda v, u: v + lr.astype(u.dtype) * u, local.residual, u)
 
-        v = jax.tree.map(cleared, v, step.decoded)
+        # `s.decoded` is s_i, the largest entries of v_i, and `s.mean` is 1/W sum_i s_i.
+        s = reduction.average(v, compressor, key=key)
+        v = jax.tree.map(_clear_sent, v, s.decoded)
         if velocity == "masked":
-            u = jax.tree.map(cleared, u, step.decoded)
-        params = jax.tree.map(jnp.subtract, state.shared.params, step.mean)
+            u = jax.tree.map(_clear_sent, u, s.decoded)
+
+        params = jax.tree.map(jnp.subtract, state.shared.params, s.mean)
         return State(state.step + 1, DgcShared(params), DgcLocal(u, v))
 
     return Algorithm(
@@ -136,3 +135,7 @@ def dgc(
         resize=AVERAGED,
         rooms=(DgcShared, DgcLocal),
     )
+
+
+def _clear_sent(x: jax.Array, sent: jax.Array) -> jax.Array:
+    return jnp.where(sent != 0, jnp.zeros_like(x), x)

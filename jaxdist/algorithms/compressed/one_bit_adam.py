@@ -1,6 +1,5 @@
 """1-bit Adam: Adam until the second moment has settled, then momentum compressed to one bit per entry."""
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, Never
 
@@ -14,7 +13,7 @@ from jaxdist.algorithms.resize_rules import REDUCED
 from jaxdist.communication import reduction
 from jaxdist.compress import error_feedback, sign
 from jaxdist.simulation import faults, waiting
-from jaxdist.type_aliases import Params, PyTree
+from jaxdist.type_aliases import Params, PyTree, Schedule
 from jaxdist.utils.arguments import check_learning_rate, check_period
 
 
@@ -47,7 +46,7 @@ class OneBitAdamLocal(NamedTuple):
 
 
 def one_bit_adam(
-    learning_rate: float | Callable[[Any], Any],
+    learning_rate: float | Schedule,
     *others: Never,
     warmup_steps: int,
     b1: float = 0.9,
@@ -118,7 +117,7 @@ def one_bit_adam(
         shared = OneBitAdamShared(params, zeros, zeros, residual.shared)
         return State(jnp.int32(0), shared, OneBitAdamLocal(residual.local))
 
-    def update(grads, state: State, *, key, value, objective) -> State:
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
         faults.refuse_away(
             "the second of its two compressions is split over all workers",
             "write jd.all_reduce(optax.adam(0.1))",
@@ -126,31 +125,37 @@ def one_bit_adam(
         shared: OneBitAdamShared = state.shared
         t = state.step
 
-        def exact(carry):
+        def warmup_step(carry):
             grads, m, v, residual = carry
             g = reduction.mean(grads)
             v = jax.tree.map(lambda v, g: b2 * v + (1 - b2) * g * g, v, g)
-            return jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, m, g), v, residual
+            m = jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, m, g)
+            return m, v, residual
 
-        def compressed(carry):
+        def compressed_step(carry):
             grads, m, v, residual = carry
-            ahead = jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, m, grads)
-            m, residual = reducer.mean(ahead, residual, key=key, step=t, remembered=True)
+            m_i = jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, m, grads)
+            m, residual = reducer.mean(m_i, residual, key=key, step=t, remembered=True)
             return m, v, residual
 
         residual = reduction.Residual(shared.residual, worker.vary(state.local.residual))
         carry = worker.vary(grads), shared.mu, shared.nu, residual
-        m, v, residual = lax.cond(t < warmup_steps, exact, compressed, carry)
-        rate = schedule(t) if schedule else learning_rate
-        moved = partial(_moved, rate=rate, b1=b1, b2=b2, eps=eps, t=t, frozen=warmup_steps)
-        params = jax.tree.map(moved, shared.params, m, v)
+        m, v, residual = lax.cond(t < warmup_steps, warmup_step, compressed_step, carry)
+
+        lr = schedule(t) if schedule else learning_rate
+        apply_adam = partial(
+            _apply_adam, lr=lr, b1=b1, b2=b2, eps=eps, t=t, warmup_steps=warmup_steps
+        )
+        params = jax.tree.map(apply_adam, shared.params, m, v)
         shared = OneBitAdamShared(params, m, v, residual.shared)
         return State(t + 1, shared, OneBitAdamLocal(residual.local))
 
-    exactly = reduction.reducer(None)
+    exact_reducer = reduction.reducer(None)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        return (exactly if step < warmup_steps else reducer).bytes(params, step)
+        if step < warmup_steps:
+            return exact_reducer.bytes(params, step)
+        return reducer.bytes(params, step)
 
     return Algorithm(
         name="one_bit_adam",
@@ -165,26 +170,27 @@ def one_bit_adam(
     )
 
 
-def _moved(
+def _apply_adam(
     x: jax.Array,
     m: jax.Array,
     v: jax.Array,
     *,
-    rate: Any,
+    lr: Any,
     b1: float,
     b2: float,
     eps: float,
     t: jax.Array,
-    frozen: int,
+    warmup_steps: int,
 ) -> jax.Array:
-    """The parameters after Adam's update, with the second moment of the first `frozen` steps.
+    """The parameters after Adam's update, with the second moment of the warm-up.
 
     Entries whose second moment is 0 do not change.
     """
     wide = worker.accumulation_dtype(x.dtype)
-    m, v = m.astype(wide), v.astype(wide)
+    m = m.astype(wide)
+    v = v.astype(wide)
     m = m / (1 - jnp.asarray(b1, wide) ** (t + 1).astype(wide))
-    v = v / (1 - jnp.asarray(b2, wide) ** jnp.minimum(t + 1, frozen).astype(wide))
-    step = jnp.asarray(rate).astype(wide) * m / (jnp.sqrt(v) + eps)
+    v = v / (1 - jnp.asarray(b2, wide) ** jnp.minimum(t + 1, warmup_steps).astype(wide))
+    step = jnp.asarray(lr).astype(wide) * m / (jnp.sqrt(v) + eps)
     # v == 0 instead of v > 0, so that NaN reaches the parameters and is noticed.
     return x - jnp.where(v == 0, 0, step).astype(x.dtype)

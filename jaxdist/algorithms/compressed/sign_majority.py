@@ -8,7 +8,7 @@ import optax
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
-from jaxdist.algorithms.optax_tools.skipped_steps import with_hidden_nan
+from jaxdist.algorithms.optax_tools.skipped_steps import expose_hidden_nan
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.communication import reduction
 from jaxdist.simulation import waiting
@@ -84,7 +84,8 @@ def sign_majority(
     check_optimizer("inner", inner)
     check_choice("sign_of_zero", sign_of_zero, SignOfZero)
 
-    def mirrored(tree: PyTree, step: jax.Array) -> PyTree:
+    def alternate_sign(tree: PyTree, step: jax.Array) -> PyTree:
+        """Negates in odd steps. Done before and after the vote, it changes only zeros and ties."""
         if sign_of_zero == "positive":
             return tree
         return jax.tree.map(lambda x: jnp.where(step % 2 == 1, -x, x), tree)
@@ -92,10 +93,12 @@ def sign_majority(
     def init(params: Params) -> State:
         return State(jnp.int32(0), SignMajorityShared(params, inner.init(params)), ())
 
-    def update(grads, state: State, *, key, value, objective) -> State:
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
         shared: SignMajorityShared = state.shared
-        vote = mirrored(reduction.majority(mirrored(grads, state.step)), state.step)
-        vote = with_hidden_nan(vote, grads, shared.inner)
+        ballot = alternate_sign(grads, state.step)
+        vote = alternate_sign(reduction.majority(ballot), state.step)
+        vote = expose_hidden_nan(vote, grads, shared.inner)
+
         params, inner_state = apply(
             inner, vote, shared.inner, shared.params, value=worker.mean(value)
         )

@@ -13,7 +13,7 @@ from jaxdist.algorithms.decentralized.topology_checks import (
     check_doubly_stochastic,
     messages_per_step,
 )
-from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
+from jaxdist.algorithms.resize_rules import average_workers, convert_fields, keep_shared
 from jaxdist.communication import mixing, reduction
 from jaxdist.communication.mixing import compensated
 from jaxdist.communication.mixing.compensated import zero_sum
@@ -123,36 +123,37 @@ def event_triggered(
         )
     if not 0 < decay <= 1:
         raise Refused(f"decay={decay!r} is not in 0 < decay <= 1; write for example decay=0.99")
-    listens = _listens(topology)
+    links = _find_links(topology)
 
     def init(params: Params) -> State:
         last_sent = jax.tree.map(jnp.copy, params)
-        dropped = zero_sum(params).low
-        local = EventTriggeredLocal(params, local_init(inner, params), last_sent, dropped)
+        compensation = zero_sum(params).low
+        local = EventTriggeredLocal(params, local_init(inner, params), last_sent, compensation)
         return State(jnp.int32(0), EventTriggeredShared(jnp.float32(0)), local)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: EventTriggeredLocal = state.local
-        moved, inner_state = apply(
-            inner, grads, kept.inner, kept.params, value=value, objective=objective
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
+        local: EventTriggeredLocal = state.local
+        t = state.step
+
+        # v_i = x_i + u_i
+        v, inner_state = apply(
+            inner, grads, local.inner, local.params, value=value, objective=objective
         )
-        distance = _distance(moved, kept.last_sent)
-        limit = threshold * jnp.asarray(decay, distance.dtype) ** state.step.astype(distance.dtype)
-        speaks = distance > limit
-        last_sent = jax.tree.map(
-            lambda new, old: jnp.where(speaks, new, old), moved, kept.last_sent
-        )
-        # `last_sent` may stay the same for many steps, in which the same rounding error would move the
-        # workers' mean in the same direction. So it is compensated.
-        change = mixing.change(last_sent, topology, state.step)
-        params, dropped = compensated.moved(moved, kept.compensation, change)
-        present = worker.present().astype(jnp.float32)
-        # The number of present workers that listen to each worker.
-        heard = present * (present @ jnp.asarray(listens, present.dtype))
-        due = worker.sum(jnp.where(speaks, heard[worker.index()], 0.0))
-        part = (due / jnp.maximum(heard.sum(), 1e-9)).astype(jnp.float32)
-        local = EventTriggeredLocal(params, inner_state, last_sent, dropped)
-        return State(state.step + 1, EventTriggeredShared(part), local)
+
+        # s_i' = v_i if |v_i - s_i| > threshold decay^t, else s_i
+        distance = _distance(v, local.last_sent)
+        limit = threshold * jnp.asarray(decay, distance.dtype) ** t.astype(distance.dtype)
+        is_triggered = distance > limit
+        s = jax.tree.map(lambda v, s: jnp.where(is_triggered, v, s), v, local.last_sent)
+
+        # x_i' = v_i + sum_j W(t)_ij s_j' - s_i'
+        # s may stay the same for many steps, in which the same rounding error would move the workers' mean
+        # in the same direction. So it is compensated.
+        change = mixing.change(s, topology, t)
+        x, compensation = compensated.apply_change(v, local.compensation, change)
+
+        shared = EventTriggeredShared(_compute_sent_fraction(is_triggered, links))
+        return State(t + 1, shared, EventTriggeredLocal(x, inner_state, s, compensation))
 
     return Algorithm(
         name="event_triggered",
@@ -166,7 +167,7 @@ def event_triggered(
         synchronization=waiting.neighbors(topology),
         report=lambda state: state.shared._asdict(),
         resize=keep_shared(
-            by_field(params=averaged, inner=averaged),
+            convert_fields(params=average_workers, inner=average_workers),
             "every worker continues from the workers' mean parameters and mean optimizer state, which its "
             "neighbors know",
         ),
@@ -175,22 +176,28 @@ def event_triggered(
     )
 
 
-def _listens(topology: Topology) -> np.ndarray:
+def _compute_sent_fraction(is_triggered: jax.Array, links: np.ndarray) -> jax.Array:
+    """The fraction of the links between present workers that carry a message in this step."""
+    present = worker.present().astype(jnp.float32)
+    receiver_counts = present * (present @ jnp.asarray(links, present.dtype))
+    messages = worker.sum(jnp.where(is_triggered, receiver_counts[worker.index()], 0.0))
+    return (messages / jnp.maximum(receiver_counts.sum(), 1e-9)).astype(jnp.float32)
+
+
+def _find_links(topology: Topology) -> np.ndarray:
     """Which workers listen to which in any round: bool [W, W], row = receiver."""
-    ever = np.zeros((topology.size, topology.size), bool)
+    links = np.zeros((topology.size, topology.size), bool)
     for graph in topology.rounds:
-        ever[graph.receivers, graph.senders] = True
-    return ever
+        links[graph.receivers, graph.senders] = True
+    return links
 
 
 def _distance(x: Params, y: Params) -> jax.Array:
     """The Euclidean distance of two pytrees, in at least float32."""
 
-    def squares(a: jax.Array, b: jax.Array) -> jax.Array:
+    def sum_squares(a: jax.Array, b: jax.Array) -> jax.Array:
         wide = worker.accumulation_dtype(a.dtype)
         return jnp.sum(jnp.square(a.astype(wide) - b.astype(wide)))
 
-    first, *rest = jax.tree.leaves(jax.tree.map(squares, x, y))
-    for more in rest:
-        first = first + more
-    return jnp.sqrt(first)
+    squares = jax.tree.leaves(jax.tree.map(sum_squares, x, y))
+    return jnp.sqrt(sum(squares[1:], start=squares[0]))

@@ -7,6 +7,7 @@ there. In terms of control theory, this is integral control and gossip is propor
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -18,10 +19,13 @@ from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_symmetric, least_eigenvalue
 from jaxdist.communication import mixing
 from jaxdist.communication.mixing import compensated
-from jaxdist.communication.mixing.compensated import Sum, plus, scaled, zero_sum
+from jaxdist.communication.mixing.compensated import Sum, add_sums, scale_sum, zero_sum
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
+
+# Maps what a worker sends, y, to (W - I) y.
+Exchange = Callable[[Params], Sum]
 
 
 class ExactDiffusionLocal(NamedTuple):
@@ -94,7 +98,8 @@ def exact_diffusion(inner: optax.GradientTransformation, topology: Topology) -> 
       Transactions on Signal Processing 2019. arXiv:1702.05122
     """
     check_symmetric("exact_diffusion", topology)
-    return _corrected("exact_diffusion", inner, topology, _diffused(0.5))
+    combine = partial(_combine_diffusion, mixing_rate=0.5)
+    return _make_corrected_gossip("exact_diffusion", inner, topology, combine)
 
 
 def d2(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
@@ -148,7 +153,8 @@ def d2(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
             f"{least:.6f}; write jd.exact_diffusion(inner, topology), which takes any symmetric matrix, or "
             f"increase the self weights: 0.5 * np.eye({topology.size}) + 0.5 * topology.matrix()"
         )
-    return _corrected("d2", inner, topology, _diffused(1.0))
+    combine = partial(_combine_diffusion, mixing_rate=1.0)
+    return _make_corrected_gossip("d2", inner, topology, combine)
 
 
 def extra(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
@@ -195,27 +201,28 @@ def extra(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
       Optimization, SIAM Journal on Optimization 2015. arXiv:1404.6264
     """
     check_symmetric("extra", topology)
-
-    def extrapolated(x: PyTree, moved: PyTree, change: Callable[[PyTree], Sum]):
-        half = scaled(change(x), 0.5)
-        return half, half
-
-    return _corrected("extra", inner, topology, extrapolated, overlaps=True)
+    return _make_corrected_gossip("extra", inner, topology, _combine_extra, overlaps=True)
 
 
-def _diffused(share: float):
-    def combined(x: PyTree, moved: PyTree, change: Callable[[PyTree], Sum]):
-        sent = jax.tree.map(lambda wide, x: wide.astype(x.dtype), moved, x)
-        return scaled(change(sent), share), None
+def _combine_diffusion(
+    x: Params, phi: Params, exchange: Exchange, *, mixing_rate: float
+) -> tuple[Sum, None]:
+    """d gets mixing_rate (W - I) phi."""
+    message = jax.tree.map(lambda phi, x: phi.astype(x.dtype), phi, x)
+    return scale_sum(exchange(message), mixing_rate), None
 
-    return combined
+
+def _combine_extra(x: Params, phi: Params, exchange: Exchange) -> tuple[Sum, Sum]:
+    """d and x each get (W - I) x / 2."""
+    half = scale_sum(exchange(x), 0.5)
+    return half, half
 
 
-def _corrected(
+def _make_corrected_gossip(
     name: str,
     inner: optax.GradientTransformation,
     topology: Topology,
-    combine,
+    combine: Callable[[Params, Params, Exchange], tuple[Sum, Sum | None]],
     *,
     overlaps: bool = False,
 ) -> Algorithm:
@@ -236,26 +243,36 @@ def _corrected(
 
     def init(params: Params) -> ExactDiffusionLocal:
         d = zero_sum(params)
-        return ExactDiffusionLocal(params, d.low, d, local_init(inner, params))
+        return ExactDiffusionLocal(
+            params, compensation=d.low, correction=d, inner=local_init(inner, params)
+        )
 
-    def update(grads, kept: ExactDiffusionLocal, t, *, key, **loss) -> ExactDiffusionLocal:
-        x, d = kept.params, kept.correction
-        u, inner_state = updates(inner, grads, kept.inner, x, **loss)
-        moved = jax.tree.map(_moved, x, u, *d)
-        to_d, rest = combine(x, moved, lambda sent: mixing.change(sent, topology, t))
-        d = plus(d, to_d)
-        if rest is None:
-            x, dropped = compensated.moved(x, kept.compensation, d, u)
+    def update(
+        grads: Params, local: ExactDiffusionLocal, t: jax.Array, *, key, **loss_args
+    ) -> ExactDiffusionLocal:
+        x = local.params
+        d = local.correction
+        u, inner_state = updates(inner, grads, local.inner, x, **loss_args)
+
+        phi = jax.tree.map(_compute_phi, x, u, d.high, d.low)
+        d_change, x_change = combine(x, phi, lambda message: mixing.change(message, topology, t))
+        d = add_sums(d, d_change)
+
+        # x' = x + u + d', and for EXTRA the other half of (W - I) x
+        if x_change is None:
+            x, compensation = compensated.apply_change(x, local.compensation, d, u)
         else:
-            low = jax.tree.map(jnp.add, d.low, rest.low)
-            x, dropped = compensated.moved(x, kept.compensation, Sum(d.high, low), u, rest.high)
-        return ExactDiffusionLocal(x, dropped, d, inner_state)
+            low = jax.tree.map(jnp.add, d.low, x_change.low)
+            x, compensation = compensated.apply_change(
+                x, local.compensation, Sum(d.high, low), u, x_change.high
+            )
+        return ExactDiffusionLocal(x, compensation, d, inner_state)
 
     return on_graph(
         name, topology, ExactDiffusionLocal, init, update, overlaps=overlaps, inner=inner
     )
 
 
-def _moved(x: jax.Array, u: jax.Array, high: jax.Array, low: jax.Array) -> jax.Array:
+def _compute_phi(x: jax.Array, u: jax.Array, high: jax.Array, low: jax.Array) -> jax.Array:
     """x + u + d, in the dtype of d."""
     return x.astype(high.dtype) + ((u.astype(high.dtype) + high) + low)

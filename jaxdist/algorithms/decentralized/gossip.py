@@ -110,34 +110,43 @@ def gossip(
     if compressor is not None:
         check_compressor("jd.gossip", compressor)
 
+    # combine_then_adapt stores the next y instead of x, because `gradient_at` must not communicate. So it
+    # mixes with the matrix of the next step.
     ahead = 1 if order == "combine_then_adapt" else 0
-    early = order == "combine_while_adapt"
+    overlaps = order == "combine_while_adapt"
 
     def init(params: Params) -> GossipLocal:
-        dropped = () if compressor is None else worker.vary(compensated.zero_sum(params).low)
-        return GossipLocal(params, local_init(inner, params), dropped)
+        compensation = ()
+        if compressor is not None:
+            compensation = worker.vary(compensated.zero_sum(params).low)
+        return GossipLocal(params, local_init(inner, params), compensation)
 
-    def update(grads, kept: GossipLocal, t, *, key, branch=None, **loss) -> GossipLocal:
-        params = kept.params
-        moved, inner_state = apply(inner, grads, kept.inner, params, **loss)
-        # combine_then_adapt stores the next y instead of x, because `gradient_at` must not communicate.
+    def update(
+        grads: Params, local: GossipLocal, t: jax.Array, *, key, branch=None, **loss_args
+    ) -> GossipLocal:
+        x = local.params
+        h, inner_state = apply(inner, grads, local.inner, x, **loss_args)  # h_i = x_i + u_i
         t = t + ahead
+
         if compressor is not None:
             # Compressed exchanges change the parameters at every step, even at the end of a run, so the
             # rounding errors would add up in the mean.
-            sent = params if early else moved
+            sent = x if overlaps else h
             change, _ = mixing.change_compressed(sent, topology, t, compressor=compressor, key=key)
-            new, dropped = compensated.moved(moved, kept.compensation, change)
-            return GossipLocal(new, inner_state, dropped)
-        if early:
-            mixed = mixing.mix(params, topology, t, branch=branch)
-            new = jax.tree.map(lambda m, new, old: m + (new - old), mixed, moved, params)
+            x, compensation = compensated.apply_change(h, local.compensation, change)
+            return GossipLocal(x, inner_state, compensation)
+
+        if overlaps:
+            # x_i <- sum_j W_ij x_j + u_i
+            mixed = mixing.mix(x, topology, t, branch=branch)
+            x = jax.tree.map(lambda mixed, h, x: mixed + (h - x), mixed, h, x)
         else:
-            new = mixing.mix(moved, topology, t)
-        return GossipLocal(new, inner_state)
+            # x_i <- sum_j W_ij h_j
+            x = mixing.mix(h, topology, t)
+        return GossipLocal(x, inner_state)
 
     message = size_bytes if compressor is None else compressor.bytes
-    return on_graph(
+    algorithm = on_graph(
         "gossip",
         topology,
         GossipLocal,
@@ -145,6 +154,9 @@ def gossip(
         update,
         message=message,
         ahead=ahead,
-        overlaps=early,
+        overlaps=overlaps,
         inner=inner,
-    )._replace(variants=round_variants(topology) if early and compressor is None else None)
+    )
+    if overlaps and compressor is None:
+        return algorithm._replace(variants=round_variants(topology))
+    return algorithm

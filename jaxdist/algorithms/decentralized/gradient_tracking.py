@@ -1,6 +1,6 @@
 """Gradient tracking: each worker estimates the mean gradient of all workers, and steps along it."""
 
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +12,7 @@ from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_wei
 from jaxdist.algorithms.decentralized.topology_checks import check_columns, messages_per_step
 from jaxdist.algorithms.optax_tools.skipped_steps import may_skip, unless_skipped, was_skipped
 from jaxdist.communication import mixing
-from jaxdist.communication.mixing.compensated import Sum, plus, zero_sum
+from jaxdist.communication.mixing.compensated import Sum, add_sums, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice
@@ -107,63 +107,87 @@ def gradient_tracking(
     check_optimizer("inner", inner)
     check_columns("gradient_tracking", topology)
     check_choice("order", order, Order)
-    weighted = topology.stochastic == "column"
+    is_weighted = topology.stochastic == "column"
 
     def init(params: Params) -> GradientTrackingLocal:
-        weight = unit_weight(params) if weighted else ()
+        weight = unit_weight(params) if is_weighted else ()
         return GradientTrackingLocal(params, weight, zero_sum(params), local_init(inner, params))
 
-    def update(grads, kept: GradientTrackingLocal, t, *, key, **loss) -> GradientTrackingLocal:
-        n, w = kept.params, kept.weight
-        # The correction is 0 at step 0, so that y_0 = g_0.
-        y = jax.tree.map(lambda high, low, g: _add(high, g) + low, *kept.correction, grads)
-        change, skipped, tried = zero_sum(n), None, None
-        if may_skip(kept.inner):
+    def update(
+        grads: Params, local: GradientTrackingLocal, t: jax.Array, *, key, **loss_args
+    ) -> GradientTrackingLocal:
+        n = local.params
+        w = local.weight
+
+        def run_inner(y: Params) -> tuple[Params, PyTree]:
+            return updates(inner, _cast_like(y, grads), local.inner, quotient(n, w), **loss_args)
+
+        # y = g + correction. The correction is 0 at step 0, so that y_0 = g_0.
+        y = jax.tree.map(lambda high, low, g: _add(high, g) + low, *local.correction, grads)
+        dy = zero_sum(n)
+
+        skipped = None
+        trial_step = None
+        if may_skip(local.inner):
             # The optimizer has to decide before the tracker is sent. A worker that skips sends zeros.
-            tried = updates(inner, _message(y, grads), kept.inner, quotient(n, w), **loss)
-            skipped = was_skipped(kept.inner, tried[1])
+            trial_step = run_inner(y)
+            _, trial_state = trial_step
+            skipped = was_skipped(local.inner, trial_state)
             y = unless_skipped(skipped, y, optax.tree.zeros_like(y))
+
         if order == "adapt_then_combine":
-            change = mixing.change(_message(y, grads), topology, t - 1)
-            change = jax.tree.map(lambda x: jnp.where(t == 0, jnp.zeros_like(x), x), change)
-            y = jax.tree.map(jnp.add, y, change.high)
-        u, inner_state = updates(inner, _message(y, grads), kept.inner, quotient(n, w), **loss)
-        u, inner_state = unless_skipped(skipped, (u, inner_state), tried)
-        moved = optax.apply_updates(n, u)
-        sent = n if order == "combine_while_adapt" else moved
+            # y <- W(t-1) y, except at step 0
+            dy = mixing.change(_cast_like(y, grads), topology, t - 1)
+            dy = jax.tree.map(lambda x: jnp.where(t == 0, jnp.zeros_like(x), x), dy)
+            y = jax.tree.map(jnp.add, y, dy.high)
+
+        u, inner_state = unless_skipped(skipped, run_inner(y), trial_step)
+        adapted = optax.apply_updates(n, u)
+
+        # dn, dw and dy are what mixing with W(t) adds to n, w and y.
+        sent = n if order == "combine_while_adapt" else adapted
         if order == "adapt_then_combine":
             dn, dw = mixing.change((sent, w), topology, t).high
         else:
-            # One exchange for both; the tracker is mixed here for the next step.
-            (main, high), (_, low) = mixing.change(((sent, w), _message(y, grads)), topology, t)
-            (dn, dw), change = main, Sum(high, low)
-        # y(t) - g(t) = y(t-1) - g(t-1) + the change of the exchange.
-        correction = plus(kept.correction, change)
-        n = jax.tree.map(lambda x, d: _add(d, x).astype(x.dtype), moved, dn)
+            # The same exchange mixes the tracker for the next step.
+            change = mixing.change((sent, w, _cast_like(y, grads)), topology, t)
+            dn, dw, dy_high = change.high
+            _, _, dy_low = change.low
+            dy = Sum(dy_high, dy_low)
+
+        # y(t) - g(t) = y(t-1) - g(t-1) + dy
+        correction = add_sums(local.correction, dy)
+        n = jax.tree.map(lambda n, dn: _add(dn, n).astype(n.dtype), adapted, dn)
         w = jax.tree.map(jnp.add, w, dw)
         return GradientTrackingLocal(n, w, correction, inner_state)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        tracker = messages_per_step(topology, step - 1 if order == "adapt_then_combine" else step)
-        weight = weight_bytes(params) if weighted else 0
-        mixed = messages_per_step(topology, step) * (size_bytes(params) + weight)
-        return mixed + tracker * size_bytes(params)
+        tracker_round = step - 1 if order == "adapt_then_combine" else step
+        tracker_bytes = messages_per_step(topology, tracker_round) * size_bytes(params)
+        message_bytes = size_bytes(params)
+        if is_weighted:
+            message_bytes += weight_bytes(params)
+        return messages_per_step(topology, step) * message_bytes + tracker_bytes
 
-    return on_graph(
+    def get_numerator_and_weight(local: GradientTrackingLocal) -> tuple[Params, PyTree]:
+        return local.params, local.weight
+
+    algorithm = on_graph(
         "gradient_tracking",
         topology,
         GradientTrackingLocal,
         init,
         update,
-        weighted=(lambda kept: (kept.params, kept.weight)) if weighted else None,
+        weighted=get_numerator_and_weight if is_weighted else None,
         inner=inner,
-    )._replace(bytes_per_step=bytes_per_step)
+    )
+    return algorithm._replace(bytes_per_step=bytes_per_step)
 
 
 def _add(wide: jax.Array, x: jax.Array) -> jax.Array:
     return wide + x.astype(wide.dtype)
 
 
-def _message(y: Any, grads: Any) -> Any:
+def _cast_like(y: Params, grads: Params) -> Params:
     """The tracker in the dtypes of the gradients, as it is sent and passed to `inner`."""
     return jax.tree.map(lambda y, g: y.astype(g.dtype), y, grads)

@@ -21,7 +21,7 @@ from jaxdist.utils.arguments import check_learning_rate
 from jaxdist.worker.precision import widened
 
 # The largest relative error that rounding, amplified by the momentum, may cause in a parameter update.
-ERROR = 1e-5
+MAX_ERROR = 1e-5
 
 
 class NeighborMomentumLocal(NamedTuple):
@@ -89,12 +89,13 @@ def quasi_global_momentum(
       Data, ICML 2021. arXiv:2102.04761
     """
 
-    def formula(x, m, g, t, lr, per_rate):
-        ahead = jax.tree.map(lambda x, m, g: _stepped(x, lr, momentum * m + widened(g)), x, m, g)
-        new = mixing.mix(ahead, topology, t)
-        moved = jax.tree.map(lambda x, new: per_rate(widened(x) - widened(new)), x, new)
-        m = jax.tree.map(lambda m, moved: momentum * m + (1 - momentum) * moved, m, moved)
-        return new, m
+    def formula(x, m, g, t, lr, divide_by_lr):
+        adapted = jax.tree.map(lambda x, m, g: _descend(x, lr, momentum * m + widened(g)), x, m, g)
+        new_x = mixing.mix(adapted, topology, t)
+
+        d = jax.tree.map(lambda x, new_x: divide_by_lr(widened(x) - widened(new_x)), x, new_x)
+        m = jax.tree.map(lambda m, d: momentum * m + (1 - momentum) * d, m, d)
+        return new_x, m
 
     return _momentum_algorithm("quasi_global_momentum", formula, learning_rate, topology, momentum)
 
@@ -148,15 +149,18 @@ def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: 
       arXiv:2104.11981
     """
 
-    def formula(x, m, g, t, lr, per_rate):
-        ahead = jax.tree.map(lambda x, g: _stepped(x, lr, widened(g)), x, g)
-        mixed = mixing.mix(ahead, topology, t)
+    def formula(x, m, g, t, lr, divide_by_lr):
+        adapted = jax.tree.map(lambda x, g: _descend(x, lr, widened(g)), x, g)
+        mixed = mixing.mix(adapted, topology, t)
+
         # x - lr m', without dividing by lr and multiplying with it again.
-        new = jax.tree.map(
-            lambda x, mixed, m: jnp.where(lr > 0, _stepped(mixed, lr, momentum * m), x), x, mixed, m
+        new_x = jax.tree.map(
+            lambda x, mixed, m: jnp.where(lr > 0, _descend(mixed, lr, momentum * m), x), x, mixed, m
         )
-        q = jax.tree.map(lambda x, mixed: per_rate(widened(x) - widened(mixed)), x, mixed)
-        return new, jax.tree.map(lambda m, q: momentum * m + q, m, q)
+
+        q = jax.tree.map(lambda x, mixed: divide_by_lr(widened(x) - widened(mixed)), x, mixed)
+        m = jax.tree.map(lambda m, q: momentum * m + q, m, q)
+        return new_x, m
 
     return _momentum_algorithm("decentlam", formula, learning_rate, topology, momentum)
 
@@ -185,21 +189,24 @@ def _momentum_algorithm(
     def init(params: Params) -> NeighborMomentumLocal:
         return NeighborMomentumLocal(params, jax.tree.map(jnp.zeros_like, widened(params)))
 
-    def update(grads, kept: NeighborMomentumLocal, t, **_: Any) -> NeighborMomentumLocal:
+    def update(
+        grads: Params, local: NeighborMomentumLocal, t: jax.Array, **_: Any
+    ) -> NeighborMomentumLocal:
         lr = jnp.asarray(learning_rate(t) if callable(learning_rate) else learning_rate)
 
-        def per_rate(moved: jax.Array) -> jax.Array:
-            """moved / lr, or 0 if the momentum would later multiply its rounding errors."""
-            most = ERROR / float(jnp.finfo(moved.dtype).eps)
-            precise = can_divide_by_rate(learning_rate, t, momentum=momentum, most=most)
-            divisor = jnp.where(precise, lr, 1).astype(moved.dtype)
-            return jnp.where(precise, moved / divisor, 0)
+        def divide_by_lr(delta: jax.Array) -> jax.Array:
+            """delta / lr, or 0 if the momentum would later multiply its rounding errors."""
+            max_rise = MAX_ERROR / float(jnp.finfo(delta.dtype).eps)
+            can_divide = can_divide_by_rate(learning_rate, t, momentum=momentum, max_rise=max_rise)
+            divisor = jnp.where(can_divide, lr, 1).astype(delta.dtype)
+            return jnp.where(can_divide, delta / divisor, 0)
 
-        return NeighborMomentumLocal(*formula(kept.params, kept.momentum, grads, t, lr, per_rate))
+        x, m = formula(local.params, local.momentum, grads, t, lr, divide_by_lr)
+        return NeighborMomentumLocal(x, m)
 
     return on_graph(name, topology, NeighborMomentumLocal, init, update)
 
 
-def _stepped(x: jax.Array, lr: Any, direction: jax.Array) -> jax.Array:
+def _descend(x: jax.Array, lr: jax.Array, direction: jax.Array) -> jax.Array:
     """x - lr direction, in the dtype of x."""
     return (widened(x) - jnp.asarray(lr, direction.dtype) * direction).astype(x.dtype)

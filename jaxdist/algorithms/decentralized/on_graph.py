@@ -20,7 +20,7 @@ from jaxdist.type_aliases import Params
 def on_graph(
     name: str,
     topology: Topology,
-    local: type,
+    local_type: type,
     init: Callable[[Params], Any],
     update: Callable[..., Any],
     *,
@@ -36,37 +36,44 @@ def on_graph(
     Args:
       name: the name of the algorithm.
       topology: the communication graph.
-      local: the type of a worker's state.
+      local_type: the type of a worker's state.
       init: `init(params)` -> a worker's initial state.
-      update: `update(grads, kept, t, *, key, value, objective)` -> a worker's state after step t; `kept` is
+      update: `update(grads, local, t, *, key, value, objective)` -> a worker's state after step t; `local` is
         its state before.
       message: `message(params)` -> the bytes that a worker sends to one neighbor in a step.
-      weighted: `weighted(kept)` -> numerators and weight, whose quotient is the worker's parameters; an empty
-        weight is 1, and the mean weight is 1. None means `kept.params`.
+      weighted: `weighted(local)` -> numerators and weight, whose quotient is the worker's parameters; an
+        empty weight is 1, and the mean weight is 1. None means `local.params`.
       ahead: the exchange of step t uses round `t + ahead` of the topology.
       overlaps: whether the messages of a step do not depend on its gradient.
       resize: for `Algorithm.resize`.
       inner: the local optimizer, for `Algorithm.inner`.
     """
 
-    def step(grads: Params, state: State, **given: Any) -> State:
-        return State(state.step + 1, (), update(grads, state.local, state.step, **given))
+    def step(grads: Params, state: State, **extra_args: Any) -> State:
+        return State(state.step + 1, (), update(grads, state.local, state.step, **extra_args))
 
-    def held(state: State) -> tuple[Params, Any]:
-        return weighted(state.local) if weighted else (state.local.params, ())
+    def get_numerator_and_weight(state: State) -> tuple[Params, jax.Array | tuple[()]]:
+        if weighted is None:
+            return state.local.params, ()
+        return weighted(state.local)
+
+    def get_numerator(state: State) -> Params:
+        numerator, _ = get_numerator_and_weight(state)
+        return numerator
 
     def readout(state: State) -> Params:
-        return quotient(*reduction.mean(held(state)))
+        numerator, weight = reduction.mean(get_numerator_and_weight(state))
+        return quotient(numerator, weight)
 
     return Algorithm(
         name=name,
         init=lambda params: State(jnp.int32(0), (), init(params)),
-        gradient_at=lambda state: quotient(*held(state)),
+        gradient_at=lambda state: quotient(*get_numerator_and_weight(state)),
         update=step,
-        readout=MeanReadout(readout, lambda state: held(state)[0]) if weighted else readout,
+        readout=MeanReadout(readout, get_numerator) if weighted else readout,
         bytes_per_step=lambda params, t: messages_per_step(topology, t + ahead) * message(params),
         synchronization=waiting.neighbors(topology, ahead=ahead, overlaps=overlaps),
         resize=resize,
-        rooms=(tuple, local),
+        rooms=(tuple, local_type),
         inner=inner,
     )

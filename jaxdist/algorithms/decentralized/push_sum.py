@@ -1,5 +1,6 @@
 """Stochastic gradient push: gossip on directed graphs, optionally with delayed or compressed messages."""
 
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -26,10 +27,10 @@ from jaxdist.algorithms.decentralized.push_sum_weights import (
     weight_bytes,
 )
 from jaxdist.algorithms.decentralized.topology_checks import check_columns, round_variants
-from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
+from jaxdist.algorithms.resize_rules import average_workers, convert_fields, keep_shared
 from jaxdist.communication import mixing, reduction
 from jaxdist.communication.mixing import compensated
-from jaxdist.communication.mixing.compensated import Sum, plus, zero_sum
+from jaxdist.communication.mixing.compensated import Sum, add_sums, zero_sum
 from jaxdist.compress.base import Compressor, check_compressor, contractive
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
@@ -170,7 +171,8 @@ def push_sum(
     delay = check_period("delay", delay, least=0)
     check_columns("push_sum", topology, keep=delay > 0)
     if compressor is None:
-        return _exact(inner, topology, delay)
+        return _exact_push_sum(inner, topology, delay)
+
     check_compressor("jd.push_sum", compressor)
     if delay:
         raise Refused(
@@ -183,89 +185,99 @@ def push_sum(
             f"{topology.name} varies; write jd.topology.exponential({topology.size}), or leave the "
             "compressor out"
         )
-    return _compressed(inner, topology, compressor)
+    return _compressed_push_sum(inner, topology, compressor)
 
 
-def _exact(inner: optax.GradientTransformation, topology: Topology, delay: int) -> Algorithm:
+def _exact_push_sum(
+    inner: optax.GradientTransformation, topology: Topology, delay: int
+) -> Algorithm:
     self_weights = np.stack([graph.self_weights for graph in topology.rounds])
-    away = np.stack([graph.column_sums for graph in topology.rounds]) - self_weights
+    outgoing_weights = np.stack([graph.column_sums for graph in topology.rounds]) - self_weights
 
     def init(params: Params) -> PushSumLocal:
-        held = Weighted(params, unit_weight(params))
-        empty = jax.tree.map(lambda x: jnp.zeros((delay, *x.shape), x.dtype), held)
-        return PushSumLocal(*held, local_init(inner, params), empty if delay else ())
+        own = Weighted(params, unit_weight(params))
+        empty = jax.tree.map(lambda x: jnp.zeros((delay, *x.shape), x.dtype), own)
+        return PushSumLocal(*own, local_init(inner, params), empty if delay else ())
 
-    def update(grads, kept: PushSumLocal, t, *, key, branch=None, **loss) -> PushSumLocal:
-        n, w, in_flight = kept.numerator, kept.weight, kept.in_flight
-        u, inner_state = updates(inner, grads, kept.inner, quotient(n, w), **loss)
-        held = Weighted(optax.apply_updates(n, u), w)
+    def update(
+        grads: Params, local: PushSumLocal, t: jax.Array, *, key, branch=None, **loss_args
+    ) -> PushSumLocal:
+        n = local.numerator
+        w = local.weight
+        in_flight = local.in_flight
+        u, inner_state = updates(inner, grads, local.inner, quotient(n, w), **loss_args)
+        own = Weighted(optax.apply_updates(n, u), w)
+
         if not delay:
-            mixed: Weighted = mixing.mix(held, topology, t, keeps="sender")
+            mixed: Weighted = mixing.mix(own, topology, t, keeps="sender")
             return PushSumLocal(*mixed, inner_state)
-        # The sender stores a message until it is due, so that the exchange does not depend on this gradient.
-        due = mixing.arriving(
-            jax.tree.map(lambda x: x[t % delay], in_flight), topology, t - delay, branch=branch
-        )
-        in_flight = jax.tree.map(lambda x, new: x.at[t % delay].set(new), in_flight, held)
-        return PushSumLocal(*_plus_late(held, due, _entry(self_weights, t)), inner_state, in_flight)
 
-    def with_messages(state: State) -> Weighted:
-        held = Weighted(state.local.numerator, state.local.weight)
-        if delay:
-            last = state.step - 1
-            sent = last - (last - jnp.arange(delay, dtype=jnp.int32)) % delay  # slot -> step
-            shares = _entry(away, sent)
-            held = jax.tree.map(
-                lambda x, m: _plus_shares(x, m, shares), held, state.local.in_flight
-            )
-        return held
+        # The sender stores a message until it is due, so that the exchange does not depend on this gradient.
+        due = jax.tree.map(lambda slots: slots[t % delay], in_flight)
+        arrived = mixing.arriving(due, topology, t - delay, branch=branch)
+        in_flight = jax.tree.map(lambda slots, new: slots.at[t % delay].set(new), in_flight, own)
+        n, w = _add_arrived(own, arrived, _get_own_entry(self_weights, t))
+        return PushSumLocal(n, w, inner_state, in_flight)
+
+    def include_in_flight(state: State) -> Weighted:
+        """This worker's n and w, plus what it has sent and no worker has received yet."""
+        own = Weighted(state.local.numerator, state.local.weight)
+        if not delay:
+            return own
+
+        last_step = state.step - 1
+        slot_ages = (last_step - jnp.arange(delay, dtype=jnp.int32)) % delay
+        shares = _get_own_entry(outgoing_weights, last_step - slot_ages)
+        return jax.tree.map(partial(_add_in_flight, shares=shares), own, state.local.in_flight)
 
     readout = MeanReadout(
-        lambda state: quotient(*reduction.mean(with_messages(state))),
-        lambda state: with_messages(state).numerator,
+        lambda state: quotient(*reduction.mean(include_in_flight(state))),
+        lambda state: include_in_flight(state).numerator,
     )
 
-    return on_graph(
+    algorithm = on_graph(
         "push_sum",
         topology,
         PushSumLocal,
         init,
         update,
         message=lambda params: size_bytes(params) + weight_bytes(params),
-        weighted=lambda kept: (kept.numerator, kept.weight),
+        weighted=lambda local: (local.numerator, local.weight),
         ahead=-delay,
         overlaps=delay > 0,
         resize=keep_shared(
-            by_field(inner=averaged),
+            convert_fields(inner=average_workers),
             "every worker continues from the sum of numerators over the sum of weights, delayed messages "
             "included, with weight 1 and the workers' mean optimizer state",
         ),
         inner=inner,
-    )._replace(readout=readout, variants=round_variants(topology, late=delay) if delay else None)
+    )
+    variants = round_variants(topology, late=delay) if delay else None
+    return algorithm._replace(readout=readout, variants=variants)
 
 
-def _entry(table: np.ndarray, step: jax.Array) -> jax.Array:
+def _get_own_entry(table: np.ndarray, step: jax.Array) -> jax.Array:
     """This worker's entry of a table [rounds, workers], at one step or several."""
     return jnp.asarray(table)[step % len(table), worker.index()]
 
 
-def _plus_late(held: Weighted, late: PyTree, share: jax.Array) -> Weighted:
+def _add_arrived(own: Weighted, arrived: PyTree, share: jax.Array) -> Weighted:
     """The share that a worker keeps of its own arrays, plus the messages that arrived."""
 
-    def plus(x: jax.Array, late: jax.Array) -> jax.Array:
-        return (share.astype(late.dtype) * x.astype(late.dtype) + late).astype(x.dtype)
+    def add(x: jax.Array, arrived: jax.Array) -> jax.Array:
+        return (share.astype(arrived.dtype) * x.astype(arrived.dtype) + arrived).astype(x.dtype)
 
-    return jax.tree.map(plus, held, late)
+    return jax.tree.map(add, own, arrived)
 
 
-def _plus_shares(x: jax.Array, messages: jax.Array, shares: jax.Array) -> jax.Array:
+def _add_in_flight(x: jax.Array, messages: jax.Array, shares: jax.Array) -> jax.Array:
     wide = worker.accumulation_dtype(x.dtype)
     # By default a TPU or a GPU would round the factors of a matrix product.
     added = jnp.tensordot(shares.astype(wide), messages.astype(wide), axes=1, precision="highest")
     return (x.astype(wide) + added).astype(x.dtype)
 
 
-def _compressed(
+def _compressed_push_sum(
     inner: optax.GradientTransformation, topology: Topology, compressor: Compressor
 ) -> Algorithm:
     """`jd.push_sum(inner, topology, compressor=compressor)`, without the checks of the arguments.
@@ -283,7 +295,7 @@ def _compressed(
 
     Example:
       >>> import jaxdist as jd
-      >>> _compressed(optax.sgd(0.1), jd.topology.ring(4), jd.compress.int8())
+      >>> _compressed_push_sum(optax.sgd(0.1), jd.topology.ring(4), jd.compress.int8())
       Algorithm('push_sum', shared: nothing, local: numerator, weight, inner, copy, flow, compensation)
 
     References:
@@ -293,23 +305,35 @@ def _compressed(
     contracting = contractive(compressor)
 
     def init(params: Params) -> CompressedPushSumLocal:
-        flow, weight = worker.vary(zero_sum(params)), unit_weight(params)
+        zeros = worker.vary(zero_sum(params))
+        weight = unit_weight(params)
         inner_state = local_init(inner, params)
-        return CompressedPushSumLocal(params, weight, inner_state, flow.high, flow, flow.low)
+        return CompressedPushSumLocal(
+            params, weight, inner_state, copy=zeros.high, flow=zeros, compensation=zeros.low
+        )
 
-    def update(grads, kept: CompressedPushSumLocal, t, *, key, **loss) -> CompressedPushSumLocal:
-        n, w = kept.numerator, kept.weight
-        u, inner_state = updates(inner, grads, kept.inner, quotient(n, w), **loss)
+    def update(
+        grads: Params, local: CompressedPushSumLocal, t: jax.Array, *, key, **loss_args
+    ) -> CompressedPushSumLocal:
+        n = local.numerator
+        w = local.weight
+        u, inner_state = updates(inner, grads, local.inner, quotient(n, w), **loss_args)
         v = optax.apply_updates(n, u)
-        news = jax.tree.map(jnp.subtract, widened(v), kept.copy)
-        change, sent = mixing.change_compressed(news, topology, t, compressor=contracting, key=key)
+
+        # h_i <- h_i + C(v_i - h_i)
+        difference = jax.tree.map(jnp.subtract, widened(v), local.copy)
+        change, sent = mixing.change_compressed(
+            difference, topology, t, compressor=contracting, key=key
+        )
         # The flow is accumulated, not computed as a difference of two sums of copies: it has to cancel over
         # all workers, and the rounding error of a difference would change the total at every step.
-        flow = plus(kept.flow, change)
-        copy = jax.tree.map(jnp.add, kept.copy, sent)
-        n, dropped = compensated.moved(v, kept.compensation, flow)
+        flow = add_sums(local.flow, change)
+        h = jax.tree.map(jnp.add, local.copy, sent)
+
+        # n_i <- v_i - h_i + sum_j A_ij h_j
+        n, compensation = compensated.apply_change(v, local.compensation, flow)
         w = mixing.mix(w, topology, t, keeps="sender")
-        return CompressedPushSumLocal(n, w, inner_state, copy, flow, dropped)
+        return CompressedPushSumLocal(n, w, inner_state, h, flow, compensation)
 
     return on_graph(
         "push_sum",
@@ -320,7 +344,7 @@ def _compressed(
         message=lambda params: (
             contracting.bytes(cached_eval_shape(widened, params)) + weight_bytes(params)
         ),
-        weighted=lambda kept: (kept.numerator, kept.weight),
+        weighted=lambda local: (local.numerator, local.weight),
         resize=_resize_compressed(topology),
         inner=inner,
     )
@@ -333,9 +357,13 @@ def _product_and_error(factor: np.ndarray, x: jax.Array) -> tuple[jax.Array, jax
     >>> abs(high.item() + low.item() - float(np.float32(0.7)) / 3) < 1e-14
     True
     """
-    kind, rounded = jnp.finfo(x.dtype), factor.astype(x.dtype)
-    a, b = (jax.lax.reduce_precision(y, kind.nexp, (kind.nmant - 1) // 2) for y in (rounded, x))
-    high = compensated.times(rounded, x)
+    info = jnp.finfo(x.dtype)
+    rounded = factor.astype(x.dtype)
+    half_mantissa = (info.nmant - 1) // 2
+    a = jax.lax.reduce_precision(rounded, info.nexp, half_mantissa)
+    b = jax.lax.reduce_precision(x, info.nexp, half_mantissa)
+
+    high = compensated.multiply(rounded, x)
     low = (a * b - high) + a * (x - b) + (rounded - a) * b + (rounded - a) * (x - b)
     return high, low + (factor - rounded).astype(x.dtype) * x
 
@@ -345,22 +373,22 @@ def _resize_compressed(topology: Topology) -> Resize:
     surplus = topology.matrix(0).sum(1) - 1
 
     # sum_j A_ij h_j - h_i on the new topology if all copies are equal to h; its sum over workers is 0.
-    def flow_of(h: Any) -> tuple[Any, Any]:
+    def compute_flow(h: Any) -> tuple[Any, Any]:
         factor = surplus.reshape(-1, *[1] * (h.ndim - 1))
         if isinstance(h, jax.Array):  # a large leaf, on devices that may lack float64
             return _product_and_error(factor, h)
-        whole = factor * h.astype(np.float64)
-        high = whole.astype(h.dtype)
-        return high, (whole - high).astype(h.dtype)
+        exact = factor * h.astype(np.float64)
+        high = exact.astype(h.dtype)
+        return high, (exact - high).astype(h.dtype)
 
-    def joined(
+    def convert(
         old: CompressedPushSumLocal, fresh: CompressedPushSumLocal
     ) -> CompressedPushSumLocal:
-        kept = by_field(inner=averaged, copy=averaged)(old, fresh)
-        return kept._replace(flow=compensated.split(flow_of, kept.copy))
+        local = convert_fields(inner=average_workers, copy=average_workers)(old, fresh)
+        return local._replace(flow=compensated.map_to_sum(compute_flow, local.copy))
 
     return keep_shared(
-        joined,
+        convert,
         "every worker continues from the sum of numerators over the sum of weights, with weight 1, the "
         "workers' mean optimizer state and mean copy, and the flow of that copy on the new topology",
     )

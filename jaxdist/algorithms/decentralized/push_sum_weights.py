@@ -24,8 +24,8 @@ class Weighted(NamedTuple):
 
 def unit_weight(params: Params) -> jax.Array:
     """The initial weight of push-sum: 1, in the widest dtype of the leaves, at least float32."""
-    types = [worker.accumulation_dtype(x.dtype) for x in jax.tree.leaves(params)]
-    return jnp.ones((), max(types, key=lambda dtype: jnp.dtype(dtype).itemsize))
+    dtypes = [worker.accumulation_dtype(x.dtype) for x in jax.tree.leaves(params)]
+    return jnp.ones((), max(dtypes, key=lambda dtype: jnp.dtype(dtype).itemsize))
 
 
 def quotient(numerator: PyTree, weight: jax.Array | tuple[()]) -> PyTree:
@@ -33,11 +33,11 @@ def quotient(numerator: PyTree, weight: jax.Array | tuple[()]) -> PyTree:
     if isinstance(weight, tuple):
         return numerator
 
-    def of(n: jax.Array) -> jax.Array:
+    def divide(n: jax.Array) -> jax.Array:
         wide = worker.accumulation_dtype(n.dtype)
         return (n.astype(wide) / weight.astype(wide)).astype(n.dtype)
 
-    return jax.tree.map(of, numerator)
+    return jax.tree.map(divide, numerator)
 
 
 def weight_bytes(params: Params) -> int:

@@ -1,18 +1,19 @@
 """RelaySGD: messages are relayed along a tree, so that every worker gets the exact mean with a delay."""
 
-from functools import reduce
-from typing import Any, NamedTuple
+from functools import partial, reduce
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.typing import DTypeLike
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_topology
-from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
+from jaxdist.algorithms.resize_rules import average_workers, convert_fields, keep_shared
 from jaxdist.communication import mixing
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
@@ -109,79 +110,90 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
             f"relay needs a tree, {tree.size - 1} undirected links that do not vary, and was given {tree}; "
             f"write for example jd.topology.tree({tree.size}) or jd.topology.chain({tree.size})"
         )
-    slots = _slots(tree)
+    slots = _assign_slots(tree)
+
+    def scale(params: Params, counts: np.ndarray) -> Params:
+        return jax.tree.map(lambda x: widened(x) * _get_own_entry(counts, widened(x).dtype), params)
+
+    def average(x: jax.Array, h: jax.Array, *messages: jax.Array) -> jax.Array:
+        """1/n (h_i + sum_j m_{j->i}), in the dtype of x."""
+        return (reduce(jnp.add, messages, h) / tree.size).astype(x.dtype)
 
     def init(params: Params) -> RelayLocal:
         # As if all workers had always sent x0, so that every message is a sum over all workers behind it.
-        messages = [
-            jax.tree.map(lambda x, row=row: widened(x) * _own_entry(row, widened(x).dtype), params)
-            for row in slots.behind
-        ]
+        messages = [scale(params, counts) for counts in slots.behind]
         return RelayLocal(params, local_init(inner, params), messages)
 
-    def update(grads, kept: RelayLocal, t, *, key, **loss) -> RelayLocal:
-        x, inner_state = apply(inner, grads, kept.inner, kept.params, **loss)
+    def update(grads: Params, local: RelayLocal, t: jax.Array, *, key, **loss_args) -> RelayLocal:
+        x, inner_state = apply(inner, grads, local.inner, local.params, **loss_args)
         mixing.check_size(tree)
+
         h = widened(x)
-        messages = _relay_messages(tree, slots, h, kept.messages)
-        x = jax.tree.map(
-            lambda x, h, *m: (reduce(jnp.add, m, h) / tree.size).astype(x.dtype), x, h, *messages
-        )
+        messages = _relay_messages(tree, slots, h, local.messages)
+        x = jax.tree.map(average, x, h, *messages)
         return RelayLocal(x, inner_state, messages)
 
     def bytes_per_step(params: Params, step: int) -> int:
         return len(slots.partners) * size_bytes(cached_eval_shape(widened, params))
 
     resize = keep_shared(
-        by_field(params=averaged, inner=averaged),
+        convert_fields(params=average_workers, inner=average_workers),
         "every worker continues from the workers' mean parameters and mean optimizer state, as if all "
         "workers had always sent these",
     )
-    method = on_graph("relay", tree, RelayLocal, init, update, resize=resize, inner=inner)
-    return method._replace(bytes_per_step=bytes_per_step)
+    algorithm = on_graph("relay", tree, RelayLocal, init, update, resize=resize, inner=inner)
+    return algorithm._replace(bytes_per_step=bytes_per_step)
 
 
 def _relay_messages(
     tree: Topology, slots: Slots, h: Params, messages: list[PyTree]
 ) -> list[PyTree]:
     """The messages that arrive in this step: h plus the previous messages of the sender's other neighbors."""
-    before = jax.tree.map(lambda h, *m: reduce(jnp.add, m, h), h, *messages)
-    passed = [
-        mixing.pass_on(jax.tree.map(jnp.subtract, before, m), p)
-        for p, m in zip(slots.partners, messages, strict=True)
-    ]
+    total = jax.tree.map(lambda h, *m: reduce(jnp.add, m, h), h, *messages)
+    incoming = []
+    for partners, from_partner in zip(slots.partners, messages, strict=True):
+        outgoing = jax.tree.map(jnp.subtract, total, from_partner)
+        incoming.append(mixing.pass_on(outgoing, partners))
+
     # Slots without a neighbor keep their zeros; if a message is lost, the previous one stays.
-    heard = [
-        _own_entry(row > 0, bool) & mixing.arrives(tree, p) for p, row in zip(*slots, strict=True)
-    ]
+    arrivals = []
+    for partners, counts in zip(slots.partners, slots.behind, strict=True):
+        has_neighbor = _get_own_entry(counts > 0, bool)
+        arrivals.append(has_neighbor & mixing.arrives(tree, partners))
     return [
-        jax.tree.map(lambda new, old, yes=yes: jnp.where(yes, new, old), new, old)
-        for yes, new, old in zip(heard, passed, messages, strict=True)
+        jax.tree.map(partial(jnp.where, has_arrived), new, old)
+        for has_arrived, new, old in zip(arrivals, incoming, messages, strict=True)
     ]
 
 
-def _own_entry(table: np.ndarray, dtype: Any) -> jax.Array:
+def _get_own_entry(table: np.ndarray, dtype: DTypeLike | None) -> jax.Array:
     """This worker's entry of a table with one entry for each worker."""
     return jnp.asarray(table, dtype)[worker.index()]
 
 
-def _slots(tree: Topology) -> Slots:
+def _assign_slots(tree: Topology) -> Slots:
     """Splits the links of a tree into matchings."""
-    n, neighbors = tree.size, tree.neighbors(0)
-    order, parent = [0], {0: -1}
+    n = tree.size
+    neighbors = tree.neighbors(0)
+
+    # A breadth-first search from worker 0; `order` grows while it is read.
+    order = [0]
+    parent = {0: -1}
     for i in order:
         children = [j for j in neighbors[i] if j != parent[i]]
         parent |= dict.fromkeys(children, i)
         order += children
-    below = np.ones(n, int)
-    for i in order[:0:-1]:
-        below[parent[i]] += below[i]
+
+    subtree_sizes = np.ones(n, int)
+    for i in reversed(order[1:]):
+        subtree_sizes[parent[i]] += subtree_sizes[i]
+
     partners = np.tile(np.arange(n), (tree.degree, 1))
     behind = np.zeros((tree.degree, n), int)
     for i in order[1:]:
-        up = parent[i]
+        j = parent[i]
         # Going down from the root, all slots of a new worker are free, so the parent's first free slot works.
-        slot = int(np.flatnonzero(partners[:, up] == up)[0])
-        partners[slot, [i, up]] = up, i
-        behind[slot, [i, up]] = n - below[i], below[i]
+        slot = int(np.flatnonzero(partners[:, j] == j)[0])
+        partners[slot, [i, j]] = j, i
+        behind[slot, [i, j]] = n - subtree_sizes[i], subtree_sizes[i]
     return Slots(partners, behind)

@@ -17,7 +17,7 @@ from jaxdist.utils.keys import is_key
 from jaxdist.worker.precision import widened
 
 
-def over_workers(
+def combine_workers(
     tree: PyTree, *, is_robust: bool, active: jax.Array | None = None, otherwise: PyTree = None
 ) -> PyTree:
     """The aggregate of each array. Integers always get their rounded mean, and random keys are left alone.
@@ -31,9 +31,13 @@ def over_workers(
     leaves, structure = jax.tree.flatten(tree)
     if all(map(is_key, leaves)):
         return tree
-    share = None if active is None else worker.mean(active.astype(jnp.float32))
+
+    active_fraction = None if active is None else worker.mean(active.astype(jnp.float32))
     floats = [x for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
-    of_floats = iter(_median(floats, active) if is_robust and floats else _mean(floats, share))
+    if is_robust and floats:
+        float_results = iter(_median(floats, active))
+    else:
+        float_results = iter(_mean(floats, active_fraction))
 
     def aggregate(x: jax.Array) -> jax.Array:
         if is_key(x):
@@ -42,49 +46,60 @@ def over_workers(
             return aggregate(x.astype(jnp.int32)).astype(bool)
         if jnp.issubdtype(x.dtype, jnp.integer):
             return worker.integer_mean(x, active=active)
-        return next(of_floats)
+        return next(float_results)
 
     results = [*map(aggregate, leaves)]
-    if share is not None:
+    if active_fraction is not None:
         old = jax.tree.leaves(otherwise)
-        results = [jnp.where(share > 0, x, y) for x, y in zip(results, old, strict=True)]
+        results = [jnp.where(active_fraction > 0, x, y) for x, y in zip(results, old, strict=True)]
     return jax.tree.unflatten(structure, results)
 
 
-def _mean(floats: list[jax.Array], share: jax.Array | None) -> list[jax.Array]:
+def _mean(floats: list[jax.Array], active_fraction: jax.Array | None) -> list[jax.Array]:
     means = reduction.mean(floats)
-    if share is None:
+    if active_fraction is None:
         return means
-    return [x / jnp.where(share > 0, share, 1).astype(x.dtype) for x in means]
+    return [x / jnp.where(active_fraction > 0, active_fraction, 1).astype(x.dtype) for x in means]
 
 
 def _median(floats: list[jax.Array], active: jax.Array | None) -> list[jax.Array]:
     among = None if active is None else worker.all_gather(active.astype(jnp.int32)) > 0
-    return robust_reducer(robust.median()).mean(floats, reduction.Residual((), ()), among=among)[0]
+    reducer = robust_reducer(robust.median())
+    medians, _ = reducer.mean(floats, reduction.Residual((), ()), among=among)
+    return medians
 
 
-def bytes_over_workers(tree: PyTree, *, is_robust: bool, idle: bool) -> int:
-    """The bytes that one worker sends in `over_workers`; `idle` tells whether `active` is passed."""
+def count_combine_bytes(tree: PyTree, *, is_robust: bool, idle: bool) -> int:
+    """The bytes that one worker sends in `combine_workers`; `idle` tells whether `active` is passed."""
     leaves = [x for x in jax.tree.leaves(tree) if not is_key(x)]
     floats = [x for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
-    # Each integer is sent as a quotient and a remainder, of at least 32 bits each.
     integers = [x for x in leaves if not jnp.issubdtype(x.dtype, jnp.inexact)]
-    halves = sum(2 * x.size * max(x.dtype.itemsize, 4) for x in integers)
-    # The share of the active workers, and their number for each leaf of integers.
-    counts = 4 * (1 + len(integers)) if idle and leaves else 0
-    if is_robust and floats:
-        return robust_reducer(robust.median()).bytes(floats, 0) + 4 * idle + halves + counts
-    return reduction.mean_bytes(floats) + halves + counts
+
+    # Each integer is sent as a quotient and a remainder, of at least 32 bits each.
+    total = sum(2 * x.size * max(x.dtype.itemsize, 4) for x in integers)
+    if idle and leaves:
+        # The fraction of active workers is sent once, and their number for each leaf of integers.
+        total += 4 * (1 + len(integers))
+
+    if not (is_robust and floats):
+        return total + reduction.mean_bytes(floats)
+    if idle:
+        total += 4  # The median needs to know which workers are active.
+    return total + robust_reducer(robust.median()).bytes(floats, 0)
 
 
-def over_clients(pool: PyTree, *, is_robust: bool) -> PyTree:
+def combine_clients(pool: PyTree, *, is_robust: bool) -> PyTree:
     """The aggregate over all clients, of floating-point arrays `[clients of this worker, ...]`."""
     if not is_robust:
         return reduction.mean(jax.tree.map(lambda x: worker.ordered_sum(x / len(x)), pool))
-    first, each = jax.tree.map(lambda x: x[0], pool), len(jax.tree.leaves(pool)[0])
-    weights = jnp.repeat(worker.present(), each)
+
+    first_client = jax.tree.map(lambda x: x[0], pool)
+    clients_per_worker = len(jax.tree.leaves(pool)[0])
+    weights = jnp.repeat(worker.present(), clients_per_worker)
     with worker.with_faults(worker.Masks()):  # absent workers still compute their shares
         rows = jax.vmap(lambda client: shards.rows(client, worker.count()), out_axes=1)(pool)
-        shares = jax.tree.map(lambda x: jax.lax.collapse(x, 0, 2), worker.all_to_all(widened(rows)))
-        median = aggregate_shards(robust.median(), shares, weights, first, ())
-    return jax.tree.map(lambda x, like: x.astype(like.dtype), median, first)
+        own_shards = jax.tree.map(
+            lambda x: jax.lax.collapse(x, 0, 2), worker.all_to_all(widened(rows))
+        )
+        median = aggregate_shards(robust.median(), own_shards, weights, first_client, ())
+    return jax.tree.map(lambda x, like: x.astype(like.dtype), median, first_client)

@@ -17,9 +17,8 @@ from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import is_count
 from jaxdist.worker.precision import widened
 
-ATTACK = np.uint32(
-    2**32 - 2
-)  # folded into the key, so that attack and algorithm draw different numbers
+# Folded into the key, so that the attack and the algorithm draw different numbers.
+ATTACK = np.uint32(2**32 - 2)
 
 
 @wrapper("jd.byzantine simulates an attack within one launch; leave it out")
@@ -61,41 +60,45 @@ def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack
     References:
       Blanchard et al., Machine Learning with Adversaries, NeurIPS 2017. arXiv:1703.02757
     """
-    attackers = _attackers(workers)
+    attackers = _parse_attackers(workers)
     if not isinstance(attack, Attack):
         raise Refused(
             f"attack={attack!r} is not an attack; write for example jd.attacks.sign_flip(10.0)"
         )
 
-    def update(grads: Params, state: State, *, key: jax.Array, **given: Any) -> State:
+    def update(grads: Params, state: State, *, key: jax.Array, **extra_args: Any) -> State:
         if max(attackers, default=0) >= worker.count():
             raise Refused(
                 f"jd.byzantine names worker {max(attackers)}, but the run has {worker.count()} workers; "
                 f"write numbers from 0 to {worker.count() - 1}"
             )
+
         is_attacker = jnp.asarray(np.isin(np.arange(worker.count()), attackers))[worker.index()]
         active = jnp.bool_(True) if algorithm.active is None else algorithm.active(state)
         leaves, structure = jax.tree.flatten(grads)
-        honest = _moments(widened(leaves), active & ~is_attacker, attack.moments)
-        mine = jax.random.fold_in(jax.random.fold_in(key, ATTACK), worker.global_index())
+        honest_moments = _compute_moments(widened(leaves), active & ~is_attacker, attack.moments)
+        attack_key = jax.random.fold_in(jax.random.fold_in(key, ATTACK), worker.global_index())
 
-        def sent(i: int, x: jax.Array) -> jax.Array:
-            known = Known(widened(x), jax.random.fold_in(mine, i), tuple(m[i] for m in honest))
-            return jnp.where(active & is_attacker, attack.lie(known).astype(x.dtype), x)
+        def corrupt(i: int, x: jax.Array) -> jax.Array:
+            leaf_moments = tuple(moment[i] for moment in honest_moments)
+            knowledge = Known(widened(x), jax.random.fold_in(attack_key, i), leaf_moments)
+            return jnp.where(active & is_attacker, attack.lie(knowledge).astype(x.dtype), x)
 
-        false = structure.unflatten(sent(i, x) for i, x in enumerate(leaves))
-        return algorithm.update(false, state, key=key, **given)
+        corrupted = structure.unflatten(corrupt(i, x) for i, x in enumerate(leaves))
+        return algorithm.update(corrupted, state, key=key, **extra_args)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        assert declared is not None
-        counted = 4 * bool(attack.moments)
-        return declared(params, step) + attack.moments * reduction.mean_bytes(params) + counted
+        assert algorithm.bytes_per_step is not None
+        moment_bytes = attack.moments * reduction.mean_bytes(params)
+        count_bytes = 4 if attack.moments else 0
+        return algorithm.bytes_per_step(params, step) + moment_bytes + count_bytes
 
-    declared = algorithm.bytes_per_step
-    return algorithm._replace(update=update, bytes_per_step=declared and bytes_per_step)
+    return algorithm._replace(
+        update=update, bytes_per_step=bytes_per_step if algorithm.bytes_per_step else None
+    )
 
 
-def _attackers(workers: Any) -> list[int]:
+def _parse_attackers(workers: Any) -> list[int]:
     if is_count(workers, least=0):
         return [*range(workers)]
     indices = [*workers] if isinstance(workers, Iterable) else None
@@ -106,18 +109,20 @@ def _attackers(workers: Any) -> list[int]:
     return [*map(int, indices)]
 
 
-def _moments(leaves: list[jax.Array], honest: jax.Array, count: int) -> list[list[jax.Array]]:
+def _compute_moments(
+    leaves: list[jax.Array], is_honest: jax.Array, count: int
+) -> list[list[jax.Array]]:
     """The first `count` of these moments over the honest workers: the mean, and the standard deviation."""
     if not count:
         return []
-    n = jnp.maximum(worker.sum(honest.astype(jnp.float32)), 1)
+    honest_count = jnp.maximum(worker.sum(is_honest.astype(jnp.float32)), 1)
 
     def mean(arrays: list[jax.Array]) -> list[jax.Array]:
-        totals = worker.sum([jnp.where(honest, x, 0) for x in arrays])
-        return [x / n.astype(x.dtype) for x in totals]
+        totals = worker.sum([jnp.where(is_honest, x, 0) for x in arrays])
+        return [x / honest_count.astype(x.dtype) for x in totals]
 
     means = mean(leaves)
     if count == 1:
         return [means]
-    squares = mean([jnp.square(x - m) for x, m in zip(leaves, means, strict=True)])
-    return [means, [*map(jnp.sqrt, squares)]]
+    variances = mean([jnp.square(x - m) for x, m in zip(leaves, means, strict=True)])
+    return [means, [*map(jnp.sqrt, variances)]]

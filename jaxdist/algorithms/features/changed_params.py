@@ -41,20 +41,27 @@ def with_params(algorithm: Algorithm, state: State, params: Params) -> State:
     step, it replaces the global model. Otherwise a change counts as local progress of this worker, which the
     algorithm exchanges like any other.
     """
-    point = algorithm.gradient_at(state)
-    # The caller may hold a rounded copy of the parameters.
-    params = jax.tree.map(
-        lambda x, old: jnp.where(x == old.astype(x.dtype), old, x.astype(old.dtype)), params, point
-    )
 
-    def start_again(state: State) -> State:
-        before, after = map(algorithm.init, reduction.mean((point, params)))
-        return _typed_like(jax.tree.map(_where_changed, state, before, after), state)
+    def undo_rounding(x: jax.Array, old: jax.Array) -> jax.Array:
+        # The caller may hold a rounded copy of the parameters.
+        return jnp.where(x == old.astype(x.dtype), old, x.astype(old.dtype))
+
+    point = algorithm.gradient_at(state)
+    params = jax.tree.map(undo_rounding, params, point)
+
+    def reinitialize(state: State) -> State:
+        old_mean, new_mean = reduction.mean((point, params))
+        before = algorithm.init(old_mean)
+        after = algorithm.init(new_mean)
+        return _match_varying(jax.tree.map(_where_changed, state, before, after), state)
 
     # The step stays outside of the loop, whose results `jax.vmap` may batch.
-    state = when(state.step == 0, start_again, state)._replace(step=state.step)
-    new = _moved(algorithm, _with_global_model(algorithm, state, params), params)
-    return _typed_like(_with_last_term(algorithm, state, new), state)
+    state = when(state.step == 0, reinitialize, state)._replace(step=state.step)
+
+    new = _move_global_model(algorithm, state, params)
+    new = _move_params(algorithm, new, params)
+    new = _correct_ema(algorithm, state, new)
+    return _match_varying(new, state)
 
 
 def with_common_start(
@@ -71,19 +78,21 @@ def with_common_start(
       is_shared: whether these are the global model itself, so that they have to be equal too.
     """
 
-    def start_from_first(own: tuple[State, Params]) -> tuple[State, Params]:
-        state, params = own
+    def start_from_first(carry: tuple[State, Params]) -> tuple[State, Params]:
+        state, params = carry
         point = algorithm.gradient_at(state)
         first_params = _broadcast_first(params)
         before = algorithm.init(point)
         after = algorithm.init(optax.tree.cast_like(first_params, point))
-        return _typed_like((jax.tree.map(_where_changed, state, before, after), first_params), own)
+        state = jax.tree.map(_where_changed, state, before, after)
+        return _match_varying((state, first_params), carry)
 
-    def unify(own: tuple[State, Params]) -> tuple[State, Params]:
-        state, params = own
+    def unify(carry: tuple[State, Params]) -> tuple[State, Params]:
+        state, params = carry
         arrays = jax.tree.leaves((algorithm.gradient_at(state), params if is_shared else ()))
         is_equal = jnp.array([*map(jnp.array_equal, arrays, _broadcast_first(arrays))]).all()
-        return when(worker.sum((~is_equal).astype(jnp.int32)) > 0, start_from_first, own)
+        differing_workers = worker.sum((~is_equal).astype(jnp.int32))
+        return when(differing_workers > 0, start_from_first, carry)
 
     new_state, params = when(state.step == 0, unify, (state, params))
     return new_state._replace(step=state.step), params
@@ -98,7 +107,13 @@ def holds_params(algorithm: Algorithm, state: State) -> bool:
     """Whether `with_params` finds the parameters. A custom algorithm may compute them from its state."""
     leaves = jax.tree.leaves(state, _is_indirect)
     point = jax.tree.leaves(algorithm.gradient_at(state))
-    return any(map(_is_indirect, leaves)) or {*map(id, point)} <= {*map(id, leaves)}
+    return any(map(_is_indirect, leaves)) or _contains_arrays(state, point)
+
+
+def _contains_arrays(tree: PyTree, arrays: list[jax.Array]) -> bool:
+    """Whether these very objects are leaves of a pytree, outside of the states of `_INDIRECT`."""
+    leaf_ids = {id(x) for x in jax.tree.leaves(tree, _is_indirect)}
+    return all(id(x) in leaf_ids for x in arrays)
 
 
 def _is_indirect(x: Any) -> bool:
@@ -111,77 +126,86 @@ def _where_changed(x: jax.Array, before: jax.Array, after: jax.Array) -> jax.Arr
     return jnp.where(before == after, x, jnp.asarray(after, x.dtype))
 
 
-def _with_global_model(algorithm: Algorithm, state: State, params: Params) -> State:
+def _move_global_model(algorithm: Algorithm, state: State, params: Params) -> State:
     """Moves the global model by the mean change, if all workers have just started a round from it.
 
     This sends two numbers in each round, and the mean only if there is a change.
     """
-    read, rounds = algorithm.restart_at or algorithm.readout, algorithm.synchronization
+    read = algorithm.restart_at or algorithm.readout
+    rounds = algorithm.synchronization
     # A plain mean would bypass the aggregator or the noise, or include workers that have dropped out.
     if algorithm.features.is_robust or algorithm.alive or privacy.bounds(state.shared, state.local):
         return state
     if rounds is None or not sends_nothing(read, state):
         return state
-    model, point, given = map(jax.tree.leaves, (read(state), algorithm.gradient_at(state), params))
-    shared, local = ({*map(id, jax.tree.leaves(x, _is_indirect))} for x in state[1:])
-    if not ({*map(id, model)} <= shared and {*map(id, point)} <= local):
+
+    model = jax.tree.leaves(read(state))
+    point = jax.tree.leaves(algorithm.gradient_at(state))
+    new_point = jax.tree.leaves(params)
+    if not (_contains_arrays(state.shared, model) and _contains_arrays(state.local, point)):
         return state
 
-    def moved(model: Params) -> Params:
-        return optax.apply_updates(model, reduction.mean(optax.tree.sub(given, point)))
+    def move(model: Params) -> Params:
+        mean_change = reduction.mean(optax.tree.sub(new_point, point))
+        return optax.apply_updates(model, mean_change)
 
-    def if_changed(model: Params) -> Params:
-        flags = [[*map(jnp.array_equal, point, model)], [*map(_is_rounded, given, point)]]
-        apart, changed = worker.sum((~jnp.array(flags).all(1)).astype(jnp.int32))
-        return when((apart == 0) & (changed > 0), moved, model)
+    def move_if_changed(model: Params) -> Params:
+        is_at_model = jax.tree.map(jnp.array_equal, point, model)
+        is_unchanged = jax.tree.map(_is_rounded, new_point, point)
+        flags = ~jnp.array([is_at_model, is_unchanged]).all(1)
+        drifted_workers, changed_workers = worker.sum(flags.astype(jnp.int32))
+        return when((drifted_workers == 0) & (changed_workers > 0), move, model)
 
-    arrays = when(state.step % rounds.period == 0, if_changed, model)
-    new = dict(zip(map(id, model), arrays, strict=True))
-    return state._replace(shared=jax.tree.map(lambda x: new.get(id(x), x), state.shared))
+    new_model = when(state.step % rounds.period == 0, move_if_changed, model)
+    replacements = dict(zip(map(id, model), new_model, strict=True))
+    return state._replace(shared=jax.tree.map(lambda x: replacements.get(id(x), x), state.shared))
 
 
 def _is_rounded(x: jax.Array, exact: jax.Array) -> jax.Array:
     """Whether two arrays differ only as much as `optax.apply_updates` rounds."""
-    return (abs(x - exact) <= 4 * float(jnp.finfo(x.dtype).eps) * abs(exact).max(initial=0)).all()
+    error = abs(x - exact)
+    tolerance = 4 * float(jnp.finfo(x.dtype).eps) * abs(exact).max(initial=0)
+    return (error <= tolerance).all()
 
 
-def _with_last_term(algorithm: Algorithm, old: State, new: State) -> State:
+def _correct_ema(algorithm: Algorithm, old: State, new: State) -> State:
     """Corrects an EMA, whose last term was the model before the caller changed it."""
-    if (decay := algorithm.features.decay) is None:
+    decay = algorithm.features.decay
+    if decay is None:
         return new
 
-    def corrected(part: Any, read: Any) -> Any:
-        def of(node: Any) -> Any:
+    def correct(part: Any, read: Any) -> Any:
+        def correct_node(node: Any) -> Any:
             if not isinstance(node, Averaged) or node.average is None:
                 return node
             change = optax.tree.sub(*widened((read(new), read(old))))
             return node._replace(average=optax.tree.add_scale(node.average, 1 - decay, change))
 
-        return jax.tree.map(of, part, is_leaf=lambda x: isinstance(x, Averaged))
+        return jax.tree.map(correct_node, part, is_leaf=lambda x: isinstance(x, Averaged))
 
-    shared = corrected(new.shared, algorithm.restart_at)
-    return State(new.step, shared, corrected(new.local, algorithm.gradient_at))
+    shared = correct(new.shared, algorithm.restart_at)
+    return State(new.step, shared, correct(new.local, algorithm.gradient_at))
 
 
-def _moved(algorithm: Algorithm, state: State, params: Params) -> State:
+def _move_params(algorithm: Algorithm, state: State, params: Params) -> State:
     """Replaces the arrays that `gradient_at` returns, and moves the states of `_INDIRECT` alike."""
     point = algorithm.gradient_at(state)
     change = optax.tree.sub(params, point)
-    new = dict(zip(map(id, jax.tree.leaves(point)), jax.tree.leaves(params), strict=True))
+    replacements = dict(zip(map(id, jax.tree.leaves(point)), jax.tree.leaves(params), strict=True))
 
-    def weighted(tree: PyTree, weight: jax.Array) -> PyTree:
+    def add_weighted_change(tree: PyTree, weight: jax.Array) -> PyTree:
         return jax.tree.map(lambda x, d: x + weight.astype(x.dtype) * d, tree, change)
 
     def as_stored_in(node: Any, tree: Params) -> PyTree:
         nodes = jax.tree.leaves(algorithm.init(tree), _is_indirect)
         return next(x.params for x in nodes if type(x) is type(node))
 
-    def moved(node: Any) -> Any:
+    def move(node: Any) -> Any:
         match node:
             case PushSumLocal() | CompressedPushSumLocal():
-                return node._replace(numerator=weighted(node.numerator, node.weight))
+                return node._replace(numerator=add_weighted_change(node.numerator, node.weight))
             case GradientTrackingLocal() if not isinstance(node.weight, tuple):
-                return node._replace(params=weighted(node.params, node.weight))
+                return node._replace(params=add_weighted_change(node.params, node.weight))
             case DelayedShared():
                 return node._replace(
                     history=jax.tree.map(lambda x, d: x + d[None], node.history, change)
@@ -193,17 +217,17 @@ def _moved(algorithm: Algorithm, state: State, params: Params) -> State:
                 return node._replace(params=optax.tree.add(node.params, mean))
             case MatricesLocal():
                 return node._replace(params=as_stored_in(node, params))
-        return jax.tree.map(lambda x: new.get(id(x), x), node)
+        return jax.tree.map(lambda x: replacements.get(id(x), x), node)
 
-    return jax.tree.map(moved, state, is_leaf=_is_indirect)
+    return jax.tree.map(move, state, is_leaf=_is_indirect)
 
 
-def _typed_like(new: PyTree, old: PyTree) -> PyTree:
+def _match_varying(new: PyTree, old: PyTree) -> PyTree:
     """Gives each array the type of the old one in a `shard_map`: varying over workers, or not."""
 
-    def like(x: jax.Array, old: jax.Array) -> jax.Array:
+    def match_leaf(x: jax.Array, old: jax.Array) -> jax.Array:
         if devices.is_varying(old):
             return devices.vary(x)
         return devices.as_invariant([x])[0] if devices.is_varying(x) else x
 
-    return jax.tree.map(like, new, old) if devices.is_typed() else new
+    return jax.tree.map(match_leaf, new, old) if devices.is_typed() else new

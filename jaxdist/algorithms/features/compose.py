@@ -21,7 +21,7 @@ from jaxdist import worker
 from jaxdist.adapter.roles import Untrained
 from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
 from jaxdist.algorithms.features import partition, personal, skips, sparsity, statistics
-from jaxdist.algorithms.features.faulty import among_present, unless_absent
+from jaxdist.algorithms.features.faulty import among_present, step_present_workers
 from jaxdist.algorithms.features.partitioned_algorithm import with_untrained
 from jaxdist.algorithms.features.timed import timed
 from jaxdist.algorithms.local_updates import privacy
@@ -56,15 +56,19 @@ def compose(
     """
     if clock is not None:
         algorithm = timed(algorithm, clock, network)
-    layered = with_untrained(personal.with_personal(algorithm, untrained.personal), untrained)
-    outer = layered.outer_step
-    return layered._replace(
-        init=partial(_init, algorithm, layered.init),
-        update=_guarded(algorithm, layered.update),
+    composed = personal.with_personal(algorithm, untrained.personal)
+    composed = with_untrained(composed, untrained)
+
+    outer = composed.outer_step
+    if outer is not None:
+        outer = outer._replace(update=_guard_update(algorithm, outer.update))
+    return composed._replace(
+        init=partial(_init, algorithm, composed.init),
+        update=_guard_update(algorithm, composed.update),
         readout=partial(_readout, algorithm, is_deployed=True),
         restart_at=partial(_readout, algorithm, is_deployed=False),
-        evaluated_at=partial(_model_of_worker, algorithm),
-        outer_step=outer and outer._replace(update=_guarded(algorithm, outer.update)),
+        evaluated_at=partial(_read_worker_model, algorithm),
+        outer_step=outer,
     )
 
 
@@ -72,7 +76,7 @@ def _init(algorithm: Algorithm, init: Callable[[Params], State], model: Params) 
     state = init(model)
     if not privacy.bounds(state.shared, state.local):
         return state
-    if personal.part_of(state) is not None:
+    if personal.find_part(state) is not None:
         raise Refused(
             "personal parameters and jd.privacy cannot be combined: they would reach the readout "
             "without noise; leave out one of them"
@@ -95,31 +99,32 @@ def _is_federated(state: State) -> bool:
     return isinstance(_innermost(state)[0], FederatedShared)
 
 
-def _of_algorithm(state: State) -> State:
+def _unwrap(state: State) -> State:
     """The state of the algorithm as the user has given it."""
-    return personal.inside(partition.inner_state(state))
+    return personal.unwrap(partition.inner_state(state))
 
 
 def _privacy_guard(state: State) -> contextlib.AbstractContextManager[None]:
     """Forbids all communication under `jd.privacy`; code whose messages are safe allows them locally."""
-    is_private = _is_federated(state) and privacy.bounds(state.shared, state.local)
-    return worker.forbid_messages(LEAK) if is_private else contextlib.nullcontext()
+    if _is_federated(state) and privacy.bounds(state.shared, state.local):
+        return worker.forbid_messages(LEAK)
+    return contextlib.nullcontext()
 
 
-def _guarded(algorithm: Algorithm, update: Callable[..., State]) -> Callable[..., State]:
+def _guard_update(algorithm: Algorithm, update: Callable[..., State]) -> Callable[..., State]:
     """Wraps the composed update in the run's simulated faults and privacy guard."""
     alive = algorithm.alive
     if isinstance(update, MeanUpdate) and alive is None:
-        return update  # it has no private mean
+        return update  # It has no private mean.
 
-    def guarded(grads: Params, state: State, **given: Any) -> State:
+    def guarded_update(grads: Params, state: State, **extra_args: Any) -> State:
         with _privacy_guard(state):
             if alive is None:
-                return update(grads, state, **given)
-            masks = faults.Masks(alive(_of_algorithm(state)), method=algorithm.name)
-            return unless_absent(partial(update, grads, state, **given), state, masks)
+                return update(grads, state, **extra_args)
+            masks = faults.Masks(alive(_unwrap(state)), method=algorithm.name)
+            return step_present_workers(partial(update, grads, state, **extra_args), state, masks)
 
-    return guarded
+    return guarded_update
 
 
 def with_statistics(
@@ -139,58 +144,64 @@ def with_statistics(
             i: x if i in of_all else jnp.where(active, x, jnp.zeros_like(x))
             for i, x in updated.items()
         }
-    made = statistics.with_updated(new, updated, algorithm.features, active=active, of_all=of_all)
+
+    result = statistics.with_updated(new, updated, algorithm.features, active=active, of_all=of_all)
     if algorithm.alive is None or not updated:
-        return made
-    return unless_absent(lambda: made, new, faults.Masks(algorithm.alive(old)))
+        return result
+    return step_present_workers(lambda: result, new, faults.Masks(algorithm.alive(old)))
 
 
 @contextlib.contextmanager
-def _reading(algorithm: Algorithm, state: State) -> Iterator[None]:
+def _readout_scope(algorithm: Algorithm, state: State) -> Iterator[None]:
     """The context in which a model is read from a state."""
-    alive = algorithm.alive and algorithm.alive(_of_algorithm(state))
+    alive = None if algorithm.alive is None else algorithm.alive(_unwrap(state))
     with _privacy_guard(state), among_present(alive):
         yield
 
 
 def _readout(algorithm: Algorithm, state: State, *, is_deployed: bool) -> Params:
     """The global model: the one to deploy, or else the one from which new workers start."""
-    with _reading(algorithm, state):
+    with _readout_scope(algorithm, state):
         if is_deployed:
-            trained = _common(algorithm, state)
+            trained = _read_common_params(algorithm, state)
         else:
-            trained = (algorithm.restart_at or algorithm.readout)(_of_algorithm(state))
-        if personal.part_of(state) is not None:
+            restart_at = algorithm.restart_at or algorithm.readout
+            trained = restart_at(_unwrap(state))
+
+        if personal.find_part(state) is not None:
             heads = personal.aggregate(algorithm, partition.inner_state(state), is_deployed)
             trained = personal.merge(state, heads, trained)
+
         # The check of the loss rejects mutable arrays that depend on the data of a private client.
         with worker.forbid_messages(""):
             mutable = statistics.aggregate(state, algorithm.features, is_deployed)
     return partition.model_of(state, trained, mutable)
 
 
-def _common(algorithm: Algorithm, state: State) -> Params:
+def _read_common_params(algorithm: Algorithm, state: State) -> Params:
     """The deployed value of the parameters that the algorithm trains."""
-    inside = _of_algorithm(state)
-    params = sparsity.of_all(algorithm.readout(inside), inside)
-    if algorithm.restart_at is None or not sparsity.has_other_masks(params, inside):
+    inner_state = _unwrap(state)
+    params = sparsity.prune_readout(algorithm.readout(inner_state), inner_state)
+    if algorithm.restart_at is None or not sparsity.has_other_masks(params, inner_state):
         return params
-    return sparsity.with_zeros_of(params, algorithm.restart_at(inside))
+    return sparsity.copy_zeros(params, algorithm.restart_at(inner_state))
 
 
-def _model_of_worker(algorithm: Algorithm, state: State) -> Params:
+def _read_worker_model(algorithm: Algorithm, state: State) -> Params:
     """The model of this worker, with its own mutable and personal arrays."""
-    inside, has_personal = _of_algorithm(state), personal.part_of(state) is not None
+    inner_state = _unwrap(state)
+    has_personal = personal.find_part(state) is not None
     if has_personal and algorithm.bank is not None:
         # The worker's parameters are those of whichever client it runs, so all clients share the readout.
-        with _reading(algorithm, state):
-            trained = _common(algorithm, state)
+        with _readout_scope(algorithm, state):
+            trained = _read_common_params(algorithm, state)
     else:
-        trained = (algorithm.evaluated_at or algorithm.gradient_at)(inside)
-        trained = sparsity.of_worker(trained, inside)
-        if sparsity.has_other_masks(trained, inside):
-            trained = sparsity.with_zeros_of(trained, algorithm.gradient_at(inside))
+        evaluated_at = algorithm.evaluated_at or algorithm.gradient_at
+        trained = sparsity.prune_worker(evaluated_at(inner_state), inner_state)
+        if sparsity.has_other_masks(trained, inner_state):
+            trained = sparsity.copy_zeros(trained, algorithm.gradient_at(inner_state))
+
     if has_personal:
-        head = personal.deployed(algorithm, partition.inner_state(state))
+        head = personal.read_deployed(algorithm, partition.inner_state(state))
         trained = personal.merge(state, head, trained)
-    return partition.model_of(state, trained, statistics.of_worker(state))
+    return partition.model_of(state, trained, statistics.read_worker_arrays(state))

@@ -1,6 +1,7 @@
 """The exponential moving average (EMA) of the model, for any algorithm."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,11 +13,11 @@ from jaxdist import worker
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, MeanReadout, OuterStep, State
 from jaxdist.algorithms.features import lags
-from jaxdist.algorithms.features.wrapping import wrapped, wrapper
+from jaxdist.algorithms.features.wrapping import lift_algorithm, wrapper
 from jaxdist.algorithms.optax_tools.accumulation import accumulates_gradients
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
-from jaxdist.type_aliases import Params
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_count, is_part
 from jaxdist.utils.result_warnings import warn
 from jaxdist.worker.precision import widened
@@ -99,172 +100,218 @@ def averaged(algorithm: Algorithm, *, decay: float, decay_steps: int | None = No
     _check(algorithm, decay)
     if decay_steps is not None:
         decay = decay ** (1 / check_count("decay_steps", decay_steps))
-    point_of = algorithm.evaluated_at or algorithm.gradient_at
-    term_of = algorithm.readout.term if isinstance(algorithm.readout, MeanReadout) else None
-
-    def gap_of(state: State) -> Params:
-        return term_of and optax.tree.sub(*widened((term_of(state), point_of(state))))
+    ema = _Ema(algorithm, decay)
 
     def init(params: Params) -> State:
         state = algorithm.init(params)
         if decay_steps is None and decay > 0:
             _warn_of_accumulation(algorithm, params)
-        if sends_nothing(algorithm.readout, state):
-            return _wrap(state, widened(algorithm.readout(state)), None)
-        return _wrap(state, None, *worker.vary((widened(point_of(state)), gap_of(state))))
+        return ema.start(state)
 
-    def stepped(state: State, new: State) -> State:
-        def moved(average: Params, now: Params) -> Params:
-            return jax.tree.map(lambda a, r: a + (1 - decay) * (r - a), average, widened(now))
-
-        if state.shared.average is not None:
-            return _wrap(new, moved(state.shared.average, algorithm.readout(new)), None)
-        kept = moved((state.local.average, state.local.gap), (point_of(new), gap_of(new)))
-        return _wrap(new, None, *worker.vary(kept))
-
-    def current(shared: Averaged, step: Any) -> Params:
-        return _current(algorithm, decay, shared, step)
-
-    def terms(state: State) -> Any:
-        return widened((point_of(state), gap_of(state)))
-
-    def readout(state: State) -> Params:
-        inside, local = _unwrap(state), state.local
-        if state.shared.average is not None:
-            return _cast_like(current(state.shared, state.step), point_of(inside))
-        average = optax.tree.add(local.average, local.gap) if term_of else local.average
-        # Adding the mean lag keeps decay=0 exact, also for a readout that is not the mean of its terms.
-        lag = reduction.mean(optax.tree.sub(average, widened((term_of or point_of)(inside))))
-        return lags.averages(algorithm.readout(inside), lag)
-
-    def evaluated_at(state: State) -> Params:
-        point = point_of(_unwrap(state))
-        if state.local.average is not None:
-            return _cast_like(state.local.average, point)
-        now = algorithm.readout(_unwrap(state))
-        moved = jax.tree.map(
-            lambda a, x, r: a if x is r else a + (widened(x) - widened(r)),
-            *(current(state.shared, state.step), point, now),
-        )
-        return _cast_like(moved, point)
-
-    outer, features = algorithm.outer_step, algorithm.features._replace(decay=decay)
+    outer = algorithm.outer_step
+    features = algorithm.features._replace(decay=decay)
     if outer is not None and algorithm.features.decay is not None:
-        outer, features = (
-            None,
-            features._replace(not_joint="sites keep one EMA; leave out the other"),
-        )
-    return wrapped(algorithm, _unwrap, stepped=stepped, resized=_resized)._replace(
+        outer = None
+        features = features._replace(not_joint="sites keep one EMA; leave out the other")
+    if outer is not None:
+        outer = outer.lifted(partial(_lift_outer_step, ema))
+
+    restart_at = algorithm.restart_at or algorithm.readout
+    lifted = lift_algorithm(algorithm, _unwrap, after_step=ema.update, after_resize=_resize)
+    return lifted._replace(
         init=init,
-        readout=readout,
-        evaluated_at=evaluated_at,
-        restart_at=lambda state: (algorithm.restart_at or algorithm.readout)(_unwrap(state)),
-        rooms=algorithm.rooms and (Averaged, Averaged),
+        readout=ema.readout,
+        evaluated_at=ema.evaluated_at,
+        restart_at=lambda state: restart_at(_unwrap(state)),
+        rooms=(Averaged, Averaged) if algorithm.rooms else None,
         features=features,
-        outer_step=outer
-        and outer.lifted(lambda x: _outer_step(algorithm, x, decay, stepped, terms)),
+        outer_step=outer,
     )
 
 
-def _current(algorithm: Algorithm, decay: float, shared: Averaged, step: Any) -> Params:
-    """The shared EMA at a step. A site stores that of its last outer step; its readout is constant since."""
-    if shared.since is None:
-        return shared.average
-    steps, now = step - shared.since, _shared_readout(algorithm, shared)
+@dataclass(frozen=True, eq=False)
+class _Ema:
+    """Updates and reads the EMA of an algorithm.
 
-    def later(average: jax.Array, r: jax.Array) -> jax.Array:
-        return r + decay ** steps.astype(average.dtype) * (average - r)
-
-    return jax.tree.map(later, shared.average, now)
-
-
-def _shared_readout(algorithm: Algorithm, shared: Averaged) -> Params:
-    return widened(algorithm.readout(State(shared.since, shared.algorithm, None)))
-
-
-def _outer_step(
-    algorithm: Algorithm,
-    outer: OuterStep,
-    decay: float,
-    stepped: Callable[[State, State], State],
-    terms: Callable[[State], Any],
-) -> OuterStep:
-    """Adds the EMA to an outer step. Sites compute a shared EMA themselves, and exchange per-worker ones.
-
-    Args:
-      algorithm: the wrapped algorithm.
-      outer: its outer step.
-      decay: the weight of the previous average in each step.
-      stepped: see `wrapped`.
-      terms: `terms(state)` -> what a worker adds to its `average` and `gap`, from the state of the algorithm.
+    In all methods, `inner` is a state of that algorithm, and `state` is one that also has the EMA.
     """
 
-    def changed(state: State, new: State) -> State:
-        shared, local = state.shared._replace(algorithm=new.shared), state.local
-        return State(new.step, shared, local._replace(algorithm=new.local))
+    algorithm: Algorithm
+    decay: float
 
-    def update(grads: Params, state: State, **given: Any) -> State:
-        new = outer.update(grads, _unwrap(state), **given)
-        return (stepped if state.shared.average is None else changed)(state, new)
+    def start(self, inner: State) -> State:
+        """a_0 = r_0: one copy if all workers share the readout, and otherwise one for each worker."""
+        if sends_nothing(self.algorithm.readout, inner):
+            return _wrap(inner, shared=widened(self.algorithm.readout(inner)))
+        average = widened(self._read_own_params(inner))
+        average, gap = worker.vary((average, self._compute_gap(inner)))
+        return _wrap(inner, local=average, gap=gap)
 
-    def earlier(state: State) -> Any:
-        kept = state.local.average, state.local.gap
-        return optax.tree.add_scale(kept, decay - 1, terms(_unwrap(state)))
+    def update(self, state: State, inner: State) -> State:
+        """a_t = decay a_(t-1) + (1 - decay) r_t, with a_(t-1) from `state` and r_t from `inner`."""
 
-    def displacement(state: State) -> Any:
-        inner = outer.displacement(_unwrap(state))
-        return WithAverages(inner, earlier(state)) if state.shared.average is None else inner
+        def blend(a: jax.Array, r: jax.Array) -> jax.Array:
+            return a + (1 - self.decay) * (r - a)
 
-    def agreed(state: State) -> Any:
-        inner = outer.agreed(_unwrap(state))
-        if state.shared.average is None:
-            return WithAverages(inner, reduction.mean(earlier(state)))
-        return state.shared._replace(algorithm=inner)
+        if _is_shared(state):
+            r = widened(self.algorithm.readout(inner))
+            return _wrap(inner, shared=jax.tree.map(blend, state.shared.average, r))
 
-    def restart(new: Any, state: State) -> State:
-        inner = outer.restart(new.algorithm, _unwrap(state))
-        if isinstance(new, Averaged):
-            return changed(state._replace(shared=new), inner)
-        kept = optax.tree.add_scale(worker.vary(new.statistics), 1 - decay, terms(inner))
-        return _wrap(inner, None, *kept)
+        averages = jax.tree.map(blend, _get_local_averages(state), self.compute_terms(inner))
+        average, gap = worker.vary(averages)
+        return _wrap(inner, local=average, gap=gap)
+
+    def readout(self, state: State) -> Params:
+        """The EMA of the algorithm's readout."""
+        inner = _unwrap(state)
+        if _is_shared(state):
+            average = self.catch_up(state.shared, state.step)
+            return _cast_like(average, self._read_own_params(inner))
+
+        if isinstance(self.algorithm.readout, MeanReadout):
+            average = optax.tree.add(state.local.average, state.local.gap)
+            term = self.algorithm.readout.term(inner)
+        else:
+            average = state.local.average
+            term = self._read_own_params(inner)
+        # Adding the mean lag keeps decay=0 exact, also for a readout that is not the mean of its terms.
+        lag = reduction.mean(optax.tree.sub(average, widened(term)))
+        return lags.read_averages(self.algorithm.readout(inner), lag)
+
+    def evaluated_at(self, state: State) -> Params:
+        """The EMA of this worker's own model."""
+        inner = _unwrap(state)
+        x = self._read_own_params(inner)
+        if state.local.average is not None:
+            return _cast_like(state.local.average, x)
+
+        def add_distance(a: jax.Array, x: jax.Array, r: jax.Array) -> jax.Array:
+            return a if x is r else a + (widened(x) - widened(r))
+
+        r = self.algorithm.readout(inner)
+        a = self.catch_up(state.shared, state.step)
+        return _cast_like(jax.tree.map(add_distance, a, x, r), x)
+
+    def catch_up(self, shared: Averaged, step: jax.Array) -> Params:
+        """The shared EMA at a step. A site stores that of its last outer step; r is constant since."""
+        if shared.since is None:
+            return shared.average
+        steps = step - shared.since
+
+        def decay_towards(a: jax.Array, r: jax.Array) -> jax.Array:
+            return r + self.decay ** steps.astype(a.dtype) * (a - r)
+
+        return jax.tree.map(decay_towards, shared.average, self.read_shared(shared))
+
+    def read_shared(self, shared: Averaged) -> Params:
+        """The algorithm's readout r at a site, from the shared state alone."""
+        return widened(self.algorithm.readout(State(shared.since, shared.algorithm, None)))
+
+    def compute_terms(self, inner: State) -> tuple[Params, Params]:
+        """What a worker adds to its `average` and its `gap`."""
+        return widened((self._read_own_params(inner), self._compute_gap(inner)))
+
+    def _read_own_params(self, inner: State) -> Params:
+        read = self.algorithm.evaluated_at or self.algorithm.gradient_at
+        return read(inner)
+
+    def _compute_gap(self, inner: State) -> Params:
+        if not isinstance(self.algorithm.readout, MeanReadout):
+            return None
+        term = self.algorithm.readout.term(inner)
+        params = self._read_own_params(inner)
+        return optax.tree.sub(widened(term), widened(params))
+
+
+def _lift_outer_step(ema: _Ema, outer: OuterStep) -> OuterStep:
+    """Adds the EMA to an outer step. Sites compute a shared EMA themselves, and exchange per-worker ones."""
+
+    def update(grads: Params, state: State, **extra_args: Any) -> State:
+        inner = outer.update(grads, _unwrap(state), **extra_args)
+        if _is_shared(state):
+            return _replace_inner(state, inner)
+        return ema.update(state, inner)
+
+    def remove_last_terms(state: State) -> PyTree:
+        terms = ema.compute_terms(_unwrap(state))
+        return optax.tree.add_scale(_get_local_averages(state), ema.decay - 1, terms)
+
+    def displacement(state: State) -> PyTree:
+        delta = outer.displacement(_unwrap(state))
+        if _is_shared(state):
+            return delta
+        return WithAverages(delta, remove_last_terms(state))
+
+    def agreed(state: State) -> Averaged | WithAverages:
+        common = outer.agreed(_unwrap(state))
+        if _is_shared(state):
+            return state.shared._replace(algorithm=common)
+        return WithAverages(common, reduction.mean(remove_last_terms(state)))
+
+    def advance(agreed: Averaged | WithAverages, step: jax.Array) -> Averaged | WithAverages:
+        if not isinstance(agreed, Averaged):
+            return agreed
+        return agreed._replace(average=ema.catch_up(agreed, step), since=step)
+
+    def step(mean: PyTree, agreed: Averaged | WithAverages) -> Averaged | WithAverages:
+        if isinstance(agreed, WithAverages):
+            return WithAverages(outer.step(mean.algorithm, agreed.algorithm), mean.statistics)
+
+        # The term of this step in the EMA is the readout after the outer step.
+        new = agreed._replace(algorithm=outer.step(mean, agreed.algorithm))
+        change = optax.tree.sub(ema.read_shared(new), ema.read_shared(agreed))
+        return new._replace(average=optax.tree.add_scale(agreed.average, 1 - ema.decay, change))
+
+    def restart(agreed: Averaged | WithAverages, state: State) -> State:
+        inner = outer.restart(agreed.algorithm, _unwrap(state))
+        if isinstance(agreed, Averaged):
+            return _replace_inner(state._replace(shared=agreed), inner)
+
+        earlier_terms = worker.vary(agreed.statistics)
+        average, gap = optax.tree.add_scale(earlier_terms, 1 - ema.decay, ema.compute_terms(inner))
+        return _wrap(inner, local=average, gap=gap)
+
+    def with_schedules(numbers: list[jax.Array], state: State) -> State:
+        return _replace_inner(state, outer.with_schedules(numbers, _unwrap(state)))
 
     def start(state: State) -> State:
-        state = changed(state, outer.start(_unwrap(state)))
-        since = None if state.shared.average is None else jnp.zeros_like(state.step)
+        state = _replace_inner(state, outer.start(_unwrap(state)))
+        since = jnp.zeros_like(state.step) if _is_shared(state) else None
         return state._replace(shared=state.shared._replace(since=since))
 
     return outer._replace(
         update=update,
         displacement=displacement,
         agreed=agreed,
-        step=partial(_step, algorithm, outer, decay),
+        step=step,
         restart=restart,
         schedules=lambda state: outer.schedules(_unwrap(state)),
-        with_schedules=lambda x, state: changed(state, outer.with_schedules(x, _unwrap(state))),
-        advance=partial(_advance, algorithm, decay),
+        with_schedules=with_schedules,
+        advance=advance,
         start=start,
     )
 
 
-def _advance(algorithm: Algorithm, decay: float, agreed: Any, step: jax.Array) -> Any:
-    if not isinstance(agreed, Averaged):
-        return agreed
-    return agreed._replace(average=_current(algorithm, decay, agreed, step), since=step)
+def _resize(state: State, fresh: State, inner: State) -> State:
+    average, gap = resize_rules.average_workers(
+        _get_local_averages(state), _get_local_averages(fresh)
+    )
+    shared = Averaged(inner.shared, state.shared.average, since=state.shared.since)
+    return State(inner.step, shared, Averaged(inner.local, average, gap))
 
 
-def _step(algorithm: Algorithm, outer: OuterStep, decay: float, mean: Any, agreed: Any) -> Any:
-    """`OuterStep.step`: the term of this step in the EMA is the readout after it."""
-    if isinstance(agreed, WithAverages):
-        return WithAverages(outer.step(mean.algorithm, agreed.algorithm), mean.statistics)
-    new = agreed._replace(algorithm=outer.step(mean, agreed.algorithm))
-    change = optax.tree.sub(*(_shared_readout(algorithm, x) for x in (new, agreed)))
-    return new._replace(average=optax.tree.add_scale(agreed.average, 1 - decay, change))
+def _is_shared(state: State) -> bool:
+    return state.shared.average is not None
 
 
-def _resized(state: State, fresh: State, new: State) -> State:
-    old, first = ((x.local.average, x.local.gap) for x in (state, fresh))
-    made = _wrap(new, state.shared.average, *resize_rules.averaged(old, first))
-    return made._replace(shared=made.shared._replace(since=state.shared.since))
+def _get_local_averages(state: State) -> tuple[Params, Params]:
+    return state.local.average, state.local.gap
+
+
+def _replace_inner(state: State, inner: State) -> State:
+    shared = state.shared._replace(algorithm=inner.shared)
+    local = state.local._replace(algorithm=inner.local)
+    return State(inner.step, shared, local)
 
 
 def _cast_like(average: Params, params: Params) -> Params:
@@ -292,11 +339,13 @@ def _unwrap(state: State) -> State:
     return State(state.step, state.shared.algorithm, state.local.algorithm)
 
 
-def _wrap(state: State, shared: Params, local: Params, gap: Params = None) -> State:
+def _wrap(
+    state: State, *, shared: Params = None, local: Params = None, gap: Params = None
+) -> State:
     return State(state.step, Averaged(state.shared, shared), Averaged(state.local, local, gap))
 
 
-def sends_nothing(readout: Any, state: State) -> bool:
+def sends_nothing(readout: Callable[[State], Params], state: State) -> bool:
     """Whether a readout needs no communication, which shows that all workers share it."""
     try:
         with worker.forbid_messages("the readout communicates"):

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from functools import partial
 
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.algorithms.features.wrapping import innermost
+from jaxdist.algorithms.features.wrapping import change_innermost
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 
-NEEDED = {"params", "inner"}
+REQUIRED_FIELDS = {"params", "inner"}
 
 
 def with_eval_params(
@@ -53,14 +53,20 @@ def with_eval_params(
     References:
       Defazio et al., The Road Less Scheduled, NeurIPS 2024. arXiv:2405.15682
     """
-    return innermost(algorithm, partial(_evaluated, eval_params))
+    return change_innermost(algorithm, partial(_replace_readout, eval_params))
 
 
-def _evaluated(eval_params: Callable[[PyTree, Params], Params], algorithm: Algorithm) -> Algorithm:
-    shared, local = ({*getattr(part, "_fields", ())} for part in algorithm.rooms or ((), ()))
-    together = shared >= NEEDED
-    apart = not shared and local >= NEEDED and "weight" not in local
-    if not (together or apart):
+def _replace_readout(
+    eval_params: Callable[[PyTree, Params], Params], algorithm: Algorithm
+) -> Algorithm:
+    shared_type, local_type = algorithm.rooms or (tuple, tuple)
+    shared_fields: set[str] = set(getattr(shared_type, "_fields", ()))
+    local_fields: set[str] = set(getattr(local_type, "_fields", ()))
+    is_shared = shared_fields >= REQUIRED_FIELDS
+    is_per_worker = (
+        not shared_fields and local_fields >= REQUIRED_FIELDS and "weight" not in local_fields
+    )
+    if not (is_shared or is_per_worker):
         raise Refused(
             f"jd.with_eval_params was given {algorithm!r}: expected an algorithm with one copy of the "
             "parameters next to the state of inner; write for example "
@@ -68,11 +74,12 @@ def _evaluated(eval_params: Callable[[PyTree, Params], Params], algorithm: Algor
         )
 
     def evaluated_at(state: State) -> Params:
-        part = state.shared if together else state.local
+        part = state.shared if is_shared else state.local
         return eval_params(part.inner, algorithm.gradient_at(state))
 
     def readout(state: State) -> Params:
-        return evaluated_at(state) if together else reduction.mean(evaluated_at(state))
+        params = evaluated_at(state)
+        return params if is_shared else reduction.mean(params)
 
     features = algorithm.features._replace(eval_params=eval_params, rebuild=None)
     return algorithm._replace(readout=readout, evaluated_at=evaluated_at, features=features)

@@ -12,7 +12,7 @@ from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, MeanReadout, State
 from jaxdist.algorithms.features.wrapping import wrapper
 from jaxdist.simulation import faults
-from jaxdist.type_aliases import Params
+from jaxdist.type_aliases import Params, PyTree
 
 
 @wrapper("jd.faulty simulates faults within one launch, and sites fail by themselves; leave it out")
@@ -69,32 +69,35 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
       IPSN 2005 (weights on links that come and go).
       Vogels et al., RelaySum, NeurIPS 2021, section 5.4 (training on unreliable networks). arXiv:2110.04175
     """
+    can_drop_out = happens.alive is not None
 
-    def faults_of_step(state: State) -> AbstractContextManager[None]:
+    def inject_faults(state: State) -> AbstractContextManager[None]:
         """The faults of this step, together with those of a nested `jd.faulty`."""
         masks = faults.masks(happens, state.step, worker.count())
-        inside = None if algorithm.alive is None else algorithm.alive(state)
-        return faults.happening(masks, faults.Masks(inside, method=algorithm.name))
+        nested_alive = None if algorithm.alive is None else algorithm.alive(state)
+        return faults.happening(masks, faults.Masks(nested_alive, method=algorithm.name))
 
     def alive(state: State) -> jax.Array:
-        with faults_of_step(state):
+        with inject_faults(state):
             return worker.present()
 
     def active(state: State) -> jax.Array:
-        with faults_of_step(state):
+        with inject_faults(state):
             present = worker.present()
             # If all workers are absent, all report their loss, so that its mean is defined; no state changes.
-            delivers = (present | ~present.any())[worker.index()]
-            return delivers if algorithm.active is None else delivers & algorithm.active(state)
+            is_active = (present | ~present.any())[worker.index()]
+            if algorithm.active is not None:
+                is_active &= algorithm.active(state)
+            return is_active
 
-    def update(grads, state: State, **given: Any) -> State:
-        with faults_of_step(state):
-            step = partial(algorithm.update, grads, state, **given)
-            return unless_absent(step, state) if can_drop_out else step()
+    def update(grads: Params, state: State, **extra_args: Any) -> State:
+        with inject_faults(state):
+            step = partial(algorithm.update, grads, state, **extra_args)
+            return step_present_workers(step, state) if can_drop_out else step()
 
-    def of_present(read: Callable[[State], Params]) -> Callable[[State], Params]:
+    def restrict_to_present(read: Callable[[State], Params]) -> Callable[[State], Params]:
         if isinstance(read, MeanReadout):
-            return read._replace(read=of_present(read.read))
+            return read._replace(read=restrict_to_present(read.read))
 
         def readout(state: State) -> Params:
             with among_present(alive(state) if can_drop_out else None):
@@ -102,33 +105,32 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
 
         return readout
 
-    can_drop_out = happens.alive is not None
     return algorithm._replace(
         update=update,
-        readout=of_present(algorithm.readout),
-        restart_at=algorithm.restart_at and of_present(algorithm.restart_at),
+        readout=restrict_to_present(algorithm.readout),
+        restart_at=restrict_to_present(algorithm.restart_at) if algorithm.restart_at else None,
         active=active if can_drop_out or algorithm.active is not None else None,
         alive=alive if can_drop_out else algorithm.alive,
     )
 
 
-def unless_absent(step: Callable[[], State], old: State, *masks: faults.Masks) -> State:
+def step_present_workers(step: Callable[[], State], old: State, *masks: faults.Masks) -> State:
     """Takes a step in which absent workers count in no mean and keep their state.
 
     `jd.faulty` calls it for its algorithm, which may run in a loop of the user. `compose` calls it for the
     state that other features add around that.
     """
     with faults.happening(*masks):
-        new, present = step(), worker.present()
+        new = step()
+        present = worker.present()
 
-    def chosen(takes: jax.Array, new: Any, old: Any) -> Any:
+    def select(takes_step: jax.Array, new: jax.Array, old: jax.Array) -> PyTree:
         # Frozen arrays are the same objects, and are not copied.
-        return jax.tree.map(lambda a, b: a if a is b else optax.tree.where(takes, a, b), new, old)
+        return new if new is old else optax.tree.where(takes_step, new, old)
 
-    shared = chosen(present.any(), new.shared, old.shared)
-    return State(
-        new.step, shared, worker.vary(chosen(present[worker.index()], new.local, old.local))
-    )
+    shared = jax.tree.map(partial(select, present.any()), new.shared, old.shared)
+    local = jax.tree.map(partial(select, present[worker.index()]), new.local, old.local)
+    return State(new.step, shared, worker.vary(local))
 
 
 def among_present(present: jax.Array | None) -> AbstractContextManager[None]:

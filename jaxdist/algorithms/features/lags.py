@@ -12,21 +12,21 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
 
-def zeros(tree: PyTree) -> PyTree:
+def init(tree: PyTree) -> PyTree:
     """The first lags of floating-point arrays, in at least float32."""
     return jax.tree.map(jnp.zeros_like, widened(tree))
 
 
-def advanced(lags: PyTree, old: PyTree, new: PyTree, decay: float) -> PyTree:
+def advance(lags: PyTree, old: PyTree, new: PyTree, decay: float) -> PyTree:
     """The lags after a step from `old` to `new`."""
 
-    def of(lag: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
+    def advance_leaf(lag: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
         # The difference of an infinite constant, such as an attention mask, would be NaN.
         return decay * (lag + jnp.where(old == new, 0, old - new))
 
-    return jax.tree.map(of, lags, widened(old), widened(new))
+    return jax.tree.map(advance_leaf, lags, widened(old), widened(new))
 
 
-def averages(tree: PyTree, lags: PyTree) -> PyTree:
+def read_averages(tree: PyTree, lags: PyTree) -> PyTree:
     """The EMA of arrays, in their dtypes."""
     return jax.tree.map(lambda x, lag: (widened(x) + lag).astype(x.dtype), tree, lags)

@@ -67,7 +67,9 @@ def layout_of(state: State) -> Layout | None:
 def trained_shapes(params: Params, state: State) -> Params:
     """The trained arrays of a split model, in the pytree in which the optimizer of a state has them."""
     layout = layout_of(state)
-    return params if layout is None else layout.trained.of([x for _, x in entries_of(params)])
+    if layout is None:
+        return params
+    return layout.trained.of([x for _, x in entries_of(params)])
 
 
 def with_inner_state(state: State, new: State) -> State:
@@ -101,16 +103,19 @@ def mutable_entries(state: State) -> PyTree:
     """This worker's mutable arrays; each worker has random keys of its own."""
     if not isinstance(state.shared, SharedEntries):
         return {}
-    arrays = mutable_arrays(state)
+    arrays = get_mutable_arrays(state)
     keys = [i for i, x in arrays.items() if is_key(x)]
-    return state.shared.layout.mutable.of(arrays | keys_of_worker(state, only=keys))
+    return state.shared.layout.mutable.of(arrays | derive_current_keys(state, only=keys))
 
 
-def mutable_arrays(state: State) -> dict[int, jax.Array]:
+def get_mutable_arrays(state: State) -> dict[int, jax.Array]:
     """The shared mutable arrays and those of this worker, by their index in the model."""
     view = state.shared.layout.mutable
-    both = (*view.arrays(state.shared.mutable).items(), *view.arrays(state.local.mutable).items())
-    return {i: x for i, x in both if x is not None}
+    entries = (
+        *view.arrays(state.shared.mutable).items(),
+        *view.arrays(state.local.mutable).items(),
+    )
+    return {i: x for i, x in entries if x is not None}
 
 
 def float_names(layout: Layout, mutable: PyTree) -> dict[int, str]:
@@ -128,21 +133,24 @@ def named_floats(layout: Layout, mutable: PyTree) -> dict[str, jax.Array]:
 
 def model_of(state: State, trained: Params, mutable: Mapping[int, Any]) -> Params:
     """The split model with the frozen arrays of a state."""
-    if (layout := layout_of(state)) is None:
+    layout = layout_of(state)
+    if layout is None:
         return trained
     return layout.join(trained, frozen_entries(state), layout.mutable.of(mutable))
 
 
-def carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
+def find_carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
     """The names of the random keys that the loss returns, by their index in the model."""
     keys = [i for i, x in arrays.items() if x is not None and is_key(x)]
     return {i: text_of(layout.entries[i].path) for i in keys if not layout.entries[i].is_stream}
 
 
-def first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
+def derive_initial_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
     """This worker's initial random keys, for the arrays with the indices `only`."""
     shared = state.shared.layout.mutable.arrays(state.shared.mutable)
-    return fold_in_all({i: shared[i] for i in only}, worker.global_index()) if only else {}
+    if not only:
+        return {}
+    return fold_in_all({i: shared[i] for i in only}, worker.global_index())
 
 
 def fold_in_all(keys: Mapping[int, jax.Array], number: jax.Array) -> dict[int, jax.Array]:
@@ -153,22 +161,24 @@ def fold_in_all(keys: Mapping[int, jax.Array], number: jax.Array) -> dict[int, j
     groups: dict[Any, list[int]] = {}
     for i, x in keys.items():
         groups.setdefault(jax.typeof(x), []).append(i)
-    new = {}
+
+    new_keys = {}
     for group in groups.values():
         stacked = folded(jnp.stack([keys[i] for i in group]), number)
-        new |= {i: jax.lax.index_in_dim(stacked, n, keepdims=False) for n, i in enumerate(group)}
-    return {i: new[i] for i in keys}
+        for row, i in enumerate(group):
+            new_keys[i] = jax.lax.index_in_dim(stacked, row, keepdims=False)
+    return {i: new_keys[i] for i in keys}
 
 
-def keys_of_worker(state: State, *, only: Collection[int]) -> dict[int, jax.Array]:
+def derive_current_keys(state: State, *, only: Collection[int]) -> dict[int, jax.Array]:
     """This worker's current random keys, for the arrays with the indices `only`."""
-    keys = first_keys(state, only)
-    for i, name in carried_keys(state.shared.layout, keys).items():
-        keys[i] = changed_keys(keys[i], state.local.key_changes[name])
+    keys = derive_initial_keys(state, only)
+    for i, name in find_carried_keys(state.shared.layout, keys).items():
+        keys[i] = xor_keys(keys[i], state.local.key_changes[name])
     return keys
 
 
-def changed_keys(keys: jax.Array, bits: jax.Array) -> jax.Array:
+def xor_keys(keys: jax.Array, bits: jax.Array) -> jax.Array:
     """The keys whose data are those of `keys` XOR `bits`."""
     data = jax.random.key_data(keys) ^ bits
     return jax.random.wrap_key_data(data, impl=jax.random.key_impl(keys))
@@ -182,7 +192,12 @@ def unchanged(state: State) -> dict[int, jax.Array]:
     return {i: jax.random.key_data(x) if is_key(x) else x for i, x in arrays.items()}
 
 
-def shared_and_local(tree: PyTree, average: bool) -> tuple[PyTree, PyTree]:
+def split_shared_and_local(tree: PyTree, average: bool) -> tuple[PyTree, PyTree]:
     """The leaves that all workers share, and those that each has for itself; None in the other places."""
-    common = jax.tree.map(lambda x: x if average or is_key(x) else None, tree)
-    return common, jax.tree.map(lambda x: None if average or is_key(x) else x, tree)
+
+    def is_shared(x: jax.Array) -> bool:
+        return average or is_key(x)
+
+    shared = jax.tree.map(lambda x: x if is_shared(x) else None, tree)
+    local = jax.tree.map(lambda x: None if is_shared(x) else x, tree)
+    return shared, local

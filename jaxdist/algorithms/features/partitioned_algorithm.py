@@ -2,7 +2,7 @@
 
 import contextlib
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -24,14 +24,14 @@ from jaxdist.algorithms.features import aggregates, lags
 from jaxdist.algorithms.features.partition import (
     LocalEntries,
     SharedEntries,
-    carried_keys,
+    find_carried_keys,
     float_names,
     inner_state,
     named_floats,
-    shared_and_local,
+    split_shared_and_local,
     with_inner_state,
 )
-from jaxdist.algorithms.features.wrapping import wrapped
+from jaxdist.algorithms.features.wrapping import lift_algorithm
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
@@ -45,75 +45,90 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
     itself. `compose` reads models from its state.
     """
 
-    def for_algorithm(model: Params) -> Params:
+    def select_params(model: Params) -> Params:
         """`with_personal` needs to know which of the trained arrays are personal."""
         return model if untrained.personal else trained_part(model)
 
     def start(model: Params) -> State:
-        state = algorithm.init(for_algorithm(model))
+        state = algorithm.init(select_params(model))
         if not isinstance(model, SplitModel) or model.layout.is_whole:
             return state
         has_ema = algorithm.features.decay is not None
-        return _with_entries(state, model, average=untrained.average, has_ema=has_ema)
+        return _add_untrained(state, model, average=untrained.average, has_ema=has_ema)
 
-    def bytes_of_model(params: Params) -> Callable[[int], int]:
-        assert declared is not None
+    def prepare_bytes(params: Params) -> Callable[[int], int]:
+        assert algorithm.bytes_per_step is not None
         model = split(params, untrained)
-        mutable = model.parts()[2] if isinstance(model, SplitModel) else {}
-        means = aggregates.bytes_over_workers(
-            shared_and_local(mutable, untrained.average)[0],
-            is_robust=algorithm.features.is_robust,
-            idle=bool(algorithm.active),
+        mutable = {}
+        if isinstance(model, SplitModel):
+            _, _, mutable = model.parts()
+        shared_mutable, _ = split_shared_and_local(mutable, untrained.average)
+        mutable_bytes = aggregates.count_combine_bytes(
+            shared_mutable, is_robust=algorithm.features.is_robust, idle=bool(algorithm.active)
         )
-        of_trained = partial(declared, for_algorithm(model))
-        return lambda step: of_trained(step) + means
+        trained_bytes = partial(algorithm.bytes_per_step, select_params(model))
+        return lambda step: trained_bytes(step) + mutable_bytes
 
-    declared, named = algorithm.bytes_per_step, bool(untrained.mutable or untrained.frozen)
-    return wrapped(algorithm, inner_state, stepped=with_inner_state, resized=_resized)._replace(
-        init=lambda params: _initial(start, split(params, untrained), algorithm),
-        bytes_per_step=None if declared is None else BytesOfModel(bytes_of_model),
-        rooms=(SharedEntries, LocalEntries) if algorithm.rooms and named else algorithm.rooms,
-        outer_step=algorithm.outer_step and algorithm.outer_step.lifted(_outer_step),
+    state_types = algorithm.rooms
+    if state_types and (untrained.mutable or untrained.frozen):
+        state_types = SharedEntries, LocalEntries
+
+    lifted = lift_algorithm(
+        algorithm, inner_state, after_step=with_inner_state, after_resize=_resize
+    )
+    return lifted._replace(
+        init=lambda params: _init_with_fitting_view(start, split(params, untrained), algorithm),
+        bytes_per_step=BytesOfModel(prepare_bytes) if algorithm.bytes_per_step else None,
+        rooms=state_types,
+        outer_step=algorithm.outer_step.lifted(_lift_outer_step) if algorithm.outer_step else None,
     )
 
 
-def _with_entries(state: State, model: SplitModel, *, average: bool, has_ema: bool) -> State:
+def _add_untrained(state: State, model: SplitModel, *, average: bool, has_ema: bool) -> State:
     """The first state of an algorithm, with the untrained arrays of a model."""
-    layout, (_, frozen, mutable) = model.layout, model.parts()
-    common, each = shared_and_local(mutable, average)
-    changes = {
+    layout = model.layout
+    _, frozen, mutable = model.parts()
+    shared_mutable, local_mutable = split_shared_and_local(mutable, average)
+    key_changes = {
         name: jnp.zeros_like(jax.random.key_data(model.arrays[i]))
-        for i, name in carried_keys(layout, layout.mutable.arrays(common)).items()
+        for i, name in find_carried_keys(layout, layout.mutable.arrays(shared_mutable)).items()
     }
-    shared, local = (
-        lags.zeros(named_floats(layout, x)) if has_ema else None for x in (common, each)
-    )
-    return State(
-        state.step,
-        SharedEntries(state.shared, frozen, common, layout, shared),
-        LocalEntries(state.local, *worker.vary((each, changes, local))),
-    )
+
+    shared_lags = None
+    local_lags = None
+    if has_ema:
+        shared_lags = lags.init(named_floats(layout, shared_mutable))
+        local_lags = lags.init(named_floats(layout, local_mutable))
+
+    shared = SharedEntries(state.shared, frozen, shared_mutable, layout, shared_lags)
+    local = LocalEntries(state.local, *worker.vary((local_mutable, key_changes, local_lags)))
+    return State(state.step, shared, local)
 
 
-def _resized(state: State, fresh: State, new: State) -> State:
+def _resize(state: State, fresh: State, new: State) -> State:
     """Every new worker begins with the aggregate of the mutable arrays, and of their EMA."""
     if not isinstance(fresh.shared, SharedEntries):
         return new
     shared = fresh.shared._replace(lags=state.shared.lags)
-    local = fresh.local._replace(lags=resize_rules.averaged(state.local.lags, fresh.local.lags))
+    local = fresh.local._replace(
+        lags=resize_rules.average_workers(state.local.lags, fresh.local.lags)
+    )
     return with_inner_state(State(new.step, shared, local), new)
 
 
-def _initial(start: Callable[[Params], State], model: Params, algorithm: Algorithm) -> State:
+def _init_with_fitting_view(
+    start: Callable[[Params], State], model: Params, algorithm: Algorithm
+) -> State:
     """The initial state, with the trained arrays in a pytree that the masks of the optimizer fit."""
     try:
         return start(model)
     except Refused:
         raise
     except (ValueError, TypeError, AttributeError, LookupError) as error:
-        for other in itertools.chain(other_views(model), views_with_gaps(model)):
+        for view in itertools.chain(other_views(model), views_with_gaps(model)):
             with contextlib.suppress(ValueError, TypeError, AttributeError, LookupError):
-                return start(other)
+                return start(view)
+
         if not isinstance(model, SplitModel):
             raise
         fix = "write optax.adamw(0.001, mask=jd.select(model, mask)), or jd.select(model, '**/kernel')"
@@ -135,13 +150,13 @@ def _can_train(algorithm: Algorithm, params: Params) -> bool:
     return True
 
 
-def _changing(function: Callable[..., State]) -> Callable[..., State]:
+def _lift_transition(function: Callable[..., State]) -> Callable[..., State]:
     """A function `(anything, state) -> State` of an algorithm, for states with untrained arrays."""
 
-    def changed(first: PyTree, state: State, **given: Any) -> State:
-        return with_inner_state(state, function(first, inner_state(state), **given))
+    def transition(argument: PyTree, state: State, **extra_args: Any) -> State:
+        return with_inner_state(state, function(argument, inner_state(state), **extra_args))
 
-    return changed
+    return transition
 
 
 class WithStatistics(NamedTuple):
@@ -156,23 +171,26 @@ class WithStatistics(NamedTuple):
     statistics: list[jax.Array]
 
 
-def _outer_step(outer: OuterStep) -> OuterStep:
+def _lift_outer_step(outer: OuterStep) -> OuterStep:
     """The outer step of an algorithm, for states with untrained arrays.
 
     The readout has the mean of a mutable array over all workers. A site knows only its own workers,
     so at an outer step they all continue from the mean over the workers of all sites.
     """
 
-    def with_statistics(
-        function: Callable[[State], PyTree], *, mean: bool
-    ) -> Callable[[State], PyTree]:
-        def both(state: State) -> PyTree:
-            result, statistics = function(inner_state(state)), _statistics(state)
-            if not jax.tree.leaves(statistics):
-                return result
-            return WithStatistics(result, (_mean if mean else widened)(worker.vary(statistics)))
+    def attach_statistics(
+        value: PyTree, state: State, convert: Callable[[PyTree], PyTree]
+    ) -> PyTree:
+        statistics = _get_statistics(state)
+        if not jax.tree.leaves(statistics):
+            return value
+        return WithStatistics(value, convert(worker.vary(statistics)))
 
-        return both
+    def displacement(state: State) -> PyTree:
+        return attach_statistics(outer.displacement(inner_state(state)), state, widened)
+
+    def agreed(state: State) -> PyTree:
+        return attach_statistics(outer.agreed(inner_state(state)), state, _average_in_site)
 
     def advance(agreed: PyTree, step: jax.Array) -> PyTree:
         if not isinstance(agreed, WithStatistics):
@@ -182,25 +200,25 @@ def _outer_step(outer: OuterStep) -> OuterStep:
     def step(mean: PyTree, agreed: PyTree) -> PyTree:
         if not isinstance(mean, WithStatistics):
             return outer.step(mean, agreed)
-        new = jax.tree.map(_finite_or, mean.statistics, agreed.statistics)
-        return WithStatistics(outer.step(mean.algorithm, agreed.algorithm), new)
+        statistics = jax.tree.map(_finite_or, mean.statistics, agreed.statistics)
+        return WithStatistics(outer.step(mean.algorithm, agreed.algorithm), statistics)
 
     def restart(agreed: PyTree, state: State) -> State:
+        restart_inner = _lift_transition(outer.restart)
         if not isinstance(agreed, WithStatistics):
-            return _changing(outer.restart)(agreed, state)
-        return _with_statistics(
-            _changing(outer.restart)(agreed.algorithm, state), agreed.statistics
-        )
+            return restart_inner(agreed, state)
+        state = restart_inner(agreed.algorithm, state)
+        return _replace_statistics(state, agreed.statistics)
 
     return outer._replace(
-        update=_changing(outer.update),
-        displacement=with_statistics(outer.displacement, mean=False),
-        agreed=with_statistics(outer.agreed, mean=True),
+        update=_lift_transition(outer.update),
+        displacement=displacement,
+        agreed=agreed,
         step=step,
         advance=advance,
         restart=restart,
         schedules=lambda state: outer.schedules(inner_state(state)),
-        with_schedules=_changing(outer.with_schedules),
+        with_schedules=_lift_transition(outer.with_schedules),
     )
 
 
@@ -209,7 +227,7 @@ def _finite_or(mean: jax.Array, old: jax.Array) -> jax.Array:
     return jnp.where(jnp.isfinite(mean), mean.astype(old.dtype), old)
 
 
-def _mean(statistics: list[Any]) -> list[Any]:
+def _average_in_site(statistics: list[Any]) -> list[Any]:
     """The mean over the workers of a site, or else the value of its first worker."""
     is_first = worker.index() == 0
     first = worker.sum(
@@ -218,31 +236,48 @@ def _mean(statistics: list[Any]) -> list[Any]:
     return jax.tree.map(_finite_or, reduction.mean(statistics), first)
 
 
-def _statistics(state: State) -> list[Any]:
+def _get_statistics(state: State) -> list[Any]:
     """The mutable arrays that sites exchange; None for plain NNX attributes, which are tables and masks."""
     if not isinstance(state.shared, SharedEntries):
         return []
-    layout, values, of_ema = state.shared.layout, [], []
+
+    layout = state.shared.layout
+    values = []
+    ema_lags = []
     for part in state.local, state.shared:
         arrays = layout.mutable.arrays(part.mutable)
         for i, name in float_names(layout, part.mutable).items():
             is_plain = layout.entries[i].is_plain
             values.append(None if is_plain else arrays[i])
-            of_ema += [None if is_plain else part.lags[name]] if part.lags else []
-    return [*values, *of_ema]
+            if part.lags:
+                ema_lags.append(None if is_plain else part.lags[name])
+    return [*values, *ema_lags]
 
 
-def _with_statistics(state: State, statistics: list[Any]) -> State:
-    """The state with other `_statistics`."""
-    layout, parts = state.shared.layout, (state.local, state.shared)
-    names = [float_names(layout, part.mutable) for part in parts]
-    count = sum(map(len, names))
-    values, of_ema, new = iter(statistics[:count]), iter(statistics[count:]), []
-    for part, floats, typed in zip(parts, names, (worker.vary, lambda x: x), strict=True):
-        arrays = {i: typed(x) for i in floats if (x := next(values)) is not None}
-        mutable = layout.mutable.of(layout.mutable.arrays(part.mutable) | arrays)
-        new.append(part._replace(mutable=mutable))
-        if part.lags:
-            moved = {name: typed(x) for name in floats.values() if (x := next(of_ema)) is not None}
-            new[-1] = new[-1]._replace(lags=part.lags | moved)
-    return State(state.step, new[1], new[0])
+def _replace_statistics(state: State, statistics: list[Any]) -> State:
+    """Puts arrays in the order of `_get_statistics` back into a state. None keeps the old array."""
+    layout = state.shared.layout
+    count = sum(len(float_names(layout, part.mutable)) for part in (state.local, state.shared))
+    values = iter(statistics[:count])
+    ema_lags = iter(statistics[count:])
+
+    def fill(part: LocalEntries | SharedEntries) -> LocalEntries | SharedEntries:
+        def take(source: Iterator[jax.Array | None], old: jax.Array) -> jax.Array:
+            new = next(source)
+            if new is None:
+                return old
+            return worker.vary(new) if isinstance(part, LocalEntries) else new
+
+        names = float_names(layout, part.mutable)
+        arrays = layout.mutable.arrays(part.mutable)
+        new_arrays = {i: take(values, arrays[i]) for i in names}
+        mutable = layout.mutable.of(arrays | new_arrays)
+        if not part.lags:
+            return part._replace(mutable=mutable)
+        new_lags = {name: take(ema_lags, part.lags[name]) for name in names.values()}
+        return part._replace(mutable=mutable, lags=part.lags | new_lags)
+
+    # The local part comes first in `statistics`.
+    local = fill(state.local)
+    shared = fill(state.shared)
+    return State(state.step, shared, local)

@@ -19,9 +19,9 @@ from jaxdist.adapter.split_model import Layout, SplitModel, trained_part
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, State, apply, local_init
 from jaxdist.algorithms.features import aggregates, lags, skips, sparsity
-from jaxdist.algorithms.features.wrapping import wrapped
-from jaxdist.algorithms.local_updates.schedule_state import with_schedules_of
-from jaxdist.algorithms.optax_tools.skipped_steps import may_skip, unless_skipped, with_counts_of
+from jaxdist.algorithms.features.wrapping import lift_algorithm
+from jaxdist.algorithms.local_updates.schedule_state import copy_schedules
+from jaxdist.algorithms.optax_tools.skipped_steps import copy_guard_counts, may_skip, unless_skipped
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 
@@ -81,62 +81,73 @@ def with_personal(algorithm: Algorithm, names: Sequence[Selector]) -> Algorithm:
             "gradient; write for example jd.federated or jd.all_reduce, or name one: "
             "algorithm._replace(inner=optimizer)"
         )
-    pool, declared = algorithm.bank, algorithm.bytes_per_step
+    has_pool = algorithm.bank is not None
 
     def gradient_at(state: State) -> Params:
-        return merge(
-            state, _client(algorithm, state).personal, algorithm.gradient_at(inside(state))
-        )
+        personal = _get_current_client(algorithm, state).personal
+        common = algorithm.gradient_at(unwrap(state))
+        return merge(state, personal, common)
 
-    def resized(state: State, fresh: State, new: State) -> State:
+    def resize_clients(state: State, fresh: State, new: State) -> State:
         clients = jax.tree.map(
-            partial(_resized_leaf, pool is not None), *map(_clients, (state, fresh))
+            partial(_resize_leaf, has_pool), _get_clients(state), _get_clients(fresh)
         )
         return _with_inner(_with_clients(fresh, clients), new)
 
     def bytes_per_step(model: SplitModel, step: int) -> int:
-        assert declared is not None
-        return declared(_split_personal(model.layout, trained_part(model))[1], step)
+        assert algorithm.bytes_per_step is not None
+        _, common = _split_personal(model.layout, trained_part(model))
+        return algorithm.bytes_per_step(common, step)
 
-    result = wrapped(algorithm, inside, stepped=_with_inner, resized=resized)
-    more = "; personal parameters " + (
-        "stay with their clients" if pool else "continue from their mean"
-    )
-    return result._replace(
+    lifted = lift_algorithm(algorithm, unwrap, after_step=_with_inner, after_resize=resize_clients)
+    resize = lifted.resize
+    if resize is not None:
+        outcome = "stay with their clients" if has_pool else "continue from their mean"
+        resize = resize._replace(summary=f"{resize.summary}; personal parameters {outcome}")
+
+    outer = algorithm.outer_step
+    if outer is not None:
+        outer = outer.lifted(partial(_lift_outer_step, algorithm))
+
+    return lifted._replace(
         init=partial(_init, algorithm),
         gradient_at=gradient_at,
         update=partial(_update, algorithm, algorithm.update),
-        bytes_per_step=declared and bytes_per_step,
-        resize=result.resize and result.resize._replace(summary=result.resize.summary + more),
-        rooms=algorithm.rooms and (algorithm.rooms[0], WithPersonal),
-        outer_step=algorithm.outer_step
-        and algorithm.outer_step.lifted(partial(_outer_step, algorithm)),
+        bytes_per_step=bytes_per_step if algorithm.bytes_per_step else None,
+        resize=resize,
+        rooms=(algorithm.rooms[0], WithPersonal) if algorithm.rooms else None,
+        outer_step=outer,
     )
 
 
-def part_of(state: State) -> WithPersonal | None:
+def find_part(state: State) -> WithPersonal | None:
     """The part of a state that has the personal parameters, if there are any."""
-    parts = state.local, getattr(state.local, "algorithm", None)
-    return next((part for part in parts if isinstance(part, WithPersonal)), None)
+    for part in (state.local, getattr(state.local, "algorithm", None)):
+        if isinstance(part, WithPersonal):
+            return part
+    return None
 
 
-def inside(state: State) -> State:
+def unwrap(state: State) -> State:
     """The state without the personal parameters."""
-    is_outside = isinstance(state.local, WithPersonal)
-    return state._replace(local=state.local.algorithm) if is_outside else state
+    if isinstance(state.local, WithPersonal):
+        return state._replace(local=state.local.algorithm)
+    return state
 
 
-def merge(state: State, mine: Params, others: Params) -> Params:
+def merge(state: State, personal: Params, common: Params) -> Params:
     """All trained arrays, from the personal ones and the others."""
-    part = part_of(state)
+    part = find_part(state)
     assert part is not None
-    return _merge_personal(part.layout, mine, others)
+    return _merge_personal(part.layout, personal, common)
 
 
-def deployed(algorithm: Algorithm, state: State) -> Params:
+def read_deployed(algorithm: Algorithm, state: State) -> Params:
     """The personal parameters at which the client that this worker runs is evaluated."""
-    client = _client(algorithm, state)
-    return sparsity.of_worker(_averaged(algorithm, client, state.step), client.personal_inner)
+    client = _get_current_client(algorithm, state)
+    return sparsity.prune_worker(
+        _read_average(algorithm, client, state.step), client.personal_inner
+    )
 
 
 def with_one_client(state: State, slot: jax.Array) -> State:
@@ -145,35 +156,40 @@ def with_one_client(state: State, slot: jax.Array) -> State:
         inner = with_one_client(state._replace(local=state.local.algorithm), slot)
         return _with_inner(state, inner)
     pick = partial(lax.dynamic_index_in_dim, index=slot, axis=1, allow_negative_indices=False)
-    return _with_clients(state, jax.tree.map(pick, _clients(state)))
+    return _with_clients(state, jax.tree.map(pick, _get_clients(state)))
 
 
 def aggregate(algorithm: Algorithm, state: State, is_deployed: bool) -> Params:
     """The personal parameters of all clients together, as deployed or else as they are trained."""
-    clients, is_pool = _clients(state), algorithm.bank is not None
-    params, read = clients.personal, partial(_averaged, algorithm, step=state.step)
-    if is_deployed:
-        params = (jax.vmap(read) if is_pool else read)(clients)
-    over = aggregates.over_clients if is_pool else aggregates.over_workers
-    params = over(params, is_robust=algorithm.features.is_robust)
-    return (
-        sparsity.voted(params, clients.personal_inner, is_pool=is_pool) if is_deployed else params
-    )
+    clients = _get_clients(state)
+    is_pool = algorithm.bank is not None
+    combine = aggregates.combine_clients if is_pool else aggregates.combine_workers
+    if not is_deployed:
+        return combine(clients.personal, is_robust=algorithm.features.is_robust)
+
+    read = partial(_read_average, algorithm, step=state.step)
+    if is_pool:
+        read = jax.vmap(read)
+    params = combine(read(clients), is_robust=algorithm.features.is_robust)
+    return sparsity.prune_by_vote(params, clients.personal_inner, is_pool=is_pool)
 
 
 def _init(algorithm: Algorithm, model: SplitModel) -> State:
     assert algorithm.inner is not None
-    mine, rest = _split_personal(model.layout, trained_part(model))
-    state, pool = algorithm.init(rest), algorithm.bank
-    first = Lags(lags.zeros(mine), pool and jnp.int32(0))
+    personal, common = _split_personal(model.layout, trained_part(model))
+    state = algorithm.init(common)
+    pool = algorithm.bank
+
+    initial_lags = Lags(lags.init(personal), step=None if pool is None else jnp.int32(0))
     client = Client(
-        worker.vary(mine),
-        local_init(algorithm.inner, mine),
-        None if algorithm.features.decay is None else worker.vary(first),
+        worker.vary(personal),
+        local_init(algorithm.inner, personal),
+        None if algorithm.features.decay is None else worker.vary(initial_lags),
     )
     if pool is not None:
-        each = pool.clients // worker.count()
-        client = jax.tree.map(lambda x: jnp.broadcast_to(x, (each, *x.shape)), client)
+        clients_per_worker = pool.clients // worker.count()
+        client = jax.tree.map(lambda x: jnp.broadcast_to(x, (clients_per_worker, *x.shape)), client)
+
     local = WithPersonal(algorithm=state.local, layout=model.layout, **client._asdict())
     return state._replace(local=local)
 
@@ -186,56 +202,59 @@ def _split_personal(layout: Layout, trained: Params) -> tuple[Params, Params]:
     return layout.personal.of(arrays), layout.common.of(arrays)
 
 
-def _merge_personal(layout: Layout, mine: Params, others: Params) -> Params:
+def _merge_personal(layout: Layout, personal: Params, common: Params) -> Params:
     """The opposite of `_split_personal`."""
-    common = layout.common.arrays(others) if layout.common.indices else {}
-    return layout.trained.of(layout.personal.arrays(mine) | common)
+    common_arrays = layout.common.arrays(common) if layout.common.indices else {}
+    return layout.trained.of(layout.personal.arrays(personal) | common_arrays)
 
 
 def _with_inner(state: State, new: State) -> State:
     return new._replace(local=state.local._replace(algorithm=new.local))
 
 
-def _clients(state: State) -> Client:
-    return Client(*(getattr(state.local, name) for name in Client._fields))
+def _get_clients(state: State) -> Client:
+    return Client(state.local.personal, state.local.personal_inner, state.local.personal_lags)
 
 
 def _with_clients(state: State, clients: Client) -> State:
     return state._replace(local=state.local._replace(**clients._asdict()))
 
 
-def _client(algorithm: Algorithm, state: State) -> Client:
+def _get_current_client(algorithm: Algorithm, state: State) -> Client:
     """The client that this worker runs."""
-    if (pool := algorithm.bank) is None:
-        return _clients(state)
-    slot = pool.slot(state.step)
-    return jax.tree.map(
-        lambda x: (
-            lax.squeeze(x, [0])
-            if len(x) == 1
-            else lax.dynamic_index_in_dim(x, slot, keepdims=False)
-        ),
-        _clients(state),
-    )
+    if algorithm.bank is None:
+        return _get_clients(state)
+    slot = algorithm.bank.slot(state.step)
+
+    def take_row(rows: jax.Array) -> jax.Array:
+        if len(rows) == 1:
+            return lax.squeeze(rows, [0])
+        return lax.dynamic_index_in_dim(rows, slot, keepdims=False)
+
+    return jax.tree.map(take_row, _get_clients(state))
 
 
-def _evaluated(algorithm: Algorithm, client: Client) -> Params:
+def _read_eval_params(algorithm: Algorithm, client: Client) -> Params:
     """A client's parameters before the EMA; a schedule-free optimizer has them in its state."""
     eval_params = algorithm.features.eval_params
-    return eval_params(client.personal_inner, client.personal) if eval_params else client.personal
+    if eval_params is None:
+        return client.personal
+    return eval_params(client.personal_inner, client.personal)
 
 
-def _lags_at(algorithm: Algorithm, kept: Lags, step: jax.Array) -> Params:
+def _decay_lags(algorithm: Algorithm, stored_lags: Lags, step: jax.Array) -> Params:
     decay = algorithm.features.decay
-    if kept.step is None or decay is None:
-        return kept.values
-    idle = step - kept.step
-    return jax.tree.map(lambda x: x * decay ** idle.astype(x.dtype), kept.values)
+    if stored_lags.step is None or decay is None:
+        return stored_lags.values
+    idle_steps = step - stored_lags.step
+    return jax.tree.map(lambda x: x * decay ** idle_steps.astype(x.dtype), stored_lags.values)
 
 
-def _averaged(algorithm: Algorithm, client: Client, step: jax.Array) -> Params:
-    params, kept = _evaluated(algorithm, client), client.personal_lags
-    return params if kept is None else lags.averages(params, _lags_at(algorithm, kept, step))
+def _read_average(algorithm: Algorithm, client: Client, step: jax.Array) -> Params:
+    params = _read_eval_params(algorithm, client)
+    if client.personal_lags is None:
+        return params
+    return lags.read_averages(params, _decay_lags(algorithm, client.personal_lags, step))
 
 
 def _update(
@@ -245,70 +264,101 @@ def _update(
     state: State,
     *,
     objective: Callable[[Params], jax.Array],
-    **given: Any,
+    **extra_args: Any,
 ) -> State:
     """A step of the algorithm by `update`, and one of its optimizer on the personal parameters."""
-    inner, decay, layout = algorithm.inner, algorithm.features.decay, state.local.layout
+    inner = algorithm.inner
     assert inner is not None
-    before, (my_grads, others) = inside(state), _split_personal(layout, grads)
-    old = mine, optimizer_state, kept = _client(algorithm, state)
+    layout = state.local.layout
+    before = unwrap(state)
+    personal_grads, common_grads = _split_personal(layout, grads)
+    old_client = _get_current_client(algorithm, state)
     loss = objective if isinstance(objective, Partial) else Partial(objective)
-    new = update(others, before, objective=Partial(_loss_of_others, loss, layout, mine), **given)
-    of_mine = Partial(_loss_of_mine, loss, layout, worker.vary(algorithm.gradient_at(before)))
+
+    common_loss = Partial(_common_loss, loss, layout, old_client.personal)
+    after = update(common_grads, before, objective=common_loss, **extra_args)
+
+    personal_loss = Partial(
+        _personal_loss, loss, layout, worker.vary(algorithm.gradient_at(before))
+    )
     # Take the schedules from the algorithm: a client skips steps, and the algorithm may restart its schedules
     # or count the gradients of all workers.
-    scheduled = with_schedules_of(before, inner, mine, optimizer_state)
-    optimizer_state = worker.vary(with_counts_of(optimizer_state, scheduled))
-    client = Client(
-        *apply(inner, my_grads, optimizer_state, mine, value=given["value"], objective=of_mine),
-        kept,
+    scheduled = copy_schedules(before, inner, old_client.personal, old_client.personal_inner)
+    inner_state = worker.vary(copy_guard_counts(old_client.personal_inner, scheduled))
+    personal, new_inner_state = apply(
+        inner,
+        personal_grads,
+        inner_state,
+        old_client.personal,
+        value=extra_args["value"],
+        objective=personal_loss,
     )
-    if may_skip(optimizer_state):
-        client = unless_skipped(skips.has_skipped(algorithm, before, new), client, old)
+    client = old_client._replace(personal=personal, personal_inner=new_inner_state)
+
+    # The personal step counts only if the algorithm has used this worker's gradient.
+    if may_skip(inner_state):
+        client = unless_skipped(skips.has_skipped(algorithm, before, after), client, old_client)
     if algorithm.active is not None:
-        client = optax.tree.where(algorithm.active(before), client, old)
-    client = unless_skipped(skips.have_all_waited(algorithm, before, new), client, old)
-    if kept is not None and decay is not None:
-        points = _evaluated(algorithm, old), _evaluated(algorithm, client)
-        values = lags.advanced(_lags_at(algorithm, kept, state.step), *points, decay)
-        client = client._replace(
-            personal_lags=worker.vary(Lags(values, algorithm.bank and new.step))
-        )
-    if algorithm.bank is not None:
-        write = partial(
-            lax.dynamic_update_index_in_dim, index=algorithm.bank.slot(state.step), axis=0
-        )
-        client = jax.tree.map(write, _clients(state), client)
-    return _with_inner(_with_clients(state, client), new)
+        client = optax.tree.where(algorithm.active(before), client, old_client)
+    client = unless_skipped(skips.have_all_waited(algorithm, before, after), client, old_client)
+
+    client = _advance_ema(algorithm, old_client, client, step=state.step, next_step=after.step)
+    return _with_inner(_store_current_client(algorithm, state, client), after)
+
+
+def _advance_ema(
+    algorithm: Algorithm, old: Client, new: Client, *, step: jax.Array, next_step: jax.Array
+) -> Client:
+    """Updates the lags of a client that has stepped from `old` to `new`."""
+    decay = algorithm.features.decay
+    if old.personal_lags is None or decay is None:
+        return new
+
+    old_params = _read_eval_params(algorithm, old)
+    new_params = _read_eval_params(algorithm, new)
+    values = _decay_lags(algorithm, old.personal_lags, step)
+    values = lags.advance(values, old_params, new_params, decay)
+    new_lags = Lags(values, step=None if algorithm.bank is None else next_step)
+    return new._replace(personal_lags=worker.vary(new_lags))
+
+
+def _store_current_client(algorithm: Algorithm, state: State, client: Client) -> State:
+    if algorithm.bank is None:
+        return _with_clients(state, client)
+    slot = algorithm.bank.slot(state.step)
+    write_row = partial(lax.dynamic_update_index_in_dim, index=slot, axis=0)
+    return _with_clients(state, jax.tree.map(write_row, _get_clients(state), client))
 
 
 # These two differ in their last argument, which `Partial` leaves open for an optimizer to differentiate.
-def _loss_of_others(loss: Callable[..., Any], layout: Layout, mine: Params, others: Params) -> Any:
-    return loss(_merge_personal(layout, mine, others))
+def _common_loss(loss: Callable[..., Any], layout: Layout, personal: Params, common: Params) -> Any:
+    return loss(_merge_personal(layout, personal, common))
 
 
-def _loss_of_mine(loss: Callable[..., Any], layout: Layout, others: Params, mine: Params) -> Any:
-    return loss(_merge_personal(layout, mine, others))
+def _personal_loss(
+    loss: Callable[..., Any], layout: Layout, common: Params, personal: Params
+) -> Any:
+    return loss(_merge_personal(layout, personal, common))
 
 
-def _resized_leaf(is_pool: bool, old: Any, fresh: Any) -> Any:
+def _resize_leaf(is_pool: bool, old: Any, fresh: Any) -> Any:
     """Converts a stacked personal array to another number of workers."""
     if is_pool or len(old) == len(fresh):
         return old.reshape(fresh.shape)
-    return resize_rules.averaged(old, fresh)
+    return resize_rules.average_workers(old, fresh)
 
 
-def _outer_step(algorithm: Algorithm, outer: OuterStep) -> OuterStep:
+def _lift_outer_step(algorithm: Algorithm, outer: OuterStep) -> OuterStep:
     """The outer step of the algorithm, which leaves the personal parameters alone."""
 
-    def changing(function: Callable[[Any, State], State]) -> Callable[[Any, State], State]:
-        return lambda first, state: _with_inner(state, function(first, inside(state)))
+    def lift(function: Callable[[Any, State], State]) -> Callable[[Any, State], State]:
+        return lambda argument, state: _with_inner(state, function(argument, unwrap(state)))
 
     return outer._replace(
         update=partial(_update, algorithm, outer.update),
-        displacement=lambda state: outer.displacement(inside(state)),
-        agreed=lambda state: outer.agreed(inside(state)),
-        restart=changing(outer.restart),
-        schedules=lambda state: outer.schedules(inside(state)),
-        with_schedules=changing(outer.with_schedules),
+        displacement=lambda state: outer.displacement(unwrap(state)),
+        agreed=lambda state: outer.agreed(unwrap(state)),
+        restart=lift(outer.restart),
+        schedules=lambda state: outer.schedules(unwrap(state)),
+        with_schedules=lift(outer.with_schedules),
     )

@@ -14,19 +14,21 @@ from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, Matri
 
 def has_skipped(algorithm: Algorithm, old: State, new: State) -> jax.Array | None:
     """`was_skipped_by_all` that also finds the counters which whole-leaf ZeRO has packed into buffers."""
-
-    skipped, before = was_skipped_by_all(old, new), _find_nodes(old, MatricesLocal)
-    if not before or algorithm.inner is None:
+    skipped = was_skipped_by_all(old, new)
+    old_buffers = _find_nodes(old, MatricesLocal)
+    if not old_buffers or algorithm.inner is None:
         return skipped
     params = _find_nodes(old, MatricesShared | ShardedAllReduceShared)[0].params
     if not may_skip(jax.eval_shape(algorithm.inner.init, params)):
         return skipped
-    packed = sharded_matrices.was_skipped(
-        algorithm.inner, params, before[0], _find_nodes(new, MatricesLocal)[0]
+
+    new_buffers = _find_nodes(new, MatricesLocal)
+    skipped_in_buffers = sharded_matrices.was_skipped(
+        algorithm.inner, params, old_buffers[0], new_buffers[0]
     )
-    if packed is None:
+    if skipped_in_buffers is None:
         return skipped
-    return packed if skipped is None else packed | skipped
+    return skipped_in_buffers if skipped is None else skipped_in_buffers | skipped
 
 
 def have_all_waited(algorithm: Algorithm, old: State, new: State) -> jax.Array | None:
@@ -37,9 +39,11 @@ def have_all_waited(algorithm: Algorithm, old: State, new: State) -> jax.Array |
     """
     if algorithm.alive is None or not algorithm.features.waits_for_server:
         return None
-    before, after = (_find_nodes(x, Progress)[0].book.times.counts for x in (old, new))
-    return (before == after).all()
+    old_counts = _find_nodes(old, Progress)[0].book.times.counts
+    new_counts = _find_nodes(new, Progress)[0].book.times.counts
+    return (old_counts == new_counts).all()
 
 
-def _find_nodes(state: State, kind: Any) -> list[Any]:
-    return [x for x in jax.tree.leaves(state, lambda x: isinstance(x, kind)) if isinstance(x, kind)]
+def _find_nodes(state: State, node_type: Any) -> list[Any]:
+    nodes = jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, node_type))
+    return [x for x in nodes if isinstance(x, node_type)]

@@ -12,15 +12,16 @@ from jaxdist.algorithms.base import Algorithm, Features, State
 from jaxdist.algorithms.features import aggregates, lags, skips
 from jaxdist.algorithms.features.partition import (
     SharedEntries,
-    carried_keys,
-    changed_keys,
-    first_keys,
+    derive_current_keys,
+    derive_initial_keys,
+    find_carried_keys,
     float_names,
-    keys_of_worker,
-    mutable_arrays,
+    get_mutable_arrays,
     named_floats,
+    xor_keys,
 )
 from jaxdist.algorithms.optax_tools.skipped_steps import skips_non_finite, unless_skipped
+from jaxdist.type_aliases import PyTree
 
 Arrays = dict[int, jax.Array]  # by their index in the model
 
@@ -44,42 +45,57 @@ def with_updated(
     """
     if not updated:
         return state
-    shared, local = state.shared, state.local
-    view = shared.layout.mutable
-    common, each = view.arrays(shared.mutable), view.arrays(local.mutable)
-    carried = carried_keys(shared.layout, common)
-    first = first_keys(state, carried)
-    changes = {name: updated[i] ^ jax.random.key_data(first[i]) for i, name in carried.items()}
-    # In the order of the pytree, in which their means are sent.
-    averaged = [i for i in common if i in updated and common[i] is not None and i not in carried]
-    terms = {i: cast_like(common[i], updated[i]) for i in averaged}
-    if active is not None:
-        terms |= {
-            i: jnp.where(active, x, jnp.zeros_like(x)) for i, x in terms.items() if i in of_all
+    layout = state.shared.layout
+    shared_arrays = layout.mutable.arrays(state.shared.mutable)
+    local_arrays = layout.mutable.arrays(state.local.mutable)
+
+    key_names = find_carried_keys(layout, shared_arrays)
+    initial_keys = derive_initial_keys(state, key_names)
+    key_changes = {
+        name: updated[i] ^ jax.random.key_data(initial_keys[i]) for i, name in key_names.items()
+    }
+
+    def select_updates(arrays: Mapping[int, jax.Array | None]) -> Arrays:
+        # This keeps the order of the pytree, in which the means are sent.
+        return {
+            i: cast_like(old, updated[i])
+            for i, old in arrays.items()
+            if i in updated and old is not None and i not in key_names
         }
-    means = aggregates.over_workers(
-        [*terms.values()],
+
+    # A shared array becomes the aggregate over the active workers.
+    terms = select_updates(shared_arrays)
+    if active is not None:
+        for i, x in terms.items():
+            if i in of_all:
+                terms[i] = jnp.where(active, x, jnp.zeros_like(x))
+    means = aggregates.combine_workers(
+        list(terms.values()),
         is_robust=features.is_robust,
         active=active,
-        otherwise=[common[i] for i in averaged],
+        otherwise=[shared_arrays[i] for i in terms],
     )
-    mine = {i: cast_like(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
-    if active is not None:
-        mine |= {i: jnp.where(active, x, each[i]) for i, x in mine.items() if i not in of_all}
-        changes = jax.tree.map(partial(jnp.where, active), changes, local.key_changes)
+    shared_updates = dict(zip(terms, means, strict=True))
 
-    def moved(part: Any, arrays: Arrays) -> Any:
-        new = part._replace(mutable=view.of(arrays))
+    # An idle worker keeps its own arrays and keys.
+    local_updates = select_updates(local_arrays)
+    if active is not None:
+        for i, x in local_updates.items():
+            if i not in of_all:
+                local_updates[i] = jnp.where(active, x, local_arrays[i])
+        key_changes = jax.tree.map(partial(jnp.where, active), key_changes, state.local.key_changes)
+
+    def store(part: PyTree, arrays: Arrays) -> PyTree:
+        new = part._replace(mutable=layout.mutable.of(arrays))
         if features.decay is None:
             return new
-        before, after = (named_floats(shared.layout, x.mutable) for x in (part, new))
-        return new._replace(lags=lags.advanced(part.lags, before, after, features.decay))
+        before = named_floats(layout, part.mutable)
+        after = named_floats(layout, new.mutable)
+        return new._replace(lags=lags.advance(part.lags, before, after, features.decay))
 
-    return State(
-        state.step,
-        moved(shared, common | dict(zip(averaged, means, strict=True))),
-        moved(local, each | mine)._replace(key_changes=changes),
-    )
+    shared = store(state.shared, shared_arrays | shared_updates)
+    local = store(state.local, local_arrays | local_updates)
+    return State(state.step, shared, local._replace(key_changes=key_changes))
 
 
 def without_skipped(
@@ -94,16 +110,22 @@ def without_skipped(
 
     Random keys advance in any case, or the same draw would spoil every later step.
     """
-    if not updated or (skipped := skips.has_skipped(algorithm, old, new)) is None:
+    if not updated:
         return updated
-    arrays = mutable_arrays(old)
+    skipped = skips.has_skipped(algorithm, old, new)
+    if skipped is None:
+        return updated
+
+    arrays = get_mutable_arrays(old)
     values = {i: cast_like(arrays[i], x) for i, x in updated.items() if x.dtype != jnp.uint32}
     if skips_non_finite(old):  # It may get the gradient later, or never if an aggregator drops it.
         for i, x in values.items():
             skipped |= (jnp.isfinite(arrays[i]) & ~jnp.isfinite(x)).any()
     if active is not None:
         skipped &= active
-    return {**updated, **unless_skipped(skipped, values, {i: arrays[i] for i in values})}
+
+    old_values = {i: arrays[i] for i in values}
+    return {**updated, **unless_skipped(skipped, values, old_values)}
 
 
 def cast_like(old: jax.Array, new: jax.Array) -> jax.Array:
@@ -113,28 +135,32 @@ def cast_like(old: jax.Array, new: jax.Array) -> jax.Array:
     return new.astype(old.dtype)
 
 
-def of_worker(state: State) -> Arrays:
+def read_worker_arrays(state: State) -> Arrays:
     """The mutable arrays with which this worker's model is evaluated."""
     if not isinstance(state.shared, SharedEntries):
         return {}
-    arrays = mutable_arrays(_averaged(state))
-    return arrays | keys_of_worker(state, only=carried_keys(state.shared.layout, arrays))
+    arrays = get_mutable_arrays(_substitute_ema(state))
+    return arrays | derive_current_keys(state, only=find_carried_keys(state.shared.layout, arrays))
 
 
 def aggregate(state: State, features: Features, is_deployed: bool) -> Arrays:
     """The mutable arrays of all workers together; those of the deployed model have the EMA."""
     if not isinstance(state.shared, SharedEntries):
         return {}
-    state, layout = _averaged(state) if is_deployed else state, state.shared.layout
-    each = aggregates.over_workers(state.local.mutable, is_robust=features.is_robust)
-    arrays = mutable_arrays(state._replace(local=state.local._replace(mutable=each)))
-    mine = layout.mutable.arrays(state.local.mutable)
+    layout = state.shared.layout
+    if is_deployed:
+        state = _substitute_ema(state)
+
+    combined = aggregates.combine_workers(state.local.mutable, is_robust=features.is_robust)
+    arrays = get_mutable_arrays(state._replace(local=state.local._replace(mutable=combined)))
+    own_arrays = layout.mutable.arrays(state.local.mutable)
     for i in float_names(layout, state.local.mutable):
         if layout.entries[i].may_be_constant:
-            arrays[i] = _where_equal(mine[i], otherwise=arrays[i])
+            arrays[i] = _where_equal(own_arrays[i], otherwise=arrays[i])
+
     # Keys have no mean, but training that starts from the readout must not repeat their random numbers.
-    for i, name in carried_keys(layout, arrays).items():
-        arrays[i] = changed_keys(arrays[i], worker.sum(state.local.key_changes[name]))
+    for i, name in find_carried_keys(layout, arrays).items():
+        arrays[i] = xor_keys(arrays[i], worker.sum(state.local.key_changes[name]))
     return arrays
 
 
@@ -142,22 +168,23 @@ def _where_equal(x: jax.Array, *, otherwise: jax.Array) -> jax.Array:
     """`x` where all present workers agree on it, because its mean may round or overflow; else `otherwise`."""
     leader = 0 if worker.alive() is None else jnp.argmax(worker.present()).astype(jnp.int32)
     first = worker.sum(jnp.where(worker.index() == leader, x, jnp.zeros_like(x)))
-    return jnp.where(worker.sum((x != first).astype(jnp.int32)) == 0, first, otherwise)
+    differing_workers = worker.sum((x != first).astype(jnp.int32))
+    return jnp.where(differing_workers == 0, first, otherwise)
 
 
-def _averaged(state: State) -> State:
+def _substitute_ema(state: State) -> State:
     """The state with the EMA of the floating-point mutable arrays in their place, if it has one."""
     layout = state.shared.layout
 
-    def of(part: Any) -> Any:
+    def substitute(part: Any) -> Any:
         if not part.lags:
             return part
         # An array that was once infinite, such as a running minimum, has no EMA, and is read as it is.
         finite_lags = jax.tree.map(lambda lag: jnp.where(jnp.isfinite(lag), lag, 0), part.lags)
-        averages = lags.averages(named_floats(layout, part.mutable), finite_lags)
+        averages = lags.read_averages(named_floats(layout, part.mutable), finite_lags)
         floats = {i: averages[name] for i, name in float_names(layout, part.mutable).items()}
         return part._replace(
             mutable=layout.mutable.of(layout.mutable.arrays(part.mutable) | floats)
         )
 
-    return State(state.step, of(state.shared), of(state.local))
+    return State(state.step, substitute(state.shared), substitute(state.local))

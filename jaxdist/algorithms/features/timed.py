@@ -8,7 +8,7 @@ import numpy as np
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, bytes_sent
-from jaxdist.algorithms.features.wrapping import wrapped, wrapper
+from jaxdist.algorithms.features.wrapping import lift_algorithm, wrapper
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock, duration, later
 from jaxdist.simulation.network import Network
@@ -88,7 +88,7 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
     """
     _check(algorithm, clock, network)
 
-    def inside(state: State) -> State:
+    def unwrap(state: State) -> State:
         return state._replace(shared=state.shared.algorithm)
 
     def init(params: Params) -> State:
@@ -97,16 +97,16 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
         elapsed = Elapsed(zero, jnp.zeros(clock.size, zero.dtype), zero, zero, zero)
         return state._replace(shared=TimedShared(state.shared, elapsed))
 
-    def stepped(state: State, new: State) -> State:
-        present = worker.alive() if algorithm.alive is None else algorithm.alive(inside(state))
-        params = algorithm.gradient_at(inside(state))
+    def advance_time(state: State, new: State) -> State:
+        present = worker.alive() if algorithm.alive is None else algorithm.alive(unwrap(state))
+        params = algorithm.gradient_at(unwrap(state))
         elapsed = advance(
             algorithm, clock, network, params, state.step, state.shared.elapsed, alive=present
         )
         return new._replace(shared=TimedShared(new.shared, elapsed))
 
     def report(state: State) -> dict[str, Any]:
-        inner_report = {} if algorithm.report is None else algorithm.report(inside(state))
+        inner_report = {} if algorithm.report is None else algorithm.report(unwrap(state))
         now, lag, rest, waiting, exchanging = state.shared.elapsed
         return {
             **inner_report,
@@ -115,13 +115,14 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
             "exchange_seconds": exchanging,
         }
 
-    def resized(state: State, fresh: State, new: State) -> State:
+    def resize(state: State, fresh: State, new: State) -> State:
         old = state.shared.elapsed
         # All new workers begin together, at the time when the last old worker finished.
         elapsed = old._replace(now=old.now + old.lag.max(), lag=fresh.shared.elapsed.lag)
         return new._replace(shared=TimedShared(new.shared, elapsed))
 
-    return wrapped(algorithm, inside, stepped=stepped, resized=resized)._replace(
+    lifted = lift_algorithm(algorithm, unwrap, after_step=advance_time, after_resize=resize)
+    return lifted._replace(
         init=init,
         report=report,
         # The algorithm has a clock now, and cannot be timed again.
@@ -152,51 +153,69 @@ def advance(
       alive: bool [W], which workers are present; None: all.
     """
     now, begin, rest, *_ = elapsed
-    synchronization, dtype = algorithm.synchronization, now.dtype
+    synchronization = algorithm.synchronization
+    dtype = now.dtype
     assert synchronization is not None
+
+    # r_i = s_i + d_i(t). All times are relative to `now`.
     count = jnp.broadcast_to(step, (clock.size,))
     ready = begin + duration(clock, count, now + begin)
-    # Whatever does not depend on time is computed while tracing: one row for each kind of step.
-    before = 1 if synchronization.start else 0
-    steps = [
-        *range(before),
-        *range(synchronization.start, synchronization.start + synchronization.period),
-    ]
-    rows = [_row(algorithm, network, params, t, clock.size) for t in steps]
-    kinds = list(dict.fromkeys(rows))
-    place = jnp.where(
-        step < synchronization.start,
-        0,
-        before + (step - synchronization.start) % synchronization.period,
-    )
-    kind = jnp.asarray([kinds.index(row) for row in rows], jnp.int32)[place]
-    heard = _padded([listens for listens, _ in kinds], clock.size)
-    base = begin if synchronization.overlaps else ready
+
+    # s_i <- max(r_i, max_{j in N_i} r_j + c_i)
+    kinds, kind = _classify_step(algorithm, network, params, step, clock.size)
+    senders = _tabulate_senders([listens for listens, _ in kinds], clock.size)
+    send_times = begin if synchronization.overlaps else ready
     if alive is not None:
-        base = jnp.where(alive, base, -jnp.inf)  # no worker waits for an absent one
-    arrives = base[jnp.asarray(heard)[kind]].max(axis=1)
+        send_times = jnp.where(alive, send_times, -jnp.inf)  # No worker waits for an absent one.
+    last_neighbor = send_times[jnp.asarray(senders)[kind]].max(axis=1)
     waits_for_all = jnp.asarray([listens is None for listens, _ in kinds])[kind]
     costs = jnp.asarray([seconds for _, seconds in kinds], dtype)[kind]
-    finish = jnp.maximum(ready, jnp.where(waits_for_all, base.max(), arrives) + costs)
-    beyond = finish - ready
-    exchanging = jnp.minimum(costs, beyond)
-    # Without workers that are absent, or have stopped for good.
-    measured = jnp.isfinite(beyond) if alive is None else jnp.isfinite(beyond) & alive
+    last_sender = jnp.where(waits_for_all, send_times.max(), last_neighbor)
+    finish = jnp.maximum(ready, last_sender + costs)
+
+    # The metrics leave out workers that are absent, or have stopped for good.
+    overhead = finish - ready
+    exchanging = jnp.minimum(costs, overhead)
+    is_measured = jnp.isfinite(overhead)
     if alive is not None:
-        first = jnp.where(alive, finish, jnp.inf).min()
-        finish = jnp.where(alive, finish, jnp.where(alive.any(), first, begin))
+        is_measured &= alive
+        # A worker that comes back begins with the first of the others.
+        first_present = jnp.where(alive, finish, jnp.inf).min()
+        finish = jnp.where(alive, finish, jnp.where(alive.any(), first_present, begin))
+
     first = finish.min()
     now, rest = later(now, first, rest)
     # If all workers have stopped for good, inf - inf would be NaN; the lag is 0.
     lag = jnp.where(finish == first, 0.0, finish - first)
-    waiting, exchanging = (
-        jnp.where(measured, x, 0.0).sum() / jnp.maximum(measured.sum(), 1).astype(dtype)
-        for x in (beyond - exchanging, exchanging)
-    )
-    return Elapsed(now, lag, rest, waiting, exchanging)
+
+    def average(seconds: jax.Array) -> jax.Array:
+        total = jnp.where(is_measured, seconds, 0.0).sum()
+        return total / jnp.maximum(is_measured.sum(), 1).astype(dtype)
+
+    waiting = overhead - exchanging
+    return Elapsed(now, lag, rest, average(waiting), average(exchanging))
 
 
-def _row(
+def _classify_step(
+    algorithm: Algorithm, network: Network | None, params: Params, step: jax.Array, workers: int
+) -> tuple[list[tuple[Any, tuple[float, ...]]], jax.Array]:
+    """The distinct exchanges of an algorithm, which are found while tracing, and the index of this step's."""
+    assert algorithm.synchronization is not None
+    start = algorithm.synchronization.start
+    period = algorithm.synchronization.period
+
+    # Step 0 stands for all steps before `start`, and one period for all later ones.
+    initial_steps = [0] if start else []
+    steps = [*initial_steps, *range(start, start + period)]
+    exchanges = [_describe_exchange(algorithm, network, params, t, workers) for t in steps]
+    kinds = list(dict.fromkeys(exchanges))
+
+    position = jnp.where(step < start, 0, len(initial_steps) + (step - start) % period)
+    kind_by_position = jnp.asarray([kinds.index(exchange) for exchange in exchanges], jnp.int32)
+    return kinds, kind_by_position[position]
+
+
+def _describe_exchange(
     algorithm: Algorithm, network: Network | None, params: Params, step: int, workers: int
 ) -> tuple[Any, tuple[float, ...]]:
     """The workers that each worker waits for at a step, and the seconds that its exchange takes."""
@@ -206,14 +225,18 @@ def _row(
         return ((),) * workers, (0.0,) * workers
     if network is None or algorithm.bytes_per_step is None or workers == 1:
         return exchange.listens, (0.0,) * workers
-    sent = bytes_sent(algorithm, params, step, workers=workers)
-    return exchange.listens, tuple(exchange.seconds(network, sent))
+    sent_bytes = bytes_sent(algorithm, params, step, workers=workers)
+    return exchange.listens, tuple(exchange.seconds(network, sent_bytes))
 
 
-def _padded(kinds: list[Any], workers: int) -> np.ndarray:
-    """The workers that each worker listens to, padded with itself: int32 [kinds, W, most]."""
-    most = max((len(others) for listens in kinds for others in listens or ()), default=0) + 1
-    table = np.tile(np.arange(workers, dtype=np.int32)[:, None], (len(kinds), 1, most))
+def _tabulate_senders(kinds: list[Any], workers: int) -> np.ndarray:
+    """The workers that each worker listens to, padded with itself: int32 [kinds, W, width]."""
+    width = 1
+    for listens in kinds:
+        for others in listens or ():
+            width = max(width, len(others) + 1)
+
+    table = np.tile(np.arange(workers, dtype=np.int32)[:, None], (len(kinds), 1, width))
     for k, listens in enumerate(kinds):
         for i, others in enumerate(listens or ()):
             table[k, i, : len(others)] = others

@@ -5,47 +5,58 @@ from collections.abc import Callable
 from typing import Any, Concatenate, ParamSpec
 
 from jaxdist.algorithms.base import Algorithm, MeanReadout, MeanUpdate, State
+from jaxdist.type_aliases import Params
 
 P = ParamSpec("P")
 Change = Callable[[Algorithm], Algorithm]
 
 
-def wrapped(
+def lift_algorithm(
     algorithm: Algorithm,
-    inside: Callable[[State], State],
+    unwrap: Callable[[State], State],
     *,
-    stepped: Callable[[State, State], State],
-    resized: Callable[[State, State, State], State],
+    after_step: Callable[[State, State], State],
+    after_resize: Callable[[State, State, State], State],
 ) -> Algorithm:
     """Lifts an algorithm to a larger state that contains its own; the caller sets `init` and `outer_step`.
 
     Args:
       algorithm: any algorithm.
-      inside: returns the state of the algorithm, given the larger one.
-      stepped: `stepped(state, new)` -> the next larger state, given the algorithm's own after `update`.
-      resized: `resized(state, fresh, new)` -> the same after `Resize.rule`.
+      unwrap: returns the state of the algorithm, given the larger one.
+      after_step: `after_step(state, new)` -> the next larger state, given the algorithm's own after `update`.
+      after_resize: `after_resize(state, fresh, new)` -> the same after `Resize.rule`.
     """
-    by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
-    step, resize = by_mean.step if by_mean else algorithm.update, algorithm.resize
+    mean_update = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
+    step = mean_update.step if mean_update else algorithm.update
+    resize = algorithm.resize
 
-    def update(grads: Any, state: State, **given: Any) -> State:
-        return stepped(state, step(grads, inside(state), **given))
+    def update(grads: Params, state: State, **extra_args: Any) -> State:
+        new = step(grads, unwrap(state), **extra_args)
+        return after_step(state, new)
 
-    def rule(state: State, fresh: State) -> State:
+    def resize_state(state: State, fresh: State) -> State:
         assert resize is not None
-        return resized(state, fresh, resize.rule(inside(state), inside(fresh)))
+        new = resize.rule(unwrap(state), unwrap(fresh))
+        return after_resize(state, fresh, new)
 
-    def of_inside(function: Callable[[State], Any] | None) -> Any:
+    def lift(function: Callable[[State], Any] | None) -> Any:
+        if function is None:
+            return None
         if isinstance(function, MeanReadout):
-            return MeanReadout(*map(of_inside, function))
-        return function and (lambda state: function(inside(state)))
+            return MeanReadout(lift(function.read), lift(function.term))
+        return lambda state: function(unwrap(state))
 
-    names = "gradient_at", "readout", "evaluated_at", "active", "alive", "report", "restart_at"
     return algorithm._replace(
-        update=by_mean._replace(step=update) if by_mean else update,
-        resize=resize and resize._replace(rule=rule),
+        update=mean_update._replace(step=update) if mean_update else update,
+        resize=resize._replace(rule=resize_state) if resize else None,
         outer_step=None,
-        **{name: of_inside(getattr(algorithm, name)) for name in names},
+        gradient_at=lift(algorithm.gradient_at),
+        readout=lift(algorithm.readout),
+        evaluated_at=lift(algorithm.evaluated_at),
+        active=lift(algorithm.active),
+        alive=lift(algorithm.alive),
+        report=lift(algorithm.report),
+        restart_at=lift(algorithm.restart_at),
     )
 
 
@@ -54,31 +65,31 @@ def wrapper(
 ) -> Callable[
     [Callable[Concatenate[Algorithm, P], Algorithm]], Callable[Concatenate[Algorithm, P], Algorithm]
 ]:
-    """Decorates a public wrapper, so that `innermost` can rebuild it around a changed algorithm.
+    """Decorates a public wrapper, so that `change_innermost` can rebuild it around a changed algorithm.
 
     Args:
       not_joint: why the sites of `jd.Joint` cannot run the result; empty if the wrapper decides that itself.
     """
 
-    def decorated(function: Any) -> Any:
+    def decorate(function: Any) -> Any:
         @functools.wraps(function)
         def wrap(algorithm: Algorithm, *args: Any, **options: Any) -> Algorithm:
-            made = function(algorithm, *args, **options)
+            result = function(algorithm, *args, **options)
 
             def rebuild(change: Change) -> Algorithm:
-                return wrap(innermost(algorithm, change), *args, **options)
+                return wrap(change_innermost(algorithm, change), *args, **options)
 
             if not not_joint:
-                return made._replace(features=made.features._replace(rebuild=rebuild))
-            features = made.features._replace(rebuild=rebuild, not_joint=not_joint)
-            return made._replace(outer_step=None, features=features)
+                return result._replace(features=result.features._replace(rebuild=rebuild))
+            features = result.features._replace(rebuild=rebuild, not_joint=not_joint)
+            return result._replace(outer_step=None, features=features)
 
         return wrap
 
-    return decorated
+    return decorate
 
 
-def innermost(algorithm: Algorithm, change: Change) -> Algorithm:
+def change_innermost(algorithm: Algorithm, change: Change) -> Algorithm:
     """Applies a change inside all wrappers of an algorithm, and wraps the result in the same way."""
     rebuild = algorithm.features.rebuild
     return change(algorithm) if rebuild is None else rebuild(change)

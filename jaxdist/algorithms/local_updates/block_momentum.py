@@ -7,9 +7,10 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, refuse_others
+from jaxdist.algorithms.base import Algorithm, State, refuse_others
 from jaxdist.algorithms.local_updates.diloco import diloco
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import check_fraction, check_learning_rate, check_period
 
 
@@ -86,26 +87,34 @@ def block_momentum(
             "block_learning_rate=1.0"
         )
 
-    def kept(D: jax.Array) -> jax.Array:
+    def decay(D: jax.Array) -> jax.Array:
         """b D."""
         if momentum is not None:
             return momentum * D
-        n = jnp.maximum(jnp.asarray(worker.present_count()), 1)
-        return (1 - 1 / n.astype(D.dtype)) * D
+        workers = jnp.maximum(jnp.asarray(worker.present_count()), 1)
+        return (1 - 1 / workers.astype(D.dtype)) * D
 
-    def update(updates, state, params=None):
-        D = jax.tree.map(lambda D, d: kept(D) - block_learning_rate * d, state, updates)
-        if not nesterov:
-            return D, D
-        return jax.tree.map(lambda D, d: kept(D) - block_learning_rate * d, D, updates), D
+    def accumulate(D: jax.Array, d: jax.Array) -> jax.Array:
+        """b D + c G, where the pseudo-gradient d is -G."""
+        return decay(D) - block_learning_rate * d
 
-    def readout(state):
-        y, D = state.shared.params, state.shared.outer
-        return jax.tree.map(lambda y, D: y - kept(D), y, D) if nesterov else y
+    def init(params: Params) -> Params:
+        return optax.tree.zeros_like(params)
 
-    filtered = optax.GradientTransformation(lambda params: optax.tree.zeros_like(params), update)
-    made = diloco(inner, filtered, period=period)
-    made = made._replace(name="block_momentum", readout=readout)
-    # The default momentum 1 - 1 / W counts only the workers of one site, so it cannot be used with
-    # `jd.Joint`.
-    return made if momentum is not None else made._replace(outer_step=None)
+    def update(updates: Params, state: Params, params: Params = None) -> tuple[Params, Params]:
+        D = jax.tree.map(accumulate, state, updates)
+        if nesterov:
+            return jax.tree.map(accumulate, D, updates), D
+        return D, D
+
+    def readout(state: State) -> Params:
+        y = state.shared.params
+        if nesterov:
+            return jax.tree.map(lambda y, D: y - decay(D), y, state.shared.outer)
+        return y
+
+    algorithm = diloco(inner, optax.GradientTransformation(init, update), period=period)
+    if momentum is None:
+        # The default 1 - 1 / W counts only the workers of one site, so it cannot be used with `jd.Joint`.
+        algorithm = algorithm._replace(outer_step=None)
+    return algorithm._replace(name="block_momentum", readout=readout)

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist.algorithms.base import local_init
-from jaxdist.algorithms.optax_tools.optimizer_states import by_state, raw_keys
+from jaxdist.algorithms.optax_tools.optimizer_states import map_substates, raw_keys
 from jaxdist.algorithms.optax_tools.pruning import PrunedState
 from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState
 from jaxdist.errors import Refused
@@ -36,7 +36,7 @@ def check_schedule(schedule: Any) -> None:
         )
 
 
-def next_round(
+def reset_for_round(
     inner: optax.GradientTransformation, params: Params, old: PyTree, *, schedule: CountFrom
 ) -> PyTree:
     """The optimizer state of a client at the start of a round.
@@ -48,31 +48,38 @@ def next_round(
       schedule: the argument of `jd.federated`.
     """
 
-    def at_start(fresh: Any, old: Any, kept: bool, raw: bool) -> Any:
+    def reset(fresh: jax.Array, old: jax.Array, is_persistent: bool, is_raw_key: bool) -> jax.Array:
         # Random keys are kept: otherwise every round would draw the same noise.
-        return old if kept or raw or is_key(old) else fresh
+        if is_persistent or is_raw_key or is_key(old):
+            return old
+        return fresh
 
-    kept = kept_leaves(inner, params, schedule=schedule)
-    new = jax.tree.map(at_start, local_init(inner, params), old, kept, raw_keys(inner, params))
-    return _with_records(new, old)
+    persistent = find_persistent_leaves(inner, params, schedule=schedule)
+    fresh = local_init(inner, params)
+    new = jax.tree.map(reset, fresh, old, persistent, raw_keys(inner, params))
+    return _copy_records(new, old)
 
 
-def _with_records(new: PyTree, old: PyTree) -> PyTree:
+def _copy_records(new: PyTree, old: PyTree) -> PyTree:
     """Keeps the pruning masks for the readout, and the numbers of skipped steps for the metrics.
 
     If the step count restarts, the first step of the round chooses new masks anyway.
     """
-    fields = {PrunedState: "kept", SkipSpikesState: "skipped"}
 
-    def of(new: Any, old: Any) -> Any:
-        if (name := fields.get(type(new))) is None:
-            return new
-        return new._replace(inner=_with_records(new.inner, old.inner), **{name: getattr(old, name)})
+    def has_record(node: PyTree) -> bool:
+        return isinstance(node, PrunedState | SkipSpikesState)
 
-    return jax.tree.map(of, new, old, is_leaf=lambda x: type(x) in fields)
+    def copy_record(new: PyTree, old: PyTree) -> PyTree:
+        if isinstance(new, PrunedState):
+            return new._replace(inner=_copy_records(new.inner, old.inner), kept=old.kept)
+        if isinstance(new, SkipSpikesState):
+            return new._replace(inner=_copy_records(new.inner, old.inner), skipped=old.skipped)
+        return new
+
+    return jax.tree.map(copy_record, new, old, is_leaf=has_record)
 
 
-def kept_leaves(
+def find_persistent_leaves(
     inner: optax.GradientTransformation, params: Params, *, schedule: CountFrom
 ) -> PyTree:
     """Which leaves of an optimizer state are kept from round to round, besides random keys.
@@ -84,46 +91,50 @@ def kept_leaves(
       A pytree like the state, of bools.
 
     >>> optimizer = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
-    >>> kept_leaves(optimizer, jnp.zeros(3), schedule="global")
+    >>> find_persistent_leaves(optimizer, jnp.zeros(3), schedule="global")
     (ScaleByAdamState(count=False, mu=False, nu=False), ScaleByScheduleState(count=True))
     """
 
-    def is_kept(state: Any, has_moments: bool) -> bool:
+    def is_persistent(state: Any, has_moments: bool) -> bool:
         if isinstance(state, ACCUMULATING):
             return True
         return schedule == "global" and (not has_moments or isinstance(state, INJECTED))
 
-    return by_state(inner, params, is_kept)
+    return map_substates(inner, params, is_persistent)
 
 
 def carries_data(
     inner: optax.GradientTransformation, params: Params, *, schedule: CountFrom
 ) -> bool:
     """Whether anything that depends on the data of a client may be carried over to the next round."""
-    kept = kept_leaves(inner, params, schedule=schedule)
-    injected = by_state(inner, params, lambda state, has_moments: isinstance(state, INJECTED))
+    persistent = find_persistent_leaves(inner, params, schedule=schedule)
+    injected = map_substates(inner, params, lambda state, has_moments: isinstance(state, INJECTED))
 
-    def is_data(x: Any, kept: bool, injected: bool) -> bool:
+    def is_data(x: jax.ShapeDtypeStruct, is_persistent: bool, is_injected: bool) -> bool:
         is_count = jnp.issubdtype(x.dtype, jnp.integer)
-        return kept and not (is_count or is_key(x) or injected)
+        return is_persistent and not (is_count or is_key(x) or is_injected)
 
-    return any(
-        jax.tree.leaves(
-            jax.tree.map(is_data, cached_eval_shape(inner.init, params), kept, injected)
-        )
-    )
+    shapes = cached_eval_shape(inner.init, params)
+    return any(jax.tree.leaves(jax.tree.map(is_data, shapes, persistent, injected)))
 
 
 def hold_accumulation(
-    inner: optax.GradientTransformation, params: Params, old: PyTree, new: PyTree, *, present: Any
+    inner: optax.GradientTransformation,
+    params: Params,
+    old: PyTree,
+    new: PyTree,
+    *,
+    present: jax.Array,
 ) -> PyTree:
     """The optimizer state after a step of a client that may be sitting out the round.
 
     Such a client gets zeros as gradients, which must not change its accumulated gradients.
     """
-    waiting = by_state(inner, params, lambda state, has_moments: isinstance(state, WAITING))
+    waiting = map_substates(inner, params, lambda state, has_moments: isinstance(state, WAITING))
     if not any(jax.tree.leaves(waiting)):
         return new
-    return jax.tree.map(
-        lambda old, new, waits: jnp.where(present, new, old) if waits else new, old, new, waiting
-    )
+
+    def hold(old: jax.Array, new: jax.Array, waits: bool) -> jax.Array:
+        return jnp.where(present, new, old) if waits else new
+
+    return jax.tree.map(hold, old, new, waiting)

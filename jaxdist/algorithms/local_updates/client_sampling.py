@@ -5,6 +5,7 @@ McMahan et al., Communication-Efficient Learning of Deep Networks from Decentral
 """
 
 from dataclasses import dataclass
+from types import ModuleType
 from typing import Any
 
 import jax
@@ -15,7 +16,8 @@ from jaxdist.errors import Refused
 from jaxdist.utils.arguments import check_seed, is_count
 
 # The purpose of a draw is hashed too, so that the two draws of a worker in one round are independent.
-CLIENT, WORKER = 1, 2
+CLIENT = 1
+WORKER = 2
 
 
 @dataclass(frozen=True)
@@ -49,10 +51,11 @@ class Cohort:
         Args:
           round: an integer from 0, or a traced one (then the result is traced too).
         """
-        clients_each = self.clients // self.workers
         xp = _array_module(round)
-        first = clients_each * np.arange(self.workers, dtype=np.int32)
-        return first + (self._hash(CLIENT, round) % np.uint32(clients_each)).astype(xp.int32)
+        clients_per_worker = self.clients // self.workers
+        first_clients = clients_per_worker * np.arange(self.workers, dtype=np.int32)
+        slots = self._hash(CLIENT, round) % np.uint32(clients_per_worker)
+        return first_clients + slots.astype(xp.int32)
 
     def delivers(self, round: Any, *, alive: Any = None) -> Any:
         """Whether each worker takes part: bool [workers], `clients_per_round` of them true.
@@ -66,8 +69,10 @@ class Cohort:
         order = xp.argsort(self._hash(WORKER, round), stable=True)
         if alive is None:
             return xp.argsort(order, stable=True) < self.clients_per_round
-        order = order[xp.argsort(~alive[order], stable=True)]
-        return (xp.argsort(order, stable=True) < self.clients_per_round) & alive
+
+        alive_first = order[xp.argsort(~alive[order], stable=True)]
+        ranks = xp.argsort(alive_first, stable=True)
+        return (ranks < self.clients_per_round) & alive
 
     def _hash(self, purpose: int, round: Any) -> Any:
         """32 bits for each worker. The mixer is the finalizer of MurmurHash3."""
@@ -82,7 +87,7 @@ class Cohort:
         return h
 
 
-def _array_module(round: Any) -> Any:
+def _array_module(round: object) -> ModuleType:
     return jnp if isinstance(round, jax.Array) else np
 
 
@@ -116,17 +121,20 @@ def cohort(
     for name, value in (("clients", clients), ("workers", workers)):
         if not is_count(value):
             raise Refused(f"{name}={value!r}: expected a positive integer; write {name}=8")
-    clients, workers = int(clients), int(workers)
+    clients = int(clients)
+    workers = int(workers)
     if clients % workers:
         raise Refused(
             f"clients={clients} cannot be divided evenly among {workers} workers; write "
             f"clients={max(clients // workers, 1) * workers}"
         )
     seed = check_seed(seed, bits=64)
-    part = workers if clients_per_round is None else clients_per_round
-    if not is_count(part) or part > workers:
+
+    if clients_per_round is None:
+        clients_per_round = workers
+    if not is_count(clients_per_round) or clients_per_round > workers:
         raise Refused(
-            f"clients_per_round={part!r} of {workers} workers: a worker runs one client in a round; write "
-            f"clients_per_round={workers} or fewer, or give jd.execute more workers"
+            f"clients_per_round={clients_per_round!r} of {workers} workers: a worker runs one client in a "
+            f"round; write clients_per_round={workers} or fewer, or give jd.execute more workers"
         )
-    return Cohort(clients, workers, seed, int(part))
+    return Cohort(clients, workers, seed, int(clients_per_round))

@@ -19,12 +19,18 @@ from jaxdist.algorithms.base import (
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_aggregator, with_local
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.optax_tools.skipped_steps import (
+    expose_hidden_nan,
     unless_skipped,
     was_skipped,
-    with_hidden_nan,
 )
 from jaxdist.algorithms.periodic import every
-from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
+from jaxdist.algorithms.resize_rules import (
+    AVERAGED,
+    average_workers,
+    convert_fields,
+    keep_shared,
+    resize_residuals,
+)
 from jaxdist.communication import reduction
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.simulation import waiting
@@ -125,47 +131,55 @@ def diloco(
     check_optimizer("inner", inner)
     check_optimizer("outer", outer)
     period = check_period("period", period)
-    chosen_reducer = reduction.chosen("diloco", compressor, reducer)
+    chosen_reducer = reduction.choose_reducer("diloco", compressor, reducer)
     is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
         residual = chosen_reducer.init(widened(params))
-        inner_state, outer_state = local_init(inner, params), outer.init(params)
+        inner_state = local_init(inner, params)
+        outer_state = outer.init(params)
         return State(
             jnp.int32(0),
             DilocoShared(params, outer_state, residual.shared),
             DilocoLocal(params, inner_state, residual.local),
         )
 
-    along = partial(_along, outer)
-    parts = outer_step(inner, period, along)
+    rounds = outer_step(inner, period, partial(_apply_outer, outer))
 
-    def update(grads, state: State, *, key, **loss) -> State:
-        def meet(new: State) -> State:
-            mine, before = (
-                parts.displacement(new),
-                reduction.Residual(new.shared.residual, new.local.residual),
-            )
-            d, residual = chosen_reducer.mean(
-                mine,
-                before,
-                key=key,
-                step=state.step // period,
-                remembered=keeps_moments(outer, new.shared.params),
-            )
-            if jax.tree.leaves(before.local):
-                d = with_hidden_nan(d, mine, new.shared.outer)
-            shared = along(d, new.shared)
-            residual = unless_skipped(was_skipped(new.shared.outer, shared.outer), residual, before)
-            shared = shared._replace(residual=residual.shared)
-            return parts.restart(shared, with_local(new, residual=residual.local))
+    def synchronize(state: State, *, key: jax.Array, t: jax.Array) -> State:
+        # d = 1/W sum_i (z - x_i)
+        d_i = rounds.displacement(state)
+        old_residual = reduction.Residual(state.shared.residual, state.local.residual)
+        has_moments = keeps_moments(outer, state.shared.params)
+        d, residual = chosen_reducer.mean(
+            d_i, old_residual, key=key, step=t // period, remembered=has_moments
+        )
+        if jax.tree.leaves(old_residual.local):
+            d = expose_hidden_nan(d, d_i, state.shared.outer)
 
-        return every(period, state.step + 1, meet, parts.update(grads, state, key=key, **loss))
+        # z <- z + outer(d)
+        shared = _apply_outer(outer, d, state.shared)
+        skipped = was_skipped(state.shared.outer, shared.outer)
+        residual = unless_skipped(skipped, residual, old_residual)
+        shared = shared._replace(residual=residual.shared)
+
+        # x_i <- z
+        return rounds.restart(shared, with_local(state, residual=residual.local))
+
+    def update(grads: Params, state: State, *, key, **loss_args) -> State:
+        t = state.step
+        steps_taken = t + 1
+        state = rounds.update(grads, state, key=key, **loss_args)  # x_i <- x_i + u_i
+        return every(period, steps_taken, partial(synchronize, key=key, t=t), state)
 
     def bytes_per_step(params: Params, step: int) -> int:
         if (step + 1) % period:
             return 0
         return chosen_reducer.bytes(cached_eval_shape(widened, params), step // period)
+
+    site_rounds = None  # Sites take their compressor from `jd.Joint`.
+    if compressor is None and not isinstance(reducer, PowerSGD):
+        site_rounds = with_aggregator(rounds, reducer)
 
     return Algorithm(
         name="diloco",
@@ -178,18 +192,21 @@ def diloco(
             period=period, gathers=chosen_reducer.gathers, sharded=is_robust
         ),
         resize=keep_shared(
-            by_field(params=averaged, inner=averaged, residual=residuals), AVERAGED.summary
+            convert_fields(
+                params=average_workers, inner=average_workers, residual=resize_residuals
+            ),
+            AVERAGED.summary,
         ),
         rooms=(DilocoShared, DilocoLocal),
-        outer_step=None
-        if compressor or isinstance(reducer, PowerSGD)
-        else with_aggregator(parts, reducer),
+        outer_step=site_rounds,
         inner=inner,
         features=Features(is_robust=is_robust, readout_period=period),
     )
 
 
-def _along(outer: optax.GradientTransformation, d: PyTree, shared: DilocoShared) -> DilocoShared:
+def _apply_outer(
+    outer: optax.GradientTransformation, d: PyTree, shared: DilocoShared
+) -> DilocoShared:
     """A step of the outer optimizer along the pseudo-gradient d."""
     z = shared.params
     d = jax.tree.map(lambda d, z: d.astype(z.dtype), d, z)

@@ -1,13 +1,12 @@
 """FedAdam, the server optimizer for `federated` from Reddi et al., Adaptive Federated Optimization."""
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.type_aliases import Params
+from jaxdist.type_aliases import Params, Schedule
 
 
 class Moments(NamedTuple):
@@ -18,7 +17,7 @@ class Moments(NamedTuple):
 
 
 def fedadam(
-    learning_rate: float | Callable[[Any], Any],
+    learning_rate: float | Schedule,
     *,
     b1: float = 0.9,
     b2: float = 0.99,
@@ -52,8 +51,8 @@ def fedadam(
     """
 
     def init(params: Params) -> Moments:
-        begin = jax.tree.map(lambda x: jnp.full_like(x, initial_accumulator_value), params)
-        return Moments(optax.tree.zeros_like(params), begin)
+        nu = jax.tree.map(lambda x: jnp.full_like(x, initial_accumulator_value), params)
+        return Moments(optax.tree.zeros_like(params), nu)
 
     def update(updates: Params, state: Any, params: Params | None = None) -> tuple[Params, Moments]:
         mu = jax.tree.map(lambda m, d: b1 * m + (1 - b1) * d, state.mu, updates)
@@ -61,5 +60,5 @@ def fedadam(
         steps = jax.tree.map(lambda m, v: m / (jnp.sqrt(v) + eps), mu, nu)
         return steps, Moments(mu, nu)
 
-    adapted = optax.GradientTransformation(init, update)
-    return optax.chain(adapted, optax.scale_by_learning_rate(learning_rate))
+    scale_by_moments = optax.GradientTransformation(init, update)
+    return optax.chain(scale_by_moments, optax.scale_by_learning_rate(learning_rate))

@@ -1,8 +1,7 @@
 """Federated averaging: in every round a few clients take many steps on their own data."""
 
-from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -24,18 +23,22 @@ from jaxdist.algorithms.local_updates.client_optimizer_state import (
     CountFrom,
     check_schedule,
     hold_accumulation,
-    next_round,
+    reset_for_round,
 )
 from jaxdist.algorithms.local_updates.client_sampling import cohort
 from jaxdist.algorithms.local_updates.federated_clients import (
     Clients,
     check_clip_and_reducer,
     check_weights,
-    next_row,
-    scaled_rows,
+    read_next_row,
+    scale_rows,
     write_row,
 )
-from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold, corrected
+from jaxdist.algorithms.local_updates.federated_corrections import (
+    FedProx,
+    Scaffold,
+    correct_gradient,
+)
 from jaxdist.algorithms.local_updates.outer_step import (
     model_delta,
     outer_step,
@@ -55,7 +58,7 @@ from jaxdist.algorithms.optax_tools.skipped_steps import (
     was_skipped,
 )
 from jaxdist.algorithms.periodic import every
-from jaxdist.algorithms.resize_rules import averaged, by_field
+from jaxdist.algorithms.resize_rules import average_workers, convert_fields
 from jaxdist.communication import reduction
 from jaxdist.communication.reduction import robust
 from jaxdist.compress import Compressor, Feedback, PowerSGD
@@ -221,12 +224,14 @@ def federated(
         )
     check_schedule(schedule)
     seed = check_seed(seed, bits=64)
+
     weights = None if client_weights is None else check_weights(client_weights)
-    known = Clients(clients, clients_per_round, weights, seed, clip, reducer)
-    check_clip_and_reducer(known, controlled=isinstance(correction, Scaffold))
+    population = Clients(clients, clients_per_round, weights, seed, clip, reducer)
+    check_clip_and_reducer(population, has_controls=isinstance(correction, Scaffold))
+
     server = optax.sgd(1.0) if outer is None else outer
-    check_private(inner, server, known, correction)
-    return _federated(inner, server, local_steps, known, correction, schedule)
+    check_private(inner, server, population, correction)
+    return _federated(inner, server, local_steps, population, correction, schedule)
 
 
 def _refuse_compressor(local_steps: int, **arguments: object) -> None:
@@ -250,88 +255,101 @@ def _federated(
     correction: FedProx | Scaffold | None,
     schedule: CountFrom,
 ) -> Algorithm:
-    controlled = isinstance(correction, Scaffold)
-    options = dict(inner=inner, server=server, clients=clients, schedule=schedule)
-    parts = _outer_step(inner, server, local_steps, schedule, clients)
-    end_round = partial(_end_of_round, parts, inner, server, clients, controlled=controlled)
+    has_controls = isinstance(correction, Scaffold)
+    rounds = _make_rounds(inner, server, local_steps, schedule, clients)
+    end_round = partial(_end_round, rounds, inner, server, clients, has_controls=has_controls)
 
-    def delivers(round: jax.Array) -> jax.Array:
-        return clients.take_part(round)[worker.index()]
+    def is_sampled(round: jax.Array) -> jax.Array:
+        return clients.sample_workers(round)[worker.index()]
 
-    def local_step(grads, state: State, **given) -> tuple[State, PyTree]:
+    def is_active(state: State) -> jax.Array:
+        return is_sampled(state.step // local_steps)
+
+    def local_step(grads: Params, state: State, **extra_args) -> tuple[State, PyTree]:
         """The state after a step of this worker's client, and its dc_i."""
-        kept: FederatedLocal = state.local
-        round, last = state.step // local_steps, (state.step + 1) % local_steps == 0
-        present = jnp.bool_(True) if clients.per_round is None else delivers(round)
-        when = dict(local_steps=local_steps, last=last, present=present)
-        new, dc = _corrected_step(partial(parts.update, **given), correction, grads, state, **when)
-        if clients.per_round is None:
-            return new, dc
-        x = jax.tree.map(partial(jnp.where, present), new.local.params, kept.params)
-        inner_state = hold_accumulation(
-            inner, kept.params, kept.inner, new.local.inner, present=present
+        local: FederatedLocal = state.local
+        round = state.step // local_steps
+        is_last = (state.step + 1) % local_steps == 0
+        present = jnp.bool_(True) if clients.per_round is None else is_sampled(round)
+        correct = partial(
+            correct_gradient, correction, local_steps=local_steps, is_last=is_last, present=present
         )
-        return with_local(new, params=x, inner=inner_state), dc
 
-    def update(grads, state: State, **given) -> State:
-        round, bank = state.step // local_steps, state.local.bank
-        new, dc = local_step(grads, state, **given)
+        # x_i <- x_i + u_i(g_i), with the corrected gradient
+        direction, grad_sum, dc_i = correct(grads, state)
+        new = rounds.update(direction, state, **extra_args)
+        if has_controls and may_skip(local.inner):
+            # The client's last estimate of its gradient stands in for a gradient that is skipped.
+            skipped = was_skipped(local.inner, new.local.inner)
+            grads = unless_skipped(skipped, grads, local.control)
+            _, grad_sum, dc_i = correct(grads, state)
+        new = with_local(new, grad_sum=grad_sum)
+        if clients.per_round is None:
+            return new, dc_i
+
+        # A client that was not sampled stays where it is.
+        x = jax.tree.map(partial(jnp.where, present), new.local.params, local.params)
+        inner_state = hold_accumulation(
+            inner, local.params, local.inner, new.local.inner, present=present
+        )
+        return with_local(new, params=x, inner=inner_state), dc_i
+
+    def update(grads: Params, state: State, **extra_args) -> State:
+        round = state.step // local_steps
+        bank = state.local.bank
+        state, dc_i = local_step(grads, state, **extra_args)
+
         # `bank`, the c_i of all its clients, is read inside the conditional, and one row is written after it
         # at every step. XLA would copy all of it if the conditional returned it, or read it after the write.
-        carry = with_local(new, bank=()), *worker.vary((new.local.control, dc))
-        finish = partial(end_round, bank=bank, round=round)
-        new, c_i, _ = every(local_steps, new.step, finish, carry)
-        bank = jax.tree.map(partial(write_row, at=clients.slot(round)), bank, c_i)
-        return with_local(new, bank=bank)
+        without_bank = with_local(state, bank=())
+        c_i, dc_i = worker.vary((state.local.control, dc_i))
+        end_this_round = partial(end_round, bank=bank, round=round)
+        state, c_i, _ = every(local_steps, state.step, end_this_round, (without_bank, c_i, dc_i))
+
+        bank = jax.tree.map(partial(write_row, slot=clients.slot(round)), bank, c_i)
+        return with_local(state, bank=bank)
+
+    def update_at_site(grads: Params, state: State, **extra_args) -> State:
+        state, _ = local_step(grads, state, **extra_args)
+        return state
 
     def bytes_per_step(params: Params, step: int) -> int:
-        message = clients.chosen_reducer().bytes(cached_eval_shape(widened, params), 0)
-        return (1 + controlled) * message * ((step + 1) % local_steps == 0)
+        delta_bytes = clients.make_reducer().bytes(cached_eval_shape(widened, params), 0)
+        if (step + 1) % local_steps:
+            return 0
+        return 2 * delta_bytes if has_controls else delta_bytes
 
+    suits_sites = not has_controls and clients.total is None and clients.per_round is None
     return Algorithm(
         name="federated",
-        init=partial(_initial_state, correction=correction, **options),
+        init=partial(
+            _init,
+            inner=inner,
+            server=server,
+            clients=clients,
+            schedule=schedule,
+            correction=correction,
+        ),
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=lambda state: state.shared.params,
-        active=(lambda state: delivers(state.step // local_steps)) if clients.per_round else None,
+        active=is_active if clients.per_round else None,
         bytes_per_step=bytes_per_step,
         synchronization=waiting.everyone(period=local_steps, sharded=clients.reducer is not None),
         resize=Resize(
-            partial(_resized, clients=clients, local_steps=local_steps, controlled=controlled),
+            partial(_resize, clients=clients, local_steps=local_steps, has_controls=has_controls),
             "the server is kept; every worker continues from the workers' mean parameters; control variates "
             "stay with their clients if `clients` is given, otherwise every worker gets their mean",
         ),
         rooms=(FederatedShared, FederatedLocal),
-        outer_step=None
-        if controlled or not clients._replace(weights=None).are_workers()
-        else parts._replace(update=lambda *args, **given: local_step(*args, **given)[0]),
+        outer_step=rounds._replace(update=update_at_site) if suits_sites else None,
         inner=inner,
-        bank=clients.pool(local_steps, controlled=controlled),
-        features=Features(is_robust=parts.reducer is not None, readout_period=local_steps),
+        bank=clients.make_pool(local_steps, has_controls=has_controls),
+        features=Features(is_robust=rounds.reducer is not None, readout_period=local_steps),
     )
 
 
-def _corrected_step(
-    update: Callable[..., State],
-    correction: FedProx | Scaffold | None,
-    grads: Params,
-    state: State,
-    **when: Any,
-) -> tuple[State, PyTree]:
-    """The state after a local step along the corrected gradient, and dc_i; `when` is for `corrected`."""
-    direction, grad_sum, dc = corrected(correction, grads, state, **when)
-    new = update(direction, state)
-    if isinstance(correction, Scaffold) and may_skip(state.local.inner):
-        # The client's last estimate of its gradient stands in for a gradient that is skipped.
-        grads = unless_skipped(
-            was_skipped(state.local.inner, new.local.inner), grads, state.local.control
-        )
-        _, grad_sum, dc = corrected(correction, grads, state, **when)
-    return with_local(new, grad_sum=grad_sum), dc
-
-
-def _outer_step(
+def _make_rounds(
     inner: optax.GradientTransformation,
     server: optax.GradientTransformation,
     local_steps: int,
@@ -345,26 +363,30 @@ def _outer_step(
         return shared._replace(params=z, outer=server_state)
 
     def restart(shared: FederatedShared, state: State) -> State:
-        fresh = next_round(inner, shared.params, state.local.inner, schedule=schedule)
+        fresh = reset_for_round(inner, shared.params, state.local.inner, schedule=schedule)
         return with_local(state, params=shared.params, inner=fresh)._replace(shared=shared)
 
-    def of_site(state: State) -> PyTree:
+    def compute_site_delta(state: State) -> PyTree:
         if bounds(state.local.inner, state.shared.outer):
             raise Refused(
                 "joint and jd.privacy cannot be combined: while a site is missing, each remaining client has "
                 "a larger weight in the mean than the noise is calibrated for; to protect each record, write "
                 "jd.Experiment(privacy=jd.DPSGD(...))"
             )
-        return clients.clipped(model_delta(state.shared.params, state.local.params))
+        return clients.clip_delta(model_delta(state.shared.params, state.local.params))
 
-    parts = outer_step(inner, local_steps, step)._replace(displacement=of_site, restart=restart)
+    rounds = outer_step(inner, local_steps, step)
+    rounds = rounds._replace(displacement=compute_site_delta, restart=restart)
     if clients.weights is not None:
-        parts = parts._replace(weights=tuple(clients.weights.tolist()))
-    clip, aggregator = clients.clip, clients.reducer
-    return with_aggregator(parts, aggregator if clip is None else robust.clipped(clip, aggregator))
+        rounds = rounds._replace(weights=tuple(clients.weights.tolist()))
+
+    aggregator = clients.reducer
+    if clients.clip is not None:
+        aggregator = robust.clipped(clients.clip, aggregator)
+    return with_aggregator(rounds, aggregator)
 
 
-def _initial_state(
+def _init(
     params: Params,
     *,
     inner: optax.GradientTransformation,
@@ -375,110 +397,151 @@ def _initial_state(
 ) -> State:
     """The initial state."""
     check_round(inner, server, params, clients=clients, correction=correction, schedule=schedule)
-    shared = FederatedShared(
-        params, server.init(params), (), clients.chosen_reducer().init(params).shared
-    )
+
+    server_state = server.init(params)
+    residual = clients.make_reducer().init(params)
+    shared = FederatedShared(params, server_state, control=(), residual=residual.shared)
     local = FederatedLocal(params, local_init(inner, params))
+
     if isinstance(correction, Scaffold):
-        clients_each = clients.drawn().clients // worker.count()
+        clients_per_worker = clients.make_sampler().clients // worker.count()
         zeros = optax.tree.zeros_like(params)
-        bank = jax.tree.map(lambda x: jnp.zeros((clients_each, *x.shape), x.dtype), params)
+        bank = jax.tree.map(lambda x: jnp.zeros((clients_per_worker, *x.shape), x.dtype), params)
         shared = shared._replace(control=zeros)
         local = local._replace(grad_sum=zeros, control=zeros, bank=bank)
     return State(jnp.int32(0), shared, local)
 
 
-def _end_of_round(
-    parts: OuterStep,
+def _end_round(
+    rounds: OuterStep,
     inner: optax.GradientTransformation,
     server: optax.GradientTransformation,
     clients: Clients,
     carry: tuple[State, PyTree, PyTree],
     *,
-    controlled: bool,
+    has_controls: bool,
     bank: PyTree,
     round: jax.Array,
 ) -> tuple[State, PyTree, PyTree]:
     """The state, c_i and dc_i after the server's step along the weighted mean model delta."""
-    state, c_i, local_dc = carry
+    state, c_i, dc_i = carry
     z = state.shared.params
-    d = clip_private(clients.clipped(model_delta(z, state.local.params)), inner, server, z)
-    is_recomputed = controlled and worker.alive() is not None
-    weighted_dc = clients.weighted_control(local_dc, round)
-    sent = () if is_recomputed else weighted_dc
-    if controlled and not is_recomputed and clients.weights is not None:
-        sent = clients.with_control_error(sent, bank, state.shared.control, round)
+    d_i = clients.clip_delta(model_delta(z, state.local.params))
+    d_i = clip_private(d_i, inner, server, z)
+
+    # If workers can drop out, c is recomputed from all c_i, so dc_i is not sent with the model delta.
+    recomputes_control = has_controls and worker.alive() is not None
+    weighted_dc_i = clients.weight_control(dc_i, round)
+    if recomputes_control:
+        control_message = ()
+    elif has_controls and clients.weights is not None:
+        control_message = clients.add_control_error(
+            weighted_dc_i, bank, state.shared.control, round
+        )
+    else:
+        control_message = weighted_dc_i
+
+    # d = sum_S w_i d_i / sum_S w_i;   z <- z + outer(d)
     if clients.reducer is None:
-        with worker.forbid_messages(""):  # the only message that a private client may send
-            d, dc = reduction.mean((clients.weighted(d, round), sent))
+        # The empty text lifts the ban on messages: this is the only one that a private client may send.
+        with worker.forbid_messages(""):
+            d, dc = reduction.mean((clients.weight_delta(d_i, round), control_message))
     else:
         center = reduction.Residual(state.shared.residual, ())
-        d, dc = clients.chosen_reducer().mean(d, center, among=clients.take_part(round))[0], ()
-    shared = parts.step(d, state.shared)
-    if is_recomputed:
-        shared = shared._replace(control=_mean_control(bank, weighted_dc, clients))
-    elif controlled:
-        part = worker.count() / clients.drawn().clients
-        c = jax.tree.map(lambda c, dc: c + part * dc, shared.control, dc)
+        d, _ = clients.make_reducer().mean(d_i, center, among=clients.sample_workers(round))
+        dc = ()
+    shared = rounds.step(d, state.shared)
+
+    # c += sum_S w_i dc_i / (sum of all w_i);   c_i += dc_i
+    if recomputes_control:
+        shared = shared._replace(control=_mean_control(bank, weighted_dc_i, clients))
+    elif has_controls:
+        fraction = worker.count() / clients.make_sampler().clients
+        c = jax.tree.map(lambda c, dc: c + fraction * dc, shared.control, dc)
         shared = shared._replace(control=c)
-    c_i = jax.tree.map(jnp.add, c_i, local_dc)
-    following = jax.tree.map(
-        partial(next_row, now=clients.slot(round), then=clients.slot(round + 1)), bank, c_i
-    )
-    return with_local(parts.restart(shared, state), control=following), c_i, local_dc
+    c_i = jax.tree.map(jnp.add, c_i, dc_i)
+
+    # The worker's next client starts from z, with its own control variate.
+    read_next = partial(read_next_row, slot=clients.slot(round), next_slot=clients.slot(round + 1))
+    next_c_i = jax.tree.map(read_next, bank, c_i)
+    state = with_local(rounds.restart(shared, state), control=next_c_i)
+    return state, c_i, dc_i
 
 
 def _mean_control(bank: PyTree, dc: PyTree, clients: Clients) -> PyTree:
     """SCAFFOLD's c under dropouts: the mean new c_i of the workers that have trained and will again."""
     present = worker.present()[worker.index()]
-    gone = jnp.asarray(np.isin(np.arange(worker.count()), [*faults.current().gone]))[worker.index()]
+    never_return = np.isin(np.arange(worker.count()), list(faults.current().gone))
+    is_gone = jnp.asarray(never_return)[worker.index()]
     has_trained = jnp.stack([(x != 0).any() for x in jax.tree.leaves(bank)]).any()
-    counts = weight = present | (has_trained & ~gone)
+    is_counted = present | (has_trained & ~is_gone)
+
+    weight = is_counted
     if clients.weights is not None:
         weights = clients.relative_weights()
-        bank, weight = scaled_rows(bank, weights), jnp.where(counts, weights.mean(), 0)
+        bank = scale_rows(bank, weights)
+        weight = jnp.where(is_counted, weights.mean(), 0)
 
-    def of_worker(bank: jax.Array, dc: jax.Array) -> jax.Array:
+    def average_own_clients(bank: jax.Array, dc: jax.Array) -> jax.Array:
         total = worker.ordered_sum(widened(bank)) + jnp.where(present, widened(dc), 0)
-        return jnp.where(counts, total / len(bank), 0)
+        return jnp.where(is_counted, total / len(bank), 0)
 
     # A real server would remember the c_i of a client that has dropped out, so this sum ignores the faults.
     with worker.with_faults(worker.Masks()):
-        totals, n = worker.sum((jax.tree.map(of_worker, bank, dc), weight))
-    n = jnp.where(n > 0, n, 1)
-    return jax.tree.map(lambda x, dc: (x / n.astype(x.dtype)).astype(dc.dtype), totals, dc)
+        totals, total_weight = worker.sum((jax.tree.map(average_own_clients, bank, dc), weight))
+    total_weight = jnp.where(total_weight > 0, total_weight, 1)
+    return jax.tree.map(
+        lambda x, dc: (x / total_weight.astype(x.dtype)).astype(dc.dtype), totals, dc
+    )
 
 
-def _resized(
-    state: State, fresh: State, *, clients: Clients, local_steps: int, controlled: bool
+def _resize(
+    state: State, fresh: State, *, clients: Clients, local_steps: int, has_controls: bool
 ) -> State:
-    round, late = divmod(int(state.step), local_steps)
-    if late and not clients.are_workers():
+    round, steps_into_round = divmod(int(state.step), local_steps)
+    if steps_into_round and not clients.are_workers():
         raise Refused(
             f"step {int(state.step)} is in the middle of a round of jd.federated, whose clients are "
             f"drawn for one number of workers; resize it after a multiple of {local_steps} steps"
         )
-    if late and bounds(state.shared, state.local):
+    if steps_into_round and bounds(state.shared, state.local):
         raise Refused(
             f"step {int(state.step)} is in the middle of a round of private clients, which would continue "
             f"from the mean of their parameters without noise; resize after a multiple of {local_steps} steps"
         )
-    old, new = state.local, fresh.local
-    local = by_field(params=averaged, inner=averaged, grad_sum=averaged)(old, new)
-    if controlled:
-        reassign = averaged if clients.total is None else clients.reassigned
-        bank = reassign(old.bank, new.bank)
-        workers, clients_each = jax.tree.leaves(bank)[0].shape[:2]
-        # Without `clients` every worker is one client, and `clients_each` is 1.
-        draw = cohort(
-            workers * clients_each, workers, clients.seed, clients_per_round=clients.per_round
-        )(round)
-        control = jax.tree.map(lambda rows: rows[np.arange(workers), draw % clients_each], bank)
-        local = local._replace(control=control, bank=bank)
-        # So far c may have left out the clients of workers that had dropped out.
-        each = jax.tree.map(lambda rows: rows.reshape(-1, *rows.shape[2:]), bank)
-        if clients.weights is not None:
-            each = scaled_rows(each, clients.weights / clients.weights.mean())
-        c = jax.tree.map(lambda x: x[0], averaged(each, jax.tree.map(lambda x: x[:1], each)))
-        return State(state.step, state.shared._replace(control=c), local)
-    return State(state.step, state.shared, local)
+
+    convert = convert_fields(
+        params=average_workers, inner=average_workers, grad_sum=average_workers
+    )
+    local = convert(state.local, fresh.local)
+    if not has_controls:
+        return State(state.step, state.shared, local)
+
+    if clients.total is None:  # Every worker is one client.
+        bank = average_workers(state.local.bank, fresh.local.bank)
+    else:
+        bank = clients.reassign(state.local.bank, fresh.local.bank)
+    local = local._replace(control=_select_controls(bank, clients, round), bank=bank)
+
+    # So far c may have left out the clients of workers that had dropped out.
+    shared = state.shared._replace(control=_average_controls(bank, clients))
+    return State(state.step, shared, local)
+
+
+def _select_controls(bank: PyTree, clients: Clients, round: int) -> PyTree:
+    """The c_i of the client that each worker runs in a round, from leaves `[workers, its clients, ...]`."""
+    workers, clients_per_worker = jax.tree.leaves(bank)[0].shape[:2]
+    sampler = cohort(
+        workers * clients_per_worker, workers, clients.seed, clients_per_round=clients.per_round
+    )
+    slots = sampler(round) % clients_per_worker
+    return jax.tree.map(lambda rows: rows[np.arange(workers), slots], bank)
+
+
+def _average_controls(bank: PyTree, clients: Clients) -> PyTree:
+    """The weighted mean of all c_i, from leaves `[workers, its clients, ...]`."""
+    controls = jax.tree.map(lambda rows: rows.reshape(-1, *rows.shape[2:]), bank)
+    if clients.weights is not None:
+        controls = scale_rows(controls, clients.weights / clients.weights.mean())
+    one_row = jax.tree.map(lambda rows: rows[:1], controls)
+    return jax.tree.map(lambda rows: rows[0], average_workers(controls, one_row))

@@ -36,13 +36,13 @@ def scaffold() -> Scaffold:
     return Scaffold()
 
 
-def corrected(
+def correct_gradient(
     correction: FedProx | Scaffold | None,
     grads: Params,
     state: State,
     *,
     local_steps: int,
-    last: jax.Array,
+    is_last: jax.Array,
     present: jax.Array,
 ) -> tuple[Params, PyTree, PyTree]:
     """The corrected gradient, the sum of the round's uncorrected gradients, and dc_i.
@@ -50,16 +50,23 @@ def corrected(
     The sum is reset after the last step of a round. dc_i is used only at that step; it is 0 for clients
     that do not take part.
     """
-    shared, local = state.shared, state.local
-    if isinstance(correction, FedProx):
-        mu = correction.mu
-        pulled = jax.tree.map(lambda g, x, z: g + mu * (x - z), grads, local.params, shared.params)
-        return pulled, (), ()
     if correction is None:
         return grads, (), ()
-    less_drift = jax.tree.map(lambda g, c_i, c: g - c_i + c, grads, local.control, shared.control)
-    raw = jax.tree.map(jnp.add, local.grad_sum, grads)
-    dc = jax.tree.map(
-        lambda raw, c_i: jnp.where(present, raw / local_steps - c_i, 0), raw, local.control
-    )
-    return less_drift, jax.tree.map(lambda raw: jnp.where(last, 0, raw), raw), dc
+
+    shared = state.shared
+    local = state.local
+    if isinstance(correction, FedProx):
+        mu = correction.mu
+        direction = jax.tree.map(
+            lambda g, x, z: g + mu * (x - z), grads, local.params, shared.params
+        )
+        return direction, (), ()
+
+    def compute_dc_i(grad_sum: jax.Array, c_i: jax.Array) -> jax.Array:
+        return jnp.where(present, grad_sum / local_steps - c_i, 0)
+
+    direction = jax.tree.map(lambda g, c_i, c: g - c_i + c, grads, local.control, shared.control)
+    grad_sum = jax.tree.map(jnp.add, local.grad_sum, grads)
+    dc_i = jax.tree.map(compute_dc_i, grad_sum, local.control)
+    grad_sum = jax.tree.map(lambda total: jnp.where(is_last, 0, total), grad_sum)
+    return direction, grad_sum, dc_i

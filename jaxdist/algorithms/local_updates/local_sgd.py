@@ -111,55 +111,75 @@ def local_sgd(
     start = check_period("start", start, least=0)
     check_choice("memory", memory, Memory)
     groups = check_count("groups", groups)
-    near, period = _periods(period, groups)
+    group_period, period = _parse_periods(period, groups)
     if memory_period is not None:
-        memory_period, memory = check_period("memory_period", memory_period), "kept"
-    if memory_period == period == near:
-        memory_period, memory = None, "averaged"
+        memory_period = check_period("memory_period", memory_period)
+        memory = "kept"
+    if memory_period == period == group_period:
+        memory_period = None
+        memory = "averaged"
 
     def init(params: Params) -> State:
         _check_groups(groups, worker.count())
         return State(jnp.int32(0), (), LocalSgdLocal(params, local_init(inner, params)))
 
-    parts = _outer_step(inner, period=period, memory=memory)
+    rounds = _make_rounds(inner, period=period, memory=memory)
 
-    def in_group(state: State) -> State:
-        buffers, restore = buckets.pack(_averaged(state, memory))
-        return parts.restart(restore(worker.group_mean(buffers, groups)), state)
+    def average_gradients(grads: Params) -> Params:
+        return worker.vary(reduction.mean(grads))
 
-    def of_memory(state: State) -> State:
-        return parts.restart(
-            (state.local.params, reduction.mean(_split(state.local.inner)[0])), state
-        )
+    def average_in_group(state: State) -> State:
+        buffers, unpack = buckets.pack(_select_averaged(state, memory))
+        mean = unpack(worker.group_mean(buffers, groups))
+        return rounds.restart(mean, state)
 
-    def update(grads, state: State, **given) -> State:
+    def average_over_all(state: State) -> State:
+        mean = rounds.agreed(state)
+        return rounds.restart(mean, state)
+
+    def average_moments(state: State) -> State:
+        moments = reduction.mean(_select_floats(state.local.inner))
+        return rounds.restart((state.local.params, moments), state)
+
+    def update(grads: Params, state: State, **extra_args) -> State:
         t = state.step
         if start:
-            grads = when(t < start, lambda g: worker.vary(reduction.mean(g)), worker.vary(grads))
-        new = parts.update(grads, state, **given)
-        if near < period:
-            new = when(((t + 1) % near == 0) & ((t + 1) % period > 0), in_group, new)
-        new = every(period, t + 1, lambda new: parts.restart(parts.agreed(new), new), new)
-        return every(memory_period, t + 1, of_memory, new) if memory_period else new
+            grads = when(t < start, average_gradients, worker.vary(grads))
+
+        state = rounds.update(grads, state, **extra_args)  # h_i = x_i + u_i
+
+        if group_period < period:
+            is_group_step = ((t + 1) % group_period == 0) & ((t + 1) % period > 0)
+            state = when(is_group_step, average_in_group, state)
+        state = every(period, t + 1, average_over_all, state)
+        if memory_period:
+            state = every(memory_period, t + 1, average_moments, state)
+        return state
 
     def bytes_per_step(params: Params, step: int) -> int:
-        sends = (
-            period if near == period or worker.count() == groups else near
-        )  # a group of one sends nothing
-        of_params = (step < start) + ((step + 1) % sends == 0)
-        apart = memory_period or (sends if memory == "averaged" else 0)
-        moments = (
-            _split(cached_eval_shape(inner.init, params))[0]
-            if apart and (step + 1) % apart == 0
-            else {}
-        )
-        return of_params * reduction.mean_bytes(params) + reduction.mean_bytes(moments)
+        params_period = group_period
+        if group_period < period and worker.count() == groups:
+            params_period = period  # A group of one worker sends nothing.
+        moments_period = params_period if memory == "averaged" else memory_period
 
-    meetings = waiting.everyone(period=period, start=start)
+        total = 0
+        if step < start:
+            total += reduction.mean_bytes(params)
+        if (step + 1) % params_period == 0:
+            total += reduction.mean_bytes(params)
+        if moments_period and (step + 1) % moments_period == 0:
+            total += reduction.mean_bytes(_select_floats(cached_eval_shape(inner.init, params)))
+        return total
+
+    synchronization = waiting.everyone(period=period, start=start)
     if memory_period:
-        meetings = waiting.either(meetings, waiting.everyone(period=memory_period))
-    if near < period:
-        meetings = waiting.either(meetings, waiting.groups(groups, period=near))
+        synchronization = waiting.either(synchronization, waiting.everyone(period=memory_period))
+    if group_period < period:
+        synchronization = waiting.either(
+            synchronization, waiting.groups(groups, period=group_period)
+        )
+
+    suits_sites = not start and not memory_period and group_period == period
     return Algorithm(
         name="local_sgd",
         init=init,
@@ -167,15 +187,15 @@ def local_sgd(
         update=update,
         readout=lambda state: reduction.mean(state.local.params),
         bytes_per_step=bytes_per_step,
-        synchronization=meetings,
+        synchronization=synchronization,
         resize=AVERAGED,
         rooms=(tuple, LocalSgdLocal),
-        outer_step=None if start or memory_period or near < period else parts,
+        outer_step=rounds if suits_sites else None,
         inner=inner,
     )
 
 
-def _periods(period: Any, groups: int) -> tuple[int, int]:
+def _parse_periods(period: Any, groups: int) -> tuple[int, int]:
     """The period of the mean within a group, and the period of the mean over all workers."""
     if not isinstance(period, tuple | list):
         period = check_period("period", period)
@@ -185,13 +205,17 @@ def _periods(period: Any, groups: int) -> tuple[int, int]:
                 f"write period=({period}, {4 * period})"
             )
         return period, period
+
     periods = [check_period("period", steps) for steps in period]
     if len(periods) != 2 or periods[1] % periods[0]:
         raise Refused(
             f"period={period!r}: expected the period of a group, and a multiple of it for all workers; write "
             "period=(4, 16)"
         )
-    return periods[0], periods[groups > 1]
+    group_period, global_period = periods
+    if groups == 1:  # The mean within the only group is the mean over all workers.
+        return group_period, group_period
+    return group_period, global_period
 
 
 def _check_groups(groups: int, workers: int) -> None:
@@ -201,39 +225,37 @@ def _check_groups(groups: int, workers: int) -> None:
         )
 
 
-def _averaged(state: State, memory: Memory) -> PyTree:
+def _select_averaged(state: State, memory: Memory) -> PyTree:
     """The arrays that a worker averages with the others: its parameters, and possibly its optimizer state."""
-    return state.local.params, _split(state.local.inner)[0] if memory == "averaged" else {}
+    moments = _select_floats(state.local.inner) if memory == "averaged" else {}
+    return state.local.params, moments
 
 
-def _outer_step(inner: optax.GradientTransformation, *, period: int, memory: Memory) -> OuterStep:
+def _make_rounds(inner: optax.GradientTransformation, *, period: int, memory: Memory) -> OuterStep:
     """The average over all workers as an `OuterStep`, without the means within groups."""
 
     def restart(mean: PyTree, state: State) -> State:
-        params, floats = mean
-        return with_local(state, params=params, inner=_join(floats, _split(state.local.inner)[1]))
+        params, moments = mean
+        return with_local(state, params=params, inner=_replace_floats(state.local.inner, moments))
 
     def step(mean: PyTree, before: PyTree) -> PyTree:
         return jax.tree.map(lambda x, y: x.astype(y.dtype), mean, before)
 
     return outer_step(inner, period, step)._replace(
-        displacement=lambda state: widened(_averaged(state, memory)),
-        agreed=lambda state: reduction.mean(_averaged(state, memory)),
+        displacement=lambda state: widened(_select_averaged(state, memory)),
+        agreed=lambda state: reduction.mean(_select_averaged(state, memory)),
         restart=restart,
         compressible=False,
         averages_memory=memory == "averaged",
     )
 
 
-def _split(inner_state):
-    """The floating-point leaves, which can be averaged, and all others (counters, keys)."""
+def _select_floats(inner_state: PyTree) -> dict[int, jax.Array]:
+    """The floating-point leaves by their index. Unlike counters and keys, they can be averaged."""
+    leaves = jax.tree.leaves(inner_state)
+    return {i: x for i, x in enumerate(leaves) if jnp.issubdtype(jnp.result_type(x), jnp.floating)}
+
+
+def _replace_floats(inner_state: PyTree, floats: dict[int, jax.Array]) -> PyTree:
     leaves, structure = jax.tree.flatten(inner_state)
-    floats = {
-        i: x for i, x in enumerate(leaves) if jnp.issubdtype(jnp.result_type(x), jnp.floating)
-    }
-    return floats, (leaves, structure)
-
-
-def _join(floats, rest):
-    leaves, structure = rest
-    return jax.tree.unflatten(structure, [floats.get(i, x) for i, x in enumerate(leaves)])
+    return structure.unflatten([floats.get(i, x) for i, x in enumerate(leaves)])

@@ -32,16 +32,16 @@ def outer_step(
       step: `step(mean, shared)` -> the next `shared`, from the mean model delta.
     """
 
-    def update(grads: Params, state: State, *, key: Any, **loss: Any) -> State:
-        x, inner_state = apply(inner, grads, state.local.inner, state.local.params, **loss)
+    def update(grads: Params, state: State, *, key: jax.Array, **loss_args: Any) -> State:
+        x, inner_state = apply(inner, grads, state.local.inner, state.local.params, **loss_args)
         return with_local(state, params=x, inner=inner_state)._replace(step=state.step + 1)
 
-    def restart(shared: Any, state: State) -> State:
+    def restart(shared: PyTree, state: State) -> State:
         return with_local(state, params=shared.params)._replace(shared=shared)
 
     def with_schedules(numbers: list[jax.Array], state: State) -> State:
-        x, old = state.local.params, state.local.inner
-        return with_local(state, inner=with_schedule_numbers(inner, x, old, numbers))
+        inner_state = with_schedule_numbers(inner, state.local.params, state.local.inner, numbers)
+        return with_local(state, inner=inner_state)
 
     return OuterStep(
         period,
@@ -55,13 +55,13 @@ def outer_step(
     )
 
 
-def with_aggregator(parts: OuterStep, aggregator: Robust | None) -> OuterStep:
+def with_aggregator(rounds: OuterStep, aggregator: Robust | None) -> OuterStep:
     """Lets a robust aggregator combine the messages of the sites; its center is kept in `shared.residual`."""
     if aggregator is None or not aggregator.remembers:
-        return parts._replace(reducer=aggregator)
-    return parts._replace(
+        return rounds._replace(reducer=aggregator)
+    return rounds._replace(
         reducer=aggregator,
-        step=lambda mean, shared: parts.step(mean, shared._replace(residual=mean)),
+        step=lambda mean, shared: rounds.step(mean, shared._replace(residual=mean)),
     )
 
 

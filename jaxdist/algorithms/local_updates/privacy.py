@@ -7,6 +7,7 @@ used to prepare the data are not. `configs/medicine_private.py` is an example, a
 """
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -111,34 +112,35 @@ def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.Gradie
         updates: PyTree, state: Any, params: Params | None = None, **extra_args: Any
     ) -> tuple[PyTree, Any]:
         u, inner_state = extended.update(updates, state.inner, params, **extra_args)
-        moved = jax.tree.map(
+        delta = jax.tree.map(
             lambda x, u, z: widened(x) + widened(u) - widened(z), params, u, state.start
         )
-        moved = shortened(moved, norm)
-        return _towards(params, state.start, moved, norm), state._replace(inner=inner_state)
+        delta = shortened(delta, norm)
+        return _round_updates(params, state.start, delta, norm), state._replace(inner=inner_state)
 
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _towards(x: Params, z: Params, moved: PyTree, norm: float) -> PyTree:
-    """The updates that take x to z + `moved`, rounded so that the model delta stays within the norm.
+def _round_updates(x: Params, z: Params, delta: PyTree, norm: float) -> PyTree:
+    """The updates that take x to z + `delta`, rounded so that the model delta stays within the norm.
 
     In half precision neighboring numbers are so far apart that rounding may double a small model delta.
     """
 
-    def updates(share: float) -> PyTree:
+    def compute_updates(share: float) -> PyTree:
         return jax.tree.map(
-            lambda x, z, moved: (widened(z) + share * moved).astype(x.dtype) - x, x, z, moved
+            lambda x, z, delta: (widened(z) + share * delta).astype(x.dtype) - x, x, z, delta
         )
 
     if all(jnp.asarray(leaf).dtype == widened(leaf).dtype for leaf in jax.tree.leaves(x)):
-        return updates(1.0)
-    best = updates(SHARES[0])
+        return compute_updates(1.0)
+
+    best = compute_updates(SHARES[0])
     for share in SHARES[1:]:
-        u = updates(share)
-        reached = jax.tree.map(lambda x, u, z: widened(x + u) - widened(z), x, u, z)
-        fits = optax.tree.norm(reached) <= norm
-        best = jax.tree.map(lambda u, best, fits=fits: jnp.where(fits, u, best), u, best)
+        u = compute_updates(share)
+        rounded_delta = jax.tree.map(lambda x, u, z: widened(x + u) - widened(z), x, u, z)
+        fits = optax.tree.norm(rounded_delta) <= norm
+        best = jax.tree.map(partial(jnp.where, fits), u, best)
     return best
 
 
@@ -154,10 +156,13 @@ def shortened(moved: PyTree, norm: float) -> PyTree:
     # Squares of large numbers would overflow.
     largest = jnp.stack([jnp.abs(x).max(initial=0).astype(float) for x in leaves]).max()
     unit = jnp.where(jnp.isfinite(largest) & (largest > 0), largest, 1)
-    length = optax.tree.norm(jax.tree.map(lambda x: x / unit.astype(x.dtype), moved))
-    finite = jnp.isfinite(length)  # On CPUs, `largest` may have missed a NaN.
-    scale = jnp.minimum(1, norm / unit / jnp.where(length > 0, length, 1).astype(unit.dtype))
-    return jax.tree.map(lambda x: jnp.where(finite, scale.astype(x.dtype) * x, 0), moved)
+    scaled_norm = optax.tree.norm(jax.tree.map(lambda x: x / unit.astype(x.dtype), moved))
+
+    is_finite = jnp.isfinite(scaled_norm)  # On CPUs, `largest` may have missed a NaN.
+    scale = jnp.minimum(
+        1, norm / unit / jnp.where(scaled_norm > 0, scaled_norm, 1).astype(unit.dtype)
+    )
+    return jax.tree.map(lambda x: jnp.where(is_finite, scale.astype(x.dtype) * x, 0), moved)
 
 
 def gaussian_noise(
@@ -193,13 +198,14 @@ def gaussian_noise(
     _check_positive("multiplier", multiplier)
     clients = check_period("clients", clients)
     seed = keys.check_seed(seed)
+
     deviation = multiplier * norm / clients
     key = jax.random.fold_in(keys.key(seed), NOISE)
     noise = optax.add_noise(eta=deviation**2, gamma=0.0, key=key)
 
     def init(params: Params) -> Any:
-        begun: Any = noise.init(params)
-        return NoiseState(begun.count, begun.rng_key, Bound(norm, clients))
+        noise_state: Any = noise.init(params)
+        return NoiseState(noise_state.count, noise_state.rng_key, Bound(norm, clients))
 
     def update(updates: PyTree, state: Any, params: Params | None = None) -> tuple[PyTree, Any]:
         before = optax.AddNoiseState(state.count, state.rng_key)

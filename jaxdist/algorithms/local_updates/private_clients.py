@@ -32,10 +32,10 @@ def check_private(
 ) -> None:
     """Rejects arguments of `jd.federated` that would give a private client more influence than stated."""
     try:
-        limits = _bounds(inner, server, jax.ShapeDtypeStruct((), jnp.float32))
+        all_bounds = _find_bounds(inner, server, jax.ShapeDtypeStruct((), jnp.float32))
     except STRUCTURE_ERRORS:
         return  # The optimizer needs the real parameters, with which `check_round` repeats this.
-    _check(limits, clients, correction)
+    _check_options(all_bounds, clients, correction)
 
 
 def check_round(
@@ -48,19 +48,22 @@ def check_round(
     schedule: CountFrom,
 ) -> None:
     """As `check_private`, for the parameters and the number of workers of a run."""
-    limits = _bounds(inner, server, params)
-    _check(limits, clients, correction)
+    all_bounds = _find_bounds(inner, server, params)
+    _check_options(all_bounds, clients, correction)
     _check_noise(cached_eval_shape(inner.init, params), cached_eval_shape(server.init, params))
+
     # A site has the weights of the workers of all sites. The step of any other run checks their number.
-    drawn = clients._replace(weights=None).drawn()
-    for bound in limits:
-        if bound.clients is not None and bound.clients > drawn.clients_per_round:
+    sampler = clients._replace(weights=None).make_sampler()
+    for bound in all_bounds:
+        if bound.clients is not None and bound.clients > sampler.clients_per_round:
             raise Refused(
                 f"jd.privacy.gaussian_noise was given clients={bound.clients}, but a round has "
-                f"{drawn.clients_per_round}, each of which changes their mean by more than the noise is "
-                f"calibrated for; write clients={drawn.clients_per_round}"
+                f"{sampler.clients_per_round}, each of which changes their mean by more than the noise is "
+                f"calibrated for; write clients={sampler.clients_per_round}"
             )
-    if limits and drawn.clients > drawn.workers and carries_data(inner, params, schedule=schedule):
+
+    has_pool = sampler.clients > sampler.workers
+    if all_bounds and has_pool and carries_data(inner, params, schedule=schedule):
         raise Refused(
             "the optimizer of private clients keeps more than counts from round to round, so data of one "
             'client would reach the rounds of others; write jd.federated(..., schedule="round"), and '
@@ -70,13 +73,11 @@ def check_round(
 
 def _check_noise(inner_state: PyTree, server_state: PyTree) -> None:
     """Rejects noise that is not added exactly once, to the whole mean, before any other transformation."""
-    parts = jax.tree.leaves((inner_state, server_state), lambda x: isinstance(x, NoiseState))
-    count, first = sum(isinstance(x, NoiseState) for x in parts), server_state
-    while isinstance(first, INJECTED) or (
-        type(first) is tuple and first
-    ):  # a state of `optax.chain`
-        first = first.inner_state if isinstance(first, INJECTED) else first[0]
-    if count and not (count == 1 and isinstance(first, NoiseState)):
+    nodes = jax.tree.leaves((inner_state, server_state), lambda x: isinstance(x, NoiseState))
+    noise_states = [x for x in nodes if isinstance(x, NoiseState)]
+    if not noise_states:
+        return
+    if len(noise_states) > 1 or not isinstance(_find_first_state(server_state), NoiseState):
         raise Refused(
             "jd.privacy.gaussian_noise is calibrated for the mean model delta, so it has to be the first "
             "transformation of outer, once, and for all parameters; write outer=optax.chain(noise, "
@@ -84,8 +85,19 @@ def _check_noise(inner_state: PyTree, server_state: PyTree) -> None:
         )
 
 
-def _check(limits: list[Bound], clients: Clients, correction: FedProx | Scaffold | None) -> None:
-    if not limits:
+def _find_first_state(state: PyTree) -> PyTree:
+    """The state of the transformation that an optimizer applies first."""
+    if isinstance(state, INJECTED):
+        return _find_first_state(state.inner_state)
+    if type(state) is tuple and state:  # The state of `optax.chain` is a plain tuple.
+        return _find_first_state(state[0])
+    return state
+
+
+def _check_options(
+    all_bounds: list[Bound], clients: Clients, correction: FedProx | Scaffold | None
+) -> None:
+    if not all_bounds:
         return
     if clients.reducer is not None:
         raise Refused(
@@ -104,7 +116,7 @@ def _check(limits: list[Bound], clients: Clients, correction: FedProx | Scaffold
         )
 
 
-def _bounds(inner: Optimizer, server: Optimizer, params: Any) -> list[Bound]:
+def _find_bounds(inner: Optimizer, server: Optimizer, params: Any) -> list[Bound]:
     return [
         *bounds(cached_eval_shape(inner.init, params)),
         *bounds(cached_eval_shape(server.init, params)),
@@ -117,21 +129,21 @@ def clip_private(d: PyTree, inner: Optimizer, server: Optimizer, z: Params) -> P
     Raises:
       Refused: private clients may drop out.
     """
-    clipped, noise = (
-        bounds(cached_eval_shape(inner.init, z)),
-        bounds(cached_eval_shape(server.init, z)),
-    )
-    if not clipped and not noise:
+    clip_bounds = bounds(cached_eval_shape(inner.init, z))
+    noise_bounds = bounds(cached_eval_shape(server.init, z))
+    if not clip_bounds and not noise_bounds:
         return d
     faults.refuse_away(
         "each remaining private client would have a larger weight in the mean than the noise is calibrated "
         "for",
         "leave out jd.privacy or the dropouts",
     )
-    # Several clipped optimizers cover disjoint parameters, so their norms add in quadrature.
-    norms = [math.hypot(*(bound.norm for bound in clipped))] if clipped else []
-    norm = min([*norms, *(bound.norm for bound in noise)])
-    return shortened(d, norm * (1 - MARGIN))
+
+    norms = [bound.norm for bound in noise_bounds]
+    if clip_bounds:
+        # Several clipped optimizers cover disjoint parameters, so their norms add in quadrature.
+        norms.append(math.hypot(*(bound.norm for bound in clip_bounds)))
+    return shortened(d, min(norms) * (1 - MARGIN))
 
 
 def server_step(server: Optimizer, d: PyTree, state: PyTree, z: Params) -> tuple[Params, PyTree]:
@@ -140,10 +152,13 @@ def server_step(server: Optimizer, d: PyTree, state: PyTree, z: Params) -> tuple
     Noise is added in at least float32: rounding before it could enlarge the influence of a client.
     """
     if not bounds(state):
-        return apply(server, jax.tree.map(lambda d, z: d.astype(z.dtype), d, z), state, z)
-    u, new = updates(server, d, state, z)
+        d = jax.tree.map(lambda d, z: d.astype(z.dtype), d, z)
+        return apply(server, d, state, z)
+
+    def restore_dtype(new: jax.Array, old: jax.Array) -> jax.Array:
+        return new if new.dtype == old.dtype else new.astype(old.dtype)
+
+    u, new_state = updates(server, d, state, z)
     u = jax.tree.map(lambda u, z: u.astype(z.dtype), u, z)
-    new = jax.tree.map(
-        lambda new, old: new if new.dtype == old.dtype else new.astype(old.dtype), new, state
-    )
-    return optax.apply_updates(z, u), new
+    new_state = jax.tree.map(restore_dtype, new_state, state)
+    return optax.apply_updates(z, u), new_state

@@ -6,10 +6,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+from jax.tree_util import KeyPath
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.local_updates.client_optimizer_state import ACCUMULATING, INJECTED
-from jaxdist.algorithms.optax_tools.optimizer_states import by_state
+from jaxdist.algorithms.optax_tools.optimizer_states import map_substates
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.keys import is_key
 
@@ -30,8 +31,8 @@ def schedule_numbers(
     >>> [x.item() for x in schedule_numbers(optimizer, jnp.zeros(3), state)]
     [1]
     """
-    chosen = compress(jax.tree.leaves_with_path(state), _schedule_mask(inner, params, state))
-    return [x if _is_public(path, x) else jnp.zeros_like(x) for path, x in chosen]
+    scalars = compress(jax.tree.leaves_with_path(state), _schedule_mask(inner, params, state))
+    return [x if _is_public(path, x) else jnp.zeros_like(x) for path, x in scalars]
 
 
 def with_schedule_numbers(
@@ -39,35 +40,39 @@ def with_schedule_numbers(
 ) -> PyTree:
     """Replaces the `schedule_numbers` in an optimizer state by those of another worker."""
     leaves, structure = jax.tree.flatten_with_path(state)
-    places = compress(range(len(leaves)), _schedule_mask(inner, params, state))
-    new = {i: x for i, x in zip(places, numbers, strict=True) if _is_public(*leaves[i])}
-    return structure.unflatten(new.get(i, x) for i, (_, x) in enumerate(leaves))
+    indices = compress(range(len(leaves)), _schedule_mask(inner, params, state))
+    replacements = {i: x for i, x in zip(indices, numbers, strict=True) if _is_public(*leaves[i])}
+    return structure.unflatten(replacements.get(i, x) for i, (_, x) in enumerate(leaves))
 
 
-def _is_public(path: tuple[Any, ...], x: jax.Array) -> bool:
+def _is_public(path: KeyPath, x: jax.Array) -> bool:
     """Whether a scalar is known to be a count of steps or an injected hyperparameter."""
     names = [jax.tree_util.keystr((key,), simple=True) for key in path] or ["0"]
     is_count = names[-1] in COUNTS or names[-1].isdecimal()
     return "hyperparams" in names or (is_count and jnp.issubdtype(x.dtype, jnp.integer))
 
 
-def with_schedules_of(
+def copy_schedules(
     source: State, inner: optax.GradientTransformation, params: Params, state: PyTree
 ) -> PyTree:
     """Copies the `schedule_numbers` from the state of an algorithm into an optimizer state.
 
     They are looked up under the algorithm's field `inner`. Numbers that are not found there stay as they are.
     """
-    field, known = jax.tree_util.GetAttrKey("inner"), {}
+    inner_key = jax.tree_util.GetAttrKey("inner")
+    source_scalars = {}
     for path, x in jax.tree.leaves_with_path(source):
-        if field in path and x.ndim == 0:
-            known[path[path.index(field) + 1 :]] = x
+        if inner_key in path and x.ndim == 0:
+            path_in_optimizer = path[path.index(inner_key) + 1 :]
+            source_scalars[path_in_optimizer] = x
+
     leaves, structure = jax.tree.flatten_with_path(state)
-    follows = _schedule_mask(inner, params, state)
-    return structure.unflatten(
-        known[path].astype(x.dtype) if is_chosen and path in known else x
-        for (path, x), is_chosen in zip(leaves, follows, strict=True)
-    )
+    new_leaves = []
+    for (path, x), is_schedule in zip(leaves, _schedule_mask(inner, params, state), strict=True):
+        if is_schedule and path in source_scalars:
+            x = source_scalars[path].astype(x.dtype)
+        new_leaves.append(x)
+    return structure.unflatten(new_leaves)
 
 
 def _schedule_mask(
@@ -75,11 +80,13 @@ def _schedule_mask(
 ) -> list[bool]:
     """For each leaf of an optimizer state, whether it is one of the `schedule_numbers`."""
 
-    def choose(part: Any, has_moments: bool) -> bool:
-        return isinstance(part, INJECTED) or not (has_moments or isinstance(part, ACCUMULATING))
+    def may_hold_schedule(substate: Any, has_moments: bool) -> bool:
+        return isinstance(substate, INJECTED) or not (
+            has_moments or isinstance(substate, ACCUMULATING)
+        )
 
-    chosen = jax.tree.leaves(by_state(inner, params, choose))
+    candidates = jax.tree.leaves(map_substates(inner, params, may_hold_schedule))
     return [
-        is_chosen and x.ndim == 0 and not is_key(x)
-        for is_chosen, x in zip(chosen, jax.tree.leaves(state), strict=True)
+        is_candidate and x.ndim == 0 and not is_key(x)
+        for is_candidate, x in zip(candidates, jax.tree.leaves(state), strict=True)
     ]

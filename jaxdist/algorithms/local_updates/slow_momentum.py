@@ -1,7 +1,6 @@
 """Slow momentum: a momentum step along the model delta of the workers' mean in each round."""
 
-from collections.abc import Callable
-from typing import Any, NamedTuple, Never
+from typing import NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -11,12 +10,12 @@ from jaxdist.algorithms.base import Algorithm, refuse_others
 from jaxdist.algorithms.local_updates.diloco import diloco
 from jaxdist.algorithms.optax_tools.lr_lookahead import can_divide_by_rate
 from jaxdist.errors import Refused
-from jaxdist.type_aliases import Params
+from jaxdist.type_aliases import Params, PyTree, Schedule
 from jaxdist.utils.arguments import check_fraction, check_learning_rate, check_period
 
 # If the learning rate at the end of a round is lower than soon after by more than this factor, the round adds
 # nothing to u: its earlier steps had larger learning rates, and its model delta has rounding errors.
-RISE = 100.0
+MAX_RISE = 100.0
 
 
 class SlowMomentumState(NamedTuple):
@@ -35,7 +34,7 @@ def slow_momentum(
     inner: optax.GradientTransformation,
     *others: Never,
     period: int,
-    learning_rate: float | Callable[[Any], Any],
+    learning_rate: float | Schedule,
     slow_learning_rate: float = 1.0,
     slow_momentum: float = 0.7,
 ) -> Algorithm:
@@ -92,37 +91,38 @@ def slow_momentum(
     refuse_others("slow_momentum", others)
     period = check_period("period", period)
     check_fraction("slow_momentum", slow_momentum)
-    for name, value in (
-        ("learning_rate", learning_rate),
-        ("slow_learning_rate", slow_learning_rate),
-    ):
-        example, schedule = f"{name}=0.1", name == "learning_rate"
-        check_learning_rate(value, example=example, name=name, schedule=schedule)
-        if not callable(value) and not value > 0:
-            raise Refused(f"{name}={value!r}: expected a number above zero; write {example}")
+    _check_rate("learning_rate", learning_rate, may_be_schedule=True)
+    _check_rate("slow_learning_rate", slow_learning_rate, may_be_schedule=False)
 
-    def init(params):
+    def init(params: Params) -> SlowMomentumState:
         return SlowMomentumState(jnp.int32(0), optax.tree.zeros_like(params))
 
-    def update(updates, state, params=None):
+    def update(updates: Params, state: PyTree, params: Params = None) -> tuple[Params, PyTree]:
         rounds, u = state
         step = (rounds + 1) * period - 1
         lr = jnp.asarray(learning_rate(step) if callable(learning_rate) else learning_rate)
-        added = can_divide_by_rate(
-            learning_rate, step, momentum=slow_momentum, most=RISE, every=period
+        can_divide = can_divide_by_rate(
+            learning_rate, step, momentum=slow_momentum, max_rise=MAX_RISE, every=period
         )
 
-        def moved(u: jax.Array, d: jax.Array) -> jax.Array:
+        def compute_update(u: jax.Array, d: jax.Array) -> jax.Array:
             # -a lr u of the new u, without dividing by lr and multiplying with it again.
             return -slow_learning_rate * (lr.astype(u.dtype) * slow_momentum * u + d)
 
-        def gathered(u: jax.Array, d: jax.Array) -> jax.Array:
-            return slow_momentum * u + jnp.where(
-                added, d / jnp.where(added, lr, 1).astype(d.dtype), 0
-            )
+        def accumulate(u: jax.Array, d: jax.Array) -> jax.Array:
+            decayed = slow_momentum * u
+            safe_lr = jnp.where(can_divide, lr, 1).astype(d.dtype)
+            return decayed + jnp.where(can_divide, d / safe_lr, 0)
 
-        moves = jax.tree.map(moved, u, updates)
-        return moves, SlowMomentumState(rounds + 1, jax.tree.map(gathered, u, updates))
+        z_updates = jax.tree.map(compute_update, u, updates)
+        return z_updates, SlowMomentumState(rounds + 1, jax.tree.map(accumulate, u, updates))
 
     outer = optax.GradientTransformation(init, update)
     return diloco(inner, outer, period=period)._replace(name="slow_momentum")
+
+
+def _check_rate(name: str, rate: float | Schedule, *, may_be_schedule: bool) -> None:
+    example = f"{name}=0.1"
+    check_learning_rate(rate, example=example, name=name, schedule=may_be_schedule)
+    if not callable(rate) and not rate > 0:
+        raise Refused(f"{name}={rate!r}: expected a number above zero; write {example}")

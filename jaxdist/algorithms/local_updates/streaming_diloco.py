@@ -1,6 +1,6 @@
 """Streaming DiLoCo: sends one fragment of the parameters at a time, and applies it some steps later."""
 
-from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, NamedTuple, Never
 
@@ -20,28 +20,35 @@ from jaxdist.algorithms.base import (
     refuse_others,
 )
 from jaxdist.algorithms.local_updates.fragments import (
+    FragmentSchedule,
     Layers,
     Piece,
-    Turns,
-    groups,
-    outer_init,
-    outer_step,
+    assign_pieces,
+    init_outer_states,
+    merge_pieces,
     piece_deltas,
     piece_shapes,
     put_pieces,
-    send,
+    record_sent,
+    step_pieces,
     switch_fragment,
-    with_sent,
+    take_pieces,
 )
-from jaxdist.algorithms.local_updates.streaming_sites import site_steps
+from jaxdist.algorithms.local_updates.streaming_sites import make_site_rounds
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.optax_tools.skipped_steps import (
+    expose_hidden_nan,
     may_skip,
     unless_skipped,
     was_skipped,
-    with_hidden_nan,
 )
-from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
+from jaxdist.algorithms.resize_rules import (
+    AVERAGED,
+    average_workers,
+    convert_fields,
+    keep_shared,
+    resize_residuals,
+)
 from jaxdist.communication import reduction
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
@@ -177,6 +184,7 @@ def streaming_diloco(
         raise Refused(
             f'merge={merge!r} with blend={blend}: expected merge="blend", or merge="progress" without a blend'
         )
+
     if isinstance(fragments, int) or is_whole(fragments):
         fragments = check_period("fragments", fragments)
         count = fragments
@@ -194,32 +202,22 @@ def streaming_diloco(
             f"delay={delay} is not below period={period}: a fragment would be sent again before it "
             f"arrives; write delay={period - 1} or less"
         )
-    turns, keeps = Turns(period, count, delay), merge == "progress" and delay > 0
-    made = _streaming(inner, outer, turns, fragments, blend, compressor, keeps)
-    sites = site_steps(
-        inner, outer, turns=turns, fragments=fragments, blend=blend, keeps_progress=keeps
+
+    turns = FragmentSchedule(period, count, delay)
+    keeps_progress = merge == "progress" and delay > 0
+    algorithm = _streaming(inner, outer, turns, fragments, blend, compressor, keeps_progress)
+    if compressor is not None:
+        return algorithm  # Sites take their compressor from `jd.Joint`.
+    rounds = make_site_rounds(
+        inner, outer, turns=turns, fragments=fragments, blend=blend, keeps_progress=keeps_progress
     )
-    return made._replace(outer_step=sites if compressor is None else None)
-
-
-def _will_skip(
-    p: int,
-    d: list[jax.Array],
-    shared: StreamingDilocoShared,
-    pieces: list[Piece],
-    applied: Callable[..., Any],
-) -> jax.Array | None:
-    """Whether the outer optimizer will skip this delta; its state does not change until the delta arrives."""
-    z = shared.params
-    d = [x.astype(z[i].dtype) for x, (i, _) in zip(d, pieces, strict=True)]
-    _, after, _ = applied(p, (z, shared.outer, z), put_pieces(z, pieces, d))
-    return was_skipped(shared.outer[p], after[p])
+    return algorithm._replace(outer_step=rounds)
 
 
 def _streaming(
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
-    turns: Turns,
+    turns: FragmentSchedule,
     fragments: int | Layers | PyTree,
     blend: float,
     compressor: Compressor | Feedback | None,
@@ -227,64 +225,65 @@ def _streaming(
 ) -> Algorithm:
     reducer = reduction.reducer(compressor)
 
-    def update(grads, state: State, *, key, value, objective, branch=None) -> State:
-        x, local_residual = worker.vary(state.local.params), worker.vary(state.local.residual)
-        members = groups(x, fragments)
-        start, structure = jax.tree.flatten(x)
-        moved, inner_state = apply(
-            inner, grads, state.local.inner, x, value=value, objective=objective
+    def update(grads: Params, state: State, *, key, value, objective, branch=None) -> State:
+        old_params = worker.vary(state.local.params)
+        local_residual = worker.vary(state.local.residual)
+        old_x, structure = jax.tree.flatten(old_params)
+        members = assign_pieces(old_params, fragments)
+
+        # x_i <- x_i + u_i
+        params, inner_state = apply(
+            inner, grads, state.local.inner, old_params, value=value, objective=objective
         )
-        x = jax.tree.leaves(worker.vary(moved))
+        x = jax.tree.leaves(worker.vary(params))
         step = state.step + 1
-        remembered = keeps_moments(outer, moved)
 
-        def mean(p: int, tree: list[jax.Array], residual: reduction.Residual):
-            count = turns.means_before(p, state.step + turns.early)
-            d, new = reducer.mean(tree, residual, key=key, step=count, remembered=remembered)
-            if not (jax.tree.leaves(residual) and may_skip(state.shared.outer)):
-                return d, new
-            d = with_hidden_nan(d, tree, state.shared.outer)
-            skipped = _will_skip(p, d, state.shared, members[p], applied)
-            return d, unless_skipped(skipped, new, residual)
-
-        sent = partial(send, z=state.shared.params, members=members, mean=mean)
-        applied = partial(
-            outer_step, outer=outer, structure=structure, members=members, blend=blend
+        exchange = _Exchange(
+            outer=outer,
+            has_moments=keeps_moments(outer, params),
+            reducer=reducer,
+            turns=turns,
+            members=members,
+            structure=structure,
+            blend=blend,
+            state=state,
+            key=key,
         )
-        kept, merge = state.local.sent, applied
+        sent = state.local.sent
         if turns.delay:
-            now = turns.sent(state.step) if branch is None else branch
+            if branch is None:
+                branch = turns.branch_to_send(state.step)
+            sent_x = None
             if keeps_progress:
-                kept = with_sent(now, members, kept, structure.unflatten(start))
-                merge = partial(applied, sent=jax.tree.leaves(kept))
-            # Sends the parameters before this step's update, so that the exchange does not depend on the
-            # gradient.
-            sent = partial(sent, x=start)
-            shared, x, local_residual = _delayed_exchange(
-                turns, step, now, state.shared, x, local_residual, sent, merge
+                sent = record_sent(branch, members, sent, old_params)
+                sent_x = jax.tree.leaves(sent)
+            shared, x, local_residual = exchange.run_delayed(
+                step, x, local_residual, branch=branch, old_x=old_x, sent_x=sent_x
             )
         else:
-            shared, x, local_residual = _immediate_exchange(
-                turns, step, state.shared, x, local_residual, sent, applied
-            )
-        local = StreamingDilocoLocal(structure.unflatten(x), inner_state, local_residual, kept)
+            shared, x, local_residual = exchange.run_immediately(step, x, local_residual)
+
+        local = StreamingDilocoLocal(structure.unflatten(x), inner_state, local_residual, sent)
         return State(step, shared, local)
 
     return Algorithm(
         name="streaming_diloco",
-        init=lambda params: _initial_state(
-            params, inner, outer, turns, fragments, reducer, keeps_progress
-        ),
+        init=lambda params: _init(params, inner, outer, turns, fragments, reducer, keeps_progress),
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=_readout,
         bytes_per_step=partial(_bytes_per_step, turns, fragments, reducer),
         resize=keep_shared(
-            by_field(params=averaged, inner=averaged, residual=_each_residual, sent=averaged),
+            convert_fields(
+                params=average_workers,
+                inner=average_workers,
+                residual=_resize_fragment_residuals,
+                sent=average_workers,
+            ),
             AVERAGED.summary,
         ),
         synchronization=_synchronization(turns, gathers=reducer.gathers),
-        variants=Variants(turns.fragments + 1, turns.sent) if turns.delay else None,
+        variants=Variants(turns.fragments + 1, turns.branch_to_send) if turns.delay else None,
         rooms=(StreamingDilocoShared, StreamingDilocoLocal),
         inner=inner,
         features=Features(readout_period=turns.spacing),
@@ -292,113 +291,202 @@ def _streaming(
 
 
 def _bytes_per_step(
-    turns: Turns, fragments: Any, reducer: reduction.Reducer, params: Params, step: int
+    turns: FragmentSchedule,
+    fragments: int | Layers | PyTree,
+    reducer: reduction.Reducer,
+    params: Params,
+    step: int,
 ) -> int:
-    if (p := turns.sent_after(step)) is None:
+    p = turns.fragment_to_send(step)
+    if p is None:
         return 0
-    pieces = piece_shapes(jax.tree.leaves(params), groups(params, fragments)[p])
-    return reducer.bytes(
-        cached_eval_shape(widened, pieces), turns.means_before(p, step + turns.early)
-    )
+    pieces = piece_shapes(jax.tree.leaves(params), assign_pieces(params, fragments)[p])
+    earlier_messages = turns.count_earlier_messages(p, step + turns.lead_steps)
+    return reducer.bytes(cached_eval_shape(widened, pieces), earlier_messages)
 
 
-def _initial_state(
+def _init(
     params: Params,
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
-    turns: Turns,
+    turns: FragmentSchedule,
     fragments: int | Layers | PyTree,
     reducer: reduction.Reducer,
     keeps_progress: bool,
 ) -> State:
     """The initial state."""
     leaves = jax.tree.leaves(params)
-    members = groups(params, fragments)
-    inner_state, outer_states = local_init(inner, params), outer_init(outer, params, members)
+    members = assign_pieces(params, fragments)
+    inner_state = local_init(inner, params)
+    outer_states = init_outer_states(outer, params, members)
     in_flight = [jnp.zeros_like(z) for z in leaves] if turns.delay > 1 else []
-    residuals = [reducer.init(piece_deltas(leaves, leaves, which)) for which in members]
+    compression_states = [reducer.init(piece_deltas(leaves, leaves, pieces)) for pieces in members]
+
     shared = StreamingDilocoShared(
-        leaves, outer_states, in_flight, [residual.shared for residual in residuals]
+        leaves, outer_states, in_flight, [residual.shared for residual in compression_states]
     )
     local = StreamingDilocoLocal(
         params,
         inner_state,
-        [residual.local for residual in residuals],
+        [residual.local for residual in compression_states],
         params if keeps_progress else None,
     )
     return State(jnp.int32(0), shared, local)
 
 
-def _delayed_exchange(
-    turns: Turns,
-    step: jax.Array,
-    now: Any,
-    shared: StreamingDilocoShared,
-    x: list[jax.Array],
-    local_residual: list[PyTree],
-    sent: Callable[..., Any],
-    applied: Callable[..., Any],
-) -> tuple[StreamingDilocoShared, list[jax.Array], list[PyTree]]:
-    """Sends the fragment that `now` selects, and applies one that was sent before."""
-    z, outer_states, in_flight, shared_residual = shared
-    d = in_flight or [jnp.zeros_like(leaf) for leaf in z]
-    d, shared_residual, local_residual = switch_fragment(
-        now, turns.fragments, sent, (d, shared_residual, local_residual)
-    )
-    due = now if turns.delay == 1 else turns.applied(step)
-    z, outer_states, x = switch_fragment(
-        due, turns.fragments, partial(applied, d=d), (z, outer_states, x)
-    )
-    in_flight = d if in_flight else []
-    return StreamingDilocoShared(z, outer_states, in_flight, shared_residual), x, local_residual
+Leaves = list[jax.Array]
 
 
-def _immediate_exchange(
-    turns: Turns,
-    step: jax.Array,
-    shared: StreamingDilocoShared,
-    x: list[jax.Array],
-    local_residual: list[PyTree],
-    sent: Callable[..., Any],
-    applied: Callable[..., Any],
-) -> tuple[StreamingDilocoShared, list[jax.Array], list[PyTree]]:
-    """Sends one fragment and applies it in the same step."""
-    z, outer_states, in_flight, shared_residual = shared
+@dataclass(frozen=True)
+class _Exchange:
+    """Sends and applies the fragments whose turn it is in one step.
 
-    def both(p: int, carry: Any) -> Any:
-        # Use the carried values and not those of the closure, of which XLA would make copies.
+    Attributes:
+      outer: the outer optimizer.
+      has_moments: whether its updates depend on earlier model deltas.
+      reducer: averages the model deltas.
+      turns: when each fragment is sent and applied.
+      members: the pieces of each fragment.
+      structure: the structure of the parameters.
+      blend: the weight of the worker's own parameters in a merge.
+      state: the state before this step.
+      key: the random key of this step.
+    """
+
+    outer: optax.GradientTransformation
+    has_moments: bool
+    reducer: reduction.Reducer
+    turns: FragmentSchedule
+    members: list[list[Piece]]
+    structure: Any
+    blend: float
+    state: State
+    key: jax.Array
+
+    def run_immediately(
+        self, step: jax.Array, x: Leaves, local_residual: list[PyTree]
+    ) -> tuple[StreamingDilocoShared, Leaves, list[PyTree]]:
+        """Sends one fragment and applies it in the same step."""
+
+        def send_and_apply(p: int, carry: PyTree) -> PyTree:
+            # Use the carried values and not those of the closure, of which XLA would make copies.
+            z, outer_states, x, shared_residual, local_residual = carry
+            d = z  # Only the shapes matter: fragment p is overwritten, and no other is read.
+            d, shared_residual, local_residual = self._send(
+                p, (d, shared_residual, local_residual), x=x, z=z
+            )
+            z, outer_states, x = self._apply(p, (z, outer_states, x), d=d)
+            return z, outer_states, x, shared_residual, local_residual
+
+        z, outer_states, in_flight, shared_residual = self.state.shared
+        branch = self.turns.branch_to_apply(step)
+        carry = z, outer_states, x, shared_residual, local_residual
+        carry = switch_fragment(branch, self.turns.fragments, send_and_apply, carry)
         z, outer_states, x, shared_residual, local_residual = carry
-        d, shared_residual, local_residual = sent(p, (z, shared_residual, local_residual), x, z=z)
-        return *applied(p, (z, outer_states, x), d), shared_residual, local_residual
+        return StreamingDilocoShared(z, outer_states, in_flight, shared_residual), x, local_residual
 
-    carry = z, outer_states, x, shared_residual, local_residual
-    due = turns.applied(step)
-    new, outer_states, moved, shared_residual, local_residual = switch_fragment(
-        due, turns.fragments, both, carry
-    )
-    return (
-        StreamingDilocoShared(new, outer_states, in_flight, shared_residual),
-        moved,
-        local_residual,
-    )
+    def run_delayed(
+        self,
+        step: jax.Array,
+        x: Leaves,
+        local_residual: list[PyTree],
+        *,
+        branch: int | jax.Array,
+        old_x: Leaves,
+        sent_x: Leaves | None,
+    ) -> tuple[StreamingDilocoShared, Leaves, list[PyTree]]:
+        """Sends the fragment that `branch` selects, and applies one that was sent before."""
+        z, outer_states, in_flight, shared_residual = self.state.shared
+        count = self.turns.fragments
+
+        # The message has the parameters before this step's update, so it does not depend on the gradient.
+        send = partial(self._send, x=old_x, z=z)
+        d = in_flight or [jnp.zeros_like(leaf) for leaf in z]
+        d, shared_residual, local_residual = switch_fragment(
+            branch, count, send, (d, shared_residual, local_residual)
+        )
+        if in_flight:
+            in_flight = d
+
+        # With a delay of 1, a message arrives at the end of the step that sends it.
+        due_branch = branch if self.turns.delay == 1 else self.turns.branch_to_apply(step)
+        apply_due = partial(self._apply, d=d, sent_x=sent_x)
+        z, outer_states, x = switch_fragment(due_branch, count, apply_due, (z, outer_states, x))
+        return StreamingDilocoShared(z, outer_states, in_flight, shared_residual), x, local_residual
+
+    def _send(self, p: int, carry: PyTree, *, x: Leaves, z: Leaves) -> PyTree:
+        """d_p = z_p - 1/W sum_j x_jp. The carry is d, and the shared and local state of the compressor."""
+        d, shared_residual, local_residual = carry
+        d_ip = piece_deltas(z, x, self.members[p])
+        old_residual = reduction.Residual(shared_residual[p], local_residual[p])
+        earlier_messages = self.turns.count_earlier_messages(
+            p, self.state.step + self.turns.lead_steps
+        )
+        d_p, residual = self.reducer.mean(
+            d_ip, old_residual, key=self.key, step=earlier_messages, remembered=self.has_moments
+        )
+
+        outer_states = self.state.shared.outer
+        if jax.tree.leaves(old_residual) and may_skip(outer_states):
+            d_p = expose_hidden_nan(d_p, d_ip, outer_states)
+            residual = unless_skipped(self._will_skip(p, d_p), residual, old_residual)
+
+        shared_residual = _replace_item(shared_residual, p, residual.shared)
+        local_residual = _replace_item(local_residual, p, residual.local)
+        return self._put_delta(p, d, d_p), shared_residual, local_residual
+
+    def _apply(self, p: int, carry: PyTree, *, d: Leaves, sent_x: Leaves | None = None) -> PyTree:
+        """z_p <- z_p + outer_p(d_p), merged into x_ip. The carry is z, the outer states, and x."""
+        z, outer_states, x = carry
+        pieces = self.members[p]
+        z_p = take_pieces(z, pieces)
+        d_p = take_pieces(d, pieces)
+        z_p, outer_state = step_pieces(
+            self.outer, self.structure, pieces, z_p, d_p, outer_states[p]
+        )
+
+        z = put_pieces(z, pieces, z_p)
+        x = merge_pieces(x, pieces, z_p, self.blend, sent_x)
+        return z, _replace_item(outer_states, p, outer_state), x
+
+    def _will_skip(self, p: int, d_p: Leaves) -> jax.Array | None:
+        """Whether the outer optimizer will skip d_p; its state does not change until d_p arrives."""
+        z = self.state.shared.params
+        old_states = self.state.shared.outer
+        _, new_states, _ = self._apply(p, (z, old_states, z), d=self._put_delta(p, z, d_p))
+        return was_skipped(old_states[p], new_states[p])
+
+    def _put_delta(self, p: int, d: Leaves, d_p: Leaves) -> Leaves:
+        """Replaces fragment p of d, in the dtypes of d."""
+        pieces = self.members[p]
+        d_p = [x.astype(d[piece.leaf].dtype) for x, piece in zip(d_p, pieces, strict=True)]
+        return put_pieces(d, pieces, d_p)
+
+
+def _replace_item(items: list[PyTree], index: int, item: PyTree) -> list[PyTree]:
+    return [*items[:index], item, *items[index + 1 :]]
 
 
 def _readout(state: State) -> Params:
-    if (
-        state.local is None
-    ):  # The EMA of a site reads only the shared state, which has the structure there.
+    # The EMA of a site reads only the shared state, which has the structure of the parameters there.
+    if state.local is None:
         return state.shared.params
     return jax.tree.structure(state.local.params).unflatten(jax.tree.leaves(state.shared.params))
 
 
-def _synchronization(turns: Turns, *, gathers: bool) -> waiting.Synchronization:
-    everyone = waiting.everyone(period=turns.spacing, ahead=turns.early - 1, gathers=gathers)
+def _synchronization(turns: FragmentSchedule, *, gathers: bool) -> waiting.Synchronization:
+    everyone = waiting.everyone(period=turns.spacing, ahead=turns.lead_steps - 1, gathers=gathers)
 
     def exchange(step: int, workers: int) -> waiting.Exchange | None:
-        return everyone.exchange(step, workers) if step + turns.early > turns.delay else None
+        if step + turns.lead_steps <= turns.delay:
+            return None
+        return everyone.exchange(step, workers)
 
     return waiting.Synchronization(exchange, turns.period, start=1, overlaps=turns.delay > 0)
 
 
-def _each_residual(old: list[PyTree], fresh: list[PyTree]) -> list[PyTree]:
-    return [residuals(kept, new) for kept, new in zip(old, fresh, strict=True)]
+def _resize_fragment_residuals(old: list[PyTree], fresh: list[PyTree]) -> list[PyTree]:
+    return [
+        resize_residuals(residual, fresh_residual)
+        for residual, fresh_residual in zip(old, fresh, strict=True)
+    ]

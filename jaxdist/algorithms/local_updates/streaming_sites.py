@@ -10,92 +10,103 @@ import jax
 import optax
 
 from jaxdist.algorithms.base import OuterStep, State
-from jaxdist.algorithms.local_updates import fragments as parts
+from jaxdist.algorithms.local_updates.fragments import (
+    FragmentSchedule,
+    Layers,
+    assign_pieces,
+    merge_pieces,
+    piece_deltas,
+    put_pieces,
+    record_sent,
+    step_pieces,
+    take_pieces,
+)
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
 from jaxdist.type_aliases import Params, PyTree
 
 
-def site_steps(
+def make_site_rounds(
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
     *,
-    turns: parts.Turns,
-    fragments: int | parts.Layers | PyTree,
+    turns: FragmentSchedule,
+    fragments: int | Layers | PyTree,
     blend: float,
     keeps_progress: bool,
 ) -> OuterStep:
     """The `OuterStep` of `jd.streaming_diloco`."""
 
-    def step(means: list[Any], shared: Any) -> Any:
-        for fragment, mean in zip(each, means, strict=True):
+    def step(means: list[Any], shared: PyTree) -> Any:
+        for fragment, mean in zip(fragment_rounds, means, strict=True):
             shared = fragment.step(mean, shared)
         return shared
 
-    def update(grads: Params, state: State, **given: Any) -> State:
-        state = plain.update(grads, state, **given)
+    def update(grads: Params, state: State, **extra_args: Any) -> State:
+        state = rounds.update(grads, state, **extra_args)
         if not turns.delay:
             return state
-        x, which = state.local.params, turns.sent(state.step)
-        return with_local(
-            state, sent=parts.with_sent(which, parts.groups(x, fragments), state.local.sent, x)
-        )
+        x = state.local.params
+        branch = turns.branch_to_send(state.step)
+        sent = record_sent(branch, assign_pieces(x, fragments), state.local.sent, x)
+        return with_local(state, sent=sent)
 
-    def restart(shared: Any, state: State) -> State:
-        return with_local(plain.restart(shared, state), sent=shared.params if turns.delay else None)
+    def restart(shared: PyTree, state: State) -> State:
+        sent = shared.params if turns.delay else None
+        return with_local(rounds.restart(shared, state), sent=sent)
 
     def start(state: State) -> State:
         params = jax.tree.structure(state.local.params).unflatten(state.shared.params)
         local = state.local._replace(sent=state.local.params if turns.delay else None)
         return State(state.step, state.shared._replace(params=params, in_flight=[]), local)
 
-    plain = outer_step(inner, turns.period, step)
-    each = [
-        _of_fragment(plain, p, outer, fragments, blend, keeps_progress)
+    rounds = outer_step(inner, turns.period, step)
+    fragment_rounds = [
+        _make_fragment_rounds(rounds, p, outer, fragments, blend, keeps_progress)
         for p in range(turns.fragments)
     ]
-    return plain._replace(
+    return rounds._replace(
         update=update,
-        displacement=lambda state: [fragment.displacement(state) for fragment in each],
+        displacement=lambda state: [fragment.displacement(state) for fragment in fragment_rounds],
         restart=restart,
         start=start,
-        fragments=tuple(each),
+        fragments=tuple(fragment_rounds),
         delay=turns.delay,
         merge="progress" if keeps_progress else f"blend {blend:g}",
     )
 
 
-def _of_fragment(
-    plain: OuterStep,
+def _make_fragment_rounds(
+    rounds: OuterStep,
     p: int,
     outer: optax.GradientTransformation,
-    fragments: Any,
+    fragments: int | Layers | PyTree,
     blend: float,
     keeps_progress: bool,
 ) -> OuterStep:
+    """The outer step of fragment p alone."""
+
     def displacement(state: State) -> list[jax.Array]:
-        z, local = state.shared.params, state.local
-        sent = jax.tree.leaves(local.params if local.sent is None else local.sent)
-        return parts.piece_deltas(jax.tree.leaves(z), sent, parts.groups(z, fragments)[p])
+        z = state.shared.params
+        x = state.local.params if state.local.sent is None else state.local.sent
+        return piece_deltas(jax.tree.leaves(z), jax.tree.leaves(x), assign_pieces(z, fragments)[p])
 
-    def step(mean: list[jax.Array], shared: Any) -> Any:
+    def step(mean: list[jax.Array], shared: PyTree) -> PyTree:
         z, structure = jax.tree.flatten(shared.params)
-        old = parts.take_pieces(z, which := parts.groups(shared.params, fragments)[p])
-        mean = [d.astype(x.dtype) for d, x in zip(mean, old, strict=True)]
-        states = [*shared.outer]
-        new, states[p] = parts.step_pieces(outer, structure, which, old, mean, states[p])
-        return shared._replace(
-            params=structure.unflatten(parts.put_pieces(z, which, new)), outer=states
-        )
+        pieces = assign_pieces(shared.params, fragments)[p]
+        z_p = take_pieces(z, pieces)
+        d_p = [d.astype(x.dtype) for d, x in zip(mean, z_p, strict=True)]
 
-    def restart(shared: Any, state: State) -> State:
-        (x, structure), which = (
-            jax.tree.flatten(state.local.params),
-            parts.groups(shared.params, fragments)[p],
-        )
-        new = parts.take_pieces(jax.tree.leaves(shared.params), which)
-        x = parts.merged(
-            x, which, new, blend, jax.tree.leaves(state.local.sent) if keeps_progress else None
-        )
+        outer_states = list(shared.outer)
+        z_p, outer_states[p] = step_pieces(outer, structure, pieces, z_p, d_p, outer_states[p])
+        params = structure.unflatten(put_pieces(z, pieces, z_p))
+        return shared._replace(params=params, outer=outer_states)
+
+    def restart(shared: PyTree, state: State) -> State:
+        x, structure = jax.tree.flatten(state.local.params)
+        pieces = assign_pieces(shared.params, fragments)[p]
+        z_p = take_pieces(jax.tree.leaves(shared.params), pieces)
+        sent = jax.tree.leaves(state.local.sent) if keeps_progress else None
+        x = merge_pieces(x, pieces, z_p, blend, sent)
         return with_local(state, params=structure.unflatten(x))._replace(shared=shared)
 
-    return plain._replace(displacement=displacement, step=step, restart=restart)
+    return rounds._replace(displacement=displacement, step=step, restart=restart)

@@ -18,12 +18,13 @@ from jaxdist.worker.shapes import cached_eval_shape
 def pending_counts(state: PyTree) -> list[Any]:
     """How many gradients each `optax.MultiSteps` and `optax.apply_every` in a state has not applied yet."""
     accumulators = optax.MultiStepsState | optax.ApplyEvery
-    nodes = jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, accumulators))
-    return [
-        x.mini_step if isinstance(x, optax.MultiStepsState) else x.count
-        for x in nodes
-        if isinstance(x, accumulators)
-    ]
+    counts = []
+    for node in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, accumulators)):
+        if isinstance(node, optax.MultiStepsState):
+            counts.append(node.mini_step)
+        elif isinstance(node, optax.ApplyEvery):
+            counts.append(node.count)
+    return counts
 
 
 def accumulates_gradients(optimizer: optax.GradientTransformation, params: Params) -> bool:

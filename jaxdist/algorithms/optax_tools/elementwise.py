@@ -7,6 +7,7 @@ optimizers that depend on shapes, because their program for a shard is a differe
 """
 
 import functools
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -75,7 +76,7 @@ def check_elementwise(
     like: PyTree = None,
     part: PyTree = None,
     *,
-    of: Sequence[int] = (0,),
+    shard_indices: Sequence[int] = (0,),
     where: str,
     instead: str,
     value: jax.Array | None = None,
@@ -91,7 +92,7 @@ def check_elementwise(
       like: arrays or shapes of the parameters. None: not known yet; the check uses a vector, and accepts a
         optimizer that cannot run on one.
       part: shapes of the shard on which one worker runs the optimizer.
-      of: for every leaf of `like`, the index of the leaf of `part` that holds a part of it.
+      shard_indices: for every leaf of `like`, the index of the leaf of `part` that holds a part of it.
       where: the algorithm that runs the optimizer on shards, for the message.
       instead: the alternative to suggest in the message.
       value: the loss if the optimizer gets one; it is the same on every worker.
@@ -99,45 +100,51 @@ def check_elementwise(
     Raises:
       Refused: the optimizer is not elementwise; the message names the operation.
     """
-    unknown = like is None
-    if unknown:
-        like, part = ([jax.ShapeDtypeStruct((n,), jnp.float32)] for n in (4, 2))
+    is_probe = like is None
+    if is_probe:
+        like = [jax.ShapeDtypeStruct((4,), jnp.float32)]
+        part = [jax.ShapeDtypeStruct((2,), jnp.float32)]
+
     with jax.numpy_dtype_promotion("standard"):
         try:
-            whole = traced(inner, like, with_loss=value is not None)
+            whole = trace_optimizer(inner, like, with_loss=value is not None)
         except STRUCTURE_ERRORS as error:
-            if unknown:
+            if is_probe:
                 return
             if isinstance(error, Refused):  # it needs more than gradients
-                raise _refused(str(error.__cause__), where, instead) from error
+                raise _make_error(str(error.__cause__), where, instead) from error
             raise
         try:
-            parts = traced(inner, part, with_loss=value is not None)
+            on_shard = trace_optimizer(inner, part, with_loss=value is not None)
         except STRUCTURE_ERRORS as error:
-            reason = f"it needs their pytree structure ({' '.join(str(error).split())[:100]})"
-            raise _refused(reason, where, instead) from error
-    if reason := difference(whole, parts, like, of):
-        raise _refused(reason, where, instead)
+            cause = " ".join(str(error).split())[:100]
+            reason = f"it needs their pytree structure ({cause})"
+            raise _make_error(reason, where, instead) from error
+
+    reason = explain_difference(whole, on_shard, like, shard_indices)
+    if reason:
+        raise _make_error(reason, where, instead)
 
 
-def difference(
-    whole: TracedOptimizer, parts: TracedOptimizer, like: PyTree, of: Sequence[int]
+def explain_difference(
+    whole: TracedOptimizer, on_shard: TracedOptimizer, like: PyTree, shard_indices: Sequence[int]
 ) -> str | None:
     """Why the updates of a shard may differ from those of the parameters; see `check_elementwise`."""
-    moves, of_parts = _results([whole, parts])
+    whole_results, shard_results = _analyze_updates([whole, on_shard])
     for i, (path, _) in enumerate(jax.tree_util.tree_leaves_with_path(like)):
         if 0 in whole.shapes[i]:
             continue  # JAX drops operations on empty arrays, so the jaxpr shows nothing
         leaf = f"params{jax.tree_util.keystr(path)}, {whole.dtypes[i]}{list(whole.shapes[i])},"
-        piece = of_parts[of[i]]
-        if mixed := moves[i].mixed or piece.mixed:
+        piece = shard_results[shard_indices[i]]
+        mixed = whole_results[i].mixed or piece.mixed
+        if mixed:
             return f"in {leaf} the update of an element depends on other elements ({mixed})"
-        if moves[i].term != piece.term or moves[i].uneven or piece.uneven:
+        if whole_results[i].term != piece.term or whole_results[i].uneven or piece.uneven:
             return f"it treats {leaf} differently from a flat shard of it"
     return None
 
 
-def _refused(reason: str, where: str, instead: str) -> Refused:
+def _make_error(reason: str, where: str, instead: str) -> Refused:
     return Refused(
         f"{where} runs inner on each worker's shard of the parameters, and this optimizer needs all of "
         f"them: {reason}; write an elementwise optimizer, for example optax.adam(0.1), with optax.clip "
@@ -153,17 +160,17 @@ def is_same_on_shards(whole: TracedOptimizer, part: TracedOptimizer, leaves: Seq
       part: the optimizer traced for the shards.
       leaves: for each result after the state, the leaf whose shape it must have.
     """
-    ends, of_part = _results([whole, part])
-    if len(ends) != len(of_part):
+    whole_results, shard_results = _analyze_updates([whole, part])
+    if len(whole_results) != len(shard_results):
         return False
     for program in (whole, part):
-        last = program.update.out_avals[len(ends) - len(leaves) :]
-        if [x.shape for x in last] != [program.shapes[i] for i in leaves]:
+        extra_results = program.update.out_avals[len(whole_results) - len(leaves) :]
+        if [x.shape for x in extra_results] != [program.shapes[i] for i in leaves]:
             return False
-    return ends == of_part and not any(x.mixed or x.uneven for x in ends)
+    return whole_results == shard_results and not any(x.mixed or x.uneven for x in whole_results)
 
 
-def traced(
+def trace_optimizer(
     inner: optax.GradientTransformation,
     like: PyTree,
     state: PyTree = None,
@@ -177,11 +184,12 @@ def traced(
         loss = value if with_loss else None
         return extra_arguments.update(inner, g, state, x, value=loss, objective=None)
 
-    init, first = jax.make_jaxpr(inner.init, return_shape=True)(like)
+    init, initial_state = jax.make_jaxpr(inner.init, return_shape=True)(like)
+    shapes = initial_state if state is None else jax.eval_shape(lambda: state)
     state = jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type),
-        first if state is None else jax.eval_shape(lambda: state),
+        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type), shapes
     )
+
     leaves = jax.tree.leaves(like)
     return TracedOptimizer(
         tuple(x.shape for x in leaves),
@@ -192,7 +200,7 @@ def traced(
     )
 
 
-def _results(programs: Sequence[TracedOptimizer]) -> list[list[Dependence]]:
+def _analyze_updates(programs: Sequence[TracedOptimizer]) -> list[list[Dependence]]:
     """The results of each program's `update`, with equal terms for equal expressions.
 
     States are compared by induction, as a fixed point: leaves of the state that start with equal expressions
@@ -201,40 +209,48 @@ def _results(programs: Sequence[TracedOptimizer]) -> list[list[Dependence]]:
     """
     terms: dict[tuple[Any, ...], Term] = {}
 
-    def intern(*what: Any) -> Term:
-        return terms.setdefault(what, len(terms))
+    def intern(*expression: Any) -> Term:
+        return terms.setdefault(expression, len(terms))
 
-    def inputs(program: TracedOptimizer, name: str) -> list[Dependence]:
-        return [Dependence(intern(name, x), leaf) for leaf, x in enumerate(program.dtypes)]
+    def make_inputs(program: TracedOptimizer, name: str) -> list[Dependence]:
+        return [Dependence(intern(name, dtype), leaf) for leaf, dtype in enumerate(program.dtypes)]
 
-    memories = [_analyze_jaxpr(p.init, inputs(p, "x"), p.shapes, intern) for p in programs]
+    def analyze_step(program: TracedOptimizer, state: list[Dependence]) -> list[Dependence]:
+        state = [leaf._replace(term=intern("state", leaf.term)) for leaf in state]
+        g = make_inputs(program, "g")
+        x = make_inputs(program, "x")
+        scalar_count = len(program.update.jaxpr.invars) - len(g) - len(state) - len(x)
+        loss, *totals = (Dependence(intern("scalar", i)) for i in range(scalar_count))
+        arguments = [*x, *g, loss, *state, *totals]
+        return _analyze_jaxpr(program.update, arguments, program.shapes, intern)
+
+    states = [_analyze_jaxpr(p.init, make_inputs(p, "x"), p.shapes, intern) for p in programs]
     while True:
-        ends, after = [], []
-        for program, memory in zip(programs, memories, strict=True):
-            known = [x._replace(term=intern("memory", x.term)) for x in memory]
-            g, x = inputs(program, "g"), inputs(program, "x")
-            count = len(program.update.jaxpr.invars) - len(g) - len(known) - len(x)
-            loss, *totals = (Dependence(intern("given", i)) for i in range(count))
-            out = _analyze_jaxpr(
-                program.update, [*x, *g, loss, *known, *totals], program.shapes, intern
-            )
-            ends.append(out)
-            both = zip(memory, out[len(g) : len(g) + len(memory)], strict=True)
-            after.append([_combine([old, now], intern, "and then") for old, now in both])
-        if _distinct(after) == _distinct(memories):
-            return ends
-        memories = after
+        all_results = []
+        next_states = []
+        for program, state in zip(programs, states, strict=True):
+            results = analyze_step(program, state)
+            all_results.append(results)
+
+            first_state = len(program.shapes)  # The updates precede the new state.
+            pairs = zip(state, results[first_state : first_state + len(state)], strict=True)
+            next_states.append([_combine(pair, intern, "and then") for pair in pairs])
+
+        if _summarize(next_states) == _summarize(states):
+            return all_results
+        states = next_states
 
 
-def _distinct(memories: list[list[Dependence]]) -> tuple[int, list[Any]]:
+def _summarize(states: list[list[Dependence]]) -> tuple[int, list[Any]]:
     """The number of different terms in the states, and everything else that is known of their leaves."""
-    every = [x for memory in memories for x in memory]
-    return len({x.term for x in every}), [(x.leaf, x.uneven, bool(x.mixed)) for x in every]
+    leaves = list(itertools.chain(*states))
+    term_count = len({x.term for x in leaves})
+    return term_count, [(x.leaf, x.uneven, bool(x.mixed)) for x in leaves]
 
 
-def _combine(parts: Sequence[Dependence], intern: Intern, *how: Any) -> Dependence:
+def _combine(parts: Sequence[Dependence], intern: Intern, *operation: Any) -> Dependence:
     """What is known of elements that are computed from all `parts`."""
-    term = intern(*how, *[x.term for x in parts])
+    term = intern(*operation, *[x.term for x in parts])
     leaves = {x.leaf for x in parts} - {None}
     mixed = next((x.mixed for x in parts if x.mixed), "")
     uneven = any(x.uneven for x in parts)
@@ -245,20 +261,21 @@ def _combine(parts: Sequence[Dependence], intern: Intern, *how: Any) -> Dependen
 
 def _analyze_jaxpr(
     program: ClosedJaxpr,
-    given: Sequence[Dependence],
+    operands: Sequence[Dependence],
     shapes: Sequence[tuple[int, ...]],
     intern: Intern,
 ) -> list[Dependence]:
     """What is known of the results of a program, given what is known of its arguments."""
     apply = functools.partial(_analyze_equation, shapes=shapes, intern=intern)
-    return interpret(program, given, apply, lambda x, _: _constant(x, intern))
+    return interpret(program, operands, apply, lambda x, _: _analyze_constant(x, intern))
 
 
-def _constant(value: Any, intern: Intern) -> Dependence:
+def _analyze_constant(value: Any, intern: Intern) -> Dependence:
     if isinstance(value, jax.Array) and is_key(value):  # draws differ between elements and workers
         return Dependence(intern("key"), mixed="noise")
     if isinstance(value, Tracer):  # a learning rate under `jax.vmap`
         return Dependence(intern("traced", id(value)), uneven=bool(value.shape))
+
     array = np.asarray(value)
     bits = array.tobytes()
     element = bits[: array.itemsize]
@@ -268,46 +285,55 @@ def _constant(value: Any, intern: Intern) -> Dependence:
 
 
 def _analyze_equation(
-    eqn: Any, given: list[Dependence], shapes: Sequence[tuple[int, ...]], intern: Intern
+    eqn: Any, operands: list[Dependence], shapes: Sequence[tuple[int, ...]], intern: Intern
 ) -> list[Dependence]:
     """What is known of the results of one operation."""
-    name, outs = name_of(eqn), [x.aval for x in eqn.outvars]
+    name = name_of(eqn)
+    outputs = [x.aval for x in eqn.outvars]
     if name == "cond":
-        return _analyze_cond(eqn, given, shapes, intern)
+        return _analyze_cond(eqn, operands, shapes, intern)
     if name in CALLS:
-        return _analyze_jaxpr(nested(eqn)[0], given, shapes, intern)
+        return _analyze_jaxpr(nested(eqn)[0], operands, shapes, intern)
     if name == "reshard":  # it changes no value; `jnp.where` applies it to a Python number
-        return given
-    if name == "convert_element_type" and outs[0].dtype == eqn.invars[0].aval.dtype:
-        return given
-    if any(is_key(x) for x in outs):
-        return [Dependence(intern("key"), mixed="noise") for _ in outs]
+        return operands
+    if name == "convert_element_type" and outputs[0].dtype == eqn.invars[0].aval.dtype:
+        return operands
+    if any(is_key(x) for x in outputs):
+        return [Dependence(intern("key"), mixed="noise") for _ in outputs]
+
     params = [(k, str(v)) for k, v in sorted(eqn.params.items()) if k not in SHAPES]
-    ones = _combine(given, intern, name, *params, *[x.dtype for x in outs])
-    still = name in NO_OPS and not ones.uneven and eqn.params.get("dimensions") is None
-    if still or is_elementwise(eqn):
+    result = _combine(operands, intern, name, *params, *[x.dtype for x in outputs])
+    is_no_op = name in NO_OPS and not result.uneven and eqn.params.get("dimensions") is None
+    if is_no_op or is_elementwise(eqn):
         # A result of another shape than its leaf was broadcast: its elements depend on other positions.
-        if ones.leaf is not None and outs[0].shape != shapes[ones.leaf]:
-            ones = ones._replace(mixed=ones.mixed or name)
-        return [ones._replace(term=given[0].term) if still else ones]
-    if ones.leaf is not None:
-        return [ones._replace(mixed=ones.mixed or name) for _ in outs]
-    if name in MOVES and not ones.uneven:
-        return [ones._replace(term=given[0].term)]
+        if result.leaf is not None and outputs[0].shape != shapes[result.leaf]:
+            result = result._replace(mixed=result.mixed or name)
+        return [result._replace(term=operands[0].term) if is_no_op else result]
+
+    if result.leaf is not None:
+        return [result._replace(mixed=result.mixed or name) for _ in outputs]
+    if name in MOVES and not result.uneven:
+        return [result._replace(term=operands[0].term)]
+
     # These depend only on values that all workers know, so the results are equal if the shapes are.
-    shapes_too = str([eqn.params, *[atom.aval for atom in eqn.invars]])
+    signature = str([eqn.params, *[atom.aval for atom in eqn.invars]])
     return [
-        ones._replace(term=intern(ones.term, shapes_too, i), uneven=bool(x.shape))
-        for i, x in enumerate(outs)
+        result._replace(term=intern(result.term, signature, i), uneven=bool(x.shape))
+        for i, x in enumerate(outputs)
     ]
 
 
 def _analyze_cond(
-    eqn: Any, given: list[Dependence], shapes: Sequence[tuple[int, ...]], intern: Intern
+    eqn: Any, operands: list[Dependence], shapes: Sequence[tuple[int, ...]], intern: Intern
 ) -> list[Dependence]:
-    which, *rest = given
-    ends = [_analyze_jaxpr(branch, rest, shapes, intern) for branch in eqn.params["branches"]]
-    made = [_combine([which, *ones], intern, "cond", len(ones)) for ones in zip(*ends, strict=True)]
-    if which.leaf is not None:
-        made = [x._replace(mixed=x.mixed or "cond") for x in made]
-    return made
+    index, *arguments = operands
+    branch_results = [
+        _analyze_jaxpr(branch, arguments, shapes, intern) for branch in eqn.params["branches"]
+    ]
+    results = [
+        _combine([index, *alternatives], intern, "cond", len(alternatives))
+        for alternatives in zip(*branch_results, strict=True)
+    ]
+    if index.leaf is not None:
+        results = [x._replace(mixed=x.mixed or "cond") for x in results]
+    return results

@@ -35,33 +35,37 @@ def update(
       Refused: the optimizer needs an argument that the algorithm does not have.
     """
     _refuse_per_example(state)
-    known: dict[str, Any] = {"grad": grads} if value is None else {"grad": grads, "value": value}
-    others: dict[str, Any] = {}  # passed only on demand, as most optimizers reject them
+
+    extra_args: dict[str, Any] = {"grad": grads}
+    on_demand: dict[str, Any] = {}  # Most optimizers reject these.
+    if value is not None:
+        extra_args["value"] = value
     if objective is not None:
         gradient = jax.grad(objective)
-        known["value_fn"] = objective
-        others["grad_fn"] = lambda params, _: gradient(params)
+        extra_args["value_fn"] = objective
+        on_demand["grad_fn"] = lambda params, _: gradient(params)
     if isinstance(objective, jax.tree_util.Partial):
         # Optimizers take second derivatives of `obj_fn`, which the mean loss over all workers does not have.
-        others["obj_fn"] = objective
+        on_demand["obj_fn"] = objective
+
+    # Optimizers do not declare their extra arguments, so their errors tell which to drop or to add.
     extended = optax.with_extra_args_support(optimizer)
     while True:
         try:
-            return extended.update(grads, state, params, **known)
+            return extended.update(grads, state, params, **extra_args)
         except (TypeError, ValueError) as error:
             text = str(error)
-            refused = error_texts.search(error_texts.UNEXPECTED_KEYWORD, error)
+            unexpected = error_texts.search(error_texts.UNEXPECTED_KEYWORD, error)
             missing = error_texts.search(error_texts.MISSING_EXTRA_ARGUMENT, error)
-            if refused and refused[1] in known:
-                del known[refused[1]]
-            elif missing and missing[1] in others:
-                known[missing[1]] = others.pop(missing[1])
+            if unexpected and unexpected[1] in extra_args:
+                del extra_args[unexpected[1]]
+            elif missing and missing[1] in on_demand:
+                extra_args[missing[1]] = on_demand.pop(missing[1])
             elif missing or error_texts.search(error_texts.MISSING_KEYWORD, error):
-                instead = (
-                    "all_reduce(optimizer)"
-                    if objective is None
-                    else "local_sgd(optimizer, period=20)"
-                )
+                if objective is None:
+                    instead = "all_reduce(optimizer)"
+                else:
+                    instead = "local_sgd(optimizer, period=20)"
                 raise Refused(
                     f"an optax optimizer of this algorithm needs more than gradients: {text}; use an "
                     "optimizer that needs only gradients, for example optax.adam(0.1), or run it in "

@@ -6,6 +6,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.tree_util import KeyPath
 
 from jaxdist.algorithms.base import State
 from jaxdist.type_aliases import Params
@@ -44,7 +45,7 @@ def compute_initial_values(
 def replace_hyperparameters(state: State, values: Mapping[str, float]) -> State:
     """The state with other hyperparameters, for every worker."""
 
-    def replace(path: Any, leaf: jax.Array) -> jax.Array:
+    def replace(path: KeyPath, leaf: jax.Array) -> jax.Array:
         if _format_path(path) not in values:
             return leaf
         array = np.full(leaf.shape, values[_format_path(path)], leaf.dtype)
@@ -53,5 +54,5 @@ def replace_hyperparameters(state: State, values: Mapping[str, float]) -> State:
     return jax.tree.map_with_path(replace, state) if values else state
 
 
-def _format_path(path: Any) -> str:
+def _format_path(path: KeyPath) -> str:
     return jax.tree_util.keystr(path, simple=True, separator="/")

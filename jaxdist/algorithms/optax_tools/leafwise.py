@@ -12,7 +12,7 @@ import jax
 import optax
 from jax.core import Tracer
 
-from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS, traced
+from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS, trace_optimizer
 from jaxdist.algorithms.optax_tools.sharded_totals import Separated, Total, separate_totals
 from jaxdist.errors import Refused
 from jaxdist.jaxprs import ClosedJaxpr, Literal
@@ -63,11 +63,24 @@ class Parts(NamedTuple):
     totals: list[Total]
     scalars: Cut
 
+    @property
+    def loss_argument(self) -> int:
+        """The index of the loss among the arguments of `update`."""
+        return 2 * len(self.leaves)
+
+    def state_arguments(self, part: Part) -> list[int]:
+        """The indices of the state leaves of a part among the arguments of `update`."""
+        return [self.loss_argument + 1 + k for k in part.state]
+
+    def leaf_arguments(self, leaf: int) -> list[int]:
+        """The indices of a parameter leaf, its gradient and its state among the arguments of `update`."""
+        return [leaf, len(self.leaves) + leaf, *self.state_arguments(self.leaves[leaf])]
+
     def with_totals(self, common: dict[int, Any], totals: list[jax.Array]) -> dict[int, Any]:
         """Adds the totals, and the scalars derived from them, to the arguments that belong to no leaf."""
-        first = 2 * len(self.leaves) + 1 + len(jax.tree.leaves(self.state))
-        common = common | dict(enumerate(totals, first))
-        return common | dict(enumerate(self.scalars(common), first + len(totals)))
+        first_total = self.loss_argument + 1 + len(jax.tree.leaves(self.state))
+        common = common | dict(enumerate(totals, first_total))
+        return common | dict(enumerate(self.scalars(common), first_total + len(totals)))
 
 
 def split_by_leaf(inner: optax.GradientTransformation, like: PyTree) -> Parts:
@@ -76,12 +89,13 @@ def split_by_leaf(inner: optax.GradientTransformation, like: PyTree) -> Parts:
     Raises:
       Refused: it combines leaves in another way than through totals.
     """
-    optimizer = traced(inner, like)
-    parts = _parts(Separated(optimizer, [], []))
+    optimizer = trace_optimizer(inner, like)
+    parts = _try_split(Separated(optimizer, [], []))
     if not isinstance(parts, Parts):
-        parts = _parts(separate_totals(optimizer, every=False))
+        parts = _try_split(separate_totals(optimizer, every=False))
     if isinstance(parts, Parts):
         return parts
+
     paths = [jax.tree_util.keystr(path) for path, _ in jax.tree_util.tree_leaves_with_path(like)]
     raise Refused(
         "jd.sharded_all_reduce runs inner on one leaf at a time, and this optimizer combines "
@@ -91,75 +105,107 @@ def split_by_leaf(inner: optax.GradientTransformation, like: PyTree) -> Parts:
     )
 
 
-def _parts(apart: Separated) -> Parts | list[int]:
+def _try_split(separated: Separated) -> Parts | list[int]:
     """Splits an optimizer by leaf; if that is impossible, returns some leaves that it combines."""
-    optimizer, totals = apart.optimizer, apart.totals
-    n, size = len(optimizer.shapes), len(jax.tree.leaves(optimizer.state))
-    scalars = slicer(rebuilt(optimizer.update, outvars=apart.scalars))(range(len(apart.scalars)))
-    init, update = slicer(optimizer.init), slicer(opened(optimizer.update, apart.scalars))
+    optimizer, totals, scalar_variables = separated
+    n = len(optimizer.shapes)
+    state_count = len(jax.tree.leaves(optimizer.state))
+    slice_scalars = slicer(rebuilt(optimizer.update, outvars=scalar_variables))
+    scalars = slice_scalars(range(len(scalar_variables)))
+    slice_init = slicer(optimizer.init)
+    slice_update = slicer(opened(optimizer.update, scalar_variables))
+
+    # The results of `update` are n updates, the new state, and the operands of the totals.
+    first_operand = n + state_count
     reads = []
-    for i in range(n + size + len(totals)):
-        reads.append(update([i]).reads)
+    for i in range(first_operand + len(totals)):
+        reads.append(slice_update([i]).reads)
         # Stop early: if an optimizer combines all leaves, every slice is as large as the whole jaxpr.
-        if len(joined := {k % n for k in reads[i] if k < 2 * n}) > 1:
-            return sorted(joined)
-    # The leaves that each result depends on, through any number of steps.
-    owners = [{i} for i in range(n)] + [{*init([i]).reads} for i in range(size)]
-    owners += [{x.leaf} for x in totals]
+        leaves_read = {k % n for k in reads[i] if k < 2 * n}
+        if len(leaves_read) > 1:
+            return sorted(leaves_read)
+
+    owners = [{i} for i in range(n)]
+    owners += [set(slice_init([i]).reads) for i in range(state_count)]
+    owners += [{total.leaf} for total in totals]
+    owners = _propagate_owners(owners, reads, n, state_count)
+    for leaves in owners:
+        if len(leaves) > 1:
+            return sorted(leaves)
+
+    def make_part(leaf: set[int]) -> Part:
+        state = [i for i in range(state_count) if owners[n + i] == leaf]
+        operands = {
+            k: slice_update([first_operand + k])
+            for k, total in enumerate(totals)
+            if total.leaf in leaf
+        }
+        results = [*leaf, *(n + i for i in state)]
+        return Part(state, slice_init(state), slice_update(results), operands)
+
+    leaf_parts = [make_part({i}) for i in range(n)]
+    return Parts(leaf_parts, make_part(set()), optimizer.state, totals, scalars)
+
+
+def _propagate_owners(
+    owners: list[set[int]], reads: list[list[int]], n: int, state_count: int
+) -> list[set[int]]:
+    """Which of the n leaves each result of `update` depends on, through any number of steps."""
+    param_owners = [{i} for i in range(n)]
     while True:
-        of_argument = [*({i % n} for i in range(2 * n)), set(), *owners[n : n + size]]
-        more = [
-            x.union(*(of_argument[i] for i in read if i < len(of_argument)))
-            for x, read in zip(owners, reads, strict=True)
-        ]
-        if more == owners:
-            break
-        owners = more
-    if several := next((sorted(x) for x in owners if len(x) > 1), None):
-        return several
-
-    def part(leaf: set[int]) -> Part:
-        mine = [i for i in range(size) if owners[n + i] == leaf]
-        operands = {k: update([n + size + k]) for k, x in enumerate(totals) if x.leaf in leaf}
-        return Part(mine, init(mine), update([*leaf, *(n + i for i in mine)]), operands)
-
-    return Parts([part({i}) for i in range(n)], part(set()), optimizer.state, totals, scalars)
+        # The arguments are the parameters, the gradients, the loss and the state. Totals have no owner.
+        argument_owners = [*param_owners, *param_owners, set(), *owners[n : n + state_count]]
+        new_owners = []
+        for leaves, arguments in zip(owners, reads, strict=True):
+            inherited = [argument_owners[i] for i in arguments if i < len(argument_owners)]
+            new_owners.append(leaves.union(*inherited))
+        if new_owners == owners:
+            return owners
+        owners = new_owners
 
 
-def kind_of(parts: Parts, leaf: int) -> Any:
+def classify_leaf(parts: Parts, leaf: int) -> tuple[Any, ...]:
     """A hashable key that is equal for leaves that the same jaxpr can update."""
-    part, n = parts.leaves[leaf], len(parts.leaves)
-    mine = [leaf, n + leaf, *(2 * n + 1 + i for i in part.state)]
-    programs = [
-        (str(cut.program), *(-1 - mine.index(i) if i in mine else i for i in cut.reads))
-        for cut in part.cuts()
-    ]
-    return *programs, *(parts.totals[k]._replace(leaf=0) for k in part.operands), signature(part)
+    part = parts.leaves[leaf]
+    # A leaf's own arguments get the numbers -1, -2, ..., which are the same for all leaves.
+    renumbered = {i: -1 - position for position, i in enumerate(parts.leaf_arguments(leaf))}
+    programs = []
+    for cut in part.cuts():
+        arguments = [renumbered.get(i, i) for i in cut.reads]
+        programs.append((str(cut.program), *arguments))
+
+    totals = [parts.totals[k]._replace(leaf=0) for k in part.operands]
+    return *programs, *totals, signature(part)
 
 
 def signature(part: Part) -> tuple[Any, ...]:
     """The operations and constants of a part, which identify its computation independently of shapes."""
-    return *part.state, *(x for cut in part.cuts() for x in _computed(cut.program))
+    operations = []
+    for cut in part.cuts():
+        operations += _list_operations(cut.program)
+    return *part.state, *operations
 
 
 def common_signature(parts: Parts) -> tuple[Any, ...]:
     """`signature` for everything that belongs to no leaf."""
-    return signature(parts.common), *parts.totals, *_computed(parts.scalars.program)
+    return signature(parts.common), *parts.totals, *_list_operations(parts.scalars.program)
 
 
-def _computed(program: ClosedJaxpr) -> list[Any]:
+def _list_operations(program: ClosedJaxpr) -> list[Any]:
     """The operations of a program, and the constants that it uses, at any depth."""
-    made = []
+    operations = []
 
-    def apply(equation: Any, operands: list[Any]) -> list[None]:
-        if (name := name_of(equation)) not in MOVES:
-            made.append((name, *(x for x in equation.params.values() if type(x) is int)))
-        made.extend(_bits(x) for x in operands if x is not None)
-        made.extend(x for inside in nested(equation) for x in _computed(inside))
+    def record(equation: Any, operands: list[Any]) -> list[None]:
+        name = name_of(equation)
+        if name not in MOVES:
+            operations.append((name, *(x for x in equation.params.values() if type(x) is int)))
+        operations.extend(_bits(x) for x in operands if x is not None)
+        for subprogram in nested(equation):
+            operations.extend(_list_operations(subprogram))
         return [None] * len(equation.outvars)
 
-    results = interpret(program, [None] * len(program.in_avals), apply, lambda x, _: x)
-    return made + [_bits(x) for x in results if x is not None]
+    results = interpret(program, [None] * len(program.in_avals), record, lambda x, _: x)
+    return operations + [_bits(x) for x in results if x is not None]
 
 
 def _bits(value: Any) -> Any:
@@ -167,7 +213,9 @@ def _bits(value: Any) -> Any:
     return id(value) if isinstance(value, Tracer) else as_numpy(value).tobytes()
 
 
-def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) -> list[bool]:
+def find_layered_leaves(
+    inner: optax.GradientTransformation, like: PyTree, whole: Parts
+) -> list[bool]:
     """For each leaf, whether the optimizer treats all positions of its leading axis independently and alike.
 
     The optimizer is traced with a unique prime length for that axis, so that the axis can be followed through
@@ -175,13 +223,12 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
 
     >>> like = [jax.ShapeDtypeStruct((4, 3), "float32")]
     >>> optimizers = optax.adam(0.1), optax.lamb(0.1)
-    >>> [by_layer(optimizer, like, split_by_leaf(optimizer, like)) for optimizer in optimizers]
+    >>> [find_layered_leaves(optimizer, like, split_by_leaf(optimizer, like)) for optimizer in optimizers]
     [[True], [False]]
     """
-    leaves, n = jax.tree.leaves(like), len(whole.leaves)
-    sizes = math.prod({size for x in leaves for size in x.shape if size})
-    primes = (p for p in itertools.count(1009) if all(p % k for k in range(2, p)))
-    mark = next(p for p in primes if sizes % p)
+    leaves = jax.tree.leaves(like)
+    n = len(whole.leaves)
+    mark = _find_unused_prime(leaves)
     marked = jax.tree.map(lambda x: x.update(shape=(mark, *x.shape[1:])) if x.ndim else x, like)
     try:
         parts = split_by_leaf(inner, marked)
@@ -192,47 +239,62 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
         return [False] * n
 
     def is_by_layer(i: int, part: Part) -> bool:
-        mine = {i, n + i, *(2 * n + 1 + k for k in part.state)}
-        for cut in part.cuts():
-            jaxpr = cut.program.jaxpr
-            foreign = [x for x, k in zip(jaxpr.invars, cut.reads, strict=True) if k not in mine]
-            used = variables_read(cut.program)
-            if (
-                any(_layer_axes(x, mark) for x in used & {*foreign, *jaxpr.constvars})
-                or any(x.aval.shape[:1] != (mark,) for x in jaxpr.outvars)
-                or not all(_keeps_layers_apart(each, mark) for each in equations(jaxpr))
-            ):
-                return False
+        own_arguments = parts.leaf_arguments(i)
+        if not all(_is_layerwise(cut, own_arguments, mark) for cut in part.cuts()):
+            return False
         return signature(part) == signature(whole.leaves[i])
 
     return [bool(leaves[i].size) and is_by_layer(i, part) for i, part in enumerate(parts.leaves)]
 
 
+def _find_unused_prime(leaves: list[jax.ShapeDtypeStruct]) -> int:
+    """A prime above 1000 that divides the length of no axis."""
+    lengths = set(itertools.chain(*(x.shape for x in leaves))) - {0}
+
+    def is_unused_prime(p: int) -> bool:
+        return all(p % k for k in range(2, p)) and all(length % p for length in lengths)
+
+    return next(filter(is_unused_prime, itertools.count(1009)))
+
+
+def _is_layerwise(cut: Cut, own_arguments: list[int], mark: int) -> bool:
+    """Whether a jaxpr computes each layer of its results from that layer of the leaf's own arguments."""
+    jaxpr = cut.program.jaxpr
+    foreign = [x for x, k in zip(jaxpr.invars, cut.reads, strict=True) if k not in own_arguments]
+    foreign_reads = variables_read(cut.program) & {*foreign, *jaxpr.constvars}
+    if any(_layer_axes(x, mark) for x in foreign_reads):
+        return False
+    if any(x.aval.shape[:1] != (mark,) for x in jaxpr.outvars):
+        return False
+    return all(_keeps_layers_apart(equation, mark) for equation in equations(jaxpr))
+
+
 def _keeps_layers_apart(equation: Any, mark: int) -> bool:
     """Whether an operation keeps layers independent; they lie on an axis whose length `mark` divides."""
     name = equation.primitive.name
-    given, made = (
-        [x for x in side if _layer_axes(x, mark)] for side in (equation.invars, equation.outvars)
-    )
-    if any(isinstance(x, Literal) for x in given):
+    layered_inputs = [x for x in equation.invars if _layer_axes(x, mark)]
+    layered_outputs = [x for x in equation.outvars if _layer_axes(x, mark)]
+    if any(isinstance(x, Literal) for x in layered_inputs):
         return False
     if nested(equation) and is_known(equation):
         # The caller checks the nested equations one by one.
         return equation.params.get("length", 1) % mark != 0
-    if not given:
-        return not made or (name == "broadcast_in_dim" and len(_layer_axes(made[0], mark)) == 1)
+    if not layered_inputs:
+        if not layered_outputs:
+            return True
+        return name == "broadcast_in_dim" and len(_layer_axes(layered_outputs[0], mark)) == 1
     if name not in BY_LAYER and not is_elementwise(equation):
         return False
-    if any(len(_layer_axes(x, mark)) != 1 for x in (*given, *equation.outvars)):
+    if any(len(_layer_axes(x, mark)) != 1 for x in (*layered_inputs, *equation.outvars)):
         return False
-    shapes = [(x.aval.shape, *_layer_axes(x, mark)) for x in (*given, *made)]
+
+    shapes = [(x.aval.shape, *_layer_axes(x, mark)) for x in (*layered_inputs, *layered_outputs)]
     if name == "reshape":  # it may merge the layers with later axes, and split them again
-        before = {math.prod(shape[:axis]) for shape, axis in shapes}
-        return len(before) == 1 and equation.params.get("dimensions") is None
+        leading_sizes = {math.prod(shape[:axis]) for shape, axis in shapes}
+        return len(leading_sizes) == 1 and equation.params.get("dimensions") is None
     return len({shape[axis] for shape, axis in shapes}) == 1
 
 
 def _layer_axes(x: Any, mark: int) -> list[int]:
-    return [
-        axis for axis, size in enumerate(getattr(x.aval, "shape", ())) if size and size % mark == 0
-    ]
+    shape = getattr(x.aval, "shape", ())
+    return [axis for axis, size in enumerate(shape) if size and size % mark == 0]

@@ -88,11 +88,15 @@ def _scaled(
                 f"jd.learning_rates.{name} was given {label}={value!r}, expected an integer of at least "
                 f"{least}; write for example jd.learning_rates.{name}(0.1, 8, warmup_steps=100)"
             )
-    top, warmup_steps = factor(int(workers)), int(warmup_steps)
+
+    top = factor(int(workers))
+    warmup_steps = int(warmup_steps)
 
     def rate(step: Any) -> Any:
         base = learning_rate(step) if callable(learning_rate) else learning_rate
-        done = jnp.minimum(jnp.asarray(step, float) / warmup_steps, 1.0) if warmup_steps else 1.0
-        return base * (1.0 + (top - 1.0) * done)
+        progress = 1.0
+        if warmup_steps:
+            progress = jnp.minimum(jnp.asarray(step, float) / warmup_steps, 1.0)
+        return base * (1.0 + (top - 1.0) * progress)
 
     return rate

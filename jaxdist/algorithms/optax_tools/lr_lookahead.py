@@ -17,7 +17,7 @@ def can_divide_by_rate(
     step: jax.Array,
     *,
     momentum: float,
-    most: float,
+    max_rise: float,
     every: int = 1,
 ) -> jax.Array:
     """Whether a model delta divided by the learning rate of this step may be added to a momentum.
@@ -30,21 +30,24 @@ def can_divide_by_rate(
       learning_rate: a number, or a schedule.
       step: the step whose learning rate is the divisor.
       momentum: the decay of the momentum from one model delta to the next.
-      most: the largest factor between the two learning rates, the later one weighted by what the momentum
-        still remembers.
+      max_rise: the largest factor between the two learning rates, the later one weighted by what the
+        momentum still remembers.
       every: steps from one model delta to the next.
 
     Returns:
       bool (); false also if the learning rate is 0.
 
     >>> restarts = lambda step: jnp.where(step % 10 == 9, 1e-6, 0.1)
-    >>> [bool(can_divide_by_rate(restarts, jnp.int32(t), momentum=0.5, most=100.0)) for t in (0, 8, 9)]
+    >>> [bool(can_divide_by_rate(restarts, jnp.int32(t), momentum=0.5, max_rise=100.0)) for t in (0, 8, 9)]
     [True, True, False]
     """
     if not callable(learning_rate):
         return jnp.asarray(learning_rate) > 0
-    count = 1 + (math.ceil(math.log(FORGOTTEN) / math.log(momentum)) if momentum > 0 else 0)
-    steps = step + every * jnp.arange(count, dtype=step.dtype)
+
+    horizon = 1
+    if momentum > 0:
+        horizon += math.ceil(math.log(FORGOTTEN) / math.log(momentum))
+    steps = step + every * jnp.arange(horizon, dtype=step.dtype)
     rates = jax.vmap(lambda step: jnp.asarray(learning_rate(step), float))(steps)
-    remembered = jnp.asarray(momentum ** np.arange(count), rates.dtype)
-    return (rates[0] > 0) & ((remembered * rates).max() <= most * rates[0])
+    weights = jnp.asarray(momentum ** np.arange(horizon), rates.dtype)
+    return (rates[0] > 0) & ((weights * rates).max() <= max_rise * rates[0])

@@ -17,7 +17,7 @@ from jaxdist.utils.keys import may_be_raw_key
 from jaxdist.worker.shapes import cached_eval_shape
 
 
-def moments(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
+def find_moments(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     """Which leaves of the state are moments: floating-point arrays with an entry for each parameter.
 
     Counts, masks, keys and scalars such as the current learning rate are not moments.
@@ -25,28 +25,28 @@ def moments(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     Returns:
       A pytree like the state, of bools.
 
-    >>> moments(optax.adam(0.1), {"w": jnp.zeros(3)})[0]
+    >>> find_moments(optax.adam(0.1), {"w": jnp.zeros(3)})[0]
     ScaleByAdamState(count=False, mu={'w': True}, nu={'w': True})
-    >>> moments(optax.inject_hyperparams(optax.sgd)(0.1, momentum=0.9), jnp.zeros(())).hyperparams
+    >>> find_moments(optax.inject_hyperparams(optax.sgd)(0.1, momentum=0.9), jnp.zeros(())).hyperparams
     {'learning_rate': False, 'momentum': False}
     """
     state = cached_eval_shape(optimizer.init, params)
     # A moment of a scalar parameter is a scalar too. To detect it, initialize with vectors of length 2
     # instead.
     try:
-        two = cached_eval_shape(optimizer.init, jax.tree.map(_not_scalar, params))
+        vector_state = cached_eval_shape(optimizer.init, jax.tree.map(_widen_scalar, params))
     except STRUCTURE_ERRORS:
-        two = None
-    if jax.tree.structure(two) != jax.tree.structure(state):
-        two = jax.tree.map(_not_scalar, state)
+        vector_state = None
+    if jax.tree.structure(vector_state) != jax.tree.structure(state):
+        vector_state = jax.tree.map(_widen_scalar, state)
 
     def is_moment(x: Any, wider: Any) -> bool:
         return jnp.issubdtype(x.dtype, jnp.floating) and (x.ndim > 0 or x.shape != wider.shape)
 
-    return jax.tree.map(is_moment, state, two)
+    return jax.tree.map(is_moment, state, vector_state)
 
 
-def _not_scalar(x: Any) -> jax.ShapeDtypeStruct:
+def _widen_scalar(x: Any) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(x.shape or (2,), x.dtype)
 
 
@@ -57,10 +57,10 @@ def keeps_moments(optimizer: optax.GradientTransformation, params: PyTree) -> bo
     >>> [keeps_moments(optimizer, jnp.zeros(3)) for optimizer in optimizers]
     [False, True]
     """
-    return any(jax.tree.leaves(moments(optimizer, params)))
+    return any(jax.tree.leaves(find_moments(optimizer, params)))
 
 
-def by_state(
+def map_substates(
     optimizer: optax.GradientTransformation, params: PyTree, choose: Callable[[Any, bool], bool]
 ) -> PyTree:
     """Makes a decision for each sub-state of an optimizer, which optax composes of several transformations.
@@ -74,22 +74,22 @@ def by_state(
       A pytree like the state: for every leaf, the decision for the sub-state that it belongs to.
 
     >>> optimizer = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
-    >>> by_state(optimizer, jnp.zeros(3), lambda state, has_moments: has_moments)
+    >>> map_substates(optimizer, jnp.zeros(3), lambda state, has_moments: has_moments)
     (ScaleByAdamState(count=True, mu=True, nu=True), ScaleByScheduleState(count=False))
     """
-    like = jax.tree.structure(params)
+    params_structure = jax.tree.structure(params)
 
     def is_state(x: Any) -> bool:
         # Parameters may be NamedTuples too, and so are the moments of such parameters.
-        named = isinstance(x, tuple) and hasattr(x, "_fields") and not _is_masked(x)
-        return named and jax.tree.structure(x, is_leaf=_is_masked) != like
+        is_named_tuple = isinstance(x, tuple) and hasattr(x, "_fields") and not _is_masked(x)
+        return is_named_tuple and jax.tree.structure(x, is_leaf=_is_masked) != params_structure
 
-    def decided(state: Any) -> Any:
+    def decide(state: Any) -> Any:
         parts, structure = jax.tree.flatten(state, is_leaf=lambda x: x is not state and is_state(x))
         decision = choose(state, any(x is True for x in parts))
-        return structure.unflatten([decided(x) if is_state(x) else decision for x in parts])
+        return structure.unflatten([decide(x) if is_state(x) else decision for x in parts])
 
-    return decided(moments(optimizer, params))
+    return decide(find_moments(optimizer, params))
 
 
 def _is_masked(x: Any) -> bool:
@@ -114,9 +114,9 @@ def raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     """
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
     state = cached_eval_shape(optimizer.init, like)
-    none = jax.tree.map(lambda x: False, state)
+    no_keys = jax.tree.map(lambda x: False, state)
     if not any(may_be_raw_key(x) for x in jax.tree.leaves(state)):
-        return none
+        return no_keys
 
     def update(grads: PyTree, state: PyTree, params: PyTree) -> PyTree:
         value = jnp.zeros(())
@@ -130,18 +130,18 @@ def raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
         try:
             program = jax.make_jaxpr(update)(like, state, like)
         except (TypeError, Refused):
-            return none  # The optimizer needs more arguments, which the first step reports.
-    before, leaves = len(jax.tree.leaves(like)), jax.tree.leaves(state)
-    sources = [{i - before} for i in range(len(program.jaxpr.invars))]
+            return no_keys  # The optimizer needs more arguments, which the first step reports.
+
+    first_state_argument = len(jax.tree.leaves(like))
+    leaves = jax.tree.leaves(state)
+    sources = [{i - first_state_argument} for i in range(len(program.jaxpr.invars))]
     wrapped: set[int] = set()
 
-    def part_of(equation: Any, operands: list[set[int]]) -> set[int]:
+    def track_sources(equation: Any, operands: list[set[int]]) -> set[int]:
         if name_of(equation) == "random_wrap":
             wrapped.update(operands[0])
         return operands[0] if name_of(equation) in PARTS else set()
 
-    propagate(program, sources, part_of, empty=set(), join=lambda x: set().union(*x))
-    return jax.tree.unflatten(
-        jax.tree.structure(state),
-        [may_be_raw_key(x) and i in wrapped for i, x in enumerate(leaves)],
-    )
+    propagate(program, sources, track_sources, empty=set(), join=lambda x: set().union(*x))
+    flags = [may_be_raw_key(x) and i in wrapped for i, x in enumerate(leaves)]
+    return jax.tree.structure(state).unflatten(flags)

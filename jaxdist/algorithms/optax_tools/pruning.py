@@ -81,16 +81,18 @@ def magnitude(
             "sparsity=0.9"
         )
 
-    def largest(x: jax.Array, count: jax.Array) -> jax.Array:
+    def choose_mask(x: jax.Array, count: jax.Array) -> jax.Array:
         if x.size > LONGEST:
             raise Refused(
                 f"jd.pruning.magnitude takes arrays of up to {LONGEST:,} entries, and one has the shape "
                 f"{x.shape}; stack fewer layers in one array, or write jd.pruning.structured(optimizer)"
             )
-        share = sparsity(count) if callable(sparsity) else sparsity
-        return pruning_masks.largest(jnp.abs(x), jnp.round((1 - jnp.asarray(share)) * x.size))
+        fraction = sparsity(count) if callable(sparsity) else sparsity
+        scores = jnp.abs(x)
+        remaining = jnp.round((1 - jnp.asarray(fraction)) * x.size)
+        return pruning_masks.mask_largest(scores, remaining)
 
-    return _pruned(inner, largest, every=every)
+    return _make_pruning_optimizer(inner, choose_mask, every=every)
 
 
 def structured(
@@ -129,13 +131,13 @@ def structured(
         raise Refused(f"keep={keep!r}, of={of!r}: expected 0 < keep < of; write keep=2, of=4")
     groups = pruning_masks.Groups(int(keep), int(of))
 
-    def chosen(x: jax.Array, count: jax.Array) -> jax.Array:
-        return pruning_masks.largest_of_groups(jnp.abs(x), groups)
+    def choose_mask(x: jax.Array, count: jax.Array) -> jax.Array:
+        return pruning_masks.mask_largest_in_groups(jnp.abs(x), groups)
 
-    return _pruned(inner, chosen, every=every, groups=groups)
+    return _make_pruning_optimizer(inner, choose_mask, every=every, groups=groups)
 
 
-def _pruned(
+def _make_pruning_optimizer(
     inner: optax.GradientTransformation,
     choose: Callable[[jax.Array, jax.Array], jax.Array],
     *,
@@ -148,21 +150,25 @@ def _pruned(
     extended = optax.with_extra_args_support(inner)
 
     def init(params: Params) -> Any:
-        whole = jax.tree.map(lambda x: jnp.ones_like(x, bool), params)
-        return PrunedState(jnp.int32(0), whole, inner.init(params), groups)
+        masks = jax.tree.map(lambda x: jnp.ones_like(x, bool), params)
+        return PrunedState(jnp.int32(0), masks, inner.init(params), groups)
 
     def update(
         updates: PyTree, state: Any, params: Params | None = None, **extra_args: Any
     ) -> tuple[PyTree, Any]:
-        def new_masks(kept: PyTree) -> PyTree:
-            return jax.tree.map(
-                lambda x, mask: choose(x, state.step) if x.ndim > 1 else mask, params, kept
-            )
+        def refresh_mask(x: jax.Array, mask: jax.Array) -> jax.Array:
+            return choose(x, state.step) if x.ndim > 1 else mask
 
-        kept = jax.lax.cond(state.step % every == 0, new_masks, lambda kept: kept, state.kept)
-        updates = jax.tree.map(lambda g, mask: jnp.where(mask, g, 0), updates, kept)
+        def refresh_masks(masks: PyTree) -> PyTree:
+            return jax.tree.map(refresh_mask, params, masks)
+
+        is_due = state.step % every == 0
+        masks = jax.lax.cond(is_due, refresh_masks, lambda masks: masks, state.kept)
+
+        # A pruned weight gets no gradient, and the update -x, which makes it zero.
+        updates = jax.tree.map(lambda g, mask: jnp.where(mask, g, 0), updates, masks)
         u, inner_state = extended.update(updates, state.inner, params, **extra_args)
-        u = jax.tree.map(lambda u, x, mask: jnp.where(mask, u, -x), u, params, kept)
-        return u, PrunedState(state.step + 1, kept, inner_state, groups)
+        u = jax.tree.map(lambda u, x, mask: jnp.where(mask, u, -x), u, params, masks)
+        return u, PrunedState(state.step + 1, masks, inner_state, groups)
 
     return optax.GradientTransformationExtraArgs(init, update)

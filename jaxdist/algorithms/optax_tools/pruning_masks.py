@@ -22,12 +22,12 @@ class Groups:
     of: int
 
 
-def largest(scores: jax.Array, count: jax.Array) -> jax.Array:
+def mask_largest(scores: jax.Array, count: jax.Array) -> jax.Array:
     """The mask of the `count` largest scores; ties go to the first, and NaN comes last."""
     return selection.largest(jnp.where(jnp.isnan(scores), -jnp.inf, scores), count)
 
 
-def largest_of_groups(scores: jax.Array, groups: Groups) -> jax.Array:
+def mask_largest_in_groups(scores: jax.Array, groups: Groups) -> jax.Array:
     """The mask of the largest scores in each group along axis -2; all true if the groups do not divide it."""
     *leading, rows, columns = scores.shape
     if rows % groups.of:
@@ -35,12 +35,13 @@ def largest_of_groups(scores: jax.Array, groups: Groups) -> jax.Array:
     if layout.is_split(scores.size) and rows % (groups.of * layout.device_count()):
         # Groups could cross the borders of shards, so each device gets whole columns.
         return layout.shard_by_shard(
-            lambda x: largest_of_groups(x, groups), scores, whole=len(leading)
+            lambda x: mask_largest_in_groups(x, groups), scores, whole=len(leading)
         )
+
     grouped = jnp.moveaxis(scores, -2, -1).reshape(*leading, columns, -1, groups.of)
-    a, b = jnp.broadcast_arrays(grouped[..., :, None], grouped[..., None, :])
+    score, rival = jnp.broadcast_arrays(grouped[..., :, None], grouped[..., None, :])
     # Ties go to the first. No score is compared with itself, because XLA may round it twice in two ways.
-    first = jnp.broadcast_to(jnp.tri(groups.of, k=-1, dtype=bool), a.shape)
-    before = (first & (b >= a)) | (first.mT & (b > a))
-    stays = before.sum(-1) < groups.keep
-    return jnp.moveaxis(stays.reshape(*leading, columns, rows), -1, -2)
+    rival_is_earlier = jnp.broadcast_to(jnp.tri(groups.of, k=-1, dtype=bool), score.shape)
+    rival_wins = (rival_is_earlier & (rival >= score)) | (rival_is_earlier.mT & (rival > score))
+    mask = rival_wins.sum(-1) < groups.keep
+    return jnp.moveaxis(mask.reshape(*leading, columns, rows), -1, -2)

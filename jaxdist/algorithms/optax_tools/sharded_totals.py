@@ -59,9 +59,13 @@ class Total(NamedTuple):
         if where is not None:
             options["where"] = jnp.expand_dims(where, range(1, x.ndim))
         if self.primitive in ("reduce_max", "reduce_min"):
-            integer = jnp.issubdtype(wide, jnp.integer)
-            ends = (jnp.iinfo(wide).min, jnp.iinfo(wide).max) if integer else (-np.inf, np.inf)
-            options["initial"] = np.asarray(ends[self.primitive == "reduce_min"], wide)
+            lowest = -np.inf
+            highest = np.inf
+            if jnp.issubdtype(wide, jnp.integer):
+                lowest = jnp.iinfo(wide).min
+                highest = jnp.iinfo(wide).max
+            identity = highest if self.primitive == "reduce_min" else lowest
+            options["initial"] = np.asarray(identity, wide)
         return REDUCTIONS[self.primitive](x.astype(wide), **options).astype(wide)
 
 
@@ -95,33 +99,46 @@ def separate_totals(optimizer: TracedOptimizer, *, every: bool) -> Separated:
       every: whether to cut out all totals, or only those that affect another leaf (not a trust ratio).
 
     >>> import optax
-    >>> from jaxdist.algorithms.optax_tools.elementwise import traced
+    >>> from jaxdist.algorithms.optax_tools.elementwise import trace_optimizer
     >>> optimizer = optax.chain(optax.clip_by_global_norm(1.0), optax.clip_by_block_rms(1.0))
-    >>> optimizer = traced(optimizer, [jnp.ones(3)] * 2)
+    >>> optimizer = trace_optimizer(optimizer, [jnp.ones(3)] * 2)
     >>> [[x.stage for x in separate_totals(optimizer, every=every).totals] for every in (False, True)]
     [[0, 0], [0, 0, 1, 1]]
     """
     program = inlined(optimizer.update, lambda _: every)
     while True:
-        program = rebuilt(pruned(program)[0], invars=program.jaxpr.invars)
-        leaf_of, origins, branching = _locate_totals(optimizer._replace(update=program), every)
-        if branching is None:
+        live_program, _ = pruned(program)
+        program = rebuilt(live_program, invars=program.jaxpr.invars)
+        total_leaves, origins, conditional = _locate_totals(
+            optimizer._replace(update=program), every
+        )
+        if conditional is None:
             break
-        program = inlined(program, lambda equation, cond=branching: equation is cond)
-    jaxpr, totals, scalars, cut = program.jaxpr, [], [], []
-    waits: dict[Any, int] = {}  # the number of all-reduces before a variable is known
+        program = inlined(program, lambda equation, cond=conditional: equation is cond)
+
+    jaxpr = program.jaxpr
+    totals = []
+    scalars = []
+    reductions = []
+    stages: dict[Any, int] = {}  # the number of all-reduces before a variable is known
     for i, equation in enumerate(equations(jaxpr, None)):
-        stage = max((waits.get(x, 0) for x in _variables(equation.invars)), default=0)
-        if i in leaf_of:
+        stage = max((stages.get(x, 0) for x in _variables(equation.invars)), default=0)
+        if i in total_leaves:
             dtype = equation.outvars[0].aval.dtype
-            totals.append(Total(equation.primitive.name, dtype, leaf_of[i], stage))
-            cut.append(equation)
-        elif stage:
-            shared = [x for x in equation.outvars if not origins[x].leaves and not x.aval.shape]
-            if len(equation.outvars) == 1:
-                scalars += [x for x in shared if origins[x].reductions <= leaf_of.keys()]
-        waits |= dict.fromkeys(equation.outvars, stage + (i in leaf_of))
-    program = opened(program, [x.outvars[0] for x in cut], [x.invars[0] for x in cut])
+            totals.append(Total(equation.primitive.name, dtype, total_leaves[i], stage))
+            reductions.append(equation)
+            stage += 1
+        elif stage and len(equation.outvars) == 1:
+            (result,) = equation.outvars
+            origin = origins[result]
+            is_common_scalar = not origin.leaves and not result.aval.shape
+            if is_common_scalar and origin.reductions <= total_leaves.keys():
+                scalars.append(result)
+        stages |= dict.fromkeys(equation.outvars, stage)
+
+    results = [equation.outvars[0] for equation in reductions]
+    operands = [equation.invars[0] for equation in reductions]
+    program = opened(program, results, operands)
     return Separated(optimizer._replace(update=program), totals, scalars)
 
 
@@ -136,86 +153,108 @@ def _locate_totals(
 
     The third result is a conditional that spans several leaves, if one has to be inlined first.
     """
-    jaxpr, n = optimizer.update.jaxpr, len(optimizer.shapes)
-    of_params = [_Origin(frozenset({i})) for i in range(n)]
-    init, none = inlined(optimizer.init, lambda _: False), frozenset()
-    first = propagate(init, [x.leaves for x in of_params], lambda _, x: none.union(*x), empty=none)
-    start = [*map(_Origin, first)]
-    leaf_of: dict[int, int] = {}
-    state = start
+    jaxpr = optimizer.update.jaxpr
+    n = len(optimizer.shapes)
+    param_origins = [_Origin(frozenset({i})) for i in range(n)]
+    initial_state = _trace_initial_origins(optimizer)
+
+    total_leaves: dict[int, int] = {}
+    state = initial_state
     while True:
-        origins = dict(zip(jaxpr.invars, [*of_params, *of_params, _Origin(), *state], strict=True))
-        count, local = len(leaf_of), {}
+        origins = dict(
+            zip(jaxpr.invars, [*param_origins, *param_origins, _Origin(), *state], strict=True)
+        )
+        previous_count = len(total_leaves)
+        reduced_leaves = {}
         for i, equation in enumerate(equations(jaxpr, None)):
-            given = [origins.get(x, _Origin()) for x in _variables(equation.invars)]
-            leaves = frozenset().union(*(x.leaves for x in given))
-            pending = {k for x in given for k in x.reductions if k not in leaf_of}
-            if len(leaves.union(local[k] for k in pending)) > 1:
-                leaf_of |= {k: local[k] for k in pending}
+            operands = [origins.get(x, _Origin()) for x in _variables(equation.invars)]
+            leaves = frozenset().union(*(x.leaves for x in operands))
+            reductions = frozenset().union(*(x.reductions for x in operands))
+
+            # A reduction becomes a total when its result meets another leaf.
+            pending = {k for k in reductions if k not in total_leaves}
+            if len(leaves.union(reduced_leaves[k] for k in pending)) > 1:
+                total_leaves |= {k: reduced_leaves[k] for k in pending}
                 pending = set()
             if len(leaves) > 1 and equation.primitive.name == "cond":
-                return leaf_of, origins, equation
-            made = _Origin(leaves) if leaves else _Origin(reductions=frozenset(pending))
-            reduces = equation.primitive.name in REDUCTIONS and not equation.outvars[0].aval.shape
-            if reduces and len(leaves) == 1:
-                (local[i],) = leaves
-                made = _Origin(reductions=frozenset({i}))
+                return total_leaves, origins, equation
+
+            origin = _Origin(leaves) if leaves else _Origin(reductions=frozenset(pending))
+            is_reduction = (
+                equation.primitive.name in REDUCTIONS and not equation.outvars[0].aval.shape
+            )
+            if is_reduction and len(leaves) == 1:
+                (reduced_leaves[i],) = leaves
+                origin = _Origin(reductions=frozenset({i}))
                 if every:
-                    leaf_of[i] = local[i]
-            origins |= dict.fromkeys(equation.outvars, made)
-        after = []
+                    total_leaves[i] = reduced_leaves[i]
+            origins |= dict.fromkeys(equation.outvars, origin)
+
+        next_state = []
         for old, x in zip(state, jaxpr.outvars[n:], strict=True):
             new = _Origin() if isinstance(x, Literal) else origins.get(x, _Origin())
-            pending = {local[k] for k in new.reductions if k not in leaf_of}
-            after.append(_Origin(old.leaves | new.leaves | pending))
-        if len(leaf_of) == count and after == state:
-            return leaf_of, origins, None
+            pending = {reduced_leaves[k] for k in new.reductions if k not in total_leaves}
+            next_state.append(_Origin(old.leaves | new.leaves | pending))
+
+        if len(total_leaves) == previous_count and next_state == state:
+            return total_leaves, origins, None
         # State that holds a newly found total no longer belongs to a leaf, so start over.
-        state = after if len(leaf_of) == count else start
+        state = next_state if len(total_leaves) == previous_count else initial_state
+
+
+def _trace_initial_origins(optimizer: TracedOptimizer) -> list[_Origin]:
+    """The parameter leaves from which `init` computes each leaf of the state."""
+
+    def unite(equation: Any, operands: list[frozenset[int]]) -> frozenset[int]:
+        return frozenset().union(*operands)
+
+    init = inlined(optimizer.init, lambda _: False)
+    sources = [frozenset({i}) for i in range(len(optimizer.shapes))]
+    return [_Origin(leaves) for leaves in propagate(init, sources, unite, empty=frozenset())]
 
 
 def all_reduce_totals(
-    totals: Sequence[Total], parts: Callable[[list[int], list[jax.Array]], list[jax.Array]]
+    totals: Sequence[Total], reduce_locally: Callable[[list[int], list[jax.Array]], list[jax.Array]]
 ) -> list[jax.Array]:
     """Computes the totals over all workers, with one all-reduce for each stage.
 
     Args:
       totals: the reductions to compute.
-      parts: `parts(indices, known)` -> the `Total.of` this worker's elements, for the totals of one stage.
-        `known` has all totals, with zeros for those of this stage and later ones.
+      reduce_locally: `reduce_locally(indices, values)` -> the `Total.of` this worker's elements, for the
+        totals of one stage. `values` has all totals, with zeros for those of this stage and later ones.
     """
-    known = [jnp.zeros((), x.dtype) for x in totals]
+    values = [jnp.zeros((), x.dtype) for x in totals]
     for stage in sorted({x.stage for x in totals}):
         indices = [i for i, x in enumerate(totals) if x.stage == stage]
         by_dtype: dict[str, dict[int, jax.Array]] = {}
-        for i, x in zip(indices, parts(indices, known), strict=True):
-            term = _term(totals[i], x)
+        for i, x in zip(indices, reduce_locally(indices, values), strict=True):
+            term = _encode(totals[i], x)
             by_dtype.setdefault(str(term.dtype), {})[i] = term
+
         sums = worker.sum({name: jnp.concatenate([*x.values()]) for name, x in by_dtype.items()})
         for name, terms in by_dtype.items():
             ends = np.cumsum([len(x) for x in terms.values()])[:-1].tolist()
             for i, x in zip(terms, jnp.split(sums[name], ends), strict=True):
-                known[i] = _result(totals[i], x)
-    return known
+                values[i] = _decode(totals[i], x)
+    return values
 
 
-def _term(total: Total, x: jax.Array) -> jax.Array:
+def _encode(total: Total, x: jax.Array) -> jax.Array:
     """Encodes a worker's partial result as a vector that an all-reduce can sum."""
     if total.primitive == "reduce_sum":
         return x[None]
     if total.dtype == bool:  # counts the workers with True for `any`, or with False for `all`
         return (x != (total.primitive == "reduce_and")).astype(jnp.float32)[None]
-    return jnp.where(
-        jnp.arange(worker.count(), dtype=jnp.int32) == worker.index(), x, jnp.zeros_like(x)
-    )
+    # A sum cannot compute the other reductions, so each worker fills its own entry.
+    is_own_entry = jnp.arange(worker.count(), dtype=jnp.int32) == worker.index()
+    return jnp.where(is_own_entry, x, jnp.zeros_like(x))
 
 
-def _result(total: Total, summed: jax.Array) -> jax.Array:
+def _decode(total: Total, summed: jax.Array) -> jax.Array:
     if total.dtype == bool:
         return (summed[0] > 0) != (total.primitive == "reduce_and")
-    return (
-        total.of(summed).astype(total.dtype) if len(summed) > 1 else summed[0].astype(total.dtype)
-    )
+    result = total.of(summed) if len(summed) > 1 else summed[0]
+    return result.astype(total.dtype)
 
 
 def sent_bytes(totals: Sequence[Total], workers: int) -> int:

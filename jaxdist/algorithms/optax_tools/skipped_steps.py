@@ -15,20 +15,21 @@ from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState, skipped_in
 from jaxdist.type_aliases import PyTree
 
 
-def _guards(state: PyTree) -> list[Any]:
+def _find_guards(state: PyTree) -> list[Any]:
     """The states of the optimizers that skip gradients which are not finite."""
 
     def is_guard(x: Any) -> bool:
-        # `optax.MultiSteps` has this state only if it was given a `should_skip_update_fn`.
-        several = isinstance(x, optax.MultiStepsState) and bool(jax.tree.leaves(x.skip_state))
-        return several or isinstance(x, optax.ApplyIfFiniteState)
+        if isinstance(x, optax.MultiStepsState):
+            # It has this state only if it was given a `should_skip_update_fn`.
+            return bool(jax.tree.leaves(x.skip_state))
+        return isinstance(x, optax.ApplyIfFiniteState)
 
     return [*filter(is_guard, jax.tree.leaves(state, is_leaf=is_guard))]
 
 
 def skips_non_finite(state: PyTree) -> bool:
     """Whether an optimizer in a state skips steps with a gradient that is not finite."""
-    return bool(_guards(state))
+    return bool(_find_guards(state))
 
 
 def may_skip(state: PyTree) -> bool:
@@ -38,40 +39,38 @@ def may_skip(state: PyTree) -> bool:
 
 def was_skipped(old: PyTree, new: PyTree) -> jax.Array | None:
     """Whether an optimizer has skipped the step between two states; None if there is no such optimizer."""
-    flags = [b > a for a, b in zip(skipped_in(old), skipped_in(new), strict=True)]
-    for a, b in zip(_guards(old), _guards(new), strict=True):
-        if isinstance(a, optax.ApplyIfFiniteState):
-            flags += jax.tree.leaves(
-                jax.tree.map(jnp.greater, b.total_notfinite, a.total_notfinite)
-            )
-        elif isinstance(b.skip_state, dict) and "should_skip" in b.skip_state:
-            flags += jax.tree.leaves(b.skip_state["should_skip"])
+    flags = [after > before for before, after in zip(skipped_in(old), skipped_in(new), strict=True)]
+    for before, after in zip(_find_guards(old), _find_guards(new), strict=True):
+        if isinstance(before, optax.ApplyIfFiniteState):
+            has_grown = jax.tree.map(jnp.greater, after.total_notfinite, before.total_notfinite)
+            flags += jax.tree.leaves(has_grown)
+        elif isinstance(after.skip_state, dict) and "should_skip" in after.skip_state:
+            flags += jax.tree.leaves(after.skip_state["should_skip"])
     return reduce(jnp.logical_or, map(jnp.any, flags)) if flags else None
 
 
 def was_skipped_by_all(old: PyTree, new: PyTree) -> jax.Array | None:
     """Like `was_skipped`, but the parts of an `optax.partition` count only if all that may skip have."""
+    node_types = (
+        optax.PartitionState | optax.ApplyIfFiniteState | optax.MultiStepsState | SkipSpikesState
+    )
 
-    def is_node(x: Any) -> bool:
-        return isinstance(
-            x,
-            (
-                optax.PartitionState,
-                optax.ApplyIfFiniteState,
-                optax.MultiStepsState,
-                SkipSpikesState,
-            ),
-        )
+    def find_nodes(state: PyTree) -> list[PyTree]:
+        nodes = jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, node_types))
+        return [x for x in nodes if isinstance(x, node_types)]
 
     flags = []
-    for a, b in zip(
-        *(filter(is_node, jax.tree.leaves(x, is_node)) for x in (old, new)), strict=True
-    ):
-        pairs = [(a, b)]
-        if isinstance(a, optax.PartitionState):
-            pairs = [(x, b.inner_states[name]) for name, x in a.inner_states.items()]
-        if parts := [x for pair in pairs if (x := was_skipped(*pair)) is not None]:
-            flags.append(reduce(jnp.logical_and, parts))
+    for before, after in zip(find_nodes(old), find_nodes(new), strict=True):
+        if isinstance(before, optax.PartitionState):
+            results = [
+                was_skipped(part, after.inner_states[name])
+                for name, part in before.inner_states.items()
+            ]
+        else:
+            results = [was_skipped(before, after)]
+        part_flags = [flag for flag in results if flag is not None]
+        if part_flags:
+            flags.append(reduce(jnp.logical_and, part_flags))
     return reduce(jnp.logical_or, flags) if flags else None
 
 
@@ -80,28 +79,29 @@ def unless_skipped(skipped: jax.Array | None, new: PyTree, old: PyTree) -> PyTre
     return new if skipped is None else optax.tree.where(skipped, old, new)
 
 
-def with_counts_of(source: PyTree, state: PyTree) -> PyTree:
+def copy_guard_counts(source: PyTree, state: PyTree) -> PyTree:
     """An optimizer state in which each `optax.apply_if_finite` has the counts of that in `source`."""
 
     def is_guard(x: Any) -> bool:
         return isinstance(x, optax.ApplyIfFiniteState)
 
-    def merged(source: Any, state: Any) -> Any:
+    def copy_counts(source: Any, state: Any) -> Any:
         if not is_guard(source):
             return state
-        return source._replace(inner_state=with_counts_of(source.inner_state, state.inner_state))
+        return source._replace(inner_state=copy_guard_counts(source.inner_state, state.inner_state))
 
-    return jax.tree.map(merged, source, state, is_leaf=is_guard)
+    return jax.tree.map(copy_counts, source, state, is_leaf=is_guard)
 
 
 def all_finite(tree: PyTree) -> jax.Array:
     """Whether all numbers of a pytree are finite."""
-    return reduce(
-        jnp.logical_and, (jnp.isfinite(x).all() for x in jax.tree.leaves(tree)), jnp.bool_(True)
-    )
+    is_finite = jnp.bool_(True)
+    for x in jax.tree.leaves(tree):
+        is_finite = jnp.logical_and(is_finite, jnp.isfinite(x).all())
+    return is_finite
 
 
-def with_hidden_nan(mean: PyTree, mine: PyTree, state: PyTree) -> PyTree:
+def expose_hidden_nan(mean: PyTree, own_term: PyTree, state: PyTree) -> PyTree:
     """Makes a compressed mean NaN if any worker's term is not finite, so that the optimizer skips it.
 
     A compressor may leave a NaN in its residual without sending it. This costs an all-reduce of one number,
@@ -109,5 +109,5 @@ def with_hidden_nan(mean: PyTree, mine: PyTree, state: PyTree) -> PyTree:
     """
     if not skips_non_finite(state):
         return mean
-    is_spoiled = worker.sum((~all_finite(mine)).astype(jnp.int32)) > 0
+    is_spoiled = worker.sum((~all_finite(own_term)).astype(jnp.int32)) > 0
     return jax.tree.map(lambda x: jnp.where(is_spoiled, jnp.nan, x), mean)

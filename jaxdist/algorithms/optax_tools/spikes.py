@@ -1,6 +1,7 @@
 """An optax transformation that skips the steps at which the loss or the gradient spikes."""
 
 import math
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -84,21 +85,25 @@ def skip_spikes(
         return SkipSpikesState(inner.init(params), history, jnp.int32(0), jnp.int32(0))
 
     def update(
-        updates: PyTree, state: Any, params: PyTree = None, **extra: Any
+        updates: PyTree, state: Any, params: PyTree = None, **extra_args: Any
     ) -> tuple[PyTree, Any]:
         squares = (jnp.sum(jnp.square(x.astype(jnp.float32))) for x in jax.tree.leaves(updates))
-        loss = jnp.asarray(extra.get("value", 0.0), jnp.float32)
-        now = jnp.stack([loss, jnp.sqrt(sum(squares, start=jnp.float32(0)))])
-        is_spike = (state.recorded >= window // 2) & (now > _threshold(state, deviations)).any()
-        updates, moved = extended.update(updates, state.inner, params, **extra)
+        loss = jnp.asarray(extra_args.get("value", 0.0), jnp.float32)
+        gradient_norm = jnp.sqrt(sum(squares, start=jnp.float32(0)))
+        observed = jnp.stack([loss, gradient_norm])
+        has_history = state.recorded >= window // 2
+        is_spike = has_history & (observed > _threshold(state, deviations)).any()
+
+        updates, inner_state = extended.update(updates, state.inner, params, **extra_args)
         updates = jax.tree.map(lambda x: jnp.where(is_spike, jnp.zeros_like(x), x), updates)
-        is_finite = jnp.isfinite(now).all()
-        history = jnp.concatenate([now[:, None], state.history[:, :-1]], axis=1)
+
+        is_finite = jnp.isfinite(observed).all()
+        history = jnp.concatenate([observed[:, None], state.history[:, :-1]], axis=1)
         return updates, SkipSpikesState(
-            jax.tree.map(lambda old, new: jnp.where(is_spike, old, new), state.inner, moved),
-            jnp.where(is_finite, history, state.history),
-            jnp.minimum(state.recorded + is_finite.astype(jnp.int32), window),
-            state.skipped + is_spike.astype(jnp.int32),
+            inner=jax.tree.map(partial(jnp.where, is_spike), state.inner, inner_state),
+            history=jnp.where(is_finite, history, state.history),
+            recorded=jnp.minimum(state.recorded + is_finite.astype(jnp.int32), window),
+            skipped=state.skipped + is_spike.astype(jnp.int32),
         )
 
     return optax.GradientTransformationExtraArgs(init, update)

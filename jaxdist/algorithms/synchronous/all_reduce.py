@@ -19,9 +19,9 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.optax_tools.skipped_steps import (
+    expose_hidden_nan,
     unless_skipped,
     was_skipped,
-    with_hidden_nan,
 )
 from jaxdist.algorithms.resize_rules import REDUCED
 from jaxdist.communication import reduction
@@ -126,7 +126,7 @@ def all_reduce(
             f"jd.all_reduce was given compressor={compressor!r}, which is a reducer; "
             f"write reducer=jd.compress.{compressor!r}"
         )
-    chosen_reducer = reduction.chosen("all_reduce", compressor, reducer)
+    chosen_reducer = reduction.choose_reducer("all_reduce", compressor, reducer)
     is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
@@ -134,22 +134,23 @@ def all_reduce(
         shared = AllReduceShared(params, inner.init(params), residual.shared)
         return State(jnp.int32(0), shared, AllReduceLocal(residual.local))
 
-    def compressed(grads, state: State, *, key, **given: Any) -> State:
-        before = reduction.Residual(state.shared.residual, state.local.residual)
-        remembered = keeps_moments(inner, state.shared.params)
+    def update_with_reducer(grads: Params, state: State, *, key, **extra_args: Any) -> State:
+        old_residual = reduction.Residual(state.shared.residual, state.local.residual)
+        has_moments = keeps_moments(inner, state.shared.params)
         mean, residual = chosen_reducer.mean(
-            grads, before, key=key, step=state.step, remembered=remembered
+            grads, old_residual, key=key, step=state.step, remembered=has_moments
         )
         if not is_robust:  # One Byzantine worker must not be able to stop the training.
-            mean = with_hidden_nan(mean, grads, state.shared.inner)
-        new = step(mean, state, key=key, **given)
-        residual = unless_skipped(
-            was_skipped(state.shared.inner, new.shared.inner), residual, before
-        )
+            mean = expose_hidden_nan(mean, grads, state.shared.inner)
+
+        new = step(mean, state, key=key, **extra_args)
+
+        skipped = was_skipped(state.shared.inner, new.shared.inner)
+        residual = unless_skipped(skipped, residual, old_residual)
         shared = new.shared._replace(residual=residual.shared)
         return State(new.step, shared, AllReduceLocal(residual.local))
 
-    def step(mean, state: State, *, key, value, objective) -> State:
+    def step(mean: Params, state: State, *, key, value, objective) -> State:
         shared: AllReduceShared = state.shared
         params, inner_state = apply(
             inner,
@@ -162,11 +163,12 @@ def all_reduce(
         shared = AllReduceShared(params, inner_state, shared.residual)
         return State(state.step + 1, shared, state.local)
 
+    is_plain_mean = compressor is None and reducer is None
     return Algorithm(
         name="all_reduce",
         init=init,
         gradient_at=lambda state: state.shared.params,
-        update=MeanUpdate(step) if compressor is None and reducer is None else compressed,
+        update=MeanUpdate(step) if is_plain_mean else update_with_reducer,
         readout=lambda state: state.shared.params,
         bytes_per_step=chosen_reducer.bytes,
         synchronization=waiting.everyone(gathers=chosen_reducer.gathers, sharded=is_robust),
@@ -187,8 +189,11 @@ def _mean_objective(objective: Callable[[Params], jax.Array]) -> Callable[[Param
         return worker.mean(objective(worker.vary(x)))
 
     def forward(x: Params) -> tuple[jax.Array, Params]:
-        loss, slope = jax.value_and_grad(objective)(worker.vary(x))
-        return worker.mean(loss), reduction.mean(slope)
+        loss, grads = jax.value_and_grad(objective)(worker.vary(x))
+        return worker.mean(loss), reduction.mean(grads)
 
-    mean.defvjp(forward, lambda slope, g: (jax.tree.map(lambda s: g * s, slope),))
+    def backward(grads: Params, cotangent: jax.Array) -> tuple[Params]:
+        return (jax.tree.map(lambda g: cotangent * g, grads),)
+
+    mean.defvjp(forward, backward)
     return mean

@@ -14,7 +14,7 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     refuse_others,
     updates,
-    widest,
+    widest_dtype,
 )
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped, was_skipped
 from jaxdist.algorithms.resize_rules import AVERAGED
@@ -121,20 +121,23 @@ def noise_scale(
                 "jd.noise_scale compares the gradients of several workers and there is one worker; write "
                 "workers=2 or more, or jd.all_reduce(inner)"
             )
-        zero = jnp.zeros((), widest(params))
+        zero = jnp.zeros((), widest_dtype(params))
         return State(jnp.int32(0), NoiseScaleShared(params, inner.init(params), zero, zero), ())
 
-    def update(grads, state: State, *, key, value, objective) -> State:
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
         shared: NoiseScaleShared = state.shared
-        noise, signal = shared.noise, shared.signal
-        mean, mean_square, square_of_mean = _norms(grads)
+        noise = shared.noise
+        signal = shared.signal
+        mean, mean_square, square_of_mean = _average_with_norms(grads)
         workers = jnp.asarray(worker.present_count()).astype(noise.dtype)
-        others = jnp.maximum(workers - 1, 1)
-        new_noise = (mean_square - square_of_mean) * (workers / others)
+        degrees_of_freedom = jnp.maximum(workers - 1, 1)
+        new_noise = (mean_square - square_of_mean) * (workers / degrees_of_freedom)
+
         # With only one worker present the variance is unknown, and the averages stay as they are.
-        keep = jnp.where(workers > 1, jnp.asarray(decay, noise.dtype), 1)
-        noise = keep * noise + (1 - keep) * new_noise
-        signal = keep * signal + (1 - keep) * (square_of_mean - new_noise / jnp.maximum(workers, 1))
+        beta = jnp.where(workers > 1, jnp.asarray(decay, noise.dtype), 1)
+        noise = beta * noise + (1 - beta) * new_noise
+        signal = beta * signal + (1 - beta) * (square_of_mean - new_noise / jnp.maximum(workers, 1))
+
         params, inner_state = apply(
             inner, mean, shared.inner, shared.params, value=worker.mean(value)
         )
@@ -143,7 +146,8 @@ def noise_scale(
         return State(state.step + 1, NoiseScaleShared(params, inner_state, noise, signal), ())
 
     def report(state: State) -> dict[str, jax.Array]:
-        noise, signal = state.shared.noise, state.shared.signal
+        noise = state.shared.noise
+        signal = state.shared.signal
         # Both averages are biased towards their initial 0; the bias cancels in the ratio.
         ratio = noise / jnp.where(signal > 0, signal, 1)
         return {"noise_scale": examples_per_worker * jnp.where(signal > 0, ratio, jnp.inf)}
@@ -226,28 +230,33 @@ def adascale(
         )
 
     def init(params: Params) -> State:
-        zero = jnp.zeros((), widest(params))
+        zero = jnp.zeros((), widest_dtype(params))
         shared = AdaScaleShared(params, inner.init(params), zero, zero, zero, zero)
         return State(jnp.int32(0), shared, ())
 
-    def update(grads, state: State, *, key, value, objective) -> State:
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
         shared: AdaScaleShared = state.shared
         tau = shared.invariant_steps
-        mean, new_mean_square, new_square = _norms(grads)
+        mean, new_mean_square, new_square = _average_with_norms(grads)
         workers = jnp.asarray(worker.present_count()).astype(shared.gain.dtype)
-        keep = jnp.maximum(1 - workers / 1000, 0.0) if decay is None else decay
-        mean_square = keep * shared.mean_square + (1 - keep) * new_mean_square
-        square_of_mean = keep * shared.square_of_mean + (1 - keep) * new_square
-        gain = jnp.where(
-            square_of_mean > 0, mean_square / jnp.where(square_of_mean > 0, square_of_mean, 1), 1
-        )
+        beta = jnp.maximum(1 - workers / 1000, 0.0) if decay is None else decay
+        mean_square = beta * shared.mean_square + (1 - beta) * new_mean_square
+        square_of_mean = beta * shared.square_of_mean + (1 - beta) * new_square
+
+        # r(t) is 1 as long as all mean gradients were zero.
+        has_signal = square_of_mean > 0
+        ratio = mean_square / jnp.where(square_of_mean > 0, square_of_mean, 1)
+        gain = jnp.where(has_signal, ratio, 1)
         gain = jnp.clip(gain, 1, jnp.maximum(workers, 1))
+
         factor = gain if schedule is None else gain * schedule(jnp.floor(tau))
         u, inner_state = updates(inner, mean, shared.inner, shared.params, value=worker.mean(value))
         u = jax.tree.map(lambda u: factor.astype(u.dtype) * u, u)
         params = optax.apply_updates(shared.params, u)
+
         new = AdaScaleShared(params, (), tau + gain, gain, mean_square, square_of_mean)
-        new = unless_skipped(was_skipped(shared.inner, inner_state), new, shared._replace(inner=()))
+        skipped = was_skipped(shared.inner, inner_state)
+        new = unless_skipped(skipped, new, shared._replace(inner=()))
         return State(state.step + 1, new._replace(inner=inner_state), ())
 
     return Algorithm(
@@ -267,17 +276,17 @@ def adascale(
     )
 
 
-def _norms(grads: Params) -> tuple[Params, jax.Array, jax.Array]:
+def _average_with_norms(grads: Params) -> tuple[Params, jax.Array, jax.Array]:
     """The mean gradient, the mean of the squared norms, and the squared norm of the mean."""
-    mean, mean_square = reduction.mean((grads, _squared(grads)))
-    return mean, mean_square, _squared(mean)
+    mean, mean_square = reduction.mean((grads, _squared_norm(grads)))
+    return mean, mean_square, _squared_norm(mean)
 
 
-def _squared(tree: Params) -> jax.Array:
-    wide = widest(tree)
+def _squared_norm(tree: Params) -> jax.Array:
+    wide = widest_dtype(tree)
     squares = [jnp.sum(jnp.square(x.astype(wide))) for x in jax.tree.leaves(tree)]
     return sum(squares[1:], squares[0])
 
 
 def _bytes_per_step(params: Params, step: int) -> int:
-    return reduction.mean_bytes(params) + jnp.dtype(widest(params)).itemsize
+    return reduction.mean_bytes(params) + jnp.dtype(widest_dtype(params)).itemsize

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, State, refuse_others, widest
+from jaxdist.algorithms.base import Algorithm, State, refuse_others, widest_dtype
 from jaxdist.algorithms.resize_rules import keep_shared, reshard
 from jaxdist.communication.reduction import shards
 from jaxdist.errors import Refused
@@ -138,20 +138,22 @@ def lbfgs(
             f"decrease={decrease!r} and curvature={curvature!r} are not in the order "
             "0 < decrease < curvature < 1; write for example decrease=1e-4, curvature=0.9"
         )
-    wolfe = line_search == "wolfe"
-    bounds = {"decrease": decrease, "curvature": curvature if wolfe else None, "trials": trials}
-    return _lbfgs(memory, wolfe, partial(_line_search, **bounds))
+    is_wolfe = line_search == "wolfe"
+    search = partial(
+        _line_search, decrease=decrease, curvature=curvature if is_wolfe else None, trials=trials
+    )
+    return _lbfgs(memory, is_wolfe, search)
 
 
-def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm:
+def _lbfgs(memory: int, is_wolfe: bool, search: Callable[..., Any]) -> Algorithm:
     def init(params: Params) -> State:
-        x = shards.own_row(_rows(params))
-        nothing = jnp.zeros((memory, *x.shape), x.dtype)
-        local = LbfgsLocal(nothing, nothing, x, jnp.zeros_like(x))
+        x = shards.own_row(_split_into_rows(params))
+        empty_history = jnp.zeros((memory, *x.shape), x.dtype)
+        local = LbfgsLocal(empty_history, empty_history, x, jnp.zeros_like(x))
         shared = LbfgsShared(params, jnp.zeros((), x.dtype), jnp.int32(0))
         return State(jnp.int32(0), shared, worker.vary(local))
 
-    def update(grads, state: State, *, key, value, objective) -> State:
+    def update(grads: Params, state: State, *, key, value, objective) -> State:
         faults.refuse_away(
             "each shard of the history is on one worker only", "write jd.all_reduce(optax.lbfgs())"
         )
@@ -160,30 +162,38 @@ def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm
                 "jd.lbfgs needs the loss for its line search, and did not get it; write "
                 "optimizer.update(grads, state, params, value=loss, value_fn=loss_of_params)"
             )
-        params = state.shared.params
-        x = shards.own_row(_rows(params))
-        g = worker.reduce_scatter(_rows(grads))[0] / worker.count()
-        S, Y = _with_newest(state.local, x, g)
-        basis = jnp.concatenate([S, Y, g[None]])
-        gram, loss = _gram(basis, value)
-        coefficients, newest = _two_loops(gram)
-        d = worker.all_gather(_dot(coefficients, basis))
-        moved, along = _line(params, d, objective, slopes=wolfe)
 
+        params = state.shared.params
+        x = shards.own_row(_split_into_rows(params))
+        g = worker.reduce_scatter(_split_into_rows(grads))[0] / worker.count()
+        S, Y = _append_newest_pair(state.local, x, g)
+
+        # d = -H g, as a linear combination of the stored vectors and g
+        basis = jnp.concatenate([S, Y, g[None]])
+        gram, loss = _compute_gram_and_loss(basis, value)
+        coefficients, is_newest_accepted = _two_loop_recursion(gram)
+        d = worker.all_gather(_dot(coefficients, basis))
+
+        # x(t+1) = x(t) + a d
+        move, evaluate = _restrict_to_line(params, d, objective, slopes=is_wolfe)
         slope = jnp.dot(gram[-1], coefficients, precision=EXACT)
-        length, tried = searching(along, loss, slope)
-        # The oldest pair is dropped only if the newest one was accepted.
-        S, Y = (jnp.where(newest, both[1:], both[:-1]) for both in (S, Y))
-        S, Y = (jnp.where(length > 0, kept, jnp.zeros_like(kept)) for kept in (S, Y))
-        return State(
-            state.step + 1, LbfgsShared(moved(length), length, tried), LbfgsLocal(S, Y, x, g)
-        )
+        a, trials = search(evaluate, loss, slope)
+
+        # The oldest pair is dropped only if the newest one was accepted. A failed search resets the history.
+        S = jnp.where(is_newest_accepted, S[1:], S[:-1])
+        Y = jnp.where(is_newest_accepted, Y[1:], Y[:-1])
+        S = jnp.where(a > 0, S, jnp.zeros_like(S))
+        Y = jnp.where(a > 0, Y, jnp.zeros_like(Y))
+        return State(state.step + 1, LbfgsShared(move(a), a, trials), LbfgsLocal(S, Y, x, g))
 
     def bytes_per_step(params: Params, step: int) -> int:
         workers = worker.count()
-        share = -(-sum(x.size for x in jax.tree.leaves(params)) // workers)
-        numbers = (2 * memory + 3) ** 2 + 1 + (2 if wolfe else 1)
-        return (workers * share + share + numbers) * jnp.dtype(widest(params)).itemsize
+        size = sum(x.size for x in jax.tree.leaves(params))
+        shard_size = (size + workers - 1) // workers
+        scatter_and_gather = workers * shard_size + shard_size
+        gram_and_loss = (2 * memory + 3) ** 2 + 1
+        one_trial = 2 if is_wolfe else 1
+        return (scatter_and_gather + gram_and_loss + one_trial) * widest_dtype(params).itemsize
 
     return Algorithm(
         name="lbfgs",
@@ -204,103 +214,118 @@ def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm
     )
 
 
-def _with_newest(kept: LbfgsLocal, x: jax.Array, g: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _append_newest_pair(
+    local: LbfgsLocal, x: jax.Array, g: jax.Array
+) -> tuple[jax.Array, jax.Array]:
     """The stored pairs and that of this step, `[memory + 1, size / W]` each."""
-    S = jnp.concatenate([kept.diff_params, (x - kept.params)[None]])
-    Y = jnp.concatenate([kept.diff_grads, (g - kept.grads)[None]])
+    S = jnp.concatenate([local.diff_params, (x - local.params)[None]])
+    Y = jnp.concatenate([local.diff_grads, (g - local.grads)[None]])
     return S, Y
 
 
-def _gram(basis: jax.Array, value: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _compute_gram_and_loss(basis: jax.Array, value: jax.Array) -> tuple[jax.Array, jax.Array]:
     """All dot products of whole vectors, and the mean loss, by one sum over workers."""
     dots = _dot(basis, basis.T).ravel()
     loss = value.astype(dots.dtype)[None] / worker.count()
-    *dots, loss = jnp.split(worker.sum(jnp.concatenate([dots, loss])), [dots.size])
-    return dots[0].reshape(len(basis), -1), loss[0]
+    totals = worker.sum(jnp.concatenate([dots, loss]))
+    dots, loss = jnp.split(totals, [dots.size])
+    return dots.reshape(len(basis), -1), loss[0]
 
 
-def _line(
+def _restrict_to_line(
     params: Params, d: jax.Array, objective: Callable[[Params], jax.Array], *, slopes: bool
 ) -> tuple[Callable[[jax.Array], Params], Callable[[jax.Array], tuple[jax.Array, jax.Array]]]:
     """Two functions of the step length along d: the parameters, and the mean loss with its slope.
 
     The slope is NaN unless `slopes` is set.
     """
-    direction = shards.join([d], _wide(params))
+    direction = shards.join([d], _cast_to_widest(params))
 
-    def moved(length: jax.Array) -> Params:
+    def move(length: jax.Array) -> Params:
         step = jax.tree.map(lambda u: length * u, direction)
         return jax.tree.map(lambda x, u: (x.astype(u.dtype) + u).astype(x.dtype), params, step)
 
-    def along(length: jax.Array) -> tuple[jax.Array, jax.Array]:
-        point = worker.vary(moved(length))
+    def evaluate(length: jax.Array) -> tuple[jax.Array, jax.Array]:
+        point = worker.vary(move(length))
         if not slopes:
             return worker.mean(objective(point).astype(d.dtype)), jnp.full((), jnp.nan, d.dtype)
         loss, gradient = jax.value_and_grad(objective)(point)
-        slope = _slope(_wide(gradient), direction, d)
-        both = worker.mean(jnp.stack([loss.astype(d.dtype), slope]))
-        return both[0], both[1]
+        slope = _compute_slope(_cast_to_widest(gradient), direction, d)
+        means = worker.mean(jnp.stack([loss.astype(d.dtype), slope]))
+        return means[0], means[1]
 
-    return moved, along
+    return move, evaluate
 
 
-def _two_loops(gram: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _two_loop_recursion(gram: jax.Array) -> tuple[jax.Array, jax.Array]:
     """-H g as coefficients of the rows (s_0.., y_0.., g), and whether the newest pair was accepted.
 
     All other pairs were accepted before, or are zeros, which change nothing.
     """
     pairs = len(gram) // 2
     sy = jnp.stack([gram[i, pairs + i] for i in range(pairs)])
-    ss, yy = jnp.diagonal(gram)[:pairs], jnp.diagonal(gram)[pairs : 2 * pairs]
-    bent = sy > jnp.finfo(gram.dtype).eps * jnp.sqrt(ss * yy)
+    ss = jnp.diagonal(gram)[:pairs]
+    yy = jnp.diagonal(gram)[pairs : 2 * pairs]
+    has_curvature = sy > jnp.finfo(gram.dtype).eps * jnp.sqrt(ss * yy)
     # `memory` pairs are used: without the oldest one if the newest is accepted, otherwise without the newest.
-    used = bent & jnp.where(bent[-1], jnp.arange(pairs) > 0, True)
-    rho = jnp.where(used, 1 / jnp.where(used, sy, 1), 0)
+    is_used = has_curvature & jnp.where(has_curvature[-1], jnp.arange(pairs) > 0, True)
+    rho = jnp.where(is_used, 1 / jnp.where(is_used, sy, 1), 0)
 
     steepest = jnp.zeros(len(gram), gram.dtype).at[-1].set(-1)
 
-    def newer(q: jax.Array, i: jax.Array) -> tuple[jax.Array, jax.Array]:
+    def first_loop(q: jax.Array, i: jax.Array) -> tuple[jax.Array, jax.Array]:
         alpha = rho[i] * jnp.dot(gram[i], q, precision=EXACT)
         return q.at[pairs + i].add(-alpha), alpha
 
-    def older(q: jax.Array, pair: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, None]:
+    def second_loop(q: jax.Array, pair: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, None]:
         i, alpha = pair
         beta = rho[i] * jnp.dot(gram[pairs + i], q, precision=EXACT)
         return q.at[i].add(alpha - beta), None
 
     order = jnp.arange(pairs)
-    q, alphas = lax.scan(newer, steepest, order, reverse=True)
-    last = pairs - 1 - jnp.argmax(used[::-1])
-    q = q * jnp.where(used[last], sy[last] / jnp.where(used[last], yy[last], 1), 0)
-    q, _ = lax.scan(older, q, (order, alphas))
+    q, alphas = lax.scan(first_loop, steepest, order, reverse=True)
+    last = pairs - 1 - jnp.argmax(is_used[::-1])
+    q = q * jnp.where(is_used[last], sy[last] / jnp.where(is_used[last], yy[last], 1), 0)
+    q, _ = lax.scan(second_loop, q, (order, alphas))
 
-    size = jnp.sqrt(gram[-1, -1])
-    short = steepest / jnp.maximum(size, 1)
+    gradient_norm = jnp.sqrt(gram[-1, -1])
+    fallback = steepest / jnp.maximum(gradient_norm, 1)
     # q is a descent direction in exact arithmetic; if rounding spoils that, take the steepest descent.
-    return jnp.where(jnp.dot(gram[-1], q, precision=EXACT) < 0, q, short), bent[-1]
+    return jnp.where(jnp.dot(gram[-1], q, precision=EXACT) < 0, q, fallback), has_curvature[-1]
 
 
-def _wide(tree: Params) -> Params:
-    dtype = widest(tree)
+def _cast_to_widest(tree: Params) -> Params:
+    dtype = widest_dtype(tree)
     return jax.tree.map(lambda x: x.astype(dtype), tree)
 
 
-def _rows(tree: Params) -> jax.Array:
+def _split_into_rows(tree: Params) -> jax.Array:
     """All leaves as one vector, padded and split into one row for each worker."""
-    return shards.split(_wide(tree), worker.count())[0]
+    return shards.split(_cast_to_widest(tree), worker.count())[0]
 
 
-def _slope(gradient: Params, direction: Params, rows: jax.Array) -> jax.Array:
-    """The dot product of a gradient with a direction, which is also given as `_rows`."""
+def _compute_slope(gradient: Params, direction: Params, rows: jax.Array) -> jax.Array:
+    """The dot product of a gradient with a direction, which is also given as `_split_into_rows`."""
     if layout.axes():  # Flattening the gradient would move it between the devices.
         products = jax.tree.leaves(jax.tree.map(jnp.multiply, gradient, direction))
-        return isolated(lambda *each: sum(map(jnp.sum, each)))(*products)
+        return isolated(lambda *arrays: sum(map(jnp.sum, arrays)))(*products)
     flat = shards.split(gradient, 1)[0][0]
     return _dot(flat, rows.ravel()[: flat.size])
 
 
+class _Search(NamedTuple):
+    """The state of a line search: the next step length, the best so far, and the bracket around them."""
+
+    trials: jax.Array
+    length: jax.Array
+    best: jax.Array
+    lower: jax.Array
+    upper: jax.Array
+    is_done: jax.Array
+
+
 def _line_search(
-    along: Callable[[jax.Array], tuple[jax.Array, jax.Array]],
+    evaluate: Callable[[jax.Array], tuple[jax.Array, jax.Array]],
     loss: jax.Array,
     slope: jax.Array,
     *,
@@ -310,31 +335,50 @@ def _line_search(
 ) -> tuple[jax.Array, jax.Array]:
     """A step length that meets the strong Wolfe or the Armijo conditions, and the number of trials.
 
-    The lower end of the bracket satisfies the decrease condition (`low`), and the loss still falls there; at
+    The lower end of the bracket satisfies the decrease condition, and the loss still falls there; at
     the upper end the condition fails or the loss rises. So a valid point lies in between. If the trials run
     out, the result is the last trial that satisfied the decrease condition, or 0.
     """
-    zero, unit = jnp.zeros_like(loss), jnp.ones_like(loss)
+    zero = jnp.zeros_like(loss)
+    unit = jnp.ones_like(loss)
     # Near the minimum the decrease of the loss is below its rounding error, while the slope is still accurate
     # (Hager and Zhang 2005).
-    blur = 10 * jnp.finfo(loss.dtype).eps * jnp.abs(loss) if curvature else zero
+    tolerance = 10 * jnp.finfo(loss.dtype).eps * jnp.abs(loss) if curvature else zero
 
-    def going(carry) -> jax.Array:
-        tried, *_, done = carry
-        return (tried < trials) & ~done
+    def should_continue(search: _Search) -> jax.Array:
+        return (search.trials < trials) & ~search.is_done
 
-    def bisect(carry):
-        tried, length, best, lower, upper, _ = carry
-        value, tilt = along(length)
-        low = value <= loss + decrease * length * slope + blur  # false for NaN
-        falls = low & (tilt < curvature * slope) if curvature else jnp.zeros_like(low)
-        rises = low & (tilt > -curvature * slope) if curvature else jnp.zeros_like(low)
-        lower = jnp.where(falls, length, lower)
-        upper = jnp.where(~low | rises, length, upper)
-        following = jnp.where(jnp.isinf(upper), 2 * length, (lower + upper) / 2)
-        done = low & ~falls & ~rises
-        return tried + 1, following, jnp.where(low, length, best), lower, upper, done
+    def bisect(search: _Search) -> _Search:
+        a = search.length
+        loss_at_a, slope_at_a = evaluate(a)
+        has_decreased = loss_at_a <= loss + decrease * a * slope + tolerance  # false for NaN
+        if curvature:
+            is_too_short = has_decreased & (slope_at_a < curvature * slope)
+            is_too_long = has_decreased & (slope_at_a > -curvature * slope)
+        else:
+            is_too_short = jnp.zeros_like(has_decreased)
+            is_too_long = jnp.zeros_like(has_decreased)
 
-    start = jnp.int32(0), unit, zero, zero, jnp.full_like(loss, jnp.inf), jnp.bool_(False)
-    tried, _, best, *_ = lax.while_loop(going, bisect, start)
-    return best, tried
+        lower = jnp.where(is_too_short, a, search.lower)
+        upper = jnp.where(~has_decreased | is_too_long, a, search.upper)
+        next_length = jnp.where(jnp.isinf(upper), 2 * a, (lower + upper) / 2)
+        is_done = has_decreased & ~is_too_short & ~is_too_long
+        return _Search(
+            trials=search.trials + 1,
+            length=next_length,
+            best=jnp.where(has_decreased, a, search.best),
+            lower=lower,
+            upper=upper,
+            is_done=is_done,
+        )
+
+    search = _Search(
+        trials=jnp.int32(0),
+        length=unit,
+        best=zero,
+        lower=zero,
+        upper=jnp.full_like(loss, jnp.inf),
+        is_done=jnp.bool_(False),
+    )
+    search = lax.while_loop(should_continue, bisect, search)
+    return search.best, search.trials

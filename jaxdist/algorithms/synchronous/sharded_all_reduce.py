@@ -6,6 +6,7 @@ from typing import Any, Literal, NamedTuple, Never
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
 from jaxdist import worker
 from jaxdist.algorithms.base import (
@@ -18,9 +19,9 @@ from jaxdist.algorithms.base import (
     size_bytes,
 )
 from jaxdist.algorithms.optax_tools import sharded_totals
-from jaxdist.algorithms.resize_rules import recut
+from jaxdist.algorithms.resize_rules import reshard_rows
 from jaxdist.algorithms.synchronous import sharded_elements, sharded_matrices
-from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, by_matrices
+from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, shard_by_matrices
 from jaxdist.communication.reduction.shards import from_rows, gathered, rows, scattered_mean, share
 from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
@@ -139,46 +140,53 @@ def sharded_all_reduce(
     check_optimizer("inner", inner)
     check_choice("unit", unit, Unit)
     dtype = None if compressor is None else _sum_dtype(compressor)
+    shard = shard_by_matrices if unit == "leaf" else _shard_by_elements
     return Algorithm(
         name="sharded_all_reduce",
         gradient_at=lambda state: state.shared.params,
         readout=lambda state: state.shared.params,
         synchronization=waiting.everyone(sharded=True),
         inner=inner,
-        **(by_matrices if unit == "leaf" else _by_elements)(inner, dtype),
+        **shard(inner, dtype),
     )
 
 
-def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, Any]:
+def _shard_by_elements(
+    inner: optax.GradientTransformation, dtype: DTypeLike | None
+) -> dict[str, Any]:
     """The fields of `Algorithm` for `unit="element"`; gradients are summed in `dtype`."""
-    matrices = by_matrices(inner, dtype)
+    matrices = shard_by_matrices(inner, dtype)
     by_leaf: MeanUpdate = matrices["update"]
     # `init` is traced several times; each structure is analyzed once.
-    analyzed: dict[Any, list[sharded_totals.Total] | None] = {}
+    totals_cache: dict[Any, list[sharded_totals.Total] | None] = {}
 
-    def totals_of(params: Params) -> list[sharded_totals.Total] | None:
+    def find_totals(params: Params) -> list[sharded_totals.Total] | None:
         leaves, structure = jax.tree.flatten(params)
-        kind = structure, *((x.shape, x.dtype) for x in leaves), worker.count()
-        if kind not in analyzed:
-            analyzed[kind] = sharded_elements.totals_of(inner, params, worker.count())
-        return analyzed[kind]
+        cache_key = structure, *((x.shape, x.dtype) for x in leaves), worker.count()
+        if cache_key not in totals_cache:
+            totals_cache[cache_key] = sharded_elements.find_totals(inner, params, worker.count())
+        return totals_cache[cache_key]
 
     def init(params: Params) -> State:
-        if totals_of(params) is None:
+        if find_totals(params) is None:
             return _from_matrices(matrices["init"](params))
         arrays = jax.tree.map(jnp.asarray, inner.init(share(params)))
         local = ShardedAllReduceLocal(worker.vary(arrays))
         return State(jnp.int32(0), ShardedAllReduceShared(params), local)
 
     def scatter(grads: Params) -> PyTree:
-        return by_leaf.mean(grads) if totals_of(grads) is None else scattered_mean(grads, dtype)
+        if find_totals(grads) is None:
+            return by_leaf.mean(grads)
+        return scattered_mean(grads, dtype)
 
     def step(mean: PyTree, state: State, *, value: jax.Array, **_: Any) -> State:
         x = state.shared.params
-        if (needed := totals_of(x)) is None:
+        totals = find_totals(x)
+        if totals is None:
             return _from_matrices(by_leaf.step(mean, _as_matrices(state), value=value))
-        y, inner_state = sharded_elements.stepped(
-            inner, mean, state.local.inner, x, value=value, has_totals=bool(needed)
+
+        y, inner_state = sharded_elements.step_shard(
+            inner, mean, state.local.inner, x, value=value, has_totals=bool(totals)
         )
         return State(
             state.step + 1,
@@ -187,26 +195,25 @@ def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, A
         )
 
     def bytes_per_step(params: Params, step: int) -> int:
-        if (needed := totals_of(params)) is None:
+        totals = find_totals(params)
+        if totals is None:
             return matrices["bytes_per_step"](params, step)
+
+        def as_summed(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+            return jax.ShapeDtypeStruct(x.shape, dtype or worker.accumulation_dtype(x.dtype))
+
         workers = worker.count()
-        filled = cached_eval_shape(rows, params, workers)
-        wide = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(x.shape, dtype or worker.accumulation_dtype(x.dtype)),
-            filled,
-        )
-        return (
-            size_bytes(wide)
-            + size_bytes(filled) // workers
-            + sharded_totals.sent_bytes(needed, workers)
-        )
+        padded = cached_eval_shape(rows, params, workers)
+        scatter_bytes = size_bytes(jax.tree.map(as_summed, padded))
+        gather_bytes = size_bytes(padded) // workers
+        return scatter_bytes + gather_bytes + sharded_totals.sent_bytes(totals, workers)
 
     summary = "shared state is kept; the optimizer state is split over the new workers"
     return {
         "init": init,
         "update": MeanUpdate(step, sharded=True, dtype=dtype, scatter=scatter),
         "bytes_per_step": bytes_per_step,
-        "resize": Resize(partial(_resized, inner), summary),
+        "resize": Resize(partial(_resize, inner), summary),
         "rooms": (ShardedAllReduceShared, ShardedAllReduceLocal),
     }
 
@@ -231,22 +238,26 @@ def _from_matrices(state: State) -> State:
     )
 
 
-def _resized(inner: optax.GradientTransformation, state: State, fresh: State) -> State:
+def _resize(inner: optax.GradientTransformation, state: State, fresh: State) -> State:
     """Converts the state for another number of workers; see `Resize.rule`.
 
     An optimizer with a mask by shape may need whole leaves for only one of the two numbers of workers.
     """
-    params, old = state.shared.params, state.local.inner
+    params = state.shared.params
+    old = state.local.inner
     like = jax.eval_shape(inner.init, params)
     if isinstance(old, MatricesLocal):
-        whole = sharded_matrices.whole_state(inner, _as_matrices(state))
+        whole = sharded_matrices.assemble_state(inner, _as_matrices(state))
         old = jax.tree.map(lambda x: x[None], whole)
+
     if not isinstance(fresh.local.inner, MatricesLocal):
-        local = ShardedAllReduceLocal(recut(old, fresh.local.inner, like))
+        local = ShardedAllReduceLocal(reshard_rows(old, fresh.local.inner, like))
         return State(state.step, ShardedAllReduceShared(params), local)
-    whole = jax.tree.map(
-        lambda x, like: x[0] if x.shape[1:] == like.shape else from_rows(x, like.shape), old, like
-    )
-    return _from_matrices(
-        sharded_matrices.with_whole_state(inner, whole, state, _as_matrices(fresh))
-    )
+
+    def unshard(x: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
+        is_replicated = x.shape[1:] == like.shape
+        return x[0] if is_replicated else from_rows(x, like.shape)
+
+    whole = jax.tree.map(unshard, old, like)
+    resized = sharded_matrices.shard_state(inner, whole, state, _as_matrices(fresh))
+    return _from_matrices(resized)

@@ -1,7 +1,6 @@
 """Runs the optimizer of `sharded_all_reduce` on equal shards of every leaf."""
 
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -12,9 +11,9 @@ from jaxdist.algorithms.base import apply
 from jaxdist.algorithms.optax_tools import sharded_totals
 from jaxdist.algorithms.optax_tools.elementwise import (
     STRUCTURE_ERRORS,
-    difference,
+    explain_difference,
     is_same_on_shards,
-    traced,
+    trace_optimizer,
 )
 from jaxdist.communication.reduction import shards
 from jaxdist.jaxprs.editing import slicer
@@ -23,28 +22,32 @@ from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import cached_eval_shape
 
 
-def totals_of(
+def find_totals(
     inner: optax.GradientTransformation, params: Params, workers: int
 ) -> list[sharded_totals.Total] | None:
     """The totals that an optimizer needs to run on shards; None if it needs whole leaves."""
     rows = cached_eval_shape(shards.rows, params, workers)
-    part = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), rows)
+    shard_shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), rows)
     with jax.numpy_dtype_promotion("standard"):
-        whole = traced(inner, params)
+        whole = trace_optimizer(inner, params)
         try:
-            on_shards = traced(inner, part)
+            on_shards = trace_optimizer(inner, shard_shapes)
         except STRUCTURE_ERRORS:  # the optimizer works only for certain shapes
             return None
-        if difference(whole, on_shards, params, range(len(whole.shapes))) is None:
+        if explain_difference(whole, on_shards, params, range(len(whole.shapes))) is None:
             return []
-        a, b = (sharded_totals.separate_totals(x, every=True) for x in (whole, on_shards))
-    same = a.totals == b.totals and is_same_on_shards(
-        a.optimizer, b.optimizer, [x.leaf for x in a.totals]
-    )
-    return a.totals if same and a.totals else None
+        whole = sharded_totals.separate_totals(whole, every=True)
+        on_shards = sharded_totals.separate_totals(on_shards, every=True)
+
+    if not whole.totals or whole.totals != on_shards.totals:
+        return None
+    reduced_leaves = [total.leaf for total in whole.totals]
+    if not is_same_on_shards(whole.optimizer, on_shards.optimizer, reduced_leaves):
+        return None
+    return whole.totals
 
 
-def stepped(
+def step_shard(
     inner: optax.GradientTransformation,
     mean: PyTree,
     state: PyTree,
@@ -56,20 +59,22 @@ def stepped(
     """This worker's shard of the new parameters and its new state, from its shard of the mean gradient."""
     x = shards.share(params)
     if has_totals:
-        updates, new = _update_with_totals(inner, mean, state, x, params, value)
+        updates, new_state = _update_with_totals(inner, mean, state, x, params, value)
         y = optax.apply_updates(x, updates)
     else:
-        y, new = apply(inner, mean, state, x, value=worker.mean(value))
+        y, new_state = apply(inner, mean, state, x, value=worker.mean(value))
 
-    def repaired(new: Any, old: Any, whole: Any) -> Any:
-        is_flat = shards.axis_of(whole.shape, worker.count()) is None
-        if is_flat and new.shape == (-(-whole.size // worker.count()),):
+    def repair_padding(new: jax.Array, old: jax.Array, whole: jax.ShapeDtypeStruct) -> jax.Array:
+        workers = worker.count()
+        is_flat = shards.axis_of(whole.shape, workers) is None
+        shard_size = (whole.size + workers - 1) // workers
+        if is_flat and new.shape == (shard_size,):
             return shards.with_finite_padding(new, old, whole.size)
         return new
 
-    return y, jax.tree.map(
-        repaired, jax.tree.map(jnp.asarray, new), state, jax.eval_shape(inner.init, params)
-    )
+    new_state = jax.tree.map(jnp.asarray, new_state)
+    whole_shapes = jax.eval_shape(inner.init, params)
+    return y, jax.tree.map(repair_padding, new_state, state, whole_shapes)
 
 
 def _update_with_totals(
@@ -80,30 +85,38 @@ def _update_with_totals(
     params: Params,
     value: jax.Array | None,
 ) -> tuple[PyTree, PyTree]:
-    program = traced(inner, x, state, with_loss=value is not None)
-    optimizer, needed, _ = sharded_totals.separate_totals(program, every=True)
-    cut, n = slicer(optimizer.update), len(optimizer.shapes)
-    given = jax.tree.leaves((x, mean, jnp.zeros(()), state))
-    count = len(given) - n - 1  # the number of results: the updates and the state leaves
-    if 2 * n in cut(range(count + len(needed))).reads:
-        given[2 * n] = worker.mean(value).astype(float)
-    real = [
-        shards.unpadded(shape[0], whole.size)
-        if shards.axis_of(whole.shape, worker.count()) is None
-        else None
-        for shape, whole in zip(optimizer.shapes, jax.tree.leaves(params), strict=True)
-    ]
+    """`inner.update` on the shards x of `params`, with its totals computed over all workers."""
+    program = trace_optimizer(inner, x, state, with_loss=value is not None)
+    optimizer, totals, _ = sharded_totals.separate_totals(program, every=True)
+    slice_results = slicer(optimizer.update)
 
-    def of_stage(indices: list[int], known: list[jax.Array]) -> list[jax.Array]:
-        operands = cut([count + k for k in indices])
+    # The jaxpr maps (x, gradients, loss, state, totals) to (updates, state, operands of the totals).
+    inputs = jax.tree.leaves((x, mean, jnp.zeros(()), state))
+    loss_index = 2 * len(optimizer.shapes)
+    first_operand = len(jax.tree.leaves((x, state)))
+    if loss_index in slice_results(range(first_operand + len(totals))).reads:
+        inputs[loss_index] = worker.mean(value).astype(float)
 
-        def reduced(arguments: dict[int, jax.Array], real: list[Any]) -> list[jax.Array]:
-            pairs = zip(indices, operands(arguments), strict=True)
-            return [needed[k].of(x, real[needed[k].leaf]) for k, x in pairs]
+    # Only flattened leaves have padding, which must not count in a total.
+    masks = []
+    for shape, whole in zip(optimizer.shapes, jax.tree.leaves(params), strict=True):
+        is_flat = shards.axis_of(whole.shape, worker.count()) is None
+        masks.append(shards.mask_data_rows(shape[0], whole.size) if is_flat else None)
 
-        return isolated(reduced)(dict(enumerate([*given, *known])), real)
+    def reduce_locally(indices: list[int], total_values: list[jax.Array]) -> list[jax.Array]:
+        compute_operands = slice_results([first_operand + k for k in indices])
 
-    known = sharded_totals.all_reduce_totals(needed, of_stage)
+        def reduced(
+            arguments: dict[int, jax.Array], masks: list[jax.Array | None]
+        ) -> list[jax.Array]:
+            pairs = zip(indices, compute_operands(arguments), strict=True)
+            return [totals[k].of(operand, masks[totals[k].leaf]) for k, operand in pairs]
+
+        return isolated(reduced)(dict(enumerate(inputs + total_values)), masks)
+
+    total_values = sharded_totals.all_reduce_totals(totals, reduce_locally)
+
     # `jax.jit` needs a weak reference to the function, which a tuple does not allow.
-    results = isolated(partial(cut(range(count))))(dict(enumerate([*given, *known])))
+    update = partial(slice_results(range(first_operand)))
+    results = isolated(update)(dict(enumerate(inputs + total_values)))
     return jax.tree.structure((x, state)).unflatten(results)

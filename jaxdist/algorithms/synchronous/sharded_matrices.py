@@ -9,11 +9,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import lax
+from jax.typing import DTypeLike
 
 from jaxdist import worker
 from jaxdist.algorithms.base import MeanUpdate, Resize, State
 from jaxdist.algorithms.optax_tools import leafwise, sharded_totals, skipped_steps
-from jaxdist.algorithms.synchronous.matrix_plan import Plan, plan_of
+from jaxdist.algorithms.synchronous.matrix_plan import Plan, make_plan
 from jaxdist.communication.reduction import shards
 from jaxdist.communication.reduction.leaf_assignment import Assignment, Buffers
 from jaxdist.type_aliases import Params, PyTree
@@ -51,54 +52,70 @@ class MatricesLocal(NamedTuple):
     params: Buffers
 
 
-def by_matrices(inner: optax.GradientTransformation, dtype: Any) -> dict[str, Any]:
+def shard_by_matrices(
+    inner: optax.GradientTransformation, dtype: DTypeLike | None
+) -> dict[str, Any]:
     """The fields of `Algorithm` for `unit="leaf"`; gradients are summed in `dtype`."""
 
     def init(params: Params) -> State:
-        plan, leaves = plan_of(inner, params, worker.count()), jax.tree.leaves(params)
+        plan = make_plan(inner, params, worker.count())
+        leaves = jax.tree.leaves(params)
         parts = leafwise.split_by_leaf(inner, plan.pieces)
-        mine = plan.params.mine(plan.stacks([[x] for x in leaves]))
-        even = [parts.leaves[i].init({i: x}) for i, x in _shares(plan, leaves).items()]
+        own_params = plan.params.take_own_row(plan.stack([[x] for x in leaves]))
+        even = [parts.leaves[i].init({i: x}) for i, x in _take_own_pieces(plan, leaves).items()]
 
-        def of_assignment(assignment: Assignment, mine: Buffers) -> Buffers:
-            stacks = zip(plan.kinds, plan.params.unpacked(mine, assignment), strict=True)
-            return plan.state.packed(
-                [
-                    jax.vmap(lambda x, i=i: parts.leaves[i].init({i: x}))(x)
-                    for (i, *_), (x,) in stacks
-                ],
-                assignment,
-            )
+        def init_piece(i: int, x: jax.Array) -> list[jax.Array]:
+            return parts.leaves[i].init({i: x})
 
-        local = MatricesLocal(even, _switch_assignment(plan, of_assignment, mine), mine)
-        shared = MatricesShared(params, _common(parts, parts.common.init({})))
+        def of_assignment(assignment: Assignment, own_params: Buffers) -> Buffers:
+            stacks = plan.params.unpack(own_params, assignment)
+            states = []
+            for kind, (x,) in zip(plan.kinds, stacks, strict=True):
+                states.append(jax.vmap(partial(init_piece, kind[0]))(x))
+            return plan.state.pack(states, assignment)
+
+        own_state = _switch_assignment(plan, of_assignment, own_params)
+        local = MatricesLocal(even, own_state, own_params)
+        shared = MatricesShared(
+            params, _build_partial_state(parts, parts.common, parts.common.init({}))
+        )
         return State(jnp.int32(0), shared, worker.vary(local))
 
     def scatter(grads: Params) -> PyTree:
-        plan, leaves = plan_of(inner, grads, worker.count()), jax.tree.leaves(grads)
-        even = shards.scattered_mean(
-            [plan.padded(i, leaves[i]) for i in plan.even], dtype, leading=True
-        )
-        return even, plan.params.scattered_mean(plan.stacks([[x] for x in leaves]), dtype)
+        plan = make_plan(inner, grads, worker.count())
+        leaves = jax.tree.leaves(grads)
+        padded = [plan.pad(i, leaves[i]) for i in plan.even]
+        even_grads = shards.scattered_mean(padded, dtype, leading=True)
+        stacks = plan.stack([[x] for x in leaves])
+        return even_grads, plan.params.scattered_mean(stacks, dtype)
 
     def bytes_per_step(params: Params, step: int) -> int:
         workers = worker.count()
-        plan = plan_of(inner, params, workers)
+        plan = make_plan(inner, params, workers)
         even = [jax.tree.leaves(plan.pieces)[i] for i in plan.even]
         wide = [x.update(dtype=dtype or x.dtype) for x in cached_eval_shape(widened, even)]
-        of_even = workers * size_bytes(wide) + size_bytes(even)
-        return of_even + plan.params.bytes(dtype) + plan.total_bytes
+        even_bytes = workers * size_bytes(wide) + size_bytes(even)
+        return even_bytes + plan.params.bytes(dtype) + plan.total_bytes
 
     return {
         "init": init,
         "update": MeanUpdate(partial(_step, inner), sharded=True, dtype=dtype, scatter=scatter),
         "bytes_per_step": bytes_per_step,
         "resize": Resize(
-            partial(_resized, inner),
+            partial(_resize, inner),
             "shared state is kept; matrices are assigned to the new workers",
         ),
         "rooms": (MatricesShared, MatricesLocal),
     }
+
+
+class _EvenPiece(NamedTuple):
+    """This worker's piece of a leaf that is split evenly, with its mean gradient and optimizer state."""
+
+    leaf: int
+    params: jax.Array
+    grads: jax.Array
+    state: list[jax.Array]
 
 
 def _step(
@@ -106,49 +123,100 @@ def _step(
 ) -> State:
     """Updates this worker's pieces along their mean gradient, and all-gathers the new parameters."""
     leaves, structure = jax.tree.flatten(state.shared.params)
-    plan, n = plan_of(inner, state.shared.params, worker.count()), len(leaves)
-    parts, kept = leafwise.split_by_leaf(inner, plan.pieces), jax.tree.leaves(state.shared.inner)
-    common = {2 * n + 1 + k: x for k, x in zip(parts.common.state, kept, strict=True)}
-    cuts = [parts.scalars, *(cut for part in (*parts.leaves, parts.common) for cut in part.cuts())]
-    if any(2 * n in cut.reads for cut in cuts):
-        common[2 * n] = worker.mean(value).astype(float)
-    each = [*zip(_shares(plan, leaves).items(), mean[0], state.local.even, strict=True)]
-    buffers = state.local.params, mean[1], state.local.dealt
+    plan = make_plan(inner, state.shared.params, worker.count())
+    parts = leafwise.split_by_leaf(inner, plan.pieces)
+    common = _collect_common_arguments(parts, state.shared.inner, value)
 
-    def of_stage(indices: list[int], known: list[jax.Array]) -> list[jax.Array]:
-        given = parts.with_totals(common, known)
-        mine = _partial_totals(plan, parts, indices, leaves, given, each, buffers)
-        return [mine[k] for k in indices]
+    even_grads, assigned_grads = mean
+    even_params = _take_own_pieces(plan, leaves).values()
+    even_fields = zip(plan.even, even_params, even_grads, state.local.even, strict=True)
+    even = [_EvenPiece(*fields) for fields in even_fields]
+    buffers = state.local.params, assigned_grads, state.local.dealt
 
-    common = parts.with_totals(common, sharded_totals.all_reduce_totals(parts.totals, of_stage))
+    def reduce_locally(indices: list[int], total_values: list[jax.Array]) -> list[jax.Array]:
+        arguments = parts.with_totals(common, total_values)
+        partial_totals = _reduce_own_pieces(plan, parts, indices, leaves, arguments, even, buffers)
+        return [partial_totals[k] for k in indices]
 
-    def moved(i: int, common: dict[int, Any], x: jax.Array, g: jax.Array, old: list[Any]) -> Any:
-        u, *new = parts.leaves[i].update(_arguments(parts, i, common, x, g, old))
-        return [optax.apply_updates(x, u)], new
+    total_values = sharded_totals.all_reduce_totals(parts.totals, reduce_locally)
+    common = parts.with_totals(common, total_values)
+
+    even_params, local = _update_own_pieces(plan, parts, leaves, common, even, buffers)
+    params = structure.unflatten(_gather_leaves(plan, leaves, even_params, local.params))
+    shared = MatricesShared(
+        params, _build_partial_state(parts, parts.common, parts.common.update(common))
+    )
+    return State(state.step + 1, shared, local)
+
+
+def _collect_common_arguments(
+    parts: leafwise.Parts, common_state: PyTree, value: jax.Array
+) -> dict[int, jax.Array]:
+    """The arguments of the jaxprs that belong to no leaf. The loss is averaged only if one reads it."""
+    indices = parts.state_arguments(parts.common)
+    arguments = dict(zip(indices, jax.tree.leaves(common_state), strict=True))
+
+    cuts = [parts.scalars]
+    for part in (*parts.leaves, parts.common):
+        cuts += part.cuts()
+    if any(parts.loss_argument in cut.reads for cut in cuts):
+        arguments[parts.loss_argument] = worker.mean(value).astype(float)
+    return arguments
+
+
+def _update_own_pieces(
+    plan: Plan,
+    parts: leafwise.Parts,
+    leaves: list[jax.Array],
+    common: dict[int, jax.Array],
+    even: list[_EvenPiece],
+    buffers: tuple[Buffers, ...],
+) -> tuple[list[jax.Array], MatricesLocal]:
+    """This worker's new pieces of the evenly split leaves, and its new state, which has all other pieces."""
+
+    def moved(
+        i: int, common: dict[int, jax.Array], x: jax.Array, g: jax.Array, state: list[jax.Array]
+    ) -> tuple[jax.Array, list[jax.Array]]:
+        u, *new_state = parts.leaves[i].update(_collect_arguments(parts, i, common, x, g, state))
+        new_x: Params = optax.apply_updates(x, u)
+        return new_x, new_state
 
     def of_assignment(
-        assignment: Assignment, common: Any, x: Buffers, g: Buffers, old: Buffers
-    ) -> Any:
-        made = [
-            jax.vmap(partial(moved, plan.kinds[k][0], common))(*stacks)
-            for k, stacks in _stacks(plan, assignment, x, g, old).items()
-        ]
-        params = plan.params.packed([x for x, _ in made], assignment)
-        return params, plan.state.packed([new for _, new in made], assignment)
+        assignment: Assignment, common: dict[int, jax.Array], *buffers: Buffers
+    ) -> tuple[Buffers, Buffers]:
+        params = []
+        states = []
+        for k, stacks in _unpack_stacks(plan, assignment, *buffers).items():
+            x, state = jax.vmap(partial(moved, plan.kinds[k][0], common))(*stacks)
+            params.append([x])
+            states.append(state)
+        return plan.params.pack(params, assignment), plan.state.pack(states, assignment)
 
-    even = [isolated(partial(moved, i))(common, x, g, old) for (i, x), g, old in each]
-    kept = [
-        [shards.with_finite_padding(a, b, len(leaves[i])) for a, b in zip(new, old, strict=True)]
-        for ((i, _), _, old), (_, new) in zip(each, even, strict=True)
-    ]
-    mine, dealt = _switch_assignment(plan, of_assignment, common, *buffers)
-    like = [jax.eval_shape(partial(plan.padded, i), leaves[i]) for i in plan.even]
-    gathered = shards.gathered([x for (x,), _ in even], like, leading=True)
-    new = plan.whole(plan.params.gathered(mine), leaves)
-    new |= {i: [x[: len(leaves[i])]] for i, x in zip(plan.even, gathered, strict=True)}
-    params = structure.unflatten(new[i][0] for i in range(n))
-    shared = MatricesShared(params, _common(parts, parts.common.update(common)))
-    return State(state.step + 1, shared, MatricesLocal(kept, dealt, mine))
+    results = [isolated(partial(moved, i))(common, x, g, state) for i, x, g, state in even]
+    even_params = []
+    even_states = []
+    for piece, (x, new_state) in zip(even, results, strict=True):
+        length = len(leaves[piece.leaf])
+        pairs = zip(new_state, piece.state, strict=True)
+        even_params.append(x)
+        even_states.append([shards.with_finite_padding(new, old, length) for new, old in pairs])
+
+    own_params, own_state = _switch_assignment(plan, of_assignment, common, *buffers)
+    return even_params, MatricesLocal(even_states, own_state, own_params)
+
+
+def _gather_leaves(
+    plan: Plan, leaves: list[jax.Array], even_params: list[jax.Array], own_params: Buffers
+) -> list[jax.Array]:
+    """All-gathers the pieces of all workers into arrays like `leaves`."""
+    padded_shapes = [jax.eval_shape(partial(plan.pad, i), leaves[i]) for i in plan.even]
+    padded = shards.gathered(even_params, padded_shapes, leading=True)
+    assigned = plan.unstack(plan.params.gather(own_params), leaves)
+
+    new_leaves = {i: x for i, (x,) in assigned.items()}
+    for i, x in zip(plan.even, padded, strict=True):
+        new_leaves[i] = x[: len(leaves[i])]
+    return [new_leaves[i] for i in range(len(leaves))]
 
 
 def was_skipped(
@@ -158,181 +226,201 @@ def was_skipped(
 
     That is so for an optimizer that guards a single leaf. It costs an all-reduce of one number.
     """
-    plan = plan_of(inner, params, worker.count())
+    plan = make_plan(inner, params, worker.count())
     parts = leafwise.split_by_leaf(inner, plan.pieces)
-    structure = jax.tree.structure(parts.state)
 
-    def of_leaf(i: int, *states: list[Any]) -> Any:
-        given = (dict(zip(parts.leaves[i].state, x, strict=True)) for x in states)
+    def was_leaf_skipped(i: int, before: list[jax.Array], after: list[jax.Array]) -> Any:
+        part = parts.leaves[i]
         return skipped_steps.was_skipped(
-            *(structure.unflatten(map(x.get, range(structure.num_leaves))) for x in given)
+            _build_partial_state(parts, part, before), _build_partial_state(parts, part, after)
         )
 
-    guarded = {
-        k: i
-        for k, (i, *_) in enumerate(plan.kinds)
-        if jax.eval_shape(partial(of_leaf, i), *[plan.state.like[k]] * 2) is not None
-    }
-    if not guarded:
+    guarded_kinds = []
+    for k, kind in enumerate(plan.kinds):
+        shapes = plan.state.like[k]
+        if jax.eval_shape(partial(was_leaf_skipped, kind[0]), shapes, shapes) is not None:
+            guarded_kinds.append(k)
+    if not guarded_kinds:
         return None
 
-    def of_assignment(assignment: Assignment, *buffers: Buffers) -> jax.Array:
-        before, after = (plan.state.unpacked(x, assignment) for x in buffers)
-        flags = [of_leaf(i, before[k], after[k]) for k, i in guarded.items()]
+    def of_assignment(assignment: Assignment, old: Buffers, new: Buffers) -> jax.Array:
+        before = plan.state.unpack(old, assignment)
+        after = plan.state.unpack(new, assignment)
+        flags = [was_leaf_skipped(plan.kinds[k][0], before[k], after[k]) for k in guarded_kinds]
         return jnp.stack(flags).sum(dtype=jnp.int32)
 
     return worker.sum(_switch_assignment(plan, of_assignment, old.dealt, new.dealt)) > 0
 
 
-def _arguments(
-    parts: leafwise.Parts, i: int, common: dict[int, Any], x: Any, g: Any, old: list[Any]
+def _collect_arguments(
+    parts: leafwise.Parts,
+    i: int,
+    common: dict[int, jax.Array],
+    x: jax.Array,
+    g: jax.Array,
+    state: list[jax.Array],
 ) -> dict[int, Any]:
     """The arguments of the jaxprs of leaf i, keyed by their index."""
-    n = len(parts.leaves)
-    mine = {2 * n + 1 + k: y for k, y in zip(parts.leaves[i].state, old, strict=True)}
-    return {**common, **mine, i: x, n + i: g}
+    return common | dict(zip(parts.leaf_arguments(i), [x, g, *state], strict=True))
 
 
-def _stacks(
-    plan: Plan, assignment: Assignment, x: Buffers, g: Buffers, old: Buffers
+def _unpack_stacks(
+    plan: Plan, assignment: Assignment, x: Buffers, g: Buffers, state: Buffers
 ) -> dict[int, Any]:
     """The stacked parameters, gradients and state of each kind that is assigned to this worker."""
-    given = plan.params.unpacked(x, assignment), plan.params.unpacked(g, assignment)
-    stacks = zip(*given, plan.state.unpacked(old, assignment), strict=True)
-    return {k: (x, g, old) for k, ((x,), (g,), old) in enumerate(stacks) if len(x)}
+    params = plan.params.unpack(x, assignment)
+    grads = plan.params.unpack(g, assignment)
+    states = plan.state.unpack(state, assignment)
+
+    stacks = {}
+    for k, ((x_k,), (g_k,), state_k) in enumerate(zip(params, grads, states, strict=True)):
+        if len(x_k):
+            stacks[k] = x_k, g_k, state_k
+    return stacks
 
 
-def _partial_totals(
+def _reduce_own_pieces(
     plan: Plan,
     parts: leafwise.Parts,
     indices: list[int],
     leaves: list[jax.Array],
     common: dict[int, Any],
-    even: list[Any],
+    even: list[_EvenPiece],
     buffers: tuple[Buffers, ...],
 ) -> dict[int, jax.Array]:
     """This worker's partial results of the totals with these indices, over all of its pieces."""
-    wanted = [sorted({*part.operands}.intersection(indices)) for part in parts.leaves]
+    totals_by_leaf = [sorted({*part.operands}.intersection(indices)) for part in parts.leaves]
 
     def of_piece(i: int, where: Any, common: Any, *piece: Any) -> list[jax.Array]:
-        given, operands = _arguments(parts, i, common, *piece), parts.leaves[i].operands
-        return [parts.totals[k].of(operands[k](given)[0], where) for k in wanted[i]]
+        arguments = _collect_arguments(parts, i, common, *piece)
+        operands = parts.leaves[i].operands
+        return [parts.totals[k].of(operands[k](arguments)[0], where) for k in totals_by_leaf[i]]
 
     def of_assignment(
         assignment: Assignment, common: Any, *buffers: Buffers
     ) -> list[list[jax.Array]]:
-        stacks, results = _stacks(plan, assignment, *buffers), []
-        for k, ((i, *_), places) in enumerate(
-            zip(plan.kinds, plan.params.assignments.max(0), strict=True)
-        ):
-            if k in stacks and wanted[i]:
-                made = jax.vmap(partial(of_piece, i, None, common))(*stacks[k])
+        stacks = _unpack_stacks(plan, assignment, *buffers)
+        results = []
+        stack_sizes = plan.params.assignments.max(0)
+        for k, (kind, stack_size) in enumerate(zip(plan.kinds, stack_sizes, strict=True)):
+            i = kind[0]
+            if k in stacks and totals_by_leaf[i]:
+                values = jax.vmap(partial(of_piece, i, None, common))(*stacks[k])
             else:
-                made = [parts.totals[t].of(jnp.zeros(0))[None][:0] for t in wanted[i]]
-            results.append([jnp.pad(x, (0, int(places) - len(x))) for x in made])
+                # Every branch has to return the same types, so a worker without pieces pads empty vectors.
+                values = [parts.totals[t].of(jnp.zeros(0))[None][:0] for t in totals_by_leaf[i]]
+            results.append([jnp.pad(x, (0, int(stack_size) - len(x))) for x in values])
         return results
 
-    mine = {}
-    for (i, x), g, old in even:
-        real = shards.unpadded(len(x), len(leaves[i]))
-        mine |= zip(wanted[i], isolated(partial(of_piece, i))(real, common, x, g, old), strict=True)
-    for kind, results in zip(
-        plan.kinds, _switch_assignment(plan, of_assignment, common, *buffers), strict=True
-    ):
+    partial_totals = {}
+    for i, x, g, state in even:
+        mask = shards.mask_data_rows(len(x), len(leaves[i]))
+        values = isolated(partial(of_piece, i))(mask, common, x, g, state)
+        partial_totals.update(zip(totals_by_leaf[i], values, strict=True))
+
+    results_by_kind = _switch_assignment(plan, of_assignment, common, *buffers)
+    for kind, results in zip(plan.kinds, results_by_kind, strict=True):
         for i in kind:
-            for k, x in zip(wanted[i], results, strict=True):
-                holds = jnp.asarray(plan.holds(i, leaves))[worker.index()]
-                mine[k] = isolated(parts.totals[k].of)(x, holds)
-    return mine
+            for k, x in zip(totals_by_leaf[i], results, strict=True):
+                mask = jnp.asarray(plan.locate(i, leaves))[worker.index()]
+                partial_totals[k] = isolated(parts.totals[k].of)(x, mask)
+    return partial_totals
 
 
-def _shares(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
+def _take_own_pieces(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
     """This worker's pieces of the leaves that are split evenly."""
     return {
-        i: shards.rows(plan.padded(i, leaves[i]), worker.count(), leading=True)[worker.index()]
+        i: shards.rows(plan.pad(i, leaves[i]), worker.count(), leading=True)[worker.index()]
         for i in plan.even
     }
 
 
 def _switch_assignment(plan: Plan, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
     """Calls `function(assignment, *args)` with this worker's assignment, in about one branch per kind."""
-    if layout.is_split(sum(int(x.sum()) for x in plan.params.sizes().values())):
+    total_size = sum(int(sizes.sum()) for sizes in plan.params.sizes().values())
+    if layout.is_split(total_size):
         return isolated(function)(worker.index(), *args)
-    assignments, which = np.unique(plan.params.assignments, axis=0, return_inverse=True)
-    branches = [
-        lambda *args, assignment=assignment: _replicate(function(assignment, *_replicate(args)))
-        for assignment in assignments.tolist()
-    ]
-    index = jnp.asarray(which.ravel(), jnp.int32)[worker.index()]
-    return _replicate(
-        isolated(lambda i, *args: lax.switch(i, branches, *args))(index, *_replicate(args))
-    )
+
+    def run_branch(assignment: Assignment, *args: PyTree) -> PyTree:
+        return _replicate(function(assignment, *_replicate(args)))
+
+    assignments, branch_by_worker = np.unique(plan.params.assignments, axis=0, return_inverse=True)
+    branches = [partial(run_branch, assignment) for assignment in assignments.tolist()]
+    branch = jnp.asarray(branch_by_worker.ravel(), jnp.int32)[worker.index()]
+    switch = isolated(lambda i, *args: lax.switch(i, branches, *args))
+    return _replicate(switch(branch, *_replicate(args)))
 
 
 def _replicate(tree: PyTree) -> PyTree:
     """Replicates arrays over the devices of a worker, because collectives inside a branch would deadlock."""
-    return (
-        lax.with_sharding_constraint(tree, jax.sharding.PartitionSpec()) if layout.axes() else tree
-    )
+    if not layout.axes():
+        return tree
+    return lax.with_sharding_constraint(tree, jax.sharding.PartitionSpec())
 
 
-def _common(parts: leafwise.Parts, arrays: list[jax.Array]) -> PyTree:
-    """An optimizer state with only these arrays, which belong to no leaf, and None elsewhere."""
-    given, structure = (
-        dict(zip(parts.common.state, arrays, strict=True)),
-        jax.tree.structure(parts.state),
-    )
-    return structure.unflatten(map(given.get, range(structure.num_leaves)))
+def _build_partial_state(
+    parts: leafwise.Parts, part: leafwise.Part, arrays: list[jax.Array]
+) -> PyTree:
+    """An optimizer state with only the arrays of one part, and None elsewhere."""
+    arrays_by_index = dict(zip(part.state, arrays, strict=True))
+    structure = jax.tree.structure(parts.state)
+    return structure.unflatten(arrays_by_index.get(k) for k in range(structure.num_leaves))
 
 
-def _resized(inner: optax.GradientTransformation, state: State, fresh: State) -> State:
+def _resize(inner: optax.GradientTransformation, state: State, fresh: State) -> State:
     """Converts the state for another number of workers; see `Resize.rule`."""
-    return with_whole_state(inner, whole_state(inner, state), state, fresh)
+    return shard_state(inner, assemble_state(inner, state), state, fresh)
 
 
-def _plan_for(inner: optax.GradientTransformation, params: Params, local: MatricesLocal) -> Plan:
+def _infer_plan(inner: optax.GradientTransformation, params: Params, local: MatricesLocal) -> Plan:
     """The plan for the number of workers in `local`; if `local` is empty, any number works."""
-    return plan_of(inner, params, len(next(iter(jax.tree.leaves(local)), [0])))
+    leaves = jax.tree.leaves(local)
+    workers = len(leaves[0]) if leaves else 1
+    return make_plan(inner, params, workers)
 
 
-def whole_state(inner: optax.GradientTransformation, state: State) -> PyTree:
+def assemble_state(inner: optax.GradientTransformation, state: State) -> PyTree:
     """Assembles the unsharded optimizer state from the state of all workers."""
-    params, local = state.shared.params, state.local
-    leaves, plan = jax.tree.leaves(params), _plan_for(inner, params, local)
+    params = state.shared.params
+    local = state.local
+    leaves = jax.tree.leaves(params)
+    plan = _infer_plan(inner, params, local)
     parts = leafwise.split_by_leaf(inner, plan.pieces)
 
-    def assembled(even: list[list[jax.Array]], dealt: Buffers) -> dict[int, list[jax.Array]]:
-        whole = plan.whole(plan.state.stacks(dealt), leaves)
-        for i, kept in zip(plan.even, even, strict=True):
+    def assemble(even: list[list[jax.Array]], buffers: Buffers) -> dict[int, list[jax.Array]]:
+        whole = plan.unstack(plan.state.stacks(buffers), leaves)
+        for i, pieces in zip(plan.even, even, strict=True):
             padded = [
-                shards.from_rows(x, (len(x) * x.shape[1], *x.shape[2:]), leading=True) for x in kept
+                shards.from_rows(x, (len(x) * x.shape[1], *x.shape[2:]), leading=True)
+                for x in pieces
             ]
             whole[i] = [x[: len(leaves[i])] for x in padded]
         return whole
 
-    whole = layout.in_each_worker(assembled, local.even, local.dealt)
+    whole = layout.in_each_worker(assemble, local.even, local.dealt)
     arrays = dict(zip(parts.common.state, jax.tree.leaves(state.shared.inner), strict=True))
     for i, fields in whole.items():
         arrays |= zip(parts.leaves[i].state, fields, strict=True)
     return jax.tree.structure(parts.state).unflatten(arrays[k] for k in range(len(arrays)))
 
 
-def with_whole_state(
+def shard_state(
     inner: optax.GradientTransformation, whole: PyTree, state: State, fresh: State
 ) -> State:
     """Shards the optimizer state `whole` over the workers of `fresh`, and takes the rest from `state`."""
-    params, arrays = state.shared.params, jax.tree.leaves(whole)
-    plan = _plan_for(inner, params, fresh.local)
+    params = state.shared.params
+    arrays = jax.tree.leaves(whole)
+    plan = _infer_plan(inner, params, fresh.local)
     parts = leafwise.split_by_leaf(inner, plan.pieces)
     fields = [[arrays[k] for k in part.state] for part in parts.leaves]
 
-    def assigned(_: MatricesLocal, fields: list[list[jax.Array]]) -> tuple[PyTree, Buffers]:
-        padded = [[plan.padded(i, x) for x in fields[i]] for i in plan.even]
+    def assign(_: MatricesLocal, fields: list[list[jax.Array]]) -> tuple[PyTree, Buffers]:
+        padded = [[plan.pad(i, x) for x in fields[i]] for i in plan.even]
         even = shards.rows(padded, len(plan.params.assignments), leading=True)
-        return even, plan.state.table(plan.stacks(fields))
+        return even, plan.state.table(plan.stack(fields))
 
     # The first argument only tells the mesh of the new workers.
-    even, dealt = layout.in_each_worker(assigned, fresh.local, fields)
-    local = fresh.local._replace(even=even, dealt=dealt)
-    common = _common(parts, [arrays[k] for k in parts.common.state])
+    even, buffers = layout.in_each_worker(assign, fresh.local, fields)
+    local = fresh.local._replace(even=even, dealt=buffers)
+    common = _build_partial_state(parts, parts.common, [arrays[k] for k in parts.common.state])
     return State(state.step, MatricesShared(params, common), local)

@@ -1,13 +1,12 @@
 """Compensated running sums: each sum is stored as two numbers, the second of which is the rounding error.
 
-Some sums of T terms have to cancel over all workers. In one number their error is about sqrt(T) roundings. A
+Some sums of T terms have to cancel over all workers. In one number their error is about sqrt(T) roundings. An
 algorithm that adds such a sum to the parameters at every step accumulates that error, and the workers' mean
 drifts. Two numbers have twice the digits (Knuth, The Art of Computer Programming 2, 4.2.2, theorem B).
 """
 
 import math
 from collections.abc import Callable
-from functools import reduce
 from typing import Any, NamedTuple
 
 import jax
@@ -39,52 +38,57 @@ def zero_sum(like: PyTree) -> Sum:
     return Sum(zeros, jax.tree.map(jnp.zeros_like, zeros))
 
 
-def plus(a: Sum, b: Sum) -> Sum:
+def add_sums(a: Sum, b: Sum) -> Sum:
     """The compensated sum of a and b.
 
     >>> small = Sum(jnp.float32(1e-9), jnp.float32(0))
-    >>> total = plus(plus(Sum(jnp.float32(1), jnp.float32(0)), small), Sum(jnp.float32(-1), jnp.float32(0)))
+    >>> total = add_sums(Sum(jnp.float32(1), jnp.float32(0)), small)
+    >>> total = add_sums(total, Sum(jnp.float32(-1), jnp.float32(0)))
     >>> print(value(total))
     1e-09
     """
 
-    def both(a: jax.Array, rest: jax.Array, b: jax.Array, more: jax.Array) -> tuple[Any, Any]:
-        high, low = _two_sum(a, b)
-        return _fast_two_sum(high, low + (rest + more))
+    def add(
+        a_high: jax.Array, a_low: jax.Array, b_high: jax.Array, b_low: jax.Array
+    ) -> tuple[jax.Array, jax.Array]:
+        high, error = _two_sum(a_high, b_high)
+        return _fast_two_sum(high, error + (a_low + b_low))
 
-    return split(both, a.high, a.low, b.high, b.low)
+    return map_to_sum(add, a.high, a.low, b.high, b.low)
 
 
-def of_terms(terms: list[jax.Array]) -> tuple[jax.Array, jax.Array]:
+def sum_terms(terms: list[jax.Array]) -> tuple[jax.Array, jax.Array]:
     """The sum of one or more arrays as (high, low); low is the sum of all rounding errors.
 
-    >>> high, low = of_terms([jnp.float32(1), jnp.float32(1e-9), jnp.float32(-1)])
+    >>> high, low = sum_terms([jnp.float32(1), jnp.float32(1e-9), jnp.float32(-1)])
     >>> print(high + low)
     1e-09
     """
+    high = terms[0]
+    low = jnp.zeros_like(high)
+    for term in terms[1:]:
+        high, error = _two_sum(high, term)
+        low = low + error
+    return high, low
 
-    def then(so_far: tuple[jax.Array, jax.Array], x: jax.Array) -> tuple[jax.Array, jax.Array]:
-        high, low = _two_sum(so_far[0], x)
-        return high, so_far[1] + low
 
-    return reduce(then, terms[1:], (terms[0], jnp.zeros_like(terms[0])))
+def map_to_sum(function: Callable[..., tuple[Any, Any]], *trees: PyTree) -> Sum:
+    """Applies `function`, which returns (high, low), to the leaves of the trees, and collects a `Sum`.
 
-
-def split(made: Callable[..., tuple[Any, Any]], *trees: PyTree) -> Sum:
-    """Applies `made`, which returns (high, low), to the leaves of the trees, and collects a `Sum`.
-
-    >>> print(split(lambda x: (x, 0 * x), {"w": 2.0}))
+    >>> print(map_to_sum(lambda x: (x, 0 * x), {"w": 2.0}))
     Sum(high={'w': 2.0}, low={'w': 0.0})
     """
-    pairs = [made(*leaves) for leaves in zip(*map(jax.tree.leaves, trees), strict=True)]
+    pairs = [function(*leaves) for leaves in zip(*map(jax.tree.leaves, trees), strict=True)]
     structure = jax.tree.structure(trees[0])
-    return Sum(*(jax.tree.unflatten(structure, [pair[i] for pair in pairs]) for i in range(2)))
+    highs = [high for high, _ in pairs]
+    lows = [low for _, low in pairs]
+    return Sum(structure.unflatten(highs), structure.unflatten(lows))
 
 
-def times(factor: Any, x: jax.Array) -> jax.Array:
+def multiply(factor: Any, x: jax.Array) -> jax.Array:
     """A product that is rounded in the same way wherever it is used; see `round_product`.
 
-    >>> print(times(0.5, jnp.float32(3)))
+    >>> print(multiply(0.5, jnp.float32(3)))
     1.5
     """
     return round_product(jnp.asarray(factor).astype(x.dtype) * x)
@@ -99,18 +103,19 @@ def round_product(product: jax.Array) -> jax.Array:
     >>> print(round_product(jnp.float32(1) / 3 * 3))
     1.0
     """
-    kept = jnp.finfo(product.dtype)
-    return jax.lax.reduce_precision(product, kept.nexp, kept.nmant - 1)
+    info = jnp.finfo(product.dtype)
+    return jax.lax.reduce_precision(product, info.nexp, info.nmant - 1)
 
 
-def scaled(total: Sum, factor: float) -> Sum:
+def scale_sum(total: Sum, factor: float) -> Sum:
     """The sum times a factor; exact for powers of two."""
-    if math.frexp(factor)[0] == 0.5:
+    mantissa, _ = math.frexp(factor)
+    if mantissa == 0.5:
         return jax.tree.map(lambda x: factor * x, total)
-    return jax.tree.map(lambda x: times(factor, x), total)
+    return jax.tree.map(lambda x: multiply(factor, x), total)
 
 
-def moved(x: PyTree, rest: PyTree, change: Sum, *more: PyTree) -> tuple[PyTree, PyTree]:
+def apply_change(x: PyTree, rest: PyTree, change: Sum, *more: PyTree) -> tuple[PyTree, PyTree]:
     """Adds a change to parameters, and returns them in their own dtypes together with the rounding error.
 
     Args:
@@ -121,21 +126,22 @@ def moved(x: PyTree, rest: PyTree, change: Sum, *more: PyTree) -> tuple[PyTree, 
 
     >>> x, rest = jnp.bfloat16(1), jnp.float32(0)
     >>> for _ in range(100):
-    ...     x, rest = moved(x, rest, Sum(jnp.float32(1e-3), jnp.float32(0)))
+    ...     x, rest = apply_change(x, rest, Sum(jnp.float32(1e-3), jnp.float32(0)))
     >>> print(x, (x + rest).round(4))
     1.10156 1.1
     """
 
-    def moved_leaf(
+    def apply_to_leaf(
         x: jax.Array, rest: jax.Array, high: jax.Array, low: jax.Array, *more: jax.Array
-    ) -> tuple[Any, Any]:
-        whole, error = of_terms([*(y.astype(high.dtype) for y in (x, *more)), high])
-        whole, error = _fast_two_sum(whole, error + (rest + low))
-        new = whole.astype(x.dtype)
-        return new, (whole - new.astype(whole.dtype)) + error
+    ) -> tuple[jax.Array, jax.Array]:
+        terms = [term.astype(high.dtype) for term in (x, *more)]
+        total, error = sum_terms([*terms, high])
+        total, error = _fast_two_sum(total, error + (rest + low))
+        new = total.astype(x.dtype)
+        return new, (total - new.astype(total.dtype)) + error
 
-    new, dropped = split(moved_leaf, x, rest, *change, *more)
-    return new, dropped
+    new, error = map_to_sum(apply_to_leaf, x, rest, *change, *more)
+    return new, error
 
 
 def value(total: Sum) -> PyTree:
@@ -146,8 +152,8 @@ def value(total: Sum) -> PyTree:
 def _two_sum(a: jax.Array, b: jax.Array) -> tuple[jax.Array, jax.Array]:
     """The rounded a + b, and its exact rounding error."""
     s = a + b
-    away = s - a
-    return s, (a - (s - away)) + (b - away)
+    b_rounded = s - a
+    return s, (a - (s - b_rounded)) + (b - b_rounded)
 
 
 def _fast_two_sum(high: jax.Array, low: jax.Array) -> tuple[jax.Array, jax.Array]:

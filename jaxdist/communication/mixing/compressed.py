@@ -1,6 +1,6 @@
 """Compressed exchanges with neighbors."""
 
-from collections.abc import Callable
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -8,9 +8,9 @@ import numpy as np
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.communication.mixing.compensated import Sum, round_product, split, zero_sum
-from jaxdist.communication.mixing.exact import flow
-from jaxdist.communication.mixing.rounds import check_size, given_weights
+from jaxdist.communication.mixing.compensated import Sum, map_to_sum, round_product, zero_sum
+from jaxdist.communication.mixing.exact import compute_flow
+from jaxdist.communication.mixing.rounds import check_size, compute_out_weights
 from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves
 from jaxdist.simulation import faults
 from jaxdist.topology import Topology
@@ -45,37 +45,44 @@ def change_compressed(
         "leave the compressor out, or write jd.gossip(optimizer, topology), which sends full arrays",
     )
     check_size(topology)
-    private = key if compressor.route == "sum" else jax.random.fold_in(key, worker.index())
-    payloads = encode_leaves(compressor, private, tree)
 
-    def decoded(payloads: PyTree) -> PyTree:
+    if compressor.route != "sum":
+        key = jax.random.fold_in(key, worker.index())
+    payloads = encode_leaves(compressor, key, tree)
+
+    def decode(payloads: PyTree) -> PyTree:
         return jax.tree.map(round_product, decode_leaves(compressor, payloads, tree))
 
-    sent = decoded(payloads)
+    sent = decode(payloads)
     if topology.size == 1:
         return zero_sum(sent), sent
+
     rounds = [topology.permutations(t) for t in range(topology.period)]
-    buffers, restore = buckets.pack(payloads, rounds=len(rounds))
-    most = max(len(permutations.sources) for permutations in rounds)
+    buffers, unpack = buckets.pack(payloads, rounds=len(rounds))
+    slots = max(len(permutations.sources) for permutations in rounds)
 
-    def received(sources: np.ndarray) -> Callable[[list[jax.Array]], list[list[jax.Array]]]:
-        def of(buffers: list[jax.Array]) -> list[list[jax.Array]]:
-            arrived = [worker.permute(buffers, source) for source in sources[1:]]
-            idle = [[jnp.zeros_like(b) for b in buffers]] * (most - len(sources))
-            return worker.vary(arrived + idle)
-
-        return of
+    def receive(sources: np.ndarray, buffers: list[jax.Array]) -> list[list[jax.Array]]:
+        arrived = [worker.permute(buffers, source) for source in sources[1:]]
+        zeros = [jnp.zeros_like(buffer) for buffer in buffers]
+        return worker.vary(arrived + [zeros] * (slots - len(sources)))
 
     # Only the permutes are inside the conditional, so that the program decodes once, not once for each round.
-    branches = [received(permutations.sources) for permutations in rounds]
-    now = step % len(rounds)
-    arrived = branches[0](buffers) if len(rounds) == 1 else lax.switch(now, branches, buffers)
-    gets, gives = np.zeros((2, len(rounds), most, topology.size))
-    for t, permutations in enumerate(rounds):
-        gets[t, : len(permutations.weights)] = permutations.weights
-        gives[t, : len(permutations.weights)] = given_weights(
-            permutations.sources, permutations.weights
+    branches = [partial(receive, permutations.sources) for permutations in rounds]
+    branch = step % len(rounds)
+    arrived = branches[0](buffers) if len(rounds) == 1 else lax.switch(branch, branches, buffers)
+
+    in_table = np.zeros((len(rounds), slots, topology.size))
+    out_table = np.zeros_like(in_table)
+    for t, (sources, weights) in enumerate(rounds):
+        in_table[t, : len(weights)] = weights
+        out_table[t, : len(weights)] = compute_out_weights(sources, weights)
+    in_weights = jnp.asarray(in_table)[branch, 1:, worker.index()]
+    out_weights = jnp.asarray(out_table)[branch, 1:, worker.index()]
+
+    def combine(*arrays: jax.Array) -> tuple[jax.Array, jax.Array]:
+        return compute_flow(
+            list(arrays), list(in_weights), list(out_weights), is_symmetric=topology.symmetric
         )
-    mine = [jnp.asarray(table)[now, 1:, worker.index()] for table in (gets, gives)]
-    terms = [sent, *(decoded(restore(b)) for b in arrived)]
-    return split(lambda *x: flow(list(x), *map(list, mine), alike=topology.symmetric), *terms), sent
+
+    received = [decode(unpack(message)) for message in arrived]
+    return map_to_sum(combine, sent, *received), sent

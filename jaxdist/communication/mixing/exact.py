@@ -13,16 +13,16 @@ import numpy as np
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.communication.mixing.compensated import Sum, of_terms, times
-from jaxdist.communication.mixing.faulty import Keeps, check_survivors, without_lost
+from jaxdist.communication.mixing.compensated import Sum, multiply, sum_terms
+from jaxdist.communication.mixing.faulty import Keeps, check_survivors, remove_lost_links
 from jaxdist.communication.mixing.rounds import (
     Factor,
     Links,
+    build_tables,
     check_size,
     distinct_rounds,
     gathers,
     links,
-    tables,
 )
 from jaxdist.simulation import faults
 from jaxdist.topology import Round, Topology
@@ -79,18 +79,19 @@ def mix(
       Refused: the topology has another size than the run, or the workers that never come back leave the
         others disconnected.
     """
-    now = faults.current()
+    masks = faults.current()
     if alive is not None or dropped is not None:
-        now = faults.Masks(alive, dropped)
+        masks = faults.Masks(alive, dropped)
 
-    def mixed(arrays: list[jax.Array], factors: list[Factor], given: list[Factor]):
-        return (_weighted(arrays, factors).astype(arrays[0].dtype),)
+    def combine(arrays: list[jax.Array], factors: list[Factor], out_weights: list[Factor]):
+        return (_weighted_sum(arrays, factors).astype(arrays[0].dtype),)
 
-    keeps = keeps or ("sender" if topology.stochastic == "column" else "receiver")
-    (out,) = _exchange(
-        tree, topology, step, mixed, lambda graph: graph.self_weights, keeps, now, branch
+    if keeps is None:
+        keeps = "sender" if topology.stochastic == "column" else "receiver"
+    (result,) = _exchange(
+        tree, topology, step, combine, lambda graph: graph.self_weights, keeps, masks, branch
     )
-    return out
+    return result
 
 
 def change(tree: PyTree, topology: Topology, step: jax.Array) -> Sum:
@@ -115,18 +116,16 @@ def change(tree: PyTree, topology: Topology, step: jax.Array) -> Sum:
     Communication:
       As `mix`: in the leaf's own dtype.
     """
-
-    now = faults.current()
-    whole = now.alive is None and now.dropped is None
+    masks = faults.current()
+    is_lossless = masks.alive is None and masks.dropped is None
     # If messages may be lost and there is no push-sum weight, the weights of a receiver have to sum to one.
-    alike = topology.symmetric or not (whole or topology.stochastic == "column")
+    is_symmetric = topology.symmetric or not (is_lossless or topology.stochastic == "column")
 
-    def changed(arrays: list[jax.Array], factors: list[Factor], given: list[Factor]):
-        return flow(arrays, factors[1:], given, alike=alike)
+    def combine(arrays: list[jax.Array], factors: list[Factor], out_weights: list[Factor]):
+        return compute_flow(arrays, factors[1:], out_weights, is_symmetric=is_symmetric)
 
-    return Sum(
-        *_exchange(tree, topology, step, changed, lambda graph: np.zeros(graph.size), None, now)
-    )
+    high, low = _exchange(tree, topology, step, combine, _zero_self_weights, None, masks)
+    return Sum(high, low)
 
 
 def arriving(
@@ -149,15 +148,15 @@ def arriving(
       As `mix`: in the leaf's own dtype.
     """
     faults.refuse_any("delayed messages cannot be lost", "write delay=0")
-    nothing = faults.Masks()
+    no_faults = faults.Masks()
 
-    def combined(arrays: list[jax.Array], factors: list[Factor], given: list[Factor]):
-        return (_weighted(arrays, factors),)
+    def combine(arrays: list[jax.Array], factors: list[Factor], out_weights: list[Factor]):
+        return (_weighted_sum(arrays, factors),)
 
-    (out,) = _exchange(
-        tree, topology, step, combined, lambda graph: np.zeros(graph.size), None, nothing, branch
+    (result,) = _exchange(
+        tree, topology, step, combine, _zero_self_weights, None, no_faults, branch
     )
-    return out
+    return result
 
 
 def pass_on(tree: PyTree, source: np.ndarray) -> PyTree:
@@ -170,8 +169,12 @@ def pass_on(tree: PyTree, source: np.ndarray) -> PyTree:
     Returns:
       A pytree like `tree`, this worker's own.
     """
-    buffers, restore = buckets.pack(tree)
-    return restore(worker.permute(buffers, source))
+    buffers, unpack = buckets.pack(tree)
+    return unpack(worker.permute(buffers, source))
+
+
+def _zero_self_weights(graph: Round) -> np.ndarray:
+    return np.zeros(graph.size)
 
 
 def _exchange(
@@ -181,7 +184,7 @@ def _exchange(
     combine: Combine,
     self_weights: Callable[[Round], np.ndarray],
     keeps: Keeps | None,
-    now: faults.Masks,
+    masks: faults.Masks,
     branch: int | None = None,
 ) -> tuple[PyTree, ...]:
     """Exchanges arrays along the links of the round, and combines the received ones with their factors.
@@ -190,73 +193,80 @@ def _exchange(
     that grows by the weights of lost messages; None: none.
     """
     check_size(topology)
-    check_survivors(topology, now.gone)
-    rounds, place = distinct_rounds(topology)
+    check_survivors(topology, masks.gone)
+    rounds, round_indices = distinct_rounds(topology)
     branches = 1 if branch is not None or gathers(topology) else len(rounds)
-    buffers, restore = buckets.pack(tree, rounds=branches)
+    buffers, unpack = buckets.pack(tree, rounds=branches)
 
-    def combined(received: list[list[jax.Array]], buffers: list[jax.Array], round_links: Links):
-        left = without_lost(round_links, now, topology, keeps)
-        factors = [left.self_weight, *left.gets]
+    def combine_buffers(
+        received: list[list[jax.Array]], buffers: list[jax.Array], round_links: Links
+    ):
+        live_links = remove_lost_links(round_links, masks, topology, keeps)
+        factors = [live_links.self_weight, *live_links.in_weights]
         return [
-            combine([mine, *others], factors, left.gives)
-            for mine, *others in zip(buffers, *received, strict=True)
+            combine([own, *others], factors, live_links.out_weights)
+            for own, *others in zip(buffers, *received, strict=True)
         ]
 
-    def restored(results: list[tuple[jax.Array, ...]]) -> tuple[PyTree, ...]:
-        return tuple(restore([*part]) for part in zip(*results, strict=True))
+    def unpack_results(results: list[tuple[jax.Array, ...]]) -> tuple[PyTree, ...]:
+        return tuple(unpack([*part]) for part in zip(*results, strict=True))
 
-    def by_permutes(graph: Round, buffers: list[jax.Array]) -> list[tuple[jax.Array, ...]]:
+    def exchange_by_permutes(graph: Round, buffers: list[jax.Array]) -> list[tuple[jax.Array, ...]]:
         # Issue all permutes before using any result, so that XLA can run them concurrently.
         received = [worker.permute(buffers, source) for source in graph.permutations.sources[1:]]
-        return combined(received, buffers, links(graph, self_weights(graph)))
+        return combine_buffers(received, buffers, links(graph, self_weights(graph)))
 
     if gathers(topology):
-        table = tables(rounds, [self_weights(graph) for graph in rounds])
-        at = jnp.asarray(place)[step % len(place)]
+        table = build_tables(rounds, [self_weights(graph) for graph in rounds])
+        round_index = jnp.asarray(round_indices)[step % len(round_indices)]
         all_buffers = worker.all_gather(buffers)
-        senders = table.senders(at)
+        senders = table.senders(round_index)
         received = [[x[sender] for x in all_buffers] for sender in senders]
-        return restored(combined(received, buffers, table.links(at, senders)))
+        return unpack_results(combine_buffers(received, buffers, table.links(round_index, senders)))
+
     if branches == 1:
-        return restored(by_permutes(rounds[branch or 0], buffers))
-    which = jnp.asarray(place)[step % len(place)]
-    return restored(lax.switch(which, [partial(by_permutes, graph) for graph in rounds], buffers))
+        return unpack_results(exchange_by_permutes(rounds[branch or 0], buffers))
+    round_index = jnp.asarray(round_indices)[step % len(round_indices)]
+    exchanges = [partial(exchange_by_permutes, graph) for graph in rounds]
+    return unpack_results(lax.switch(round_index, exchanges, buffers))
 
 
-def flow(
-    arrays: list[jax.Array], gets: list[Factor], gives: list[Factor], *, alike: bool
+def compute_flow(
+    arrays: list[jax.Array],
+    in_weights: list[Factor],
+    out_weights: list[Factor],
+    *,
+    is_symmetric: bool,
 ) -> tuple[jax.Array, jax.Array]:
     """The received minus the given values, in at least float32, and the rounding error of the result.
 
-    If both directions of every link have the same weight (`alike`), the difference is weighted instead of two
+    If both directions of every link have the same weight, the difference is weighted instead of two
     values. This is more accurate, and both ends of a link still get the same number with opposite signs.
     """
     wide = worker.accumulation_dtype(arrays[0].dtype)
-    mine, *others = (x.astype(wide) for x in arrays)
+    own, *others = (x.astype(wide) for x in arrays)
+    if is_symmetric:
+        others = [x - own for x in others]
 
-    def weighted(factor: Factor, x: jax.Array) -> list[jax.Array]:
-        none = isinstance(factor, float) and factor == 0.0
-        return [] if none else [times(factor, x)]
-
-    if alike:
-        others = [x - mine for x in others]
-    terms = [term for f, x in zip(gets, others, strict=True) for term in weighted(f, x)]
-    if not alike:
-        terms += [-term for f in gives for term in weighted(f, mine)]
-    return of_terms(terms or [jnp.zeros_like(mine)])
+    terms = [multiply(w, x) for w, x in zip(in_weights, others, strict=True) if not _is_zero(w)]
+    if not is_symmetric:
+        terms += [-multiply(w, own) for w in out_weights if not _is_zero(w)]
+    return sum_terms(terms or [jnp.zeros_like(own)])
 
 
-def _weighted(arrays: list[jax.Array], factors: list[Factor]) -> jax.Array:
+def _is_zero(factor: Factor) -> bool:
+    """Whether a factor is known to be zero while tracing."""
+    return isinstance(factor, float) and factor == 0.0
+
+
+def _weighted_sum(arrays: list[jax.Array], factors: list[Factor]) -> jax.Array:
     """The weighted sum of own and received arrays, in at least float32."""
     wide = worker.accumulation_dtype(arrays[0].dtype)
     # XLA may fuse a product with an addition (FMA), which skips a rounding, and does so in different places
     # on one device and on several.
-    weighted = times if worker.is_reproducible() else _product
+    scale = multiply if worker.is_reproducible() else _product
     terms = [
-        weighted(f, x.astype(wide))
-        for f, x in zip(factors, arrays, strict=True)
-        if not (isinstance(f, float) and f == 0.0)
+        scale(f, x.astype(wide)) for f, x in zip(factors, arrays, strict=True) if not _is_zero(f)
     ]
     return sum(terms[1:], terms[0]) if terms else jnp.zeros_like(arrays[0], wide)
 

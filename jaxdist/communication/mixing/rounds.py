@@ -22,16 +22,16 @@ class Links(NamedTuple):
 
     Attributes:
       self_weight: the factor of its own arrays.
-      gets: the factors of the received arrays.
+      in_weights: the factors of the received arrays.
       senders: the workers that they come from, int32 ().
-      gives: the factors with which the receivers weight its own arrays.
+      out_weights: the factors with which the receivers weight its own arrays.
       receivers: the workers that receive them, int32 ().
     """
 
     self_weight: Factor
-    gets: list[Factor]
+    in_weights: list[Factor]
     senders: list[jax.Array]
-    gives: list[Factor]
+    out_weights: list[Factor]
     receivers: list[jax.Array]
 
 
@@ -54,32 +54,37 @@ def gathers(topology: Topology) -> bool:
 @lru_cache(maxsize=64)
 def distinct_rounds(topology: Topology) -> tuple[list[Round], np.ndarray]:
     """The distinct rounds of a topology, and the index of the round that each step of the period uses."""
-    known: dict[bytes, int] = {}
-    rounds, place = [], []
+    index_by_key: dict[bytes, int] = {}
+    rounds = []
+    indices = []
     for graph in topology.rounds:
         parts = (graph.receivers, graph.senders, graph.weights, graph.self_weights)
         key = b"".join(part.tobytes() for part in parts)
-        if key not in known:
-            known[key] = len(rounds)
+        if key not in index_by_key:
+            index_by_key[key] = len(rounds)
             rounds.append(graph)
-        place.append(known[key])
-    return rounds, np.array(place, np.int32)
+        indices.append(index_by_key[key])
+    return rounds, np.array(indices, np.int32)
 
 
 def links(graph: Round, self_weights: np.ndarray) -> Links:
     """The links of this worker in a round that is known while tracing."""
     sources, weights = graph.permutations
-    targets, given = np.argsort(sources, axis=1), given_weights(sources, weights)
-    factors = [_factor(row) for row in (self_weights, *weights[1:])]
+    targets = np.argsort(sources, axis=1)
+    out_table = compute_out_weights(sources, weights)
+
+    # Permutation 0 is the identity.
+    self_weight = _get_own_factor(self_weights)
+    in_weights = [_get_own_factor(row) for row in weights[1:]]
     me = worker.index()
     senders = [jnp.asarray(source)[me] for source in sources[1:]]
-    receivers = [
-        (jnp.asarray(target)[me], _factor(row))
-        for target, row in zip(targets[1:], given[1:], strict=True)
-    ]
-    return Links(
-        factors[0], factors[1:], senders, [f for _, f in receivers], [i for i, _ in receivers]
-    )
+
+    receivers = []
+    out_weights = []
+    for target, row in zip(targets[1:], out_table[1:], strict=True):
+        receivers.append(jnp.asarray(target)[me])
+        out_weights.append(_get_own_factor(row))
+    return Links(self_weight, in_weights, senders, out_weights, receivers)
 
 
 class Tables(NamedTuple):
@@ -89,31 +94,32 @@ class Tables(NamedTuple):
       source: the worker that each worker receives from.
       weight: the factor of the received arrays.
       target: the worker that receives from each worker.
-      given: the factor that the receiver uses.
+      out_weight: the factor that the receiver uses.
     """
 
     source: np.ndarray
     weight: np.ndarray
     target: np.ndarray
-    given: np.ndarray
+    out_weight: np.ndarray
 
-    def senders(self, at: jax.Array) -> list[jax.Array]:
-        """The workers that this worker receives from in round `at`."""
+    def senders(self, round_index: jax.Array) -> list[jax.Array]:
+        """The workers that this worker receives from in a round."""
         me = worker.index()
-        return [jnp.asarray(self.source)[at, slot, me] for slot in range(1, self.slots)]
+        return [jnp.asarray(self.source)[round_index, slot, me] for slot in range(1, self.slots)]
 
-    def links(self, at: jax.Array, senders: list[jax.Array]) -> Links:
-        """The links of this worker in round `at`."""
+    def links(self, round_index: jax.Array, senders: list[jax.Array]) -> Links:
+        """The links of this worker in a round."""
         me = worker.index()
         weight: list[Factor] = [
-            jnp.asarray(self.weight)[at, slot, me] for slot in range(self.slots)
+            jnp.asarray(self.weight)[round_index, slot, me] for slot in range(self.slots)
         ]
-        receivers = [
-            (jnp.asarray(self.target)[at, slot, me], jnp.asarray(self.given)[at, slot, me])
-            for slot in range(1, self.slots)
-        ]
-        gives: list[Factor] = [f for _, f in receivers]
-        return Links(weight[0], weight[1:], senders, gives, [i for i, _ in receivers])
+
+        receivers = []
+        out_weights = []
+        for slot in range(1, self.slots):
+            receivers.append(jnp.asarray(self.target)[round_index, slot, me])
+            out_weights.append(jnp.asarray(self.out_weight)[round_index, slot, me])
+        return Links(weight[0], weight[1:], senders, out_weights, receivers)
 
     @property
     def slots(self) -> int:
@@ -121,31 +127,32 @@ class Tables(NamedTuple):
         return self.source.shape[1]
 
 
-def tables(rounds: list[Round], self_weights: list[np.ndarray]) -> Tables:
+def build_tables(rounds: list[Round], self_weights: list[np.ndarray]) -> Tables:
     """The tables of some rounds, all padded to the largest number of permutations."""
     slots = max(len(graph.permutations.sources) for graph in rounds)
     padded = [
-        _padded(graph, factors, slots) for graph, factors in zip(rounds, self_weights, strict=True)
+        _pad_round(graph, factors, slots)
+        for graph, factors in zip(rounds, self_weights, strict=True)
     ]
     return Tables(*(np.stack(table) for table in zip(*padded, strict=True)))
 
 
-def _padded(graph: Round, self_weights: np.ndarray, slots: int) -> tuple[np.ndarray, ...]:
+def _pad_round(graph: Round, self_weights: np.ndarray, slots: int) -> tuple[np.ndarray, ...]:
     """Sources, weights, targets and given weights of a round, padded to `slots` permutations."""
     sources, weights = graph.permutations
     idle = slots - len(sources)
     source = np.vstack([sources, np.tile(sources[:1], (idle, 1))])
     weight = np.vstack([self_weights[None], weights[1:], np.zeros((idle, graph.size))])
     target = np.argsort(source, axis=1).astype(np.int32)
-    return source, weight, target, given_weights(source, weight)
+    return source, weight, target, compute_out_weights(source, weight)
 
 
-def given_weights(sources: np.ndarray, weights: np.ndarray) -> np.ndarray:
+def compute_out_weights(sources: np.ndarray, weights: np.ndarray) -> np.ndarray:
     """The weight with which the receiver of each permutation multiplies a worker's arrays."""
     return np.take_along_axis(weights, np.argsort(sources, axis=1), axis=1)
 
 
-def _factor(row: np.ndarray) -> Factor:
+def _get_own_factor(row: np.ndarray) -> Factor:
     """This worker's entry of a row of weights; a Python float if all workers have the same."""
     if (row == row[0]).all():
         return float(row[0])

@@ -8,7 +8,7 @@ from jaxdist.communication.reduction.compressed_all_reduce import Average as Ave
 from jaxdist.communication.reduction.compressed_all_reduce import average as average
 from jaxdist.communication.reduction.compressed_all_reduce import average_bytes as average_bytes
 from jaxdist.communication.reduction.reducers import FeedbackResidual as FeedbackResidual
-from jaxdist.communication.reduction.reducers import chosen as chosen
+from jaxdist.communication.reduction.reducers import choose_reducer as choose_reducer
 from jaxdist.communication.reduction.reducers import reducer as reducer
 from jaxdist.communication.reduction.robust_sharded import Robust as Robust
 from jaxdist.communication.reduction.votes import majority as majority

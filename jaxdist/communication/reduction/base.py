@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from jaxdist import worker
 from jaxdist.compress.base import size_bytes
@@ -24,7 +25,7 @@ class Residual(NamedTuple):
     local: PyTree
 
 
-def mean(tree: PyTree, dtype: Any = None) -> PyTree:
+def mean(tree: PyTree, dtype: DTypeLike | None = None) -> PyTree:
     """The mean over all workers of every leaf, the same for every worker.
 
         x <- 1/W sum_j x_j
@@ -47,8 +48,8 @@ def mean(tree: PyTree, dtype: Any = None) -> PyTree:
     arrays = jax.tree.map(jnp.asarray, tree)
     # In the dtype in which they are summed, so that all leaves can share a buffer.
     wide = jax.tree.map(lambda x: x.astype(worker.accumulation_dtype(_mean_dtype(x))), arrays)
-    buffers, restore = buckets.pack(wide)
-    means = restore(worker.mean(buffers, dtype))
+    buffers, unpack = buckets.pack(wide)
+    means = unpack(worker.mean(buffers, dtype))
     return jax.tree.map(lambda x, mean: mean.astype(_mean_dtype(x)), arrays, means)
 
 

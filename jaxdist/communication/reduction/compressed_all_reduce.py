@@ -67,31 +67,31 @@ def average(
       See `average_bytes`. Payloads of small leaves are sent together.
     """
     if compressor.route == "sum":
-        return _summed(tree, compressor, key)
+        return _average_by_sum(tree, compressor, key)
     worker_key = jax.random.fold_in(key, worker.index())
     if compressor.route == "gather":
-        return _gathered(tree, compressor, worker_key)
+        return _average_by_gather(tree, compressor, worker_key)
     faults.refuse_away(
         f"with {compressor!r} every worker averages one part for all others",
         "leave the compressor out, or write jd.compress.top_k(0.01), whose payloads are sent to every worker",
     )
-    return _exchanged(tree, compressor, worker_key, residual)
+    return _average_by_exchange(tree, compressor, worker_key, residual)
 
 
 def average_bytes(tree: PyTree, compressor: Compressor) -> int:
     """The bytes that one worker sends in `average`: the operands of its collectives."""
     if compressor.route == "sum":  # summed in at least float32; the seed is known to all
-        payloads = jax.tree.leaves(cached_eval_shape(_encoded, tree, compressor))
-        values = [x for x in payloads if _floating(x)]
+        payloads = jax.tree.leaves(cached_eval_shape(_encode, tree, compressor))
+        values = [x for x in payloads if _is_floating(x)]
         return mean_bytes(values) if compressor.sum_dtype is None else size_bytes(values)
     if compressor.route == "gather":
         return compressor.bytes(tree)
     workers = worker.count()
-    parts = [parts_of(x, workers).like for x in jax.tree.leaves(tree)]
+    parts = [plan_parts(x, workers).like for x in jax.tree.leaves(tree)]
     return workers * compressor.bytes(parts) + compressor.bytes([wide_shape(p) for p in parts])
 
 
-def _encoded(tree: PyTree, compressor: Compressor) -> list[PyTree]:
+def _encode(tree: PyTree, compressor: Compressor) -> list[PyTree]:
     return encode_leaves(compressor, keys.key(0), tree)
 
 
@@ -99,33 +99,38 @@ def second_residual(tree: PyTree, compressor: Compressor) -> PyTree:
     """The initial error of the second compression, zeros; () if the compressor's route has none."""
     if compressor.route != "exchange":
         return ()
-    parts = [wide_shape(parts_of(x, worker.count()).like) for x in jax.tree.leaves(tree)]
+    parts = [wide_shape(plan_parts(x, worker.count()).like) for x in jax.tree.leaves(tree)]
     return [jnp.zeros(p.shape, p.dtype) for p in parts]
 
 
-def _summed(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
+def _average_by_sum(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
     payloads = encode_leaves(compressor, key, tree)
     warn_unless_summable(compressor, tree)
     leaves, structure = jax.tree.flatten(payloads)
-    values = [x for x in leaves if _floating(x)]
+    values = [x for x in leaves if _is_floating(x)]
     if compressor.sum_dtype is not None:
         values = [*map(widened, values)]  # only the sum is rounded, not the mean
+
     means = iter(mean(values, compressor.sum_dtype))
-    summed = jax.tree.unflatten(structure, [next(means) if _floating(x) else x for x in leaves])
-    means, decoded = (decode_leaves(compressor, p, tree) for p in (summed, payloads))
-    return Average(means, decoded, ())
+    summed = jax.tree.unflatten(structure, [next(means) if _is_floating(x) else x for x in leaves])
+    return Average(
+        mean=decode_leaves(compressor, summed, tree),
+        decoded=decode_leaves(compressor, payloads, tree),
+        residual=(),
+    )
 
 
-def _gathered(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
+def _average_by_gather(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
     payloads = encode_leaves(compressor, key, tree)
-    buffers, restore = buckets.pack(payloads)
+    buffers, unpack = buckets.pack(payloads)
 
     def add(total: PyTree, sent: tuple[jax.Array, list[jax.Array]]) -> tuple[PyTree, None]:
         present, buffers = sent
-        decoded = decode_leaves(compressor, restore(buffers), tree)
-        return jax.tree.map(
+        decoded = decode_leaves(compressor, unpack(buffers), tree)
+        total = jax.tree.map(
             lambda t, x: t + jnp.where(present, x.astype(t.dtype), 0), total, decoded
-        ), None
+        )
+        return total, None
 
     # Decode one worker at a time: all payloads decoded at once would need W times the memory of the
     # parameters.
@@ -136,52 +141,64 @@ def _gathered(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
     return Average(means, decode_leaves(compressor, payloads, tree), ())
 
 
-def _exchanged(tree: PyTree, compressor: Compressor, key: jax.Array, residual: PyTree) -> Average:
-    workers, me = worker.count(), worker.index()
+def _average_by_exchange(
+    tree: PyTree, compressor: Compressor, key: jax.Array, residual: PyTree
+) -> Average:
+    workers = worker.count()
+    me = worker.index()
     leaves, structure = jax.tree.flatten(tree)
-    cuts = [parts_of(x, workers) for x in leaves]
+    splits = [plan_parts(x, workers) for x in leaves]
     warn_unless_sharded(compressor, leaves)
-    owned = [c.astype(wide_shape(x).dtype) for c, x in zip(cuts, leaves, strict=True)]
+    wide_splits = [
+        parts.astype(wide_shape(x).dtype) for parts, x in zip(splits, leaves, strict=True)
+    ]
 
-    def whole(payloads: list[PyTree], cuts: list[Parts]) -> PyTree:
+    def decode_all(payloads: list[PyTree], splits: list[Parts]) -> PyTree:
         """Decodes the payloads of all parts."""
-        decoded = [decode_each(compressor, p, c) for p, c in zip(payloads, cuts, strict=True)]
+        decoded = [
+            decode_each(compressor, p, parts) for p, parts in zip(payloads, splits, strict=True)
+        ]
         shaped = [
-            unflatten(f.astype(x.dtype), x.shape) for f, x in zip(decoded, leaves, strict=True)
+            unflatten(flat.astype(x.dtype), x.shape)
+            for flat, x in zip(decoded, leaves, strict=True)
         ]
         return jax.tree.unflatten(structure, shaped)
 
-    def decoded_part(payload: PyTree, parts: Parts) -> jax.Array:
+    def decode_own_part(payload: PyTree, parts: Parts) -> jax.Array:
         return decode_part(compressor, payload, parts, me)
 
-    payloads = [
-        encode_each(compressor, jax.random.split(jax.random.fold_in(key, i), workers), x, parts)
-        for i, (x, parts) in enumerate(zip(leaves, cuts, strict=True))
-    ]
-    buffers, restore = buckets.pack(payloads, leading=1)
-    received = restore(worker.all_to_all(buffers))
+    # Worker j receives part j of every worker's arrays, and averages them.
+    payloads = []
+    for i, (x, parts) in enumerate(zip(leaves, splits, strict=True)):
+        part_keys = jax.random.split(jax.random.fold_in(key, i), workers)
+        payloads.append(encode_each(compressor, part_keys, x, parts))
+    buffers, unpack = buckets.pack(payloads, leading=1)
+    received = unpack(worker.all_to_all(buffers))
     means = [
-        worker.ordered_sum(jax.vmap(partial(decoded_part, parts=parts))(p)) / workers
-        for p, parts in zip(received, owned, strict=True)
+        worker.ordered_sum(jax.vmap(partial(decode_own_part, parts=parts))(p)) / workers
+        for p, parts in zip(received, wide_splits, strict=True)
     ]
     if residual:
         means = [m + r for m, r in zip(means, residual, strict=True)]
 
-    second = jax.random.fold_in(key, SECOND)
-    again = [
-        encode_part(compressor, jax.random.fold_in(second, i), m, parts, me)
-        for i, (m, parts) in enumerate(zip(means, owned, strict=True))
+    # It compresses that mean again, and sends it to all.
+    second_key = jax.random.fold_in(key, SECOND)
+    mean_payloads = [
+        encode_part(compressor, jax.random.fold_in(second_key, i), m, parts, me)
+        for i, (m, parts) in enumerate(zip(means, wide_splits, strict=True))
     ]
     if residual:
         residual = [
-            m - decoded_part(p, parts) for m, p, parts in zip(means, again, owned, strict=True)
+            m - decode_own_part(p, parts)
+            for m, p, parts in zip(means, mean_payloads, wide_splits, strict=True)
         ]
-    buffers, restore = buckets.pack(again)
-    gathered = restore(worker.all_gather(buffers))
-    return Average(whole(gathered, owned), whole(payloads, cuts), residual)
+
+    buffers, unpack = buckets.pack(mean_payloads)
+    gathered = unpack(worker.all_gather(buffers))
+    return Average(decode_all(gathered, wide_splits), decode_all(payloads, splits), residual)
 
 
-def _floating(x: Any) -> bool:
+def _is_floating(x: Any) -> bool:
     return jnp.issubdtype(x.dtype, jnp.floating)
 
 
@@ -209,16 +226,16 @@ class Parts(NamedTuple):
         return self._replace(like=jax.ShapeDtypeStruct(self.like.shape, dtype))
 
 
-def parts_of(x: Any, workers: int) -> Parts:
+def plan_parts(x: Any, workers: int) -> Parts:
     """Splits an array into one part for each worker.
 
-    >>> parts = parts_of(jnp.zeros(11), 4)
+    >>> parts = plan_parts(jnp.zeros(11), 4)
     >>> parts.like.shape, parts.full, parts.rest
     ((3,), 3, 2)
     """
-    part = -(-x.size // workers)
-    full, rest = divmod(x.size, part) if part else (workers, 0)
-    return Parts(jax.ShapeDtypeStruct((part,), x.dtype), full, rest, workers)
+    part_size = -(-x.size // workers)
+    full, rest = divmod(x.size, part_size) if part_size else (workers, 0)
+    return Parts(jax.ShapeDtypeStruct((part_size,), x.dtype), full, rest, workers)
 
 
 def encode_each(compressor: Compressor, part_keys: jax.Array, x: jax.Array, parts: Parts) -> PyTree:
@@ -238,7 +255,7 @@ def encode_each(compressor: Compressor, part_keys: jax.Array, x: jax.Array, part
         )
         rows.append(jax.tree.map(lambda p: p[None], _pad_payload(compressor, short, parts)))
 
-    return jax.tree.map(partial(_stacked, parts), *rows)
+    return jax.tree.map(partial(_stack_parts, parts), *rows)
 
 
 def decode_each(compressor: Compressor, payloads: PyTree, parts: Parts) -> jax.Array:
@@ -246,37 +263,40 @@ def decode_each(compressor: Compressor, payloads: PyTree, parts: Parts) -> jax.A
     full = jax.tree.map(lambda p: p[: parts.full], payloads)
     rows = jax.vmap(lambda p: decode_array(compressor, p, parts.like))(full)
     if not parts.rest:
-        return _stacked(parts, rows)
+        return _stack_parts(parts, rows)
     short = _decode_short(compressor, jax.tree.map(lambda p: p[parts.full], payloads), parts)
     if not layout.axes():  # Padding would slow down the step.
         return jnp.concatenate([rows.ravel(), short])
-    return _stacked(parts, rows, _with_shape(short, parts.like)[None])
+    return _stack_parts(parts, rows, _with_shape(short, parts.like)[None])
 
 
-def _stacked(parts: Parts, *rows: jax.Array) -> jax.Array:
+def _stack_parts(parts: Parts, *rows: jax.Array) -> jax.Array:
     """Concatenates the rows of the full parts and of the short one, and adds zeros for the empty parts."""
     joined = jnp.concatenate(rows)
     return jnp.pad(joined, [(0, parts.workers - len(joined)), *[(0, 0)] * (joined.ndim - 1)])
 
 
-def encode_part(compressor: Compressor, key: jax.Array, x: jax.Array, parts: Parts, me: Any) -> Any:
+def encode_part(
+    compressor: Compressor, key: jax.Array, x: jax.Array, parts: Parts, me: jax.Array
+) -> Any:
     """The payload of part `me` (traced), with entries `x` of shape `[part]`."""
     payload = compressor.encode(key, x)
     if not parts.rest:
         return payload
-    short = _pad_payload(
-        compressor, compressor.encode(key, layout.with_length(x, parts.rest)), parts
+    short = compressor.encode(key, layout.with_length(x, parts.rest))
+    short = _pad_payload(compressor, short, parts)
+    return jax.tree.map(
+        lambda full, short: jnp.where(me == parts.full, short, full), payload, short
     )
-    return jax.tree.map(lambda a, b: jnp.where(me == parts.full, b, a), payload, short)
 
 
-def decode_part(compressor: Compressor, payload: PyTree, parts: Parts, me: Any) -> jax.Array:
+def decode_part(compressor: Compressor, payload: PyTree, parts: Parts, me: jax.Array) -> jax.Array:
     """Decodes the payload of part `me` (traced) into shape `[part]`, with zeros after its last entry."""
     decoded = decode_array(compressor, payload, parts.like)
     if parts.rest:
         short = _with_shape(_decode_short(compressor, payload, parts), parts.like)
         decoded = jnp.where(me == parts.full, short, decoded)
-    filled = parts.full + (parts.rest > 0)
+    filled = parts.full + 1 if parts.rest else parts.full
     return decoded if filled == parts.workers else jnp.where(me < filled, decoded, 0)
 
 

@@ -34,7 +34,8 @@ def assign(counts: Sequence[int], costs: Sequence[float], workers: int) -> np.nd
     >>> assign([4, 1], [1.0, 3.0], 2).tolist()
     [[1, 1], [3, 0]]
     """
-    assignments, loads = np.zeros((workers, len(counts)), int), [(0.0, i) for i in range(workers)]
+    assignments = np.zeros((workers, len(counts)), int)
+    loads = [(0.0, i) for i in range(workers)]
     for kind in sorted(range(len(counts)), key=lambda kind: -costs[kind]):
         for _ in range(counts[kind]):
             load, i = loads[0]
@@ -63,13 +64,13 @@ class Layout(NamedTuple):
                 sizes[str(x.dtype)] = sizes.get(str(x.dtype), 0) + counts * x.size
         return sizes
 
-    def packed(self, stacks: Stacks, assignment: Assignment) -> Buffers:
+    def pack(self, stacks: Stacks, assignment: Assignment) -> Buffers:
         """The buffers of one worker, from stacks of its arrays."""
-        arrays = jax.tree.leaves(
-            self._zero_padded(stacks, assignment) if isinstance(assignment, jax.Array) else stacks
-        )
+        if isinstance(assignment, jax.Array):
+            stacks = self._zero_unassigned(stacks, assignment)
+        arrays = jax.tree.leaves(stacks)
 
-        def buffer(dtype: str, length: int) -> jax.Array:
+        def pack_dtype(dtype: str, length: int) -> jax.Array:
             parts = [x for x in arrays if str(x.dtype) == dtype]
             if not isinstance(assignment, jax.Array):
                 return segments.concatenated(parts, length) if parts else jnp.zeros(length, dtype)
@@ -77,15 +78,16 @@ class Layout(NamedTuple):
             starts = self._starts(dtype)
             return segments.regrouped(vectors, [length], write_at=starts, row=assignment)[0]
 
-        return {dtype: buffer(dtype, int(sizes.max())) for dtype, sizes in self.sizes().items()}
+        return {dtype: pack_dtype(dtype, int(sizes.max())) for dtype, sizes in self.sizes().items()}
 
-    def unpacked(self, buffers: Buffers, assignment: Assignment) -> list[list[jax.Array]]:
-        """The inverse of `packed`."""
-        counts = (
-            self.assignments.max(0) if isinstance(assignment, jax.Array) else np.asarray(assignment)
-        )
+    def unpack(self, buffers: Buffers, assignment: Assignment) -> list[list[jax.Array]]:
+        """The inverse of `pack`."""
+        if isinstance(assignment, jax.Array):
+            counts = self.assignments.max(0)
+        else:
+            counts = np.asarray(assignment)
 
-        def vectors(dtype: str) -> list[jax.Array]:
+        def cut_buffer(dtype: str) -> list[jax.Array]:
             sizes = self._lengths(dtype, counts).tolist()
             if not isinstance(assignment, jax.Array):
                 return segments.cut(buffers[dtype], sizes)
@@ -93,62 +95,64 @@ class Layout(NamedTuple):
                 [buffers[dtype]], sizes, read_at=self._starts(dtype), row=assignment
             )
 
-        parts = {dtype: iter(vectors(dtype)) for dtype in buffers}
-        stacks = [
-            [flat.unflatten(next(parts[str(x.dtype)]), (int(n), *x.shape)) for x in fields]
-            for n, fields in zip(counts, self.like, strict=True)
-        ]
-        return (
-            self._zero_padded(stacks, assignment) if isinstance(assignment, jax.Array) else stacks
-        )
+        parts = {dtype: iter(cut_buffer(dtype)) for dtype in buffers}
+        stacks = []
+        for count, fields in zip(counts.tolist(), self.like, strict=True):
+            stacks.append(
+                [flat.unflatten(next(parts[str(x.dtype)]), (count, *x.shape)) for x in fields]
+            )
+
+        if isinstance(assignment, jax.Array):
+            return self._zero_unassigned(stacks, assignment)
+        return stacks
 
     def table(self, stacks: Stacks) -> Buffers:
         """The buffers of all workers, `[workers, ...]`, from whole stacks."""
-        rows = map(self.packed, self._by_worker(stacks), self.assignments.tolist())
+        rows = map(self.pack, self._split_by_worker(stacks), self.assignments.tolist())
         return jax.tree.map(lambda *x: layout.split(jnp.stack(x), 1), *rows)
 
     def stacks(self, table: Buffers) -> list[list[jax.Array]]:
         """The inverse of `table`."""
-        return self._assemble_stacks(
-            [jax.tree.map(lambda x, i=i: x[i], table) for i in self._holders()]
-        )
+        rows = [jax.tree.map(lambda x, i=i: x[i], table) for i in self._holders()]
+        return self._assemble_stacks(rows)
 
-    def mine(self, stacks: Stacks) -> Buffers:
+    def take_own_row(self, stacks: Stacks) -> Buffers:
         """This worker's row of `table`."""
-        return self._own_buffers(self._concatenated(stacks))
+        return self._own_buffers(self._concatenate_rows(stacks))
 
-    def is_padded_much(self) -> bool:
+    def is_mostly_padding(self) -> bool:
         """Whether the table is mostly padding, as with more workers than arrays."""
         sizes = self.sizes().values()
         return sum(len(x) * x.max() for x in sizes) > 2 * sum(x.sum() for x in sizes)
 
     def scattered_mean(self, stacks: Stacks, dtype: Any) -> Buffers:
         """This worker's row of the mean table; `dtype` as for `worker.mean`."""
-        if self.is_padded_much():
-            return self._own_buffers(worker.mean(self._concatenated(stacks), dtype))
-        workers, table = len(self.assignments), self.table(stacks)
+        if self.is_mostly_padding():
+            return self._own_buffers(worker.mean(self._concatenate_rows(stacks), dtype))
+        workers = len(self.assignments)
+        table = self.table(stacks)
         sums = worker.reduce_scatter(widened(table), dtype)
         return {name: (x[0] / workers).astype(name) for name, x in sums.items()}
 
-    def gathered(self, buffers: Buffers) -> list[list[jax.Array]]:
+    def gather(self, buffers: Buffers) -> list[list[jax.Array]]:
         """The whole stacks, the same for every worker, from each worker's buffers."""
-        if not self.is_padded_much():
+        if not self.is_mostly_padding():
             return self.stacks(worker.all_gather(buffers))
         rows = {
-            dtype: segments.cut(worker.sum(_placed(buffers[dtype], sizes)), sizes.tolist())
+            dtype: segments.cut(
+                worker.sum(_place_own_segment(buffers[dtype], sizes)), sizes.tolist()
+            )
             for dtype, sizes in self.sizes().items()
         }
-        return self._assemble_stacks(
-            [{dtype: x[i] for dtype, x in rows.items()} for i in self._holders()]
-        )
+        return self._assemble_stacks([_take_row(rows, i) for i in self._holders()])
 
     def bytes(self, dtype: Any) -> int:
-        """The bytes that a worker sends in `scattered_mean` and `gathered` together."""
+        """The bytes that a worker sends in `scattered_mean` and `gather` together."""
         total = 0
         for name, sizes in self.sizes().items():
             wide = jnp.dtype(worker.accumulation_dtype(jnp.dtype(name))).itemsize
             summed = wide if dtype is None else jnp.dtype(dtype).itemsize
-            if self.is_padded_much():
+            if self.is_mostly_padding():
                 total += sizes.sum() * (summed + wide)
             else:
                 total += sizes.max() * (len(sizes) * summed + jnp.dtype(name).itemsize)
@@ -164,71 +168,72 @@ class Layout(NamedTuple):
         lengths = self._lengths(dtype, self.assignments)
         return np.cumsum(lengths, 1) - lengths
 
-    def _zero_padded(self, stacks: Stacks, me: jax.Array) -> list[list[jax.Array]]:
+    def _zero_unassigned(self, stacks: Stacks, me: jax.Array) -> list[list[jax.Array]]:
         """Sets the arrays beyond this worker's assignment to zero."""
 
-        def masked(x: jax.Array, count: jax.Array) -> jax.Array:
-            return jnp.where(
-                lax.broadcasted_iota(jnp.int32, x.shape, 0) < count, x, jnp.zeros_like(x)
-            )
+        def mask(x: jax.Array, count: jax.Array) -> jax.Array:
+            is_assigned = lax.broadcasted_iota(jnp.int32, x.shape, 0) < count
+            return jnp.where(is_assigned, x, jnp.zeros_like(x))
 
         counts = jnp.asarray(self.assignments, jnp.int32)[me]
-        return [[masked(x, n) for x in fields] for fields, n in zip(stacks, counts, strict=True)]
+        return [[mask(x, n) for x in fields] for fields, n in zip(stacks, counts, strict=True)]
 
     def _holders(self) -> list[int]:
         return np.flatnonzero(self.assignments.any(1)).tolist()
 
-    def _by_worker(self, stacks: Stacks) -> list[Stacks]:
-        ends = np.cumsum(self.assignments, 0)
-        return [
-            [
-                [x[end - n : end] for x in fields]
-                for fields, n, end in zip(stacks, *row, strict=True)
-                if n
-            ]
-            for row in zip(self.assignments.tolist(), ends.tolist(), strict=True)
-        ]
+    def _split_by_worker(self, stacks: Stacks) -> list[Stacks]:
+        all_ends = np.cumsum(self.assignments, 0).tolist()
+        worker_stacks = []
+        for counts, ends in zip(self.assignments.tolist(), all_ends, strict=True):
+            own_stacks = []
+            for fields, count, end in zip(stacks, counts, ends, strict=True):
+                if count:
+                    own_stacks.append([x[end - count : end] for x in fields])
+            worker_stacks.append(own_stacks)
+        return worker_stacks
 
     def _assemble_stacks(self, rows: list[Buffers]) -> list[list[jax.Array]]:
-        each = [
-            self.unpacked(x, self.assignments[i])
-            for x, i in zip(rows, self._holders(), strict=True)
+        def concatenate(*stacks: jax.Array) -> jax.Array:
+            return jnp.concatenate([stack for stack in stacks if len(stack)])
+
+        worker_stacks = [
+            self.unpack(row, self.assignments[i])
+            for row, i in zip(rows, self._holders(), strict=True)
         ]
-        return (
-            jax.tree.map(lambda *x: jnp.concatenate([y for y in x if len(y)]), *each)
-            if each
-            else []
-        )
+        if not worker_stacks:
+            return []
+        return jax.tree.map(concatenate, *worker_stacks)
 
-    def _concatenated(self, stacks: Stacks) -> Buffers:
+    def _concatenate_rows(self, stacks: Stacks) -> Buffers:
         """The rows of the table, concatenated without padding."""
-        arrays = jax.tree.leaves(self._by_worker(stacks))
-        return {
-            dtype: segments.concatenated(
-                [x for x in arrays if str(x.dtype) == dtype], int(sizes.sum())
-            )
-            for dtype, sizes in self.sizes().items()
-        }
+        arrays = jax.tree.leaves(self._split_by_worker(stacks))
+        buffers = {}
+        for dtype, sizes in self.sizes().items():
+            parts = [x for x in arrays if str(x.dtype) == dtype]
+            buffers[dtype] = segments.concatenated(parts, int(sizes.sum()))
+        return buffers
 
-    def _own_buffers(self, lines: Buffers) -> Buffers:
+    def _own_buffers(self, vectors: Buffers) -> Buffers:
         """Slices this worker's segment out of each flat buffer, zero-padded to the longest segment."""
 
-        def row(line: jax.Array, sizes: np.ndarray) -> jax.Array:
+        def slice_own(vector: jax.Array, sizes: np.ndarray) -> jax.Array:
             length = int(sizes.max())
-            if layout.is_split(line.size):  # Zeros overwrite what follows the segment.
+            if layout.is_split(vector.size):  # Zeros overwrite what follows the segment.
                 ends = np.cumsum(sizes)[:, None]
-                [mine] = segments.regrouped(
-                    [line, jnp.zeros(length, line.dtype)],
+                [segment] = segments.regrouped(
+                    [vector, jnp.zeros(length, vector.dtype)],
                     [length],
                     write_at=ends * [0, 1],
                     read_at=ends - sizes[:, None],
                     row=worker.index(),
                 )
-                return mine
-            x = lax.dynamic_slice_in_dim(jnp.pad(line, (0, length)), _begin(sizes), length)
+                return segment
+            x = lax.dynamic_slice_in_dim(
+                jnp.pad(vector, (0, length)), _get_own_offset(sizes), length
+            )
             return jnp.where(jnp.arange(length) < jnp.asarray(sizes)[worker.index()], x, 0)
 
-        return {dtype: row(lines[dtype], sizes) for dtype, sizes in self.sizes().items()}
+        return {dtype: slice_own(vectors[dtype], sizes) for dtype, sizes in self.sizes().items()}
 
 
 def matrix_cost(shape: Sequence[int]) -> float:
@@ -242,15 +247,19 @@ def matrix_cost(shape: Sequence[int]) -> float:
     return float(r * r * (r + 2 * c))
 
 
-def _begin(sizes: np.ndarray) -> jax.Array:
+def _take_row(table: Buffers, i: int) -> Buffers:
+    return {dtype: rows[i] for dtype, rows in table.items()}
+
+
+def _get_own_offset(sizes: np.ndarray) -> jax.Array:
     return jnp.asarray(np.cumsum(sizes) - sizes)[worker.index()]
 
 
-def _placed(buffer: jax.Array, sizes: np.ndarray) -> jax.Array:
+def _place_own_segment(buffer: jax.Array, sizes: np.ndarray) -> jax.Array:
     """The segments of all workers in one vector, with zeros for those of the others."""
     total = int(sizes.sum())
     if layout.is_split(total):
         begins = (np.cumsum(sizes) - sizes)[:, None]
         return segments.regrouped([buffer], [total], write_at=begins, row=worker.index())[0]
     zeros = jnp.zeros(total + len(buffer), buffer.dtype)
-    return lax.dynamic_update_slice_in_dim(zeros, buffer, _begin(sizes), 0)[:total]
+    return lax.dynamic_update_slice_in_dim(zeros, buffer, _get_own_offset(sizes), 0)[:total]

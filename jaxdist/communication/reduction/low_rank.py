@@ -4,7 +4,6 @@ Vogels, Karimireddy, Jaggi, PowerSGD: Practical Low-Rank Gradient Compression, N
 arXiv:1905.13727
 """
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -15,7 +14,7 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.communication.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
 from jaxdist.compress.feedback import PowerSGD
-from jaxdist.type_aliases import PyTree
+from jaxdist.type_aliases import PyTree, Schedule
 from jaxdist.utils import keys
 from jaxdist.worker.flat import to_parts, unflatten
 from jaxdist.worker.layout import warn_of_whole
@@ -30,16 +29,18 @@ def low_rank(settings: PowerSGD) -> Reducer:
     """
 
     def init(tree: PyTree) -> Residual:
-        large, _ = _by_size(tree, settings.rank)
-        matrices = [(*_matrix(x, settings.rank), wide_shape(x).dtype) for x in large]
+        large, _ = _split_by_size(tree, settings.rank)
+        matrices = [(*_matrix_shape(x, settings.rank), wide_shape(x).dtype) for x in large]
         key = keys.key(0)
-        warm = [
+        warm_start = [
             jax.random.normal(jax.random.fold_in(key, i), (m, settings.rank), dtype)
             for i, (_, m, dtype) in enumerate(matrices)
         ]
-        return Residual(warm, worker.vary([jnp.zeros((n, m), dtype) for n, m, dtype in matrices]))
+        return Residual(
+            warm_start, worker.vary([jnp.zeros((n, m), dtype) for n, m, dtype in matrices])
+        )
 
-    def reduced(
+    def reduce_mean(
         tree: PyTree,
         residual: Residual,
         *,
@@ -47,83 +48,100 @@ def low_rank(settings: PowerSGD) -> Reducer:
         step: jax.Array,
         remembered: bool = False,
     ) -> tuple[PyTree, Residual]:
-        def exactly(args: tuple[PyTree, PyTree, PyTree]) -> tuple[PyTree, PyTree, PyTree]:
-            tree, warm, kept = args
-            return mean(tree), warm, kept
+        def exact_step(args: tuple[PyTree, PyTree, PyTree]) -> tuple[PyTree, PyTree, PyTree]:
+            tree, warm_start, errors = args
+            return mean(tree), warm_start, errors
 
-        def compressed(args: tuple[PyTree, PyTree, PyTree]) -> tuple[PyTree, PyTree, PyTree]:
-            tree, warm, kept = args
-            kept = rescaled(settings.learning_rate, step, kept, remembered=remembered)
-            return _products(tree, warm, kept, rank=settings.rank)
+        def compressed_step(args: tuple[PyTree, PyTree, PyTree]) -> tuple[PyTree, PyTree, PyTree]:
+            tree, warm_start, errors = args
+            errors = rescale_residuals(settings.learning_rate, step, errors, remembered=remembered)
+            return _power_iteration(tree, warm_start, errors, rank=settings.rank)
 
         args = worker.vary(tree), residual.shared, worker.vary(residual.local)
         if settings.start:
-            out, warm, kept = lax.cond(step < settings.start, exactly, compressed, args)
+            means, warm_start, errors = lax.cond(
+                step < settings.start, exact_step, compressed_step, args
+            )
         else:
-            out, warm, kept = compressed(args)
-        return out, Residual(warm, kept)
+            means, warm_start, errors = compressed_step(args)
+        return means, Residual(warm_start, errors)
 
     def bytes_per_step(tree: PyTree, step: int) -> int:
         if step < settings.start:
             return mean_bytes(tree)
-        large, small = _by_size(tree, settings.rank)
-        numbers = [
-            (settings.rank * sum(_matrix(x, settings.rank)), wide_shape(x).dtype) for x in large
-        ]
-        factors = sum(n * jnp.dtype(dtype).itemsize for n, dtype in numbers)
-        return factors + mean_bytes(small)
+        large, small = _split_by_size(tree, settings.rank)
+        total = mean_bytes(small)
+        for x in large:
+            rows, columns = _matrix_shape(x, settings.rank)
+            total += settings.rank * (rows + columns) * wide_shape(x).dtype.itemsize
+        return total
 
-    return Reducer(init, reduced, bytes_per_step)
+    return Reducer(init, reduce_mean, bytes_per_step)
 
 
-def _matrix(x: Any, rank: int) -> tuple[int, ...]:
+def _matrix_shape(x: Any, rank: int) -> tuple[int, ...]:
     """The rows and columns of a leaf as a matrix; empty if the factors would not be smaller."""
-    n, m = (x.shape[0], x.size // max(x.shape[0], 1)) if x.ndim > 1 else (0, 0)
+    if x.ndim < 2:
+        return ()
+    n = x.shape[0]
+    m = x.size // max(n, 1)
     return (n, m) if rank * (n + m) < n * m else ()
 
 
-def _by_size(tree: PyTree, rank: int) -> tuple[list[Any], list[Any]]:
+def _split_by_size(tree: PyTree, rank: int) -> tuple[list[Any], list[Any]]:
     """The leaves whose factors are smaller than the leaf, and the others."""
     leaves = jax.tree.leaves(tree)
-    return [x for x in leaves if _matrix(x, rank)], [x for x in leaves if not _matrix(x, rank)]
+    large = [x for x in leaves if _matrix_shape(x, rank)]
+    small = [x for x in leaves if not _matrix_shape(x, rank)]
+    return large, small
 
 
-def _products(
-    tree: PyTree, warm: list[Any], kept: list[Any], *, rank: int
-) -> tuple[PyTree, list[Any], list[Any]]:
+def _power_iteration(
+    tree: PyTree, warm_start: list[jax.Array], errors: list[jax.Array], *, rank: int
+) -> tuple[PyTree, list[jax.Array], list[jax.Array]]:
     """The mean as products P Q^T, the next warm start Q, and the new residuals of this worker."""
     dot = partial(jnp.dot, precision="highest")
-    large, small = _by_size(tree, rank)
-    matrices = [
-        (x if x.ndim == 2 else to_parts(x, len(x))).astype(e.dtype) + e
-        for x, e in zip(large, kept, strict=True)
-    ]
-    p, small = mean(([dot(m, q) for m, q in zip(matrices, warm, strict=True)], small))
+    large, small = _split_by_size(tree, rank)
+
+    # M_i = g_i + e_i
+    Ms = []
+    for x, error in zip(large, errors, strict=True):
+        matrix = x if x.ndim == 2 else to_parts(x, len(x))
+        Ms.append(matrix.astype(error.dtype) + error)
+
+    # P = orthogonalize(1/W sum_i M_i Q). The small leaves are averaged in the same all-reduce.
+    own_Ps = [dot(M, Q) for M, Q in zip(Ms, warm_start, strict=True)]
+    Ps, small_means = mean((own_Ps, small))
     warn_of_whole(
         f"power_sgd({rank}), whose QR decomposition takes the whole factor of the tallest matrix,",
-        max(map(size_bytes, p), default=0),
+        max(map(size_bytes, Ps), default=0),
         "write a smaller rank, or compress with jd.compress.chunked_top_k(64, chunk=4096)",
     )
-    p = [jnp.linalg.qr(x)[0] for x in p]
-    right = [dot(m.T, x) for m, x in zip(matrices, p, strict=True)]
-    warm = mean(right)
-    approximate = iter([dot(x, q.T) for x, q in zip(p, warm, strict=True)])
+    Ps = [jnp.linalg.qr(P)[0] for P in Ps]
+
+    # Q = 1/W sum_i M_i^T P
+    own_Qs = [dot(M.T, P) for M, P in zip(Ms, Ps, strict=True)]
+    Qs = mean(own_Qs)
+    approximations = iter([dot(P, Q.T) for P, Q in zip(Ps, Qs, strict=True)])
+
     # The residual is computed with this worker's own Q, not with the mean Q. Otherwise the difference
     # between its gradients and the mean would accumulate in the residual without bound.
-    kept = [m - dot(x, q.T) for m, x, q in zip(matrices, p, right, strict=True)]
-    exact = iter(small)
-    leaves, structure = jax.tree.flatten(tree)
-    out = [
-        unflatten(next(approximate), x.shape).astype(x.dtype) if _matrix(x, rank) else next(exact)
-        for x in leaves
-    ]
-    return jax.tree.unflatten(structure, out), warm, worker.vary(kept)
+    errors = [M - dot(P, Q.T) for M, P, Q in zip(Ms, Ps, own_Qs, strict=True)]
+
+    exact_means = iter(small_means)
+
+    def take_mean(x: jax.Array) -> jax.Array:
+        if _matrix_shape(x, rank):
+            return unflatten(next(approximations), x.shape).astype(x.dtype)
+        return next(exact_means)
+
+    return jax.tree.map(take_mean, tree), Qs, worker.vary(errors)
 
 
-def rescaled(
-    learning_rate: Callable[[Any], Any] | None,
+def rescale_residuals(
+    learning_rate: Schedule | None,
     step: jax.Array,
-    kept: PyTree,
+    errors: PyTree,
     *,
     remembered: bool,
 ) -> PyTree:
@@ -133,10 +151,10 @@ def rescaled(
     grow without bound, and a momentum would carry them to the larger learning rates after a warm restart.
     """
     if learning_rate is None:
-        return kept
-    before = jnp.asarray(learning_rate(jnp.maximum(step - 1, 0)))
-    now = jnp.asarray(learning_rate(step))
-    ratio = jnp.where(now > 0, before / jnp.where(now > 0, now, 1), 1)
+        return errors
+    previous_lr = jnp.asarray(learning_rate(jnp.maximum(step - 1, 0)))
+    lr = jnp.asarray(learning_rate(step))
+    ratio = jnp.where(lr > 0, previous_lr / jnp.where(lr > 0, lr, 1), 1)
     if remembered:
         ratio = jnp.minimum(ratio, 1)
-    return jax.tree.map(lambda e: e * ratio.astype(e.dtype), kept)
+    return jax.tree.map(lambda e: e * ratio.astype(e.dtype), errors)

@@ -40,7 +40,11 @@ def median() -> Robust:
     References:
       Yin et al., Byzantine-Robust Distributed Learning, ICML 2018. arXiv:1803.01498
     """
-    return Robust("median()", lambda given: _trimmed(given.rows, given.weights, len(given.rows)))
+
+    def combine(messages: Messages) -> jax.Array:
+        return _trimmed_mean(messages.rows, messages.weights, len(messages.rows))
+
+    return Robust("median()", combine)
 
 
 def trimmed_mean(count: int) -> Robust:
@@ -57,7 +61,7 @@ def trimmed_mean(count: int) -> Robust:
     count = check_integer("robust.trimmed_mean(2)", count, what="a count", least=0)
     return Robust(
         f"trimmed_mean({count})",
-        lambda given: _trimmed(given.rows, given.weights, count),
+        lambda messages: _trimmed_mean(messages.rows, messages.weights, count),
         least=2 * count + 1,
     )
 
@@ -78,15 +82,22 @@ def krum(byzantine: int, *, selected: int = 1) -> Robust:
     byzantine = check_integer(example, byzantine, what="a number of Byzantine workers", least=0)
     selected = check_integer(example, selected, what="a number of messages")
 
-    def combine(given: Messages) -> jax.Array:
-        counts, index = given.weights > 0, jnp.arange(len(given.rows))
-        n, others = counts.sum(), counts[None] & (index[None] != index[:, None])
+    def combine(messages: Messages) -> jax.Array:
+        is_counted = messages.weights > 0
+        index = jnp.arange(len(messages.rows))
+        n = is_counted.sum()
+        is_other = is_counted[None] & (index[None] != index[:, None])
+
         # Row by row: all differences at once would be n copies of a whole message.
-        apart = _total_squares(given, lambda rows: jax.lax.map(lambda x: _squares(rows, x), rows))
-        nearest = jnp.sort(jnp.where(others, apart, jnp.inf), axis=1)
-        scores = jnp.where(index[None] < jnp.maximum(n - byzantine - 2, 1), nearest, 0).sum(1)
-        ranks = jnp.argsort(jnp.lexsort((scores, ~counts)))
-        return _weighted(given.rows, (counts & (ranks < selected)).astype(scores.dtype))
+        squared_distances = _total_squares(
+            messages, lambda rows: jax.lax.map(lambda x: _squares(rows, x), rows)
+        )
+        nearest = jnp.sort(jnp.where(is_other, squared_distances, jnp.inf), axis=1)
+        is_near = index[None] < jnp.maximum(n - byzantine - 2, 1)
+        scores = jnp.where(is_near, nearest, 0).sum(1)
+
+        ranks = jnp.argsort(jnp.lexsort((scores, ~is_counted)))
+        return _weighted_mean(messages.rows, (is_counted & (ranks < selected)).astype(scores.dtype))
 
     name = f"krum({byzantine}, selected={selected})"
     return Robust(name, combine, least=max(byzantine + 3, selected), sums=lambda n: n * n)
@@ -110,14 +121,14 @@ def geometric_median(iterations: int = 3, epsilon: float = 1e-6) -> Robust:
     iterations = check_integer("robust.geometric_median(3)", iterations, what="iterations")
     check_number("epsilon", epsilon, write="epsilon=1e-6", zero=False)
 
-    def combine(given: Messages) -> jax.Array:
-        rows, weights, *_ = given
+    def combine(messages: Messages) -> jax.Array:
+        rows, weights, *_ = messages
         # A site of `jd.Joint` reports its own weight, with which it could outvote all others.
         votes = (weights > 0).astype(weights.dtype)
-        v = _trimmed(rows, weights, len(rows))
+        v = _trimmed_mean(rows, weights, len(rows))
         v = jnp.where(jnp.isfinite(v), v, 0)
         for _ in range(iterations):
-            v = _weighted(rows, votes / jnp.maximum(_distances(given, v), epsilon))
+            v = _weighted_mean(rows, votes / jnp.maximum(_distances(messages, v), epsilon))
         return v
 
     name = f"geometric_median({iterations}, {epsilon})"
@@ -141,10 +152,11 @@ def centered_clipping(radius: float, iterations: int = 1) -> Robust:
     check_number("radius", radius, write="jd.robust.centered_clipping(1.0, 1)", zero=False)
     iterations = check_integer("robust.centered_clipping(1.0, 1)", iterations, what="iterations")
 
-    def combine(given: Messages) -> jax.Array:
-        rows, weights, v, _ = given
+    def combine(messages: Messages) -> jax.Array:
+        rows, weights, v, _ = messages
         for _ in range(iterations):
-            v = v + _weighted(_clip_rows(rows - v[None], _distances(given, v), radius), weights)
+            differences = _clip_rows(rows - v[None], _distances(messages, v), radius)
+            v = v + _weighted_mean(differences, weights)
         return v
 
     name = f"centered_clipping({radius}, {iterations})"
@@ -154,12 +166,11 @@ def centered_clipping(radius: float, iterations: int = 1) -> Robust:
 def median_norm() -> Robust:
     """The mean of the messages, each clipped to the median of their norms, so that none can dominate."""
 
-    def combine(given: Messages) -> jax.Array:
-        rows, weights, zeros, _ = given
-        norms = _distances(given, zeros)
-        return _weighted(
-            _clip_rows(rows, norms, _trimmed(norms[:, None], weights, len(rows))[0]), weights
-        )
+    def combine(messages: Messages) -> jax.Array:
+        rows, weights, zeros, _ = messages
+        norms = _distances(messages, zeros)
+        radius = _trimmed_mean(norms[:, None], weights, len(rows))[0]
+        return _weighted_mean(_clip_rows(rows, norms, radius), weights)
 
     return Robust("median_norm()", combine, sums=lambda n: n)
 
@@ -172,46 +183,53 @@ def clipped(norm: float, rule: Robust | None = None) -> Robust:
       rule: another aggregator of this module. None means the mean.
     """
     check_number("clip", norm, write="clip=1.0", zero=False)
-    then = rule or Robust("mean", lambda given: _weighted(given.rows, given.weights))
+    aggregator = rule or Robust(
+        "mean", lambda messages: _weighted_mean(messages.rows, messages.weights)
+    )
 
-    def combine(given: Messages) -> jax.Array:
-        norms = _distances(given, jnp.zeros_like(given.center))
-        return then.combine(given._replace(rows=_clip_rows(given.rows, norms, norm)))
+    def combine(messages: Messages) -> jax.Array:
+        norms = _distances(messages, jnp.zeros_like(messages.center))
+        return aggregator.combine(messages._replace(rows=_clip_rows(messages.rows, norms, norm)))
 
     name = f"clipped({norm}, {rule!r})"
-    return replace(then, name=name, combine=combine, sums=lambda n: n + then.sums(n))
+    return replace(aggregator, name=name, combine=combine, sums=lambda n: n + aggregator.sums(n))
 
 
-def _trimmed(rows: jax.Array, weights: jax.Array, count: int) -> jax.Array:
+def _trimmed_mean(rows: jax.Array, weights: jax.Array, count: int) -> jax.Array:
     """The mean of each column without `count` values at each end, but of at least the middle one or two."""
-    counts = (weights > 0)[:, None]
-    ordered = _sorted(jnp.where(counts & ~jnp.isnan(rows), rows, jnp.inf))
-    n, rank = counts.sum(), jnp.arange(len(rows))
+    is_counted = (weights > 0)[:, None]
+    ordered = _sort_columns(jnp.where(is_counted & ~jnp.isnan(rows), rows, jnp.inf))
+    n = is_counted.sum()
+    rank = jnp.arange(len(rows))
     dropped = jnp.clip((n - 1) // 2, 0, count)
-    return _weighted(ordered, ((rank >= dropped) & (rank < n - dropped)).astype(rows.dtype))
+    is_middle = (rank >= dropped) & (rank < n - dropped)
+    return _weighted_mean(ordered, is_middle.astype(rows.dtype))
 
 
-def _sorted(rows: jax.Array) -> jax.Array:
+def _sort_columns(rows: jax.Array) -> jax.Array:
     """Sorts each column. A few rows use odd-even sort, because XLA would sort the columns one by one."""
     if len(rows) > FEW:
         return jnp.sort(rows, axis=0)
 
-    def turns(_: jax.Array, rows: list[jax.Array]) -> list[jax.Array]:
+    def sweep(_: jax.Array, rows: list[jax.Array]) -> list[jax.Array]:
         rows = [*rows]
         for i in (*range(0, len(rows) - 1, 2), *range(1, len(rows) - 1, 2)):
-            rows[i : i + 2] = jnp.minimum(*rows[i : i + 2]), jnp.maximum(*rows[i : i + 2])
+            smaller = jnp.minimum(rows[i], rows[i + 1])
+            larger = jnp.maximum(rows[i], rows[i + 1])
+            rows[i] = smaller
+            rows[i + 1] = larger
         return rows
 
-    return jnp.stack(jax.lax.fori_loop(0, (len(rows) + 1) // 2, turns, [*rows]))
+    return jnp.stack(jax.lax.fori_loop(0, (len(rows) + 1) // 2, sweep, [*rows]))
 
 
-def _weighted(rows: jax.Array, weights: jax.Array) -> jax.Array:
+def _weighted_mean(rows: jax.Array, weights: jax.Array) -> jax.Array:
     """The weighted mean of the rows. Rows of weight 0 may hold anything; if all have it, the mean is 0."""
 
     def mean(rows: jax.Array, weights: jax.Array) -> jax.Array:
         total = weights.sum()
-        parts = (weights / jnp.where(total > 0, total, 1))[:, None]
-        return worker.ordered_sum(jnp.where(parts > 0, parts * rows, 0))
+        fractions = (weights / jnp.where(total > 0, total, 1))[:, None]
+        return worker.ordered_sum(jnp.where(fractions > 0, fractions * rows, 0))
 
     return isolated(mean)(rows, weights)
 
@@ -222,8 +240,8 @@ def _clip_rows(rows: jax.Array, norms: jax.Array, radius: float | jax.Array) -> 
     return jnp.where(jnp.isfinite(norms)[:, None], scales * rows, 0)
 
 
-def _distances(given: Messages, point: jax.Array) -> jax.Array:
-    return jnp.sqrt(_total_squares(given, _squares, point))
+def _distances(messages: Messages, point: jax.Array) -> jax.Array:
+    return jnp.sqrt(_total_squares(messages, _squares, point))
 
 
 def _squares(rows: jax.Array, point: jax.Array) -> jax.Array:
@@ -231,8 +249,8 @@ def _squares(rows: jax.Array, point: jax.Array) -> jax.Array:
 
 
 def _total_squares(
-    given: Messages, function: Callable[..., jax.Array], *shares: jax.Array
+    messages: Messages, function: Callable[..., jax.Array], *shares: jax.Array
 ) -> jax.Array:
     """Sums the squared distances of shards into those of whole messages; NaN becomes infinity."""
-    total = given.total(isolated(function)(given.rows, *shares))
+    total = messages.total(isolated(function)(messages.rows, *shares))
     return jnp.where(jnp.isnan(total), jnp.inf, total)

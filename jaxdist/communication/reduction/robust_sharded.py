@@ -79,53 +79,61 @@ def aggregate_shards(
     """
     if not jax.tree.leaves(shares):
         return shares
-    rows, restore = as_matrix(shares)
+
+    rows, unpack = as_matrix(shares)
     dtype = rows.dtype
     start = jnp.zeros(rows.shape[1], dtype)
     if aggregator.remembers:
         parts = [x[None].astype(dtype) for x in jax.tree.leaves(shards.share(center))]
         start = segments.side_by_side(parts)[0][0]
-    mine = restore(aggregator.combine(Messages(rows, weights.astype(dtype), start)))
-    return shards.gathered(mine, like)
+
+    own_result = unpack(aggregator.combine(Messages(rows, weights.astype(dtype), start)))
+    return shards.gathered(own_result, like)
 
 
 def as_matrix(shares: PyTree) -> tuple[jax.Array, Callable[[jax.Array], PyTree]]:
     """Makes a matrix of leaves `[n, ...]`, and returns the function that turns a row into leaves `[...]`."""
     leaves, structure = jax.tree.flatten(shares)
     dtype = np.result_type(*(x.dtype for x in leaves))
-    rows, restore = segments.side_by_side([x.astype(dtype) for x in leaves])
-    return rows, lambda row: structure.unflatten(
-        part.astype(x.dtype) for part, x in zip(restore(row), leaves, strict=True)
-    )
+    rows, unpack = segments.side_by_side([x.astype(dtype) for x in leaves])
+
+    def to_tree(row: jax.Array) -> PyTree:
+        pairs = zip(unpack(row), leaves, strict=True)
+        return structure.unflatten(part.astype(x.dtype) for part, x in pairs)
+
+    return rows, to_tree
 
 
 def robust_reducer(aggregator: Robust) -> Reducer:
     """An aggregator as a reducer, whose `mean` also takes `among`: whose messages count, bool `[workers]`."""
 
     def init(tree: PyTree) -> Residual:
-        return Residual(
-            jax.tree.map(jnp.zeros_like, widened(tree)) if aggregator.remembers else (), ()
-        )
+        if not aggregator.remembers:
+            return Residual((), ())
+        center = jax.tree.map(jnp.zeros_like, widened(tree))
+        return Residual(center, ())
 
     def mean(
         tree: PyTree, residual: Residual, *, among: jax.Array | None = None, **_: Any
     ) -> tuple[PyTree, Residual]:
         aggregator.check(worker.count())
         weights = worker.present() if among is None else worker.present() & among
+
         # The result does not depend on which worker computes a shard, so workers that have dropped out still
         # do.
         with worker.with_faults(worker.Masks()):
-            buffers, restore = buckets.pack(shards.rows(widened(tree), worker.count()), leading=1)
-            wide = aggregate_shards(
-                aggregator, restore(worker.all_to_all(buffers)), weights, tree, residual.shared
-            )
+            buffers, unpack = buckets.pack(shards.rows(widened(tree), worker.count()), leading=1)
+            own_shards = unpack(worker.all_to_all(buffers))
+            wide = aggregate_shards(aggregator, own_shards, weights, tree, residual.shared)
+
         result = jax.tree.map(lambda x, like: x.astype(like.dtype), wide, tree)
         return result, Residual(wide if aggregator.remembers else (), ())
 
     def bytes_per_step(tree: PyTree, step: int) -> int:
-        workers, wide = worker.count(), jax.tree.map(wide_shape, tree)
+        workers = worker.count()
+        wide = jax.tree.map(wide_shape, tree)
         padded = size_bytes(cached_eval_shape(shards.rows, wide, workers))
-        number = max((x.dtype.itemsize for x in jax.tree.leaves(wide)), default=0)
-        return padded + padded // workers + aggregator.sums(workers) * number
+        itemsize = max((x.dtype.itemsize for x in jax.tree.leaves(wide)), default=0)
+        return padded + padded // workers + aggregator.sums(workers) * itemsize
 
     return Reducer(init, mean, bytes_per_step)

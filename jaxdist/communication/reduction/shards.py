@@ -18,6 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.sharding import PartitionSpec
+from jax.typing import DTypeLike
 
 from jaxdist import worker
 from jaxdist.simulation import faults
@@ -33,16 +34,19 @@ def split(tree: PyTree, workers: int) -> list[jax.Array]:
     [(4, 3)]
     """
     leaves = jax.tree.leaves(tree)
-    return [_table([leaves[i] for i in members], workers) for members in _by_dtype(leaves)]
+    return [
+        _make_table([leaves[i] for i in members], workers) for members in _group_by_dtype(leaves)
+    ]
 
 
-def _table(leaves: list[jax.Array], workers: int) -> jax.Array:
+def _make_table(leaves: list[jax.Array], workers: int) -> jax.Array:
     size = sum(x.size for x in leaves)
     if len(leaves) == 1:
         return flat.to_parts(leaves[0], workers)
     if not layout.is_split(size):
         return flat.to_parts(segments.concatenated(leaves, size), workers)
-    parts = segments.regrouped([*map(flat.flatten, leaves)], [-(-size // workers)] * workers)
+    row_size = (size + workers - 1) // workers
+    parts = segments.regrouped([flat.flatten(x) for x in leaves], [row_size] * workers)
     return layout.split(jnp.stack(parts), 1)
 
 
@@ -50,7 +54,7 @@ def join(rows: list[jax.Array], like: PyTree) -> PyTree:
     """The inverse of `split`; `like` gives the structure, shapes and dtypes."""
     leaves, structure = jax.tree.flatten(like)
     out: list[Any] = [None] * len(leaves)
-    for members, table in zip(_by_dtype(leaves), rows, strict=True):
+    for members, table in zip(_group_by_dtype(leaves), rows, strict=True):
         sizes = [leaves[i].size for i in members]
         if layout.is_split(table.size):
             parts = segments.regrouped([*layout.split(table, 1)], sizes)
@@ -61,7 +65,7 @@ def join(rows: list[jax.Array], like: PyTree) -> PyTree:
     return jax.tree.unflatten(structure, out)
 
 
-def _by_dtype(leaves: list[Any]) -> list[list[int]]:
+def _group_by_dtype(leaves: list[Any]) -> list[list[int]]:
     groups: dict[Any, list[int]] = {}
     for i, x in enumerate(leaves):
         groups.setdefault(x.dtype, []).append(i)
@@ -77,17 +81,17 @@ def rows(tree: PyTree, workers: int, leading: bool = False) -> PyTree:
     {'b': (4, 1), 'w': (4, 3, 2)}
     """
 
-    def of_leaf(x: jax.Array) -> jax.Array:
+    def split_leaf(x: jax.Array) -> jax.Array:
         axis = 0 if leading else axis_of(x.shape, workers)
         if axis is None:
             return flat.to_parts(x, workers)
         if not _is_cut_flat(x.shape, axis):
-            return cut(_whole_along(x, axis), axis, workers)
+            return cut(_unshard_axis(x, axis), axis, workers)
         x = jnp.moveaxis(x, axis, 0)
         unflatten = partial(flat.unflatten, shape=(len(x) // workers, *x.shape[1:]))
         return jnp.moveaxis(jax.vmap(unflatten)(flat.to_parts(x, workers)), 1, axis + 1)
 
-    return jax.tree.map(of_leaf, tree)
+    return jax.tree.map(split_leaf, tree)
 
 
 def from_rows(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
@@ -100,7 +104,7 @@ def from_rows(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
         whole = flat.unflatten(jax.vmap(flat.flatten)(x), (shape[axis], *x.shape[2:]))
         return jnp.moveaxis(whole, 0, axis)
     whole = x.transpose(*range(1, axis + 1), 0, *range(axis + 1, x.ndim)).reshape(shape)
-    return _whole_along(whole, axis)
+    return _unshard_axis(whole, axis)
 
 
 def _spec_without(shape: tuple[int, ...], axis: int) -> PartitionSpec:
@@ -110,7 +114,7 @@ def _spec_without(shape: tuple[int, ...], axis: int) -> PartitionSpec:
     return layout.completed((*shape[:axis], 1, *shape[axis + 1 :]), names, layout.axes())
 
 
-def _whole_along(x: jax.Array, axis: int) -> jax.Array:
+def _unshard_axis(x: jax.Array, axis: int) -> jax.Array:
     """Moves a leaf so that every device can cut its own shard along an axis."""
     if not layout.is_split(x.size):
         return x
@@ -133,8 +137,13 @@ def axis_of(shape: tuple[int, ...], workers: int) -> int | None:
     >>> axis_of((8, 4), 4), axis_of((16, 4, 8), 4), axis_of((8, 3, 3), 4), axis_of((3,), 4)
     (0, 2, 0, None)
     """
-    fits = [axis for axis, size in enumerate(shape) if size % workers == 0]
-    return max(fits, key=lambda axis: shape[axis] * (axis > 0 or len(shape) < 3), default=None)
+
+    def priority(axis: int) -> int:
+        may_count_layers = axis == 0 and len(shape) >= 3
+        return 0 if may_count_layers else shape[axis]
+
+    divisible = [axis for axis, size in enumerate(shape) if size % workers == 0]
+    return max(divisible, key=priority, default=None)
 
 
 def cut(x: Any, axis: int, workers: int) -> Any:
@@ -150,28 +159,27 @@ def own_row(table: jax.Array) -> jax.Array:
 
 def share(tree: PyTree) -> PyTree:
     """This worker's row of `rows`."""
-    workers, me = worker.count(), worker.index()
+    workers = worker.count()
+    me = worker.index()
 
-    def of_leaf(x: jax.Array) -> jax.Array:
+    def slice_leaf(x: jax.Array) -> jax.Array:
         axis = axis_of(x.shape, workers)
         if axis is None or layout.is_split(x.size):
             return own_row(rows(x, workers))
         size = x.shape[axis] // workers
         return lax.dynamic_slice_in_dim(x, me * size, size, axis)
 
-    return jax.tree.map(of_leaf, tree)
+    return jax.tree.map(slice_leaf, tree)
 
 
-def unpadded(length: int, whole: int) -> jax.Array | None:
+def mask_data_rows(length: int, whole: int) -> jax.Array | None:
     """Which of this worker's `length` rows are among the first `whole` of all workers; None if all are."""
     if length * worker.count() == whole:
         return None
-    real = np.clip(
-        whole - np.arange(worker.count()) * length, 0, length
-    )  # `whole` may exceed int32
-    return (
-        jnp.arange(length, dtype=jnp.int32) < jnp.asarray(real.tolist(), jnp.int32)[worker.index()]
-    )
+    # This is computed in NumPy, because `whole` may exceed int32.
+    counts = np.clip(whole - np.arange(worker.count()) * length, 0, length)
+    positions = jnp.arange(length, dtype=jnp.int32)
+    return positions < jnp.asarray(counts.tolist(), jnp.int32)[worker.index()]
 
 
 def with_finite_padding(new: jax.Array, old: jax.Array, whole: int) -> jax.Array:
@@ -179,30 +187,28 @@ def with_finite_padding(new: jax.Array, old: jax.Array, whole: int) -> jax.Array
 
     The gradient of padding is zero, which `g / abs(g)` turns into NaN, and a state with NaN is not saved.
     """
-    real = unpadded(len(new), whole)
-    if real is None or not jnp.issubdtype(new.dtype, jnp.floating):
+    is_data = mask_data_rows(len(new), whole)
+    if is_data is None or not jnp.issubdtype(new.dtype, jnp.floating):
         return new
-    real = jnp.expand_dims(real, range(1, new.ndim))
-    return jnp.where(real | jnp.isfinite(new), new, old.astype(new.dtype))
+    is_data = jnp.expand_dims(is_data, range(1, new.ndim))
+    return jnp.where(is_data | jnp.isfinite(new), new, old.astype(new.dtype))
 
 
 def _large_leaf_axes(leaves: list[jax.Array], leading: bool) -> dict[int, int]:
     """The split axis of each large leaf, by its index. These are sent unchanged, to save a copy on TPUs."""
-    axes = {
-        i: 0 if leading else axis_of(x.shape, worker.count())
-        for i, x in enumerate(leaves)
-        if x.size
-    }
-    return {
-        i: axis
-        for i, axis in axes.items()
-        if axis is not None
-        and buckets.is_large(leaves[i])
-        and not _is_cut_flat(leaves[i].shape, axis)
-    }
+    axes = {}
+    for i, x in enumerate(leaves):
+        if not x.size:
+            continue
+        axis = 0 if leading else axis_of(x.shape, worker.count())
+        if axis is not None and buckets.is_large(x) and not _is_cut_flat(x.shape, axis):
+            axes[i] = axis
+    return axes
 
 
-def scattered_mean(tree: PyTree, dtype: Any = None, *, leading: bool = False) -> PyTree:
+def scattered_mean(
+    tree: PyTree, dtype: DTypeLike | None = None, *, leading: bool = False
+) -> PyTree:
     """The mean over all workers, of which each worker keeps its row of `rows`.
 
     Args:
@@ -225,16 +231,18 @@ def scattered_mean(tree: PyTree, dtype: Any = None, *, leading: bool = False) ->
         "write jd.all_reduce(optimizer), or faults that lose messages only: jd.faults.link_loss(0.01, "
         "seed=0)",
     )
+
     workers = worker.count()
     leaves, structure = jax.tree.flatten(tree)
     wide = widened(leaves)
     sums = {
-        i: worker.reduce_scatter(_whole_along(wide[i], axis), dtype, axis=axis)
+        i: worker.reduce_scatter(_unshard_axis(wide[i], axis), dtype, axis=axis)
         for i, axis in _large_leaf_axes(wide, leading).items()
     }
+
     others = {i: x for i, x in enumerate(wide) if i not in sums}
-    buffers, restore = buckets.pack(rows(others, workers, leading), leading=1)
-    sums |= {i: x[0] for i, x in restore(worker.reduce_scatter(buffers, dtype)).items()}
+    buffers, unpack = buckets.pack(rows(others, workers, leading), leading=1)
+    sums |= {i: x[0] for i, x in unpack(worker.reduce_scatter(buffers, dtype)).items()}
     return structure.unflatten((sums[i] / workers).astype(x.dtype) for i, x in enumerate(leaves))
 
 
@@ -250,13 +258,15 @@ def gathered(tree: PyTree, like: PyTree, *, leading: bool = False) -> PyTree:
       One all-gather with every leaf once, in its own dtype, small leaves together; a ring moves W - 1 times
       that in and out of every worker.
     """
-    parts, (leaves, structure) = jax.tree.leaves(tree), jax.tree.flatten(like)
+    parts = jax.tree.leaves(tree)
+    leaves, structure = jax.tree.flatten(like)
     whole = {
         i: worker.all_gather(parts[i], axis=axis)
         for i, axis in _large_leaf_axes(leaves, leading).items()
     }
+
     others = {i: x[None] for i, x in enumerate(parts) if i not in whole}
-    buffers, restore = buckets.pack(others, leading=1)
-    stacked = restore([x[:, 0] for x in worker.all_gather(buffers)])
+    buffers, unpack = buckets.pack(others, leading=1)
+    stacked = unpack([x[:, 0] for x in worker.all_gather(buffers)])
     whole |= {i: from_rows(x, leaves[i].shape, leading) for i, x in stacked.items()}
     return structure.unflatten(whole[i] for i in range(len(leaves)))

@@ -28,32 +28,38 @@ def majority(tree: PyTree) -> PyTree:
     Communication:
       See `majority_bytes`. Every worker counts the votes for its part.
     """
-    workers, voters, alive = worker.count(), worker.present_count(), worker.alive()
+    workers = worker.count()
+    voters = worker.present_count()
+    alive = worker.alive()
     leaves, structure = jax.tree.flatten(tree)
+
     votes = []
     for x in leaves:
         ballots = to_parts((x >= 0).astype(jnp.uint8), workers)
-        spoiled = jnp.full(workers, jnp.isnan(x).any(), jnp.uint8)
-        votes.append((jax.vmap(partial(bits.pack, bits=1))(ballots), spoiled))
+        has_nan = jnp.full(workers, jnp.isnan(x).any(), jnp.uint8)
+        votes.append((jax.vmap(partial(bits.pack, bits=1))(ballots), has_nan))
 
-    def unpacked(rows: jax.Array, x: jax.Array) -> jax.Array:
-        return jax.vmap(partial(bits.unpack, bits=1, size=-(-x.size // workers)))(rows)
+    def unpack_bits(rows: jax.Array, x: jax.Array) -> jax.Array:
+        part_size = (x.size + workers - 1) // workers
+        return jax.vmap(partial(bits.unpack, bits=1, size=part_size))(rows)
 
-    buffers, restore = buckets.pack(votes, leading=1)
-    won = []
-    for (packed, spoiled), x in zip(restore(worker.all_to_all(buffers)), leaves, strict=True):
-        ballots = unpacked(packed, x)
+    # Worker j counts the votes for part j of every leaf.
+    buffers, unpack = buckets.pack(votes, leading=1)
+    outcomes = []
+    for (packed, has_nan), x in zip(unpack(worker.all_to_all(buffers)), leaves, strict=True):
+        ballots = unpack_bits(packed, x)
         if alive is not None:
             ballots = jnp.where(alive[:, None], ballots, jnp.zeros_like(ballots))
-            spoiled = jnp.where(alive, spoiled, jnp.zeros_like(spoiled))
-        most = (2 * worker.ordered_sum(ballots.astype(jnp.int32)) >= voters).astype(jnp.uint8)
-        won.append((bits.pack(most, bits=1), spoiled.max()))
-    buffers, restore = buckets.pack(won)
+            has_nan = jnp.where(alive, has_nan, jnp.zeros_like(has_nan))
+        is_positive = 2 * worker.ordered_sum(ballots.astype(jnp.int32)) >= voters
+        outcomes.append((bits.pack(is_positive.astype(jnp.uint8), bits=1), has_nan.max()))
+
+    buffers, unpack = buckets.pack(outcomes)
     results = []
-    for (packed, spoiled), x in zip(restore(worker.all_gather(buffers)), leaves, strict=True):
-        positive = unflatten(unpacked(packed, x), x.shape) > 0
+    for (packed, has_nan), x in zip(unpack(worker.all_gather(buffers)), leaves, strict=True):
+        positive = unflatten(unpack_bits(packed, x), x.shape) > 0
         signs = jnp.where(positive, jnp.ones((), x.dtype), -jnp.ones((), x.dtype))
-        results.append(jnp.where(spoiled.max() > 0, jnp.full_like(signs, jnp.nan), signs))
+        results.append(jnp.where(has_nan.max() > 0, jnp.full_like(signs, jnp.nan), signs))
     return jax.tree.unflatten(structure, results)
 
 
