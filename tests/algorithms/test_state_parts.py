@@ -43,7 +43,8 @@ def test_shared_and_local_state_are_as_declared_and_every_leaf_has_a_name(name, 
 def test_every_algorithm_without_a_client_pool_rejects_privacy():
     for name, label in FIRST:
         parts = cases.case(name, label).make(8).rooms
-        assert any(hasattr(x, "rejects_privacy") for x in parts) != (FederatedShared in parts), name
+        for part in parts:
+            assert hasattr(part, "supports_privacy") == (FederatedShared in parts), name
 
 
 @pytest.mark.medium

@@ -52,8 +52,6 @@ class AsynchronousShared(NamedTuple):
     buffer: Sums
     progress: Progress
 
-    rejects_privacy = True
-
 
 class AsynchronousLocal(NamedTuple):
     """The state of one worker.

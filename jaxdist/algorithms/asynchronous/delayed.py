@@ -34,8 +34,6 @@ class DelayedShared(NamedTuple):
     history: Params
     inner: PyTree
 
-    rejects_privacy = True
-
 
 def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> Algorithm:
     """Delayed SGD simulates staleness: each step uses the mean gradient from `delay` steps before.

@@ -53,8 +53,6 @@ class ElasticAveragingShared(NamedTuple):
     center: Params
     book: Book | tuple[()] = ()
 
-    rejects_privacy = True
-
 
 class ElasticAveragingLocal(NamedTuple):
     """The state of one worker.

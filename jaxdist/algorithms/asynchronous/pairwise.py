@@ -48,8 +48,6 @@ class PairwiseShared(NamedTuple):
     missed: jax.Array
     staleness: jax.Array
 
-    rejects_privacy = True
-
 
 class PairwiseLocal(NamedTuple):
     """The state of one worker.

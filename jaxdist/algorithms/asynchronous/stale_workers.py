@@ -35,8 +35,6 @@ class ServedShared(NamedTuple):
     server: ServerState | tuple[()]
     book: Book
 
-    rejects_privacy = True
-
 
 class ServedLocal(NamedTuple):
     """The state of one worker.

@@ -39,8 +39,6 @@ class ChocoLocal(NamedTuple):
     flow: Sum
     compensation: PyTree
 
-    rejects_privacy = True
-
 
 def choco(
     inner: optax.GradientTransformation,

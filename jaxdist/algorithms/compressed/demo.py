@@ -31,8 +31,6 @@ class DemoShared(NamedTuple):
     params: Params
     inner: PyTree
 
-    rejects_privacy = True
-
 
 class DemoLocal(NamedTuple):
     """The state of one worker.

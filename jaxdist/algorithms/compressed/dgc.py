@@ -26,8 +26,6 @@ class DgcShared(NamedTuple):
 
     params: Params
 
-    rejects_privacy = True
-
 
 class DgcLocal(NamedTuple):
     """The state of one worker.

@@ -32,8 +32,6 @@ class OneBitAdamShared(NamedTuple):
     nu: Params
     residual: PyTree
 
-    rejects_privacy = True
-
 
 class OneBitAdamLocal(NamedTuple):
     """The state of one worker.

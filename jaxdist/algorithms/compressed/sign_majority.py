@@ -29,8 +29,6 @@ class SignMajorityShared(NamedTuple):
     params: Params
     inner: PyTree
 
-    rejects_privacy = True
-
 
 def sign_majority(
     inner: optax.GradientTransformation, *others: Never, sign_of_zero: SignOfZero = "positive"

@@ -32,8 +32,6 @@ class EventTriggeredShared(NamedTuple):
 
     messages_sent: jax.Array
 
-    rejects_privacy = True
-
 
 class EventTriggeredLocal(NamedTuple):
     """The state of one worker.

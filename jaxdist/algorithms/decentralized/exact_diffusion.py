@@ -44,8 +44,6 @@ class ExactDiffusionLocal(NamedTuple):
     correction: Sum
     inner: PyTree
 
-    rejects_privacy = True
-
 
 def exact_diffusion(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
     """Exact diffusion: adapt, correct, combine; one message per step, and no bias from non-IID data.

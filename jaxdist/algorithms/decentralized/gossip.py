@@ -33,8 +33,6 @@ class GossipLocal(NamedTuple):
     inner: PyTree
     compensation: PyTree = ()
 
-    rejects_privacy = True
-
 
 def gossip(
     inner: optax.GradientTransformation,

@@ -37,8 +37,6 @@ class GradientTrackingLocal(NamedTuple):
     correction: Sum
     inner: PyTree
 
-    rejects_privacy = True
-
 
 def gradient_tracking(
     inner: optax.GradientTransformation,

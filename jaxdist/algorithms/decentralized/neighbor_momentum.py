@@ -35,8 +35,6 @@ class NeighborMomentumLocal(NamedTuple):
     params: Params
     momentum: PyTree
 
-    rejects_privacy = True
-
 
 def quasi_global_momentum(
     learning_rate: float | Schedule, topology: Topology, *, momentum: float

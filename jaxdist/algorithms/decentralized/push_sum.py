@@ -55,8 +55,6 @@ class PushSumLocal(NamedTuple):
     inner: PyTree
     in_flight: Weighted | tuple[()] = ()
 
-    rejects_privacy = True
-
 
 class CompressedPushSumLocal(NamedTuple):
     """The state of one worker of push-sum with a compressor.
@@ -76,8 +74,6 @@ class CompressedPushSumLocal(NamedTuple):
     copy: PyTree
     flow: Sum
     compensation: PyTree
-
-    rejects_privacy = True
 
 
 def push_sum(

@@ -36,8 +36,6 @@ class RelayLocal(NamedTuple):
     inner: PyTree
     messages: list[PyTree]
 
-    rejects_privacy = True
-
 
 class Slots(NamedTuple):
     """The links of a tree as matchings, one for each slot; there are as many slots as the tree's degree.

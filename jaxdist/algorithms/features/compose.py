@@ -81,10 +81,18 @@ def _init(algorithm: Algorithm, init: Callable[[Params], State], model: Params) 
             "personal parameters and jd.privacy cannot be combined: they would reach the readout "
             "without noise; leave out one of them"
         )
-    # Built-in states without a private mean say so. An algorithm of the user may have one of its own.
-    if any(hasattr(x, "rejects_privacy") for x in _innermost(state)):
+
+    # Clipping and noise protect nothing unless the algorithm around them bounds each client's contribution.
+    nodes = jax.tree.leaves(state, is_leaf=_supports_privacy)
+    trusted = [node for node in nodes if _supports_privacy(node)]
+    if len(privacy.bounds(trusted)) < len(privacy.bounds(state)):
         privacy.refuse_private(algorithm.name, state)
     return state
+
+
+def _supports_privacy(node: object) -> bool:
+    """Whether a class of state has opted in to holding the optimizers of `jd.privacy`."""
+    return getattr(type(node), "supports_privacy", False) is True
 
 
 def _innermost(state: State) -> list[Any]:

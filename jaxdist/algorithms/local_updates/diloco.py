@@ -53,8 +53,6 @@ class DilocoShared(NamedTuple):
     outer: PyTree
     residual: PyTree = ()
 
-    rejects_privacy = True
-
 
 class DilocoLocal(NamedTuple):
     """The state of one worker.

@@ -85,6 +85,8 @@ class FederatedShared(NamedTuple):
     control: PyTree
     residual: PyTree = ()
 
+    supports_privacy = True  # `private_clients.py` bounds what a client contributes to a round.
+
 
 class FederatedLocal(NamedTuple):
     """The state of one worker.
@@ -103,6 +105,8 @@ class FederatedLocal(NamedTuple):
     grad_sum: PyTree = ()
     control: PyTree = ()
     bank: PyTree = ()
+
+    supports_privacy = True
 
 
 def federated(

@@ -41,8 +41,6 @@ class LocalSgdLocal(NamedTuple):
     params: Params
     inner: PyTree
 
-    rejects_privacy = True
-
 
 def local_sgd(
     inner: optax.GradientTransformation,

@@ -75,8 +75,6 @@ class StreamingDilocoShared(NamedTuple):
     in_flight: list[jax.Array]
     residual: list[PyTree]
 
-    rejects_privacy = True
-
 
 class StreamingDilocoLocal(NamedTuple):
     """The state of one worker.

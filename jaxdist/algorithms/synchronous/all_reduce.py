@@ -46,8 +46,6 @@ class AllReduceShared(NamedTuple):
     inner: PyTree
     residual: PyTree = ()
 
-    rejects_privacy = True
-
 
 class AllReduceLocal(NamedTuple):
     """The state of one worker.

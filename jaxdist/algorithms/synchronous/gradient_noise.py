@@ -40,8 +40,6 @@ class NoiseScaleShared(NamedTuple):
     noise: jax.Array
     signal: jax.Array
 
-    rejects_privacy = True
-
 
 class AdaScaleShared(NamedTuple):
     """The state that all workers share; all numbers have shape () and at least float32.
@@ -61,8 +59,6 @@ class AdaScaleShared(NamedTuple):
     gain: jax.Array
     mean_square: jax.Array
     square_of_mean: jax.Array
-
-    rejects_privacy = True
 
 
 def noise_scale(

@@ -38,8 +38,6 @@ class LbfgsShared(NamedTuple):
     step_length: jax.Array
     trials: jax.Array
 
-    rejects_privacy = True
-
 
 class LbfgsLocal(NamedTuple):
     """The state of one worker: its shard of every vector, `[size / W]`, in at least float32.

@@ -44,8 +44,6 @@ class ShardedAllReduceShared(NamedTuple):
     params: Params
     inner: PyTree = None
 
-    rejects_privacy = True
-
 
 class ShardedAllReduceLocal(NamedTuple):
     """The state of one worker.

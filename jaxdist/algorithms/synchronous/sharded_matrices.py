@@ -35,8 +35,6 @@ class MatricesShared(NamedTuple):
     params: Params
     inner: PyTree
 
-    rejects_privacy = True
-
 
 class MatricesLocal(NamedTuple):
     """The state of one worker.

@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+from typing import Any, NamedTuple
 
 import feature_runs
 import jax
@@ -244,6 +245,73 @@ def test_the_readout_keeps_two_of_four_weights(name):
 def private(inner=SGD):
     noise = jd.privacy.gaussian_noise(norm=1.0, multiplier=1.0, clients=2, seed=0)
     return jd.federated(jd.privacy.clipped(inner, norm=1.0), optax.chain(noise, SGD), local_steps=2)
+
+
+class UnknownState(NamedTuple):
+    params: Any
+    inner: Any
+
+
+class PrivateState(NamedTuple):
+    params: Any
+    inner: Any
+
+    supports_privacy = True
+
+
+def init_custom_algorithm(make_local, optimizer):
+    def init(params):
+        return jd.State(jnp.int32(0), (), make_local(params, optimizer.init(params)))
+
+    algorithm = jd.Algorithm(
+        name="custom",
+        init=init,
+        gradient_at=lambda state: state.local[0],
+        update=lambda grads, state, **_: state._replace(step=state.step + 1),
+        readout=lambda state: jd.mean(state.local[0]),
+    )
+    return trainer_of(algorithm).abstract_state(zeros("body"))
+
+
+@pytest.mark.parametrize(
+    "make_local",
+    [
+        UnknownState,
+        lambda params, inner: (params, inner),
+        lambda params, inner: (params, inner, PrivateState(params, inner)),
+    ],
+    ids=["class", "tuple", "next to a trusted class"],
+)
+def test_an_unknown_class_of_state_is_not_trusted_with_privacy(make_local):
+    init_custom_algorithm(make_local, optax.adam(0.1))
+    noise = jd.privacy.gaussian_noise(norm=1.0, multiplier=1.0, clients=4, seed=0)
+    for optimizer in (jd.privacy.clipped(SGD, norm=1.0), noise):
+        with pytest.raises(jd.Refused, match="does not bound .* supports_privacy = True"):
+            init_custom_algorithm(make_local, optimizer)
+
+
+def test_a_class_of_state_can_opt_in_to_privacy():
+    state = init_custom_algorithm(PrivateState, jd.privacy.clipped(SGD, norm=1.0))
+    assert jd.privacy.bounds(state)
+
+
+def test_a_custom_wrapper_of_private_clients_need_not_opt_in():
+    inner = private()
+
+    def wrap(state):
+        return state._replace(shared={"wrapped": state.shared})
+
+    def unwrap(state):
+        return state._replace(shared=state.shared["wrapped"])
+
+    algorithm = jd.Algorithm(
+        name="wrapper",
+        init=lambda params: wrap(inner.init(params)),
+        gradient_at=lambda state: inner.gradient_at(unwrap(state)),
+        update=lambda grads, state, **args: wrap(inner.update(grads, unwrap(state), **args)),
+        readout=lambda state: inner.readout(unwrap(state)),
+    )
+    assert jd.privacy.bounds(trainer_of(algorithm).abstract_state(zeros("body")))
 
 
 def sharing_gradients(algorithm):
