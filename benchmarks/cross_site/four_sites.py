@@ -192,9 +192,10 @@ def draw(rows: Mapping[str, Sequence[Run]], megabits: float, file: Path) -> None
     """Plots the test loss of the first seed against the time on the link."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
+    from matplotlib.ticker import LogLocator, NullFormatter
 
     with mpl.rc_context(curves.STYLE):
-        figure = Figure(figsize=(curves.WIDTH, 2.8), layout="constrained")
+        figure = Figure(figsize=(curves.WIDTH, 3.2), layout="constrained")
         axes = figure.subplots()
         colors = dict(zip((RECIPE, BASELINE, COMPRESSED), curves.COLORS, strict=False))
         for name, (run, *_) in rows.items():
@@ -203,9 +204,12 @@ def draw(rows: Mapping[str, Sequence[Run]], megabits: float, file: Path) -> None
             label = f"{name}: {run.losses[-1]:.3f} ({kind} time)"
             minutes = np.divide(run.seconds, 60)
             axes.plot(minutes, run.losses, line, color=color, markersize=3, label=label)
-        axes.set_xlabel(f"minutes on a shared link of {megabits:g} Mbit/s")
-        axes.set(xlim=0, ylabel="test loss (nats per byte)")
-        axes.legend(frameon=False)
+        axes.set_xlabel(f"minutes on a shared link of {megabits:g} Mbit/s (logarithmic)")
+        axes.set(xscale="log", ylabel="test loss (nats per byte)")
+        axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+        axes.xaxis.set_major_formatter("{x:g}")
+        axes.xaxis.set_minor_formatter(NullFormatter())
+        figure.legend(frameon=False, loc="outside lower center", ncols=2)
         figure.savefig(file, transparent=True, metadata={"Date": None})
 
 
