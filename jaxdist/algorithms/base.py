@@ -99,6 +99,8 @@ class OuterStep(NamedTuple):
         This one then serves only a site that takes over the model of the others.
       delay: the steps from a fragment's `displacement` to its `step`.
       merge: describes the `restart` of the fragments, so that sites can compare it.
+      note_sent: `State` -> the `State` with a copy of what is sent at its step. `update` includes it, and
+        `jd.Site`, whose loop takes the local steps, calls it alone.
     """
 
     period: int
@@ -118,6 +120,7 @@ class OuterStep(NamedTuple):
     fragments: tuple["OuterStep", ...] = ()
     delay: int = 0
     merge: str = ""
+    note_sent: Callable[[State], State] = lambda state: state
 
     def lifted(self, lift: Callable[["OuterStep"], "OuterStep"]) -> "OuterStep":
         """Applies a wrapper's change to this outer step and to those of its fragments."""

@@ -18,6 +18,7 @@ from jaxdist.execution.sharding import annotations as annotations_of
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import SPARE, Annotations
 from jaxdist.execution.step import (
+    StateSpec,
     StepSpec,
     evaluation_point,
     gradient_point,
@@ -85,7 +86,7 @@ class Programs(NamedTuple):
     metric_of_readout: Any
 
 
-def mapping(spec: StepSpec, mesh: Mesh) -> Callable[..., Any]:
+def mapping(spec: StateSpec, mesh: Mesh) -> Callable[..., Any]:
     """`worker_map.over_workers` with the mesh and the options of the run filled in."""
     bucket_bytes = spec.execution.bucket_bytes
     if bucket_bytes is None:
@@ -103,7 +104,7 @@ def mapping(spec: StepSpec, mesh: Mesh) -> Callable[..., Any]:
     )
 
 
-def layouts(spec: StepSpec, mesh: Mesh) -> Annotations:
+def layouts(spec: StateSpec, mesh: Mesh) -> Annotations:
     """The layouts of the trainer's parameters; none on a mesh that gives a worker one device."""
     return spec.axes.layouts if state_sharding.model_axes(mesh) else ()
 
@@ -115,27 +116,27 @@ def link_of(mesh: Mesh) -> Link:
     return "host" if coordinator.on_one_host() else "network"
 
 
-def sharding_rule(spec: StepSpec, mesh: Mesh) -> state_sharding.Rule:
+def sharding_rule(spec: StateSpec, mesh: Mesh) -> state_sharding.Rule:
     """The sharding rule for leaves without annotation."""
     if is_function(spec.execution.sharding):
         return spec.execution.sharding
     return state_sharding.default_rule(mesh)
 
 
-def annotations(spec: StepSpec, params: Params) -> Annotations:
+def annotations(spec: StateSpec, params: Params) -> Annotations:
     """The annotations of a split model, from the user or the model itself."""
     sharding = spec.execution.sharding
     partition_specs = None if is_function(sharding) else sharding
     return annotations_of.annotations(params, partition_specs, spec.axes.names)
 
 
-def param_shardings(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annotations) -> PyTree:
+def param_shardings(spec: StateSpec, mesh: Mesh, params: Params, annotated: Annotations) -> PyTree:
     """The sharding of each array of a split model."""
     rule = sharding_rule(spec, mesh)
     return state_sharding.shardings(params, mesh, annotated=annotated, rule=rule, local=False)
 
 
-def put_model(spec: StepSpec, mesh: Mesh, params: Any, frozen_arrays: PyTree = None) -> Params:
+def put_model(spec: StateSpec, mesh: Mesh, params: Any, frozen_arrays: PyTree = None) -> Params:
     """A split model on the devices, for which no array is copied that is there already.
 
     Args:
@@ -158,7 +159,7 @@ def put_model(spec: StepSpec, mesh: Mesh, params: Any, frozen_arrays: PyTree = N
 
 
 def state_shardings(
-    spec: StepSpec,
+    spec: StateSpec,
     mesh: Mesh,
     state: State,
     annotated: Annotations,
@@ -188,7 +189,7 @@ def state_shardings(
     return State._make((replicated, shard_part("shared"), shard_part("local")))
 
 
-def check_algorithm_state(spec: StepSpec, mesh: Mesh, params: Params) -> None:
+def check_algorithm_state(spec: StateSpec, mesh: Mesh, params: Params) -> None:
     """Traces the algorithm once for these parameters, to check its shared and local state."""
     over_workers = mapping(spec, mesh)
     check_state_by_tracing(
@@ -196,7 +197,7 @@ def check_algorithm_state(spec: StepSpec, mesh: Mesh, params: Params) -> None:
     )
 
 
-def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annotations) -> State:
+def abstract_state(spec: StateSpec, mesh: Mesh, params: Params, annotated: Annotations) -> State:
     """The state that `start` returns, as `jax.ShapeDtypeStruct` with shardings.
 
     Args:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -88,6 +88,40 @@ class Execution(NamedTuple):
     metrics: Literal["mean", "workers"] = "mean"
 
 
+class StateSpec(Protocol):
+    """The fields of `StepSpec` that are needed to create, map and shard a state."""
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The distributed optimizer."""
+        ...
+
+    @property
+    def workers(self) -> int:
+        """The number of workers."""
+        ...
+
+    @property
+    def execution(self) -> Execution:
+        """The options of the run."""
+        ...
+
+    @property
+    def axes(self) -> WorkerAxes:
+        """The mesh axes of a worker."""
+        ...
+
+    @property
+    def untrained(self) -> Untrained:
+        """The arrays that are not trained."""
+        ...
+
+    @property
+    def first(self) -> int:
+        """The index of worker 0 among all sites."""
+        ...
+
+
 class StepSpec(NamedTuple):
     """Everything that determines what a step computes.
 
@@ -160,13 +194,13 @@ class Reduced(NamedTuple):
 Stepped = tuple[State, tuple[StepOutputs, dict[str, Any]]]
 
 
-def initial_state(spec: StepSpec, params: Params) -> State:
+def initial_state(spec: StateSpec, params: Params) -> State:
     """The initial state of one worker."""
     state = spec.algorithm.init(params)
     return State(state.step, state.shared, worker.vary(state.local))
 
 
-def gradient_point(spec: StepSpec, state: State) -> Params:
+def gradient_point(spec: StateSpec, state: State) -> Params:
     """The parameters at which this worker takes its next gradient, as a per-worker value."""
     # JAX sums the gradient with respect to a shared value over all workers, without a warning.
     return worker.vary(spec.algorithm.gradient_at(state))

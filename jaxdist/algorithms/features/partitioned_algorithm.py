@@ -219,6 +219,7 @@ def _lift_outer_step(outer: OuterStep) -> OuterStep:
         restart=restart,
         schedules=lambda state: outer.schedules(inner_state(state)),
         with_schedules=_lift_transition(outer.with_schedules),
+        note_sent=lambda state: with_inner_state(state, outer.note_sent(inner_state(state))),
     )
 
 

@@ -42,7 +42,9 @@ def make_site_rounds(
         return shared
 
     def update(grads: Params, state: State, **extra_args: Any) -> State:
-        state = rounds.update(grads, state, **extra_args)
+        return note_sent(rounds.update(grads, state, **extra_args))
+
+    def note_sent(state: State) -> State:
         if not turns.delay:
             return state
         x = state.local.params
@@ -66,6 +68,7 @@ def make_site_rounds(
     ]
     return rounds._replace(
         update=update,
+        note_sent=note_sent,
         displacement=lambda state: [fragment.displacement(state) for fragment in fragment_rounds],
         restart=restart,
         start=start,

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Self, cast
+from typing import Any, Self
 
 import jax
 from jax.sharding import Mesh, NamedSharding
@@ -15,7 +15,7 @@ from jaxdist.execution import program
 from jaxdist.execution.sharding import mirrors, state_sharding
 from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.execution.step import Execution, StepSpec, gradient_point
+from jaxdist.execution.step import Execution, gradient_point
 from jaxdist.execution.trainer import Trainer
 from jaxdist.type_aliases import Params, PyTree
 
@@ -53,11 +53,6 @@ class SiteWorkers:
         )
 
     @property
-    def spec(self) -> StepSpec:
-        """This object, for the functions of the engine that only map and shard, and so read no loss."""
-        return cast(StepSpec, self)
-
-    @property
     def outer_step(self) -> OuterStep:
         """That of the algorithm; raises `Refused` if it has none."""
         if self.algorithm.outer_step is None:
@@ -73,7 +68,7 @@ class SiteWorkers:
         self, function: Callable[..., PyTree], in_axes: tuple[Any, ...], out_axes: Any
     ) -> Callable[..., PyTree]:
         """Maps a function of one worker over all; the axes are as in `jax.vmap`."""
-        over_workers = program.mapping(self.spec, self.mesh)
+        over_workers = program.mapping(self, self.mesh)
         return over_workers(function, in_axes, out_axes)
 
     def call_in_worker(self, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
@@ -90,7 +85,7 @@ class SiteWorkers:
             tree,
             self.mesh,
             annotated=(),
-            rule=program.sharding_rule(self.spec, self.mesh),
+            rule=program.sharding_rule(self, self.mesh),
             local=False,
             layouts=self.axes.layouts,
         )
@@ -100,12 +95,12 @@ class SiteWorkers:
         """The shardings that a state has to keep; none if XLA keeps them by itself."""
         if not self.is_sharded:
             return ()
-        compute_defaults = partial(program.state_shardings, self.spec, self.mesh, state, ())
+        compute_defaults = partial(program.state_shardings, self, self.mesh, state, ())
         return state_sharding.shardings_of(state, compute_defaults, self.mesh)
 
     def read_params(self, state: State) -> Params:
         """The trained parameters of each worker, with leaves `[workers, ...]`. Call it while tracing."""
-        params = self.map(partial(gradient_point, self.spec), (program.STATE_AXES,), 0)(state)
+        params = self.map(partial(gradient_point, self), (program.STATE_AXES,), 0)(state)
         if not self.is_sharded or SPARE in self.mesh.axis_names:
             return params
         return mirrors.constrained(params, self.axes.layouts, self.mesh, local=True)

@@ -6,7 +6,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jax.core import Tracer
 from jax.sharding import NamedSharding, PartitionSpec
 
@@ -23,7 +22,6 @@ from jaxdist.processes.global_arrays import whole_array
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.loop import placement
 from jaxdist.type_aliases import Params
-from jaxdist.utils import keys
 
 Arrays = dict[int, Any]  # Some arrays of a model, by their index in it.
 
@@ -75,7 +73,7 @@ class ModelAdapter:
             donate_argnums=0,
         )
         self._note_sent = jax.jit(
-            workers.map(self._note_sent_in_worker, (program.STATE_AXES,), program.STATE_AXES),
+            workers.map(workers.outer_step.note_sent, (program.STATE_AXES,), program.STATE_AXES),
             out_shardings=jax.tree.map(lambda x: x.sharding, state),
             donate_argnums=0,
         )
@@ -165,14 +163,6 @@ class ModelAdapter:
             if is_module(old):
                 nnx.update(old, nnx.state(module))
         return structure.outer.unflatten([old if is_module(old) else x for old, x in pairs])
-
-    def _note_sent_in_worker(self, state: State) -> State:
-        """Copies the fragment that leaves at this step, which the algorithm does only in a local step."""
-        algorithm = self._workers.algorithm
-        zero = jnp.float32(0)
-        grads = optax.tree.zeros_like(algorithm.gradient_at(state))
-        state = state._replace(step=state.step - 1)
-        return algorithm.update(grads, state, key=keys.key(0), value=zero, objective=lambda _: zero)
 
     def _get_rows(self, state: State) -> Arrays:
         rows = self._trained.arrays(partition.inner_state(state).local.params)

@@ -53,7 +53,7 @@ def make_single_worker(
     )
     if workers.is_sharded:
         workers.axes.layouts = mirrors.layouts_of(params, _find_param_shardings(workers, params))
-    program.check_algorithm_state(workers.spec, mesh, param_shapes(params))
+    program.check_algorithm_state(workers, mesh, param_shapes(params))
     return workers
 
 
@@ -105,14 +105,14 @@ def _translate_specs(
 
 
 def _find_param_shardings(workers: SiteWorkers, params: Params) -> PyTree:
-    annotations = program.annotations(workers.spec, params)
-    return program.param_shardings(workers.spec, workers.mesh, params, annotations)
+    annotations = program.annotations(workers, params)
+    return program.param_shardings(workers, workers.mesh, params, annotations)
 
 
 def trace_state(workers: SiteWorkers, params: Params) -> State:
     """The shapes and shardings of the first state."""
-    annotations = program.annotations(workers.spec, params)
-    return program.abstract_state(workers.spec, workers.mesh, param_shapes(params), annotations)
+    annotations = program.annotations(workers, params)
+    return program.abstract_state(workers, workers.mesh, param_shapes(params), annotations)
 
 
 def init_state(workers: SiteWorkers, params: Params) -> State:
@@ -121,7 +121,7 @@ def init_state(workers: SiteWorkers, params: Params) -> State:
     shardings = ()
     if workers.is_sharded:
         shardings = tuple(x.sharding for x in jax.tree.leaves(trace_state(workers, model)))
-    init = workers.map(partial(initial_state, workers.spec), (None,), program.STATE_AXES)
+    init = workers.map(partial(initial_state, workers), (None,), program.STATE_AXES)
 
     @jax.jit
     def start(model: Params) -> State:
@@ -144,7 +144,7 @@ def _put_model(workers: SiteWorkers, params: Params) -> Params:
     params = jax.tree.map(leave_explicit_mesh, params, shardings)
     if frozen.is_in(params):
         equal_values.check_close("params", params)
-        return program.put_model(workers.spec, workers.mesh, params)
+        return program.put_model(workers, workers.mesh, params)
 
     params = as_params(params, workers.untrained)
     equal_values.check_close("params", params)
