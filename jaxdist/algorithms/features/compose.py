@@ -31,6 +31,7 @@ from jaxdist.simulation import faults
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.type_aliases import Params
+from jaxdist.utils.result_warnings import warn
 
 LEAK = (
     "jd.privacy lets only the clipped and noised mean of a round leave the clients, but this run also sends "
@@ -81,13 +82,26 @@ def _init(algorithm: Algorithm, init: Callable[[Params], State], model: Params) 
             "personal parameters and jd.privacy cannot be combined: they would reach the readout "
             "without noise; leave out one of them"
         )
+    _check_privacy_support(algorithm, state)
+    return state
 
-    # Clipping and noise protect nothing unless the algorithm around them bounds each client's contribution.
+
+def _check_privacy_support(algorithm: Algorithm, state: State) -> None:
+    """Clipping and noise protect nothing unless the algorithm bounds each client's contribution."""
     nodes = jax.tree.leaves(state, is_leaf=_supports_privacy)
     trusted = [node for node in nodes if _supports_privacy(node)]
-    if len(privacy.bounds(trusted)) < len(privacy.bounds(state)):
-        privacy.refuse_private(algorithm.name, state)
-    return state
+    if len(privacy.bounds(trusted)) == len(privacy.bounds(state)):
+        return
+
+    for part in _innermost(state):
+        module = type(part).__module__
+        if module.startswith("jaxdist.") and module != privacy.__name__:
+            privacy.refuse_private(algorithm.name, state)
+    # Released versions have accepted the algorithms of users, which may have a private mean of their own.
+    warn(
+        f"jd.privacy protects nothing unless the algorithm {algorithm.name!r} bounds what each client "
+        "contributes; if it does, write supports_privacy = True in the classes of its state"
+    )
 
 
 def _supports_privacy(node: object) -> bool:

@@ -5,8 +5,8 @@ McMahan et al., Learning Differentially Private Recurrent Language Models, ICLR 
 The parameters that the server returns are private. The losses in the metrics, the checkpoints, and statistics
 used to prepare the data are not. `configs/medicine_private.py` is an example, and computes the epsilon spent.
 
-All other algorithms reject these optimizers. If an algorithm of your own bounds what each client contributes,
-write `supports_privacy = True`, without an annotation, in the NamedTuples that hold its optimizer states.
+The other built-in algorithms reject these optimizers, and one of your own gets a warning. If it bounds what
+each client contributes, write `supports_privacy = True`, without an annotation, in the classes of its state.
 """
 
 from dataclasses import dataclass
@@ -239,6 +239,5 @@ def refuse_private(method: str, *states: PyTree) -> None:
     if bounds(*states):
         raise Refused(
             f"jd.{method} does not bound what a client contributes to a round, as jd.privacy needs; write "
-            "jd.federated(inner, outer, local_steps=...) with the same optimizers. If an algorithm of your "
-            "own does bound it, write supports_privacy = True in the classes of its state"
+            "jd.federated(inner, outer, local_steps=...) with the same optimizers"
         )

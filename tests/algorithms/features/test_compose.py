@@ -266,9 +266,9 @@ def init_custom_algorithm(make_local, optimizer):
     algorithm = jd.Algorithm(
         name="custom",
         init=init,
-        gradient_at=lambda state: state.local[0],
+        gradient_at=lambda state: next(iter(state.local)),
         update=lambda grads, state, **_: state._replace(step=state.step + 1),
-        readout=lambda state: jd.mean(state.local[0]),
+        readout=lambda state: jd.mean(next(iter(state.local))),
     )
     return trainer_of(algorithm).abstract_state(zeros("body"))
 
@@ -286,7 +286,7 @@ def test_an_unknown_class_of_state_is_not_trusted_with_privacy(make_local):
     init_custom_algorithm(make_local, optax.adam(0.1))
     noise = jd.privacy.gaussian_noise(norm=1.0, multiplier=1.0, clients=4, seed=0)
     for optimizer in (jd.privacy.clipped(SGD, norm=1.0), noise):
-        with pytest.raises(jd.Refused, match="does not bound .* supports_privacy = True"):
+        with pytest.warns(jd.ResultWarning, match="protects nothing .* supports_privacy = True"):
             init_custom_algorithm(make_local, optimizer)
 
 
