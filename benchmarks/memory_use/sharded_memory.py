@@ -34,7 +34,7 @@ if jax.__version_info__ < (0, 11):
 def algorithms() -> dict[str, jd.Algorithm]:
     """The algorithm of each row; its optimizer is AdamW unless the name has another."""
     adamw, outer = optax.adamw(1e-4), optax.sgd(0.7, momentum=0.9)
-    muon = language_model.optimizer("muon", optax.constant_schedule(1e-4), 0.9)
+    muon = language_model.make_optimizer("muon", optax.constant_schedule(1e-4), 0.9)
     ring, clock = jd.topology.ring(WORKERS), jd.clock.speeds([1.0, 1.0, 1.0, 0.5])
     sign = jd.compress.error_feedback(jd.compress.sign())
     sparse = jd.compress.error_feedback(jd.compress.chunked_top_k(64, chunk=4096, bits=2))

@@ -16,7 +16,6 @@ import tyro
 
 import jaxdist as jd
 from benchmarks.memory_use.sharded_memory import MODELS
-from configs.language_model import execution
 from jaxdist.plan import targets
 from jaxdist.run.experiment import model_shapes, trainer_of
 from jaxdist.run.privacy.step_costs import inspect_private_step
@@ -42,7 +41,11 @@ def compare_traffic(model: jd.models.Llama, devices: Any, accumulate: int) -> tu
         task=jd.tasks.Task(network.init, loss_fn, stream, frozen="base"),
         steps=1,
         workers=1,
-        execution=execution(len(devices), accumulate),
+        execution=jd.Execution(
+            accumulate=accumulate,
+            model_axes=(("fsdp", len(devices)),),
+            sharding=jd.models.gpt_sharding(fsdp=len(devices)),
+        ),
     )
     private = dataclasses.replace(plain, privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1))
     mesh = jd.make_mesh((1, len(devices)), ("worker", "fsdp"), devices=devices)

@@ -13,7 +13,6 @@ from jaxdist.errors import Refused
 # The accountant is accurate within these bounds.
 EPSILONS = (0.01, 100.0)
 DELTAS = (1e-12, 0.1)
-DEFAULT_DELTA = 1e-5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,32 +73,6 @@ class DPSGD:
                 f"ledger={self.ledger!r}: expected a file on a disk of this site; write "
                 'ledger="patients.ledger"'
             )
-
-    @classmethod
-    def from_options(
-        cls,
-        epsilon: float | None,
-        delta: float = DEFAULT_DELTA,
-        *,
-        clip_norm: float | None = None,
-        ledger: str | os.PathLike[str] | None = None,
-        total_epsilon: float | None = None,
-    ) -> "DPSGD | None":
-        """The settings for the options of a config; None without `epsilon`, which the others need."""
-        if epsilon is not None:
-            return cls(
-                epsilon=epsilon,
-                delta=delta,
-                clip_norm=clip_norm,
-                ledger=ledger,
-                total_epsilon=total_epsilon,
-            )
-
-        # Runs of release 0.4 have recorded its default norm of 1, also without privacy.
-        has_norm = clip_norm not in (None, 1)
-        if has_norm or delta != DEFAULT_DELTA or ledger is not None or total_epsilon is not None:
-            raise Refused("differential privacy is off without its epsilon: write --epsilon 3")
-        return None
 
     def _check_range(self, name: str, least: float, most: float, *, example: float) -> None:
         value = getattr(self, name)

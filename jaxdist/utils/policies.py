@@ -104,7 +104,7 @@ POLICIES: dict[Kind, dict[str, Policy]] = {
         f"{FORMULA}*": Policy(may_differ=(LONGER,)),
         "min_sites": Policy(may_differ=(MEMBER,)),
         "keep.best": Policy(may_differ=(MEMBER,)),
-        # These may differ on purpose, which `joint_record.write` decides.
+        # These may differ on purpose, which `run/sites/registration.py` decides.
         PROBE: Policy(differs=None),
         STOP: Policy(differs=None),
         "*": Policy(),

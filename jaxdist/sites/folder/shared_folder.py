@@ -19,7 +19,7 @@ from jaxdist.sites.signing import Signer, strip_signature
 from jaxdist.storage import paths
 
 CHECKSUM_BYTES = 32
-# All files that a site may write, where S is a site and N a round. docs/site_security.md says what they hold,
+# All files that a site may write, where S is a site and N a round. docs/site_reference.md has their fields,
 # and a test compares that page with a real folder.
 ALLOWED = (
     *("training.json", "joint.json", "inputs/S", "inputs/agreed"),

@@ -270,7 +270,11 @@ def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, m
     assert [x.share for x in overview.read_statuses(root, now=0)] == pytest.approx([0.4, 0.6])
     assert not [x for x in (*losses, b"770003") for data in files.values() if x in data]
 
-    page = (ROOT / "docs/site_security.md").read_text().partition("## What leaves a site")[2]
+    page = (
+        (ROOT / "docs/site_reference.md")
+        .read_text()
+        .partition("## The files that a site writes")[2]
+    )
     rows = [
         [re.findall("`(.+?)`", cell) for cell in row.split("|")[1:3]] for row in page.splitlines()
     ]
