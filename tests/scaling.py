@@ -32,8 +32,8 @@ from jax.sharding import Mesh, NamedSharding
 from support.scaling_cases import CASES, GROUPS, model_of
 
 import jaxdist as jd
-from jaxdist.execution.resize import converted
-from jaxdist.execution.sharding.resize_in_place import conversion, small_leaves
+from jaxdist.execution.resize import convert_state
+from jaxdist.execution.sharding.resize_in_place import plan_conversion, small_leaves
 
 LAYOUTS = "default", "gpt", "annotated", "tensor"
 CHECKS = "init", "step", "readout", "resize", "equal"
@@ -100,10 +100,10 @@ def lowered(case, layout, check, devices):
         where = tuple(x.sharding for x in jax.tree.leaves(state))
         return programs.start.lower(where, structure.unflatten(placed))
     after = trainer_of(case, layout, 2 * case.workers, devices)
-    plan = conversion(state, trainer, after)
+    plan = plan_conversion(state, trainer, after)
     small = ([*map(zeros_like, small_leaves(x))] for x in (state, plan.like))
     present = None if trainer.algorithm.alive is None else np.arange(case.workers) != 1
-    traced = plan.traced(functools.partial(converted, trainer, after, present), *small)
+    traced = plan.traced(functools.partial(convert_state, trainer, after, present), *small)
     where = [x.sharding for x in jax.tree.leaves(plan.like)]
     return jax.jit(jaxpr_as_fun(traced), out_shardings=where).lower(*jax.tree.leaves(plan.given))
 

@@ -21,7 +21,7 @@ import tyro
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import jaxdist as jd
-from jaxdist.communication.reduction.shards import axis_of
+from jaxdist.communication.reduction.shards import choose_shard_axis
 from jaxdist.execution.program import with_shardings
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.plan import targets
@@ -50,7 +50,7 @@ def by_xla(rule: Any, task: Any, devices: list[Any]) -> Any:
             mesh, PartitionSpec(*(() if axis is None else (*[None] * axis, "chips")))
         )
 
-    split = partial(jax.tree.map, lambda x: along(axis_of(x.shape, len(devices))))
+    split = partial(jax.tree.map, lambda x: along(choose_shard_axis(x.shape, len(devices))))
     params = jax.eval_shape(task.init, jax.random.key(0))
     batch = jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), task.stream.batch(0))
     state = jax.eval_shape(rule.init, params)

@@ -15,7 +15,7 @@ import jaxdist as jd
 from benchmarks.harness import alternating
 from jaxdist.run.config.config_file import read
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.loop.call_sizes import cadence
+from jaxdist.run.loop.call_sizes import choose_cadence
 from jaxdist.storage.metric_records import read_metrics
 
 CONFIGS = Path(__file__).resolve().parents[2] / "configs"
@@ -37,7 +37,9 @@ def of_steps(experiment: jd.Experiment) -> Any:
     """A function that measures `trainer.steps` with the same number of steps per call."""
     trainer = jd.execute(experiment.algorithm, experiment.task.loss_fn, workers=experiment.workers)
     params, stream = experiment.task.init(jax.random.key(0)), experiment.task.stream
-    size = cadence(experiment, trainer_of(experiment), params, stream.batch(0)).steps_per_call
+    size = choose_cadence(
+        experiment, trainer_of(experiment), params, stream.batch(0)
+    ).steps_per_call
     batches = trainer.put_batch(stream.batches(0, size), leading=1)
     states = [trainer.init(params)]
 

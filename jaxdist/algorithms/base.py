@@ -10,7 +10,7 @@ import optax
 
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools import extra_arguments
-from jaxdist.algorithms.optax_tools.optimizer_states import raw_keys
+from jaxdist.algorithms.optax_tools.optimizer_states import find_raw_keys
 from jaxdist.communication import reduction
 from jaxdist.communication.reduction import shards
 from jaxdist.deprecated import keep_arguments, keep_names
@@ -19,7 +19,7 @@ from jaxdist.jaxprs.traversal import variables_read
 from jaxdist.simulation.waiting import Synchronization
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
-from jaxdist.worker.sequential_vmap import isolated
+from jaxdist.worker.sequential_vmap import isolate
 from jaxdist.worker.shapes import size_bytes as size_bytes
 
 T = TypeVar("T", bound=type)
@@ -400,7 +400,7 @@ def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
 
     state = inner.init(params)
     extra_arguments.refuse_restored_params(state)
-    return jax.tree.map(make_per_worker, state, raw_keys(inner, params))
+    return jax.tree.map(make_per_worker, state, find_raw_keys(inner, params))
 
 
 def check_key(name: str, key: jax.Array) -> None:
@@ -430,7 +430,7 @@ def updates(
       Refused: the optimizer needs one of them, and the algorithm does not have it.
     """
 
-    # `isolated` needs all per-worker arrays as arguments, including those that the objective closes over.
+    # `isolate` needs all per-worker arrays as arguments, including those that the objective closes over.
     traced_objective = objective if isinstance(objective, jax.tree_util.Partial) else None
 
     def update(
@@ -443,14 +443,14 @@ def updates(
     if not any(worker.are_per_worker(jax.tree.leaves(grads))):
         return update(*operands, value)
 
-    # `isolated` may force all its arguments to be computed. Without this check, an optimizer on shards of the
+    # `isolate` may force all its arguments to be computed. Without this check, an optimizer on shards of the
     # parameters would all-reduce the loss even if it does not use it.
-    if objective is None and not uses_last(update, *operands, value):
+    if objective is None and not depends_on_last_argument(update, *operands, value):
         value = None
-    return isolated(update)(*operands, value)
+    return isolate(update)(*operands, value)
 
 
-def uses_last(function: Callable[..., Any], *args: PyTree) -> bool:
+def depends_on_last_argument(function: Callable[..., Any], *args: PyTree) -> bool:
     """Whether the result of a function depends on its last argument, an array or None."""
     if args[-1] is None:
         return False

@@ -18,7 +18,7 @@ from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key, may_be_raw_key
 from jaxdist.worker import layout, segments
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def average_workers(old: PyTree, fresh: PyTree) -> PyTree:
@@ -57,7 +57,7 @@ def _average_leaf(old: Any, fresh: Any) -> Any:
 
 def _average_on_devices(old: Any, fresh: jax.Array) -> jax.Array:
     if jnp.issubdtype(old.dtype, jnp.inexact):
-        mean = worker.ordered_sum(widened(old)) / len(old)
+        mean = worker.ordered_sum(upcast(old)) / len(old)
     else:
         mean = jnp.rint(worker.ordered_sum(old.astype(jnp.float32)) / len(old))
     return jnp.broadcast_to(mean.astype(fresh.dtype), (len(fresh), *mean.shape))
@@ -131,7 +131,7 @@ def reshard_rows(old: PyTree, fresh: PyTree, whole: PyTree) -> PyTree:
             )
 
         unsharded = shards.from_rows(old, like.shape)
-        axis = shards.axis_of(like.shape, len(fresh))
+        axis = shards.choose_shard_axis(like.shape, len(fresh))
         if axis is not None:
             return shards.cut(unsharded, axis, len(fresh))
         flat = [unsharded.reshape(-1), fresh.reshape(-1)[unsharded.size :]]
@@ -155,7 +155,7 @@ def _reshard_on_devices(old: jax.Array, fresh: jax.Array) -> jax.Array:
         history = jax.lax.map(lambda pair: _reshard_on_devices(*pair), (old_history, fresh_history))
         return layout.split(history, -1).swapaxes(0, 1)
 
-    rows = segments.regrouped([*layout.split(old, 1)], [fresh.shape[1]] * len(fresh))
+    rows = segments.regroup([*layout.split(old, 1)], [fresh.shape[1]] * len(fresh))
     return _with_padding(jnp.stack(rows), fresh, old.size)
 
 

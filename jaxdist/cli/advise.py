@@ -104,7 +104,7 @@ def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple
     from jaxdist.adapter.abstract import build_model
     from jaxdist.adapter.split_model import trained_part
     from jaxdist.execution.checks.arguments import as_params
-    from jaxdist.execution.loss.model_calls import of_trained
+    from jaxdist.execution.loss.model_calls import make_trained_loss
     from jaxdist.plan import gradient_time
     from jaxdist.run.config import config_file
     from jaxdist.run.experiment import axes_of, initializer, model_shapes
@@ -114,5 +114,5 @@ def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple
         return trained_part(model_shapes(made)), 0.0, made.workers
     params = jax.jit(lambda: as_params(build_model(initializer(made)), made.task.untrained))()
     examples = jax.tree.map(lambda x: x[0], made.task.stream.batch(0))
-    loss_fn, trained, given = of_trained(made.task.loss_fn, params, examples, axes_of(made))
+    loss_fn, trained, given = make_trained_loss(made.task.loss_fn, params, examples, axes_of(made))
     return trained, gradient_time.gradient_seconds(loss_fn, trained, given), made.workers

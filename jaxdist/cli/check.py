@@ -44,7 +44,7 @@ def run(
     from jaxdist.run.loop.unused_steps import describe_unused_steps
     from jaxdist.run.privacy.planning import fill_in_clip_norm
     from jaxdist.run.privacy.preview import list_remarks, preview_statement
-    from jaxdist.run.sites.site import describe_start
+    from jaxdist.run.sites.hook import describe_start
 
     data_version = config_file.read_data_version(workdir) if workdir else None
     made = config_file.read(config, arguments, data_version=data_version)
@@ -89,7 +89,7 @@ def run(
     printing.row("parameters", f"{sum(x.size for x in jax.tree.leaves(params)):,}")
     (sent,) = sent_bytes(trainer, params, is_site=planned.joint is not None)([0])
     printing.row("bytes sent at step 0", "unknown" if sent is None else f"{sent:,} per worker")
-    printing.row("devices", state_sharding.devices_of(trainer.mesh))
+    printing.row("devices", state_sharding.describe_devices(trainer.mesh))
     for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
         name = jax.tree_util.keystr(path, simple=True, separator="/")
         printing.row(f"batch {name}".rstrip(), f"{leaf.dtype}{list(leaf.shape)}")

@@ -112,7 +112,7 @@ def _uneven(experiment: Experiment, shapes: RunShapes) -> list[str]:
     """A message if the devices of a worker cannot share the examples of a microbatch evenly."""
     how = experiment.execution
     devices = dict(how.model_axes).get("fsdp", 1)
-    line = batch_axes.uneven_shares(
+    line = batch_axes.describe_uneven_shares(
         how.batch_axes, shapes.batch, parts=how.accumulate, devices=devices
     )
     return [f"batch: {line}"] if line else []

@@ -120,7 +120,7 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
       gradient_bytes: see `Contents`.
     """
     stream, state = experiment.task.stream, shapes.trainer.abstract_state(shapes.params)
-    frozen_bytes = size_bytes(frozen.apart(shapes.params)[1])
+    frozen_bytes = size_bytes(frozen.split_frozen(shapes.params)[1])
     if gradient_bytes and (parts := experiment.execution.accumulate) > 1:
         # A microbatch has a share of the activations, and its gradient is added to a sum.
         trained = size_bytes(shapes.params) - frozen_bytes

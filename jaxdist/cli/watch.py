@@ -127,7 +127,7 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
         return known[0][1]
 
     def sites() -> str:
-        return sites_table.section(trainings(path for path, _ in following().values()))
+        return sites_table.format_html_section(trainings(path for path, _ in following().values()))
 
     with server.make_server((host, port), {"/": live_page.live(read, sites)}) as listening:
         port = listening.server_port

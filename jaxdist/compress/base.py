@@ -115,7 +115,7 @@ def contractive(compressor: Compressor) -> Compressor:
 def warn_unless_sharded(compressor: Compressor, arrays: list[Any]) -> None:
     """Warns if a compressor may gather one of these arrays on every device of a worker."""
     if not compressor.shards:
-        layout.warn_of_whole(
+        layout.warn_if_replicated(
             f"the compressor {compressor!r} does not declare shards=True, and if it gathers an array it",
             max(map(size_bytes, arrays), default=0),
             "write jd.compress.chunked_top_k(64, chunk=4096) or jd.compress.int8(), which shard; in a "

@@ -16,7 +16,7 @@ from jaxdist.compress.sparsify import scatter_rows
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import check_integer
 from jaxdist.worker.flat import flatten, from_rows, map_rows, to_rows, unflatten
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 EXAMPLE = "compress.chunked_top_k(64, chunk=4096, bits=2)"
 
@@ -59,7 +59,7 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         length, each, count = sizes(x.size)
-        rows = to_rows(widened(flatten(x)), length)
+        rows = to_rows(upcast(flatten(x)), length)
         values, indices, scales = map_rows(partial(_sparse, each=each, bits=bits), rows)
         if bits is None:
             payload = {"values": from_rows(values, count).astype(x.dtype)}

@@ -12,7 +12,7 @@ from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import check_integer
 from jaxdist.worker.flat import flatten, from_rows, to_rows, unflatten
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def cast(dtype: Any, summed: bool = False) -> Compressor:
@@ -53,7 +53,7 @@ def cast(dtype: Any, summed: bool = False) -> Compressor:
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         if scaled(x):
-            x = widened(x)
+            x = upcast(x)
             scale = jnp.abs(x).max(initial=0)
             return {"values": (normalized(x, scale) * top).astype(dtype), "scale": scale}
         if jnp.finfo(x.dtype).bits <= to.bits:
@@ -173,7 +173,7 @@ def qsgd(levels: int) -> Compressor:
     dtype = jnp.int8 if levels <= 127 else jnp.int16
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = widened(flatten(x))
+        x = upcast(flatten(x))
         largest = jnp.abs(x).max(initial=0)
         scale = largest * jnp.linalg.norm(normalized(x, largest))
         return {
@@ -208,7 +208,7 @@ def ternary() -> Compressor:
     """
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = widened(flatten(x))
+        x = upcast(flatten(x))
         scale = _largest_magnitude(x)
         signs = _round(key, normalized(x, scale), 1)
         return {"values": bits.pack((signs + 1).astype(jnp.uint8), bits=2), "scale": scale}
@@ -241,7 +241,7 @@ def _round(key: jax.Array, x: jax.Array, most: int) -> jax.Array:
 def _round_blocks(
     key: jax.Array, x: jax.Array, *, block: int, top: int
 ) -> tuple[jax.Array, jax.Array]:
-    rows = to_rows(widened(flatten(x)), block)
+    rows = to_rows(upcast(flatten(x)), block)
     scales = _largest_magnitude(rows, axis=1)
     levels = _round(key, normalized(rows, scales[:, None]) * top, top)
     return from_rows(levels, x.size), scales

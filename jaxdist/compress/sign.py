@@ -14,7 +14,7 @@ from jaxdist.compress import bits
 from jaxdist.compress.base import Compressor, require_floating
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.flat import flatten, unflatten
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def sign() -> Compressor:
@@ -35,7 +35,7 @@ def sign() -> Compressor:
     """
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = widened(x)
+        x = upcast(x)
         # Scaled by a power of two, which is exact, because the sum of large magnitudes could overflow.
         share = 2.0 ** -max(x.size, 1).bit_length()
         scale = (jnp.abs(x) * share).sum() / (max(x.size, 1) * share)

@@ -19,7 +19,7 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import check_integer
 from jaxdist.worker import selection
 from jaxdist.worker.flat import flatten, from_rows, map_rows, to_rows, unflatten
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def kept(ratio: float, size: int) -> int:
@@ -146,7 +146,7 @@ def dct_top_k(keep: int, *, chunk: int | tuple[int, int] = 64) -> Compressor:
         return jnp.take_along_axis(components, indices, axis=1), indices
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        values, indices = map_rows(largest, transform.forward(widened(x)))
+        values, indices = map_rows(largest, transform.forward(upcast(x)))
         each = transform.size(x.shape)
         return {"values": _propagate_nan(values, x), "indices": indices.astype(_index_dtype(each))}
 

@@ -27,7 +27,7 @@ class Mechanism(NamedTuple):
 Steps = Counter[Mechanism]
 
 
-def epsilon_of(steps: Steps, delta: float, *, points: float = POINTS) -> float:
+def compute_epsilon_bound(steps: Steps, delta: float, *, points: float = POINTS) -> float:
     """An upper bound on the epsilon of some steps, for adding or removing the contribution of one record."""
     steps = +steps  # This drops the mechanisms that have no steps.
     if not steps:
@@ -72,7 +72,10 @@ def calibrate(rate: float, count: int, *, epsilon: float, delta: float, spent: S
     """The least noise, within 0.1 %, with which `count` further steps keep `spent` within `epsilon`."""
 
     def is_enough(noise: float) -> bool:
-        return epsilon_of(spent + Counter({Mechanism(rate, noise): count}), delta) <= epsilon
+        return (
+            compute_epsilon_bound(spent + Counter({Mechanism(rate, noise): count}), delta)
+            <= epsilon
+        )
 
     # The search comes from above, because little noise takes long to account for.
     high = max(rate * math.sqrt(count) / epsilon, 1.0)
@@ -93,13 +96,13 @@ def calibrate(rate: float, count: int, *, epsilon: float, delta: float, spent: S
     return Mechanism(rate, high)
 
 
-def affordable(
+def count_affordable_steps(
     mechanism: Mechanism, max_steps: int, *, epsilon: float, delta: float, spent: Steps
 ) -> int:
     """How many further steps, up to `max_steps`, keep `spent` within `epsilon`; -1 if it is above already."""
 
     def is_above(count: int) -> bool:
-        return epsilon_of(spent + Counter({mechanism: count}), delta) > epsilon
+        return compute_epsilon_bound(spent + Counter({mechanism: count}), delta) > epsilon
 
     if not is_above(max_steps):
         return max_steps
@@ -109,7 +112,7 @@ def affordable(
 
 def is_within(steps: Steps, *, epsilon: float, delta: float) -> bool:
     """Whether some steps stay within `epsilon`. A narrow miss is checked on the finest grid, slowly."""
-    bound = epsilon_of(steps, delta)
+    bound = compute_epsilon_bound(steps, delta)
     if epsilon < bound < 1.1 * epsilon:
-        bound = epsilon_of(steps, delta, points=math.inf)
+        bound = compute_epsilon_bound(steps, delta, points=math.inf)
     return bound <= epsilon

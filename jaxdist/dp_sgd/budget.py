@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from jaxdist.dp_sgd import accounting
 from jaxdist.dp_sgd.accounting import Mechanism
-from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, merged, steps_in
+from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, count_ledger_steps, merge_entries
 
 
 @dataclass
@@ -40,7 +40,7 @@ class Budget:
         if self.steps_left < 0:
             return False
 
-        ledger = self.ledger._replace(entries=merged(self.ledger.entries, self.seen))
+        ledger = self.ledger._replace(entries=merge_entries(self.ledger.entries, self.seen))
         self.write(ledger)
         self.ledger = ledger
         return True
@@ -55,8 +55,8 @@ def plan(request: Entry, ledger: Ledger, seen: Entries, *, remaining: int) -> tu
       seen: the steps that the state has seen.
       remaining: the steps until the end of the training.
     """
-    entries = merged(ledger.entries, seen)
-    spent = steps_in(entries, request.training)
+    entries = merge_entries(ledger.entries, seen)
+    spent = count_ledger_steps(entries, request.training)
     rate = request.sampling_rate
     epsilon = request.planned_epsilon
     delta = ledger.delta
@@ -67,7 +67,9 @@ def plan(request: Entry, ledger: Ledger, seen: Entries, *, remaining: int) -> tu
     ]
     if earlier_starts:
         mechanism = Mechanism(rate, earlier_starts[0].noise_multiplier)
-    elif accounting.epsilon_of(spent, delta) > 0.99 * epsilon:  # The rest would buy only noise.
+    elif (
+        accounting.compute_epsilon_bound(spent, delta) > 0.99 * epsilon
+    ):  # The rest would buy only noise.
         mechanism = accounting.calibrate(
             rate, request.planned_steps, epsilon=epsilon, delta=delta, spent=Counter()
         )
@@ -76,7 +78,7 @@ def plan(request: Entry, ledger: Ledger, seen: Entries, *, remaining: int) -> tu
     entry = request._replace(noise_multiplier=mechanism.noise_multiplier)
 
     # Both this training and the whole ledger have a limit.
-    limits = [(epsilon, spent), (ledger.total_epsilon, steps_in(entries))]
+    limits = [(epsilon, spent), (ledger.total_epsilon, count_ledger_steps(entries))]
 
     # Release 0.4 has calibrated on the finest grid, and its trainings must reach their last step.
     if earlier_starts and spent.total() + remaining <= request.planned_steps:
@@ -88,7 +90,9 @@ def plan(request: Entry, ledger: Ledger, seen: Entries, *, remaining: int) -> tu
             return entry, remaining
 
     affordable_steps = min(
-        accounting.affordable(mechanism, remaining, epsilon=limit, delta=delta, spent=steps)
+        accounting.count_affordable_steps(
+            mechanism, remaining, epsilon=limit, delta=delta, spent=steps
+        )
         for limit, steps in limits
     )
     return entry, affordable_steps

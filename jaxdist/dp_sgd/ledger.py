@@ -34,14 +34,14 @@ class Entry(NamedTuple):
 Entries = Mapping[str, Entry]  # By the random name of the start.
 
 
-def merged(first: Entries, second: Entries) -> Entries:
+def merge_entries(first: Entries, second: Entries) -> Entries:
     """The steps that are in either."""
     # If a start is in both, its entry with more steps comes later, and replaces the other.
     by_steps = sorted([*first.items(), *second.items()], key=lambda item: item[1].steps)
     return dict(by_steps)
 
 
-def steps_in(entries: Entries, training: str | None = None) -> Steps:
+def count_ledger_steps(entries: Entries, training: str | None = None) -> Steps:
     """The steps of one training, or of all."""
     steps: Steps = Counter()
     for entry in entries.values():
@@ -70,7 +70,7 @@ class Ledger(NamedTuple):
 
 
 class LedgerFile:
-    """A ledger on disk, which this process has locked; see `locked`.
+    """A ledger on disk, which this process has locked; see `lock_ledger`.
 
     Attributes:
       ledger: what the file holds; None if it does not exist yet.
@@ -106,7 +106,7 @@ class LedgerFile:
 
 
 @contextlib.contextmanager
-def locked(path: Path) -> Iterator[LedgerFile]:
+def lock_ledger(path: Path) -> Iterator[LedgerFile]:
     """Opens a ledger, which no other training can use during the block."""
     with contextlib.ExitStack() as stack:
         lock = file_lock.held(Path(f"{path}.lock"), of=path, used="is in use by")

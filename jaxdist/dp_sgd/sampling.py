@@ -41,7 +41,7 @@ class PoissonBatch(NamedTuple):
     computed_size: Any
 
 
-def shards_of(stream: Stream) -> list[np.ndarray]:
+def list_shards(stream: Stream) -> list[np.ndarray]:
     """The examples of each worker; a site has only some shards of its stream."""
     indices = stream.visit(0) if stream.visit else range(stream.workers)
     return [stream.shards[i] for i in indices]
@@ -49,7 +49,7 @@ def shards_of(stream: Stream) -> list[np.ndarray]:
 
 def count_records(stream: Stream) -> int:
     """The number of records of this run or site."""
-    return sum(map(len, shards_of(stream)))
+    return sum(map(len, list_shards(stream)))
 
 
 def sampling_rate(stream: Stream) -> float:
@@ -76,7 +76,7 @@ def expect_microbatches(stream: Stream, size: int, delta: float) -> float:
     from scipy.stats import binom
 
     rate = sampling_rate(stream)
-    records = np.array([len(shard) for shard in shards_of(stream)])
+    records = np.array([len(shard) for shard in list_shards(stream)])
     starts = np.arange(0, capacity(int(records.max()), rate, delta), size)
     all_end_before = binom.cdf(starts[:, None], records[None], rate).prod(1)
     return float((1 - all_end_before).sum())
@@ -115,7 +115,7 @@ class PoissonStream:
         self._read = records.read
         self._secret = secret
         self._in_lockstep = in_lockstep
-        self._shards = shards_of(stream)
+        self._shards = list_shards(stream)
         self._rate = sampling_rate(stream)
 
         sizes = np.array([len(shard) for shard in self._shards], np.float64)

@@ -13,7 +13,7 @@ from jax.core import Tracer
 from jax.sharding import Mesh
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
+from jaxdist.algorithms.features.partition import get_frozen_arrays, with_frozen
 from jaxdist.errors import NotFinite
 from jaxdist.execution import replay
 from jaxdist.execution.step import StepSpec
@@ -59,7 +59,7 @@ def _run_one(
 
     with replay.without_nan_checks():
         changing = jax.tree.map(jnp.copy, with_frozen(state, {}))
-        new_state, metrics = step(with_frozen(changing, frozen_entries(state)), batch)
+        new_state, metrics = step(with_frozen(changing, get_frozen_arrays(state)), batch)
         results = {"metrics": metrics, "state": with_frozen(new_state, {})}
         invalid = _find_invalid_leaf(results, checks)
         if invalid:

@@ -16,7 +16,7 @@ from jaxdist.execution import program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
 from jaxdist.execution.loss import batch_axes as axes_of_batch
-from jaxdist.execution.loss.after_update import teachers
+from jaxdist.execution.loss.after_update import find_teachers
 from jaxdist.execution.loss.mixed_precision import MixedPrecision
 from jaxdist.execution.loss.step_argument import at_step, warn_of_default
 from jaxdist.execution.loss.traced_loss import TracedLoss
@@ -144,7 +144,7 @@ def execute(
       >>> sorted(trainer.readout(state))
       ['batch_stats', 'params']
     """
-    return run_with(
+    return build_trainer(
         algorithm,
         loss_fn,
         workers=workers,
@@ -171,7 +171,7 @@ def execute(
     )
 
 
-def run_with(
+def build_trainer(
     algorithm: Algorithm,
     loss_fn: Loss,
     *,
@@ -234,7 +234,7 @@ def run_with(
 
     spec = StepSpec(
         algorithm=algorithm,
-        loss=loss_for(traced, execution, untrained, private),
+        loss=make_local_loss(traced, execution, untrained, private),
         workers=workers,
         alone=workers == mesh.shape[worker.AXIS],
         seed=seed,
@@ -257,14 +257,14 @@ def _make_default_mesh(workers: int, execution: Execution, *, by_process: bool) 
     )
 
 
-def loss_for(
+def make_local_loss(
     loss: Callable[..., Any],
     execution: Execution,
     untrained: Untrained = NOTHING,
     private: Callable[..., Any] | None = None,
 ) -> LocalLoss:
     """The loss and gradient of one worker with these options, from a function like `TracedLoss`."""
-    examples = partial(axes_of_batch.examples, execution.batch_axes)
+    examples = partial(axes_of_batch.mark_example_leaves, execution.batch_axes)
     if isinstance(execution.compute_dtype, MixedPrecision):
         dtype, keep = execution.compute_dtype
     else:
@@ -277,6 +277,6 @@ def loss_for(
         dtype=dtype,
         examples=examples,
         keep_dtype=as_tuple("keep", keep),
-        teachers=partial(teachers, None if dtype is None else untrained.after_update),
+        teachers=partial(find_teachers, None if dtype is None else untrained.after_update),
         private=private,
     )

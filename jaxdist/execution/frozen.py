@@ -15,7 +15,7 @@ import numpy as np
 
 from jaxdist.adapter.split_model import Layout, SplitModel
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
+from jaxdist.algorithms.features.partition import get_frozen_arrays, with_frozen
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.keys import is_key
@@ -37,7 +37,7 @@ class Changing(NamedTuple):
         return self.layout.join(self.trained, frozen, self.mutable)
 
 
-def apart(model: Params) -> tuple[Changing, PyTree]:
+def split_frozen(model: Params) -> tuple[Changing, PyTree]:
     """The arrays of a split model that change, and the frozen ones."""
     if not isinstance(model, SplitModel):
         return Changing(model), {}
@@ -45,33 +45,33 @@ def apart(model: Params) -> tuple[Changing, PyTree]:
     return Changing(trained, mutable, model.layout), frozen
 
 
-def is_in(tree: State | Params) -> bool:
+def has_frozen_arrays(tree: State | Params) -> bool:
     """Whether a state or a split model has frozen arrays."""
     if isinstance(tree, State):
-        frozen = frozen_entries(tree)
+        frozen = get_frozen_arrays(tree)
     else:
-        _, frozen = apart(tree)
+        _, frozen = split_frozen(tree)
     return bool(jax.tree.leaves(frozen))
 
 
-def sharing(read: Callable[[State], Params]) -> Callable[[State], Params]:
+def wrap_to_share_frozen(read: Callable[[State], Params]) -> Callable[[State], Params]:
     """Wraps a program that reads a model from a state, so that the model has the state's frozen arrays.
 
     If it reads the models of all workers, the frozen arrays have no worker axis.
     """
-    read_changing = jax.jit(lambda state: apart(read(state))[0])
+    read_changing = jax.jit(lambda state: split_frozen(read(state))[0])
 
     def read_sharing(state: State) -> Params:
-        if not is_in(state):
+        if not has_frozen_arrays(state):
             return read(state)
-        return read_changing(state).joined(frozen_entries(state))
+        return read_changing(state).joined(get_frozen_arrays(state))
 
     return read_sharing
 
 
-def copied(model: Params) -> Params:
+def copy_frozen(model: Params) -> Params:
     """The same split model with its own copy of the frozen arrays."""
-    changing, frozen = apart(model)
+    changing, frozen = split_frozen(model)
     if not jax.tree.leaves(frozen):
         return model
     return changing.joined(_copy(frozen))
@@ -80,13 +80,13 @@ def copied(model: Params) -> Params:
 _copy = jax.jit(partial(jax.tree.map, jnp.copy))
 
 
-def differ(arrays: list[Any], state: State) -> bool:
+def has_other_frozen(arrays: list[Any], state: State) -> bool:
     """Whether the frozen arrays of a state are others than these, as after `--init-from` another model.
 
     It compares a random sample of each array, because the device may have no room for a second copy. An
     incomplete list, from a function that computes some of the arrays, counts as equal.
     """
-    stored = jax.tree.leaves(frozen_entries(state))
+    stored = jax.tree.leaves(get_frozen_arrays(state))
     if len(arrays) != len(stored):
         return False
 
@@ -109,7 +109,7 @@ def _sample(x: Any, like: jax.Array) -> np.ndarray:
     return np.ravel(elements).astype(like.dtype).view(np.uint8)
 
 
-def donating_the_rest(
+def jit_without_donating_frozen(
     update: Callable[..., tuple[State, Any]], get_shardings: Callable[[State], Any]
 ) -> Callable[..., tuple[State, Any]]:
     """Jits a function that updates a state, and donates all of the state but its frozen arrays.
@@ -128,7 +128,7 @@ def donating_the_rest(
         return with_frozen(new_state, {}), result
 
     def call(state: State, *args: Any) -> tuple[State, Any]:
-        frozen = frozen_entries(state)
+        frozen = get_frozen_arrays(state)
         new_state, result = stepped(get_shardings(state), with_frozen(state, {}), frozen, *args)
         return with_frozen(new_state, frozen), result
 

@@ -26,8 +26,8 @@ from jaxdist.jaxprs.questions import (
     has_nonlinear_gradient,
 )
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.precision import widened
-from jaxdist.worker.sequential_vmap import isolated
+from jaxdist.worker.precision import upcast
+from jaxdist.worker.sequential_vmap import isolate
 
 LossAndAux = tuple[jax.Array, dict[str, Any]]
 Loss = Callable[[Params, PyTree, jax.Array], LossAndAux]
@@ -102,7 +102,7 @@ def local_loss(
         aux = with_exact_teachers(aux, inputs, compute_inputs)
         if microbatches > 1:
             aux = _cast_for_averaging(inputs.batch, aux)
-        return widened(loss), aux
+        return upcast(loss), aux
 
     def accumulate(
         function: Callable[..., PyTree],
@@ -126,9 +126,9 @@ def local_loss(
         return accumulate(_value_and_grad(microbatch_loss), weights, inputs, key)
 
     if private is None:
-        worker_gradient = isolated(gradient)
+        worker_gradient = isolate(gradient)
     else:
-        worker_gradient = isolated(partial(private, microbatch_loss))
+        worker_gradient = isolate(partial(private, microbatch_loss))
 
     def loss_without_aux(weights: Weights, inputs: Inputs, key: jax.Array) -> jax.Array:
         loss, _ = microbatch_loss(weights, inputs, key)
@@ -146,7 +146,7 @@ def local_loss(
             return loss, grads
 
         # JAX's derivative would keep all microbatches in memory, and give each the cotangent of a mean.
-        return with_derivative(isolated(mean_loss), value_and_grad)(weights, inputs, key)
+        return with_derivative(isolate(mean_loss), value_and_grad)(weights, inputs, key)
 
     def lanes_loss(weights: Weights, inputs: Inputs, keys: jax.Array):
         """The mean loss of the workers of a device, leaves `[lanes, ...]`, and the loss and aux of each."""

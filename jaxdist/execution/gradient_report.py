@@ -11,9 +11,9 @@ from jax.custom_batching import sequential_vmap
 from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.skipped_steps import skips_non_finite
-from jaxdist.algorithms.optax_tools.spikes import skipped_in
+from jaxdist.algorithms.optax_tools.spikes import find_skip_counts
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 RATE = "learning_rate"
 
@@ -42,8 +42,8 @@ def skipped_steps(state: State, *, average: bool) -> dict[str, jax.Array]:
         # The personal parameters of a client pool have a count for each client.
         return (x.sum() if x.ndim else x).astype(jnp.float32)
 
-    local_counts = [total(x) for x in skipped_in(state.local)]
-    shared_counts = [total(x) for x in skipped_in(state.shared)]
+    local_counts = [total(x) for x in find_skip_counts(state.local)]
+    shared_counts = [total(x) for x in find_skip_counts(state.shared)]
     if average and local_counts:
         local_counts = worker.mean(local_counts)
 
@@ -85,7 +85,7 @@ def finite_or_skipped(finite: jax.Array, state: State, point: PyTree) -> jax.Arr
     """`finite`, or all true if the optimizer has skipped the step and this worker's parameters are finite.
 
     Args:
-      finite: the result of `finite`, or of `finite_of_each`.
+      finite: the result of `finite`, or of `flag_finite_per_worker`.
       state: after the step.
       point: the parameters at which this worker takes its next gradient.
     """
@@ -122,7 +122,7 @@ def _all_finite(x: jax.Array) -> jax.Array:
     return jnp.max(magnitude_bits, initial=0) < infinity_bits
 
 
-def finite_of_each(
+def flag_finite_per_worker(
     value: jax.Array,
     mean_grads: PyTree,
     gradient: Callable[..., Any],
@@ -166,5 +166,5 @@ def _squared_norm(grads: PyTree) -> jax.Array:
         else:
             real_arrays.append(x)
 
-    squares = (jnp.sum(jnp.square(x)).astype(jnp.float32) for x in widened(real_arrays))
+    squares = (jnp.sum(jnp.square(x)).astype(jnp.float32) for x in upcast(real_arrays))
     return sum(squares, start=jnp.float32(0))

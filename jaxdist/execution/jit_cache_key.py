@@ -39,7 +39,7 @@ class SameFunction:
         return self.function(*arguments)
 
 
-def same(
+def as_static_function(
     function: Callable[..., Any], *args: Any, axes: WorkerAxes | None = None
 ) -> Callable[..., Any]:
     """Wraps a function as a static argument of `jax.jit`, which then compiles once for equal functions.
@@ -50,13 +50,13 @@ def same(
       axes: if given, the function takes a model, and the first argument is the split model; see
         `on_split_model`.
 
-    >>> halves = [same(lambda x: x / 2, 1.0) for _ in range(2)]
-    >>> halves[0] == halves[1], same(lambda x: x / 2, 1.0) == same(lambda x: x / 3, 1.0)
+    >>> halves = [as_static_function(lambda x: x / 2, 1.0) for _ in range(2)]
+    >>> halves[0] == halves[1], halves[0] == as_static_function(lambda x: x / 3, 1.0)
     (True, False)
     >>> by = [2.0]
-    >>> before = same(lambda x: x / by[0], 1.0)
+    >>> before = as_static_function(lambda x: x / by[0], 1.0)
     >>> by[0] = 3.0
-    >>> before == same(lambda x: x / by[0], 1.0)
+    >>> before == as_static_function(lambda x: x / by[0], 1.0)
     False
     """
     if not isinstance(function, jax.stages.Wrapped):

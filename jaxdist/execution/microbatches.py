@@ -10,7 +10,7 @@ from jaxdist import worker
 from jaxdist.execution.loss import counters
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 # One step of the scan: the leaves that hold examples, by their index, and the number of the microbatch.
 Microbatch = tuple[dict[int, jax.Array], jax.Array]
@@ -51,7 +51,7 @@ def average_over_microbatches(
     def to_term(x: jax.Array) -> jax.Array:
         if counters.is_integer(x):
             return worker.integer_terms(x, count)
-        return widened(x)
+        return upcast(x)
 
     def to_mean(total: jax.Array, result: jax.ShapeDtypeStruct) -> jax.Array:
         if counters.is_integer(result):

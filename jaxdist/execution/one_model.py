@@ -16,7 +16,7 @@ from jaxdist.jaxprs.questions import Answer, calls_host
 from jaxdist.type_aliases import Params
 
 
-def as_in_a_step(
+def wrap_in_mesh(
     function: Callable[..., Any], mesh: Mesh, axes: WorkerAxes = NO_AXES
 ) -> Callable[..., Any]:
     """Wraps a function of arrays that all workers share; the result is ready for `jax.jit`.
@@ -61,7 +61,7 @@ def as_in_a_step(
     return call
 
 
-def mesh_of(params: Params) -> Mesh | None:
+def find_trainer_mesh(params: Params) -> Mesh | None:
     """The mesh of parameters that come from a trainer; None for any others."""
     first_leaf = next(iter(jax.tree.leaves(params)), None)
     sharding = getattr(first_leaf, "sharding", None)

@@ -21,7 +21,7 @@ from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.worker import layout
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import ceil_div
 
 # The most examples, and bytes of their gradients, that a device has at once. A CPU keeps them in cache.
@@ -54,7 +54,7 @@ def private_gradient(
       platform: that of the devices.
     """
     layouts = axes.layouts if layout.axes() else ()
-    constrain = partial(mirrors.constrained, layouts=layouts)
+    constrain = partial(mirrors.constrain_like_params, layouts=layouts)
     microbatch = _choose_microbatch_size(weights, microbatch, platform)
 
     batch = inputs.batch
@@ -74,7 +74,7 @@ def private_gradient(
     ) -> tuple[Params, Any]:
         differentiate = jax.value_and_grad(example_loss, has_aux=True)
         (value, aux), grads = differentiate(weights.trained, example, key)
-        grads = widened(constrain(grads))
+        grads = upcast(constrain(grads))
         checksum = sum(jnp.sum(x).astype(jnp.float32) for x in jax.tree.leaves(grads))
 
         with warnings.catch_warnings():
@@ -180,7 +180,7 @@ def _sum_over_sample(
 
 def _as_float(x: Any) -> jax.Array:
     x = jnp.asarray(x)
-    return widened(x) if jnp.issubdtype(x.dtype, jnp.inexact) else x.astype(jnp.float32)
+    return upcast(x) if jnp.issubdtype(x.dtype, jnp.inexact) else x.astype(jnp.float32)
 
 
 def _make_placeholder_sample(examples: PyTree) -> PoissonBatch:

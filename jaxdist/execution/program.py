@@ -13,24 +13,24 @@ from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
 from jaxdist.execution import frozen, worker_map
 from jaxdist.execution.checks.shared_state import check_state_by_tracing
-from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.sharding import annotations as annotations_of
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import SPARE, Annotations
 from jaxdist.execution.step import (
     StateSpec,
     StepSpec,
+    dispatch_step,
     evaluation_point,
     gradient_point,
     initial_state,
     step_metrics,
-    step_of_any_variant,
 )
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.result_warnings import ignore_warnings
 from jaxdist.worker.scope import Link
-from jaxdist.worker.sequential_vmap import isolated
+from jaxdist.worker.sequential_vmap import isolate
 
 STATE_AXES = worker_map.STATE_AXES
 
@@ -86,7 +86,7 @@ class Programs(NamedTuple):
     metric_of_readout: Any
 
 
-def mapping(spec: StateSpec, mesh: Mesh) -> Callable[..., Any]:
+def make_worker_map(spec: StateSpec, mesh: Mesh) -> Callable[..., Any]:
     """`worker_map.over_workers` with the mesh and the options of the run filled in."""
     bucket_bytes = spec.execution.bucket_bytes
     if bucket_bytes is None:
@@ -98,7 +98,7 @@ def mapping(spec: StateSpec, mesh: Mesh) -> Callable[..., Any]:
         mesh=mesh,
         reproducible=spec.execution.reproducible,
         bucket_bytes=bucket_bytes,
-        link=link_of(mesh),
+        link=detect_link(mesh),
         first=spec.first,
         layouts=lambda: mirrors.by_shape(layouts(spec, mesh)),
     )
@@ -109,7 +109,7 @@ def layouts(spec: StateSpec, mesh: Mesh) -> Annotations:
     return spec.axes.layouts if state_sharding.model_axes(mesh) else ()
 
 
-def link_of(mesh: Mesh) -> Link:
+def detect_link(mesh: Mesh) -> Link:
     """What connects the processes, if the devices are their CPUs."""
     if not state_sharding.is_cpu_cluster(mesh):
         return ""
@@ -149,11 +149,11 @@ def put_model(spec: StateSpec, mesh: Mesh, params: Any, frozen_arrays: PyTree = 
         model = params.shapes
     else:
         model = split(params, spec.untrained)
-        params = sharded_init.traced(lambda: model)
+        params = sharded_init.trace_params(lambda: model)
 
     shardings = param_shardings(spec, mesh, params.shapes, annotations(spec, model))
     if frozen_arrays is not None:
-        changing, _ = frozen.apart(shardings)
+        changing, _ = frozen.split_frozen(shardings)
         shardings = changing.joined(frozen_arrays)
     return sharded_init.put_params(params, shardings, mesh)
 
@@ -191,7 +191,7 @@ def state_shardings(
 
 def check_algorithm_state(spec: StateSpec, mesh: Mesh, params: Params) -> None:
     """Traces the algorithm once for these parameters, to check its shared and local state."""
-    over_workers = mapping(spec, mesh)
+    over_workers = make_worker_map(spec, mesh)
     check_state_by_tracing(
         spec.algorithm, params, workers=spec.workers, mesh=mesh, over_workers=over_workers
     )
@@ -206,13 +206,13 @@ def abstract_state(spec: StateSpec, mesh: Mesh, params: Params, annotated: Annot
       params: arrays or shapes.
       annotated: `annotations` of the parameters.
     """
-    init_workers = mapping(spec, mesh)(partial(initial_state, spec), (None,), STATE_AXES)
+    init_workers = make_worker_map(spec, mesh)(partial(initial_state, spec), (None,), STATE_AXES)
     shapes = jax.eval_shape(init_workers, params)
 
     @cache
     def probe() -> tuple[Annotations, State] | None:
         try:
-            probe_params, probe_layouts = mirrors.told_apart(params, layouts(spec, mesh))
+            probe_params, probe_layouts = mirrors.make_probe_shapes(params, layouts(spec, mesh))
             with ignore_warnings():
                 return probe_layouts, jax.eval_shape(init_workers, probe_params)
         except Exception:  # An optimizer that was made for certain shapes may raise any exception.
@@ -241,7 +241,7 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
 
     A step that is not `tuned` lacks the rewrites that only make it faster, which a digest must not depend on.
     """
-    over_workers = mapping(spec, mesh)
+    over_workers = make_worker_map(spec, mesh)
     init_workers = over_workers(partial(initial_state, spec), (None,), STATE_AXES)
 
     def start(shardings: tuple[NamedSharding, ...], params: Params) -> State:
@@ -250,7 +250,7 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
     @partial(jax.jit, static_argnums=0)
     def metric_of_workers(metric: Callable[..., Any], state: State, batch: PyTree) -> PyTree:
         def evaluate_worker(state: State, batch: PyTree) -> PyTree:
-            return isolated(metric)(evaluation_point(spec, state), batch)
+            return isolate(metric)(evaluation_point(spec, state), batch)
 
         return over_workers(evaluate_worker, (STATE_AXES, None), 0)(state, batch)
 
@@ -260,7 +260,9 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
         if not state_sharding.model_axes(mesh) or SPARE in mesh.axis_names:
             return jax.jit(read)
         return jax.jit(
-            lambda state: mirrors.constrained(read(state), spec.axes.layouts, mesh, local=axis == 0)
+            lambda state: mirrors.constrain_like_params(
+                read(state), spec.axes.layouts, mesh, local=axis == 0
+            )
         )
 
     over_tuned_workers = partial(over_workers, tuned=tuned)
@@ -274,11 +276,11 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
         sharing_steps=sharing_steps,
         gradient_at=jit_reader(partial(gradient_point, spec), 0),
         evaluated_at=jit_reader(partial(evaluation_point, spec), 0),
-        readout=frozen.sharing(jit_reader(spec.algorithm.readout, None)),
+        readout=frozen.wrap_to_share_frozen(jit_reader(spec.algorithm.readout, None)),
         restart_at=jit_reader(spec.algorithm.restart_at or spec.algorithm.readout, None),
         metric_of_workers=metric_of_workers,
         metric_of_readout=jax.jit(
-            lambda metric, *args: as_in_a_step(metric, mesh, spec.axes)(*args), static_argnums=0
+            lambda metric, *args: wrap_in_mesh(metric, mesh, spec.axes)(*args), static_argnums=0
         ),
     )
 
@@ -287,7 +289,7 @@ def _jit_step(
     spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, scan: bool
 ) -> tuple[Any, Any]:
     """A step of all workers, or a scan over many; once with the frozen arrays donated, and once shared."""
-    one_worker = partial(step_of_any_variant, spec)
+    one_worker = partial(dispatch_step, spec)
     mapped = over_workers(one_worker, (STATE_AXES, 0), (STATE_AXES, (0, None)), scan=scan)
     leading = 1 if scan else 0
 
@@ -300,13 +302,13 @@ def _jit_step(
 
     if not state_sharding.model_axes(mesh):
         donating = jax.jit(partial(stepped, ()), donate_argnums=0)
-        return donating, frozen.donating_the_rest(stepped, lambda state: ())
+        return donating, frozen.jit_without_donating_frozen(stepped, lambda state: ())
 
     def layout(state: State) -> tuple[NamedSharding, ...]:
         # Leaves that are not on this mesh get the default shardings.
-        return state_sharding.shardings_of(
+        return state_sharding.get_leaf_shardings(
             state, lambda: state_shardings(spec, mesh, state, ()), mesh
         )
 
     donating = SpreadStep(jax.jit(stepped, static_argnums=0, donate_argnums=1), layout)
-    return donating, frozen.donating_the_rest(stepped, layout)
+    return donating, frozen.jit_without_donating_frozen(stepped, layout)

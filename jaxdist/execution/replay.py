@@ -132,7 +132,7 @@ class Replayer:
         """Yields the arguments of a worker's loss: on one device, or in the mesh if it has several."""
         with silence_loss():
             trained, inputs, key = self._select(self._state, self._batch, worker)
-        arguments = (Weights(trained, partition.frozen_entries(self._state)), inputs, key)
+        arguments = (Weights(trained, partition.get_frozen_arrays(self._state)), inputs, key)
         if self._is_spread:
             with jax.set_mesh(self._mesh):
                 yield arguments
@@ -195,7 +195,7 @@ def _select_arguments(
         weights, inputs, key, _ = step.prepare_loss(spec, state, batch, step.step_key(spec, state))
         return workers.vary((weights.trained, inputs, key))
 
-    over_workers = program.mapping(spec, mesh)(make_arguments, (program.STATE_AXES, 0), 0)
+    over_workers = program.make_worker_map(spec, mesh)(make_arguments, (program.STATE_AXES, 0), 0)
     return jax.tree.map(lambda x: x[worker], over_workers(state, batch))
 
 
@@ -219,7 +219,7 @@ def _call_eagerly(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Arr
     """Calls the user's loss with arrays of numbers, once for each microbatch."""
     microbatches = spec.execution.accumulate
     leaves, structure = jax.tree.flatten(inputs.batch)
-    holds_examples = batch_axes.examples(spec.execution.batch_axes, inputs.batch)
+    holds_examples = batch_axes.mark_example_leaves(spec.execution.batch_axes, inputs.batch)
 
     for number in range(microbatches):
         microbatch = [

@@ -9,12 +9,12 @@ import numpy as np
 
 from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.resizing import without_outliers
+from jaxdist.algorithms.features.resizing import replace_outliers
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution import program
 from jaxdist.execution.sharding.placement import put_global
-from jaxdist.execution.sharding.resize_in_place import resized_in_place, restart_params
+from jaxdist.execution.sharding.resize_in_place import resize_on_devices, restart_params
 from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.global_arrays import on_host
@@ -101,9 +101,9 @@ def _resize_state(state: State, before: Trainer, after: Trainer, *, donate: bool
     old = before.algorithm.name
     new = after.algorithm.name
     resizing = after.algorithm.resize
-    convert = partial(converted, before, after, _find_present_workers(before, state))
+    convert = partial(convert_state, before, after, _find_present_workers(before, state))
     if old == new and resizing is not None:
-        new_state = resized_in_place(state, before, after, convert, donate=donate)
+        new_state = resize_on_devices(state, before, after, convert, donate=donate)
         if new_state is not None:
             return Resized(new_state, resizing.summary)
 
@@ -132,12 +132,12 @@ def _find_present_workers(trainer: Trainer, state: State) -> np.ndarray | None:
     alive = trainer.algorithm.alive
     if alive is None:
         return None
-    over_workers = program.mapping(trainer.spec, trainer.mesh)
+    over_workers = program.make_worker_map(trainer.spec, trainer.mesh)
     read_alive = jax.jit(over_workers(alive, (program.STATE_AXES,), None))
     return on_host(read_alive(state))
 
 
-def converted(
+def convert_state(
     before: Trainer, after: Trainer, present: np.ndarray | None, state: State, fresh: State
 ) -> State:
     """Calls the algorithm's resize function; rejects a result whose arrays do not match those of `fresh`."""
@@ -145,7 +145,7 @@ def converted(
     resizing = after.algorithm.resize
     assert resizing is not None
 
-    state = without_outliers(before.algorithm, state, present=present, workers=after.workers)
+    state = replace_outliers(before.algorithm, state, present=present, workers=after.workers)
     new_state = resizing.rule(state, fresh)
     if _signature(new_state) != _signature(fresh):
         raise Refused(

@@ -95,8 +95,8 @@ def _lower_update(algorithm: Algorithm, state: State, workers: int) -> Any:
         objective = jax.tree_util.Partial(lambda value, params: value, value)
         new = algorithm.update(grads, state, key=keys.key(0), value=value, objective=objective)
 
-        updated = partition.unchanged(state)
-        updated = statistics.without_skipped(algorithm, state, new, updated, active=active)
+        updated = partition.make_identity_updates(state)
+        updated = statistics.revert_if_skipped(algorithm, state, new, updated, active=active)
         new = compose.with_statistics(algorithm, state, new, updated, active=active)
         return State(new.step, new.shared, worker.vary(new.local))
 

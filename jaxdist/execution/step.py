@@ -233,7 +233,7 @@ def worker_step(
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
 
     gradient = _compute_gradient(spec, weights, inputs, loss_key, active)
-    updated = legacy_keys.flipped(gradient.updated, key_masks)
+    updated = legacy_keys.flip_bits(gradient.updated, key_masks)
     reduced = _reduce_gradient(spec, gradient, batch)
 
     variant = {} if branch is None else {"branch": branch}
@@ -307,7 +307,7 @@ def _compute_gradient(
 
     (loss, aux), (grads, terms) = where_active(compute, weights, active=active, alone=spec.alone)
     if layout.axes():
-        grads = mirrors.constrained(grads, spec.axes.layouts)
+        grads = mirrors.constrain_like_params(grads, spec.axes.layouts)
 
     loss_term, aux_terms = terms
     return Gradient(
@@ -347,7 +347,7 @@ def _flag_finite(
 
     if _shares_gradient(spec):
         mean_grads = gradient.grads if reduced.is_shard else reduced.grads
-        finite = gradient_report.finite_of_each(
+        finite = gradient_report.flag_finite_per_worker(
             gradient.loss, mean_grads, spec.loss.gradient, *loss_arguments
         )
     elif spec.loss.is_private:  # One record must not be able to end the run.
@@ -361,9 +361,11 @@ def _flag_finite(
 
 
 def _loss_arguments(spec: StepSpec, state: State, batch: PyTree) -> tuple[Weights, Inputs]:
-    weights = Weights(gradient_point(spec, state), partition.frozen_entries(state))
+    weights = Weights(gradient_point(spec, state), partition.get_frozen_arrays(state))
     step = state.step if spec.traced.takes_step else None
-    inputs = Inputs(batch, partition.mutable_entries(state), partition.layout_of(state), step)
+    inputs = Inputs(
+        batch, partition.read_mutable_tree(state), partition.get_model_layout(state), step
+    )
     return weights, inputs
 
 
@@ -385,14 +387,16 @@ def _update_mutable(
 ) -> State:
     """The new state with the mutable arrays from the loss and from `after_update`."""
     algorithm = spec.algorithm
-    mutable = statistics.without_skipped(algorithm, old, new, updated, active=active)
+    mutable = statistics.revert_if_skipped(algorithm, old, new, updated, active=active)
     if mutable is not updated:  # A loss scale has to fall in the very step that is skipped.
         weights, inputs = _loss_arguments(spec, old, batch)
         scale_indices = loss_scales(spec.traced, *_loss_argument_shapes(spec, weights, inputs))
         scales = {i: updated[i] for i in scale_indices}
         mutable = {**mutable, **scales}
 
-    changes = after_update.changes(spec.untrained.after_update, algorithm, new, mutable, active)
+    changes = after_update.compute_changes(
+        spec.untrained.after_update, algorithm, new, mutable, active
+    )
     return compose.with_statistics(
         algorithm, old, new, {**mutable, **changes}, active=active, of_all=changes.keys()
     )
@@ -406,8 +410,8 @@ def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
     if spec.execution.accumulate == 1:
         return rows
 
-    has_examples = batch_axes.examples(spec.execution.batch_axes, rows)
-    return batch_axes.part(rows, parts=spec.execution.accumulate, held=has_examples)
+    has_examples = batch_axes.mark_example_leaves(spec.execution.batch_axes, rows)
+    return batch_axes.split_shapes(rows, parts=spec.execution.accumulate, held=has_examples)
 
 
 def _fold_worker_into_keys(
@@ -419,7 +423,7 @@ def _fold_worker_into_keys(
 
     key_masks = legacy_keys.masks(spec.traced, *_loss_argument_shapes(spec, weights, inputs))
     view = inputs.layout.mutable
-    arrays = legacy_keys.flipped(view.arrays(inputs.mutable), key_masks)
+    arrays = legacy_keys.flip_bits(view.arrays(inputs.mutable), key_masks)
     return inputs._replace(mutable=view.of(arrays)), key_masks
 
 
@@ -454,7 +458,7 @@ def _without_mutable(aux: dict[str, Any]) -> dict[str, Any]:
     return {name: x for name, x in aux.items() if name != UPDATED}
 
 
-def step_of_any_variant(spec: StepSpec, state: State, batch: PyTree) -> Stepped:
+def dispatch_step(spec: StepSpec, state: State, batch: PyTree) -> Stepped:
     """One step of one worker; with `overlap`, a `lax.switch` with one branch per variant of the step."""
     variants = spec.algorithm.variants
     if not spec.execution.overlap or variants is None:

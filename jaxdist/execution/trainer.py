@@ -21,7 +21,7 @@ from jaxdist.execution import debug_nans, frozen, interrupts, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.gradient import Loss
-from jaxdist.execution.jit_cache_key import same
+from jaxdist.execution.jit_cache_key import as_static_function
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.page_advisor import PageAdvisor
@@ -30,14 +30,14 @@ from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import Annotations, replicated_note
 from jaxdist.execution.sharding.placement import (
+    batch_layout,
     call_from_host,
     examples_sharding,
-    layout_of,
     local_workers,
     put_batch,
     put_global,
     rows_in,
-    signature_of,
+    tree_signature,
 )
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.step import StepSpec
@@ -47,7 +47,7 @@ from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
 
 Metrics = dict[str, Any]
-# The result of `signature_of`: the number of leading axes, the structure, and each leaf's shape and dtype.
+# The result of `tree_signature`: the number of leading axes, the structure, and each leaf's shape and dtype.
 Signature = tuple[Any, ...]
 
 # XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs host
@@ -151,8 +151,10 @@ class Trainer:
             them afterwards; `step` does not either.
         """
         if is_function(params):
-            params = sharded_init.initial(params, self.spec.untrained, self.spec.axes)
-        if share_frozen and frozen.is_in(sharded_init.param_shapes(params, self.spec.untrained)):
+            params = sharded_init.build_or_trace_params(params, self.spec.untrained, self.spec.axes)
+        if share_frozen and frozen.has_frozen_arrays(
+            sharded_init.param_shapes(params, self.spec.untrained)
+        ):
             return self._init_sharing(params)
         if isinstance(params, TracedParams):
             return self._init_in_place(params)
@@ -177,14 +179,14 @@ class Trainer:
         self.spec.axes.specs = {**self.spec.axes.specs, **types}
         if self._is_spread:
             shardings = program.param_shardings(self.spec, self.mesh, params, annotated)
-            self.spec.axes.layouts = mirrors.layouts_of(params, shardings)
+            self.spec.axes.layouts = mirrors.list_layouts(params, shardings)
         self._warn_once(replicated_note(annotated))
         return annotated
 
     def _abstract_state(self, params: Params, annotated: Annotations) -> State:
         """The shapes and shardings of the state; warns once of large arrays that are replicated."""
         state = program.abstract_state(self.spec, self.mesh, params, annotated)
-        self._warn_once(state_sharding.whole_note(state, self.mesh))
+        self._warn_once(state_sharding.describe_replicated_state(state, self.mesh))
         return state
 
     def _warn_once(self, note: str) -> None:
@@ -216,7 +218,7 @@ class Trainer:
         pinned = _leaf_shardings(self.abstract_state(params))
         start = partial(self.programs.start, pinned if self._is_spread else ())
         model = program.put_model(self.spec, self.mesh, params)
-        _, frozen_arrays = frozen.apart(model)
+        _, frozen_arrays = frozen.split_frozen(model)
 
         # The program would copy the frozen arrays if it returned them.
         state = jax.jit(lambda model: with_frozen(start(model), {}))(model)
@@ -240,7 +242,7 @@ class Trainer:
         """
         if is_function(params):
             with jax.set_mesh(self.mesh):
-                params = sharded_init.traced(params, self.spec.untrained, self.spec.axes)
+                params = sharded_init.trace_params(params, self.spec.untrained, self.spec.axes)
         if isinstance(params, TracedParams):
             params = params.shapes
         if not isinstance(params, State):
@@ -267,7 +269,7 @@ class Trainer:
           means over the workers that took part in the step. The algorithm's own report is added. With
           `metrics="workers"`, `metrics["workers"]` holds the values of each worker instead of the means.
         """
-        step = self.programs.sharing_step if frozen.is_in(state) else self.programs.step
+        step = self.programs.sharing_step if frozen.has_frozen_arrays(state) else self.programs.step
         with interrupts.DelayedInterrupt(state):
             return self._run(step, state, batch, leading=0)
 
@@ -283,7 +285,9 @@ class Trainer:
           The state after k steps, and metrics `[k, ...]`. Means over workers are taken once, after the last
           step. Until then each device holds loss and aux of all k steps: keep aux or k small.
         """
-        steps = self.programs.sharing_steps if frozen.is_in(state) else self.programs.steps
+        steps = (
+            self.programs.sharing_steps if frozen.has_frozen_arrays(state) else self.programs.steps
+        )
         with interrupts.DelayedInterrupt(state):
             return self._run(steps, state, batches, leading=1)
 
@@ -324,7 +328,7 @@ class Trainer:
           leading: 1 for a batch of `steps`, else 0.
         """
         batch = _as_arrays(batch, leading)
-        self._check_once(signature_of(batch, leading), state, batch, leading=leading)
+        self._check_once(tree_signature(batch, leading), state, batch, leading=leading)
 
     def _check_once(
         self, signature: Signature, state: State, batch: PyTree, *, leading: int
@@ -364,7 +368,7 @@ class Trainer:
         checks.check_state(state)
         model = self.programs.readout(state)
         if not share_frozen:
-            model = frozen.copied(model)
+            model = frozen.copy_frozen(model)
         return merge(model)
 
     @under_any_mesh
@@ -390,7 +394,7 @@ class Trainer:
 
         checks.check_state(state)
         params = self.programs.readout(state)
-        metric = same(metric, params, batch, axes=self.spec.axes)
+        metric = as_static_function(metric, params, batch, axes=self.spec.axes)
         return EvaluationResult(
             readout=self.programs.metric_of_readout(metric, params, batch),
             workers=self.programs.metric_of_workers(metric, state, batch),
@@ -401,7 +405,7 @@ class Trainer:
             if not np.isscalar(x) or isinstance(x, str):
                 checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
 
-        cache_key = ("evaluated", signature_of(batch))
+        cache_key = ("evaluated", tree_signature(batch))
         if cache_key not in self._started:
             self._check_close("batch", batch)
             self._started.add(cache_key)
@@ -450,7 +454,7 @@ class Trainer:
         On a single device `step` compiles once for such batches and once for those of NumPy arrays.
         """
         batch = _as_arrays(batch, leading)
-        return self._put_once(signature_of(batch, leading), batch, leading=leading)
+        return self._put_once(tree_signature(batch, leading), batch, leading=leading)
 
     def _put_once(self, signature: Signature, batch: PyTree, *, leading: int) -> PyTree:
         if signature not in self._shardings:
@@ -470,7 +474,7 @@ class Trainer:
 
     def _batch_shardings(self, batch: PyTree, *, leading: int) -> PyTree:
         leaves, structure = jax.tree.flatten(batch)
-        example_flags = axes_of_batch.examples(self.spec.execution.batch_axes, batch)
+        example_flags = axes_of_batch.mark_example_leaves(self.spec.execution.batch_axes, batch)
         shardings = [
             examples_sharding(
                 x, mesh=self.mesh, leading=leading, spread=self._is_spread, examples=has_examples
@@ -488,12 +492,12 @@ class Trainer:
             checks.check_state(state)
             state = checks.without_derivative(state)
 
-        layout = layout_of(batch, leading)
+        layout = batch_layout(batch, leading)
         on_host = self._in_place.get(layout)
         if on_host is None:
             original_batch = batch
             batch = _as_arrays(batch, leading)
-            signature = signature_of(batch, leading)
+            signature = tree_signature(batch, leading)
             self._check_once(signature, state, batch, leading=leading)
 
             # On a single device, the jitted call transfers NumPy arrays itself.
@@ -532,7 +536,7 @@ class Trainer:
     def _run_with_nan_checks(
         self, state: State, batch: PyTree, *, leading: int
     ) -> tuple[State, Metrics]:
-        step = self.programs.sharing_step if frozen.is_in(state) else self.programs.step
+        step = self.programs.sharing_step if frozen.has_frozen_arrays(state) else self.programs.step
         return debug_nans.run_checked(self.spec, self.mesh, step, state, batch, leading=leading)
 
     def _is_newest(self, state: Any) -> bool:
@@ -542,7 +546,7 @@ class Trainer:
         return not checks.is_deleted(state.step)
 
     def _check_state_once(self, params: Params) -> None:
-        signature = signature_of(params)
+        signature = tree_signature(params)
         if signature not in self._started:
             program.check_algorithm_state(self.spec, self.mesh, params)
             warn_of_missed_names(self.algorithm.inner, params)
@@ -595,7 +599,7 @@ class Trainer:
         if spec.algorithm.report is None:
             return flags
 
-        over_workers = program.mapping(spec, self.mesh)
+        over_workers = program.make_worker_map(spec, self.mesh)
         report = over_workers(spec.algorithm.report, (program.STATE_AXES,), None)
         return {*flags, *jax.eval_shape(report, state)}
 

@@ -157,7 +157,9 @@ def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
         return table[tokens]
     (words, width), groups = table.shape, devices_along("model", len(table))
     rows = ("model",) * (groups > 1)
-    columns = layout.completed((width,), [()], {a: n for a, n in sizes.items() if a not in rows})[0]
+    columns = layout.complete_spec(
+        (width,), [()], {a: n for a, n in sizes.items() if a not in rows}
+    )[0]
 
     def of_shard(shard: jax.Array, places: jax.Array) -> jax.Array:
         return shard.at[places].get(mode="fill", fill_value=0, wrap_negative_indices=False)

@@ -256,6 +256,6 @@ def gpt_sharding(
         )
         if math.prod(shape) < _LARGE_SIZE:
             return split
-        return layout.completed(shape, layout.names_of(split, len(shape)), sizes)
+        return layout.complete_spec(shape, layout.axes_by_dimension(split, len(shape)), sizes)
 
     return rule

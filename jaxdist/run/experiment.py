@@ -17,9 +17,9 @@ from jaxdist.deprecated import keep_arguments
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import warn_of_numbers
-from jaxdist.execution.execute import run_with
+from jaxdist.execution.execute import build_trainer
 from jaxdist.execution.sharding.placement import check_integers
-from jaxdist.execution.sharding.sharded_init import param_shapes, traced
+from jaxdist.execution.sharding.sharded_init import param_shapes, trace_params
 from jaxdist.execution.sharding.state_sharding import devices_per_worker
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution
@@ -214,7 +214,7 @@ def trainer_of(
     clipping = None
     if experiment.privacy is not None:
         clipping = (get_clip_norm(experiment), records_of(experiment.task.stream).order.batch_size)
-    return run_with(
+    return build_trainer(
         experiment.algorithm,
         experiment.task.loss_fn,
         workers=workers or experiment.workers,
@@ -345,4 +345,6 @@ def axes_of(experiment: Experiment) -> WorkerAxes:
 def model_shapes(experiment: Experiment) -> Any:
     """The shapes of an experiment's split model. The model is traced and not built, if possible."""
     untrained = experiment.task.untrained
-    return param_shapes(traced(initializer(experiment), untrained, axes_of(experiment)), untrained)
+    return param_shapes(
+        trace_params(initializer(experiment), untrained, axes_of(experiment)), untrained
+    )

@@ -79,7 +79,9 @@ def announcement(
     )
     model = jax.eval_shape(trainer.programs.readout, state)
     where = param_shardings(trainer.spec, trainer.mesh, model, trainer.spec.axes.layouts)
-    readout = sum(map(shard_bytes, jax.tree.leaves(frozen.apart(with_shardings(model, where))[0])))
+    readout = sum(
+        map(shard_bytes, jax.tree.leaves(frozen.split_frozen(with_shardings(model, where))[0]))
+    )
     export = export_bytes(trainer, state, metadata)
     largest_save = max(saved, total - saved) / jax.process_count()
     return (

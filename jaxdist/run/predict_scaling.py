@@ -7,7 +7,7 @@ from typing import NamedTuple
 import jax
 import optax
 
-from jaxdist.execution.loss.model_calls import of_trained
+from jaxdist.execution.loss.model_calls import make_trained_loss
 from jaxdist.plan import costs, predict
 from jaxdist.plan.chips import Chip
 from jaxdist.run.experiment import Experiment, axes_of, model_shapes
@@ -88,7 +88,9 @@ def predict_scaling(
     made = experiment()
     everything = model_shapes(made)
     examples = jax.tree.map(lambda x: x[0], made.task.stream.batch(0))
-    loss_fn, params, given = of_trained(made.task.loss_fn, everything, examples, axes_of(made))
+    loss_fn, params, given = make_trained_loss(
+        made.task.loss_fn, everything, examples, axes_of(made)
+    )
     cost = predict.gradient_cost(loss_fn, params, given, axes_of(made).names)
     rows, missing = [], []
     for count, layout in layouts.items():

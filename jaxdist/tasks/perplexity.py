@@ -12,7 +12,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.adapter.split_model import split
 from jaxdist.execution.loss.model_calls import on_split_model
-from jaxdist.execution.one_model import as_in_a_step, mesh_of
+from jaxdist.execution.one_model import find_trainer_mesh, wrap_in_mesh
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation
 
@@ -87,10 +87,10 @@ def perplexity(
 
 
 def on_mesh_of(params: Any, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Jits a function `as_in_a_step` if these parameters come from a trainer, and plainly otherwise."""
-    if (mesh := mesh_of(params)) is None:
+    """Jits a function with `wrap_in_mesh` if these parameters come from a trainer, and plainly otherwise."""
+    if (mesh := find_trainer_mesh(params)) is None:
         return jax.jit(function)
-    mapped, replicated = as_in_a_step(function, mesh), NamedSharding(mesh, PartitionSpec())
+    mapped, replicated = wrap_in_mesh(function, mesh), NamedSharding(mesh, PartitionSpec())
     return jax.jit(mapped, out_shardings=replicated)
 
 

@@ -83,7 +83,7 @@ def permute(tree: PyTree, source: Sequence[int] | np.ndarray) -> PyTree:
         return devices.permute(x, senders.tolist())
 
     def lanes(block: jax.Array) -> jax.Array:
-        return lane_permutes.permuted(block, senders, devices.index(), devices.permute)
+        return lane_permutes.permute_rows(block, senders, devices.index(), devices.permute)
 
     return communicate("permute", tree, plain=plain, lanes=lanes, shape=lambda x: x)
 

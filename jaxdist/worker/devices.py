@@ -1,6 +1,6 @@
 """Collectives between the devices of the worker axis; on a single device they are the identity.
 
-If a result is the same on all devices, `common` marks it as such in JAX's types.
+If a result is the same on all devices, `mark_replicated` marks it as such in JAX's types.
 
 If a worker has several devices, XLA partitions sums and permutes over them. For any other collective it
 gathers the operand first, so those are called shard by shard.
@@ -61,7 +61,7 @@ def vary(x: Any) -> jax.Array:
     return lax.pcast(x, current().axis, to="varying")
 
 
-def untyped(function: Callable[..., Any], args: Any) -> Any:
+def call_untyped(function: Callable[..., Any], args: Any) -> Any:
     """Calls a function that does not communicate with arguments whose types are not varying."""
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
     # JAX does not compare the types inside a jitted call with those outside.
@@ -70,7 +70,7 @@ def untyped(function: Callable[..., Any], args: Any) -> Any:
     return jax.tree.map(vary, outputs)
 
 
-def common(arrays: Sequence[jax.Array]) -> list[jax.Array]:
+def mark_replicated(arrays: Sequence[jax.Array]) -> list[jax.Array]:
     """Marks the results of collectives as values that are the same on all devices: the opposite of `vary`.
 
     A collective between devices does so itself. On a single device none runs, because XLA on CPU would copy

@@ -49,9 +49,9 @@ def to_parts(x: jax.Array, parts: int) -> jax.Array:
     plan = _make_plan(x.shape, parts)
     source = _block_sources(x.shape, plan)
     if source is not None:
-        return _move_blocks(x, source, layout.spec_of(x.shape), layout.along(1), (parts, length))
+        return _move_blocks(x, source, layout.infer_spec(x.shape), layout.along(1), (parts, length))
 
-    x = layout.with_length(x, plan.shape[0]) if x.ndim == 1 else layout.mirrored(x)
+    x = layout.with_length(x, plan.shape[0]) if x.ndim == 1 else layout.shard_like_param(x)
     move = layout.on_shards(plan.pieces, (plan.spec, layout.along(1)), layout.along(1))
     pieces = move(plan.view(x), plan.offsets)
     return layout.with_length(pieces, length, 1)
@@ -69,12 +69,12 @@ def unflatten(flat: jax.Array, shape: tuple[int, ...]) -> jax.Array:
     if not layout.is_split(size):
         return flat.ravel()[:size].reshape(shape)
 
-    parts = layout.evened(jnp.atleast_2d(flat), 1)
+    parts = layout.pad_to_devices(jnp.atleast_2d(flat), 1)
     plan = _make_plan(shape, len(parts))
     source = _block_sources(shape, plan)
     if source is not None:
         inverse = np.argsort(source)
-        return _move_blocks(parts, inverse, layout.along(1), layout.spec_of(shape), shape)
+        return _move_blocks(parts, inverse, layout.along(1), layout.infer_spec(shape), shape)
 
     def restore_shard(pieces: jax.Array, offsets: jax.Array) -> jax.Array:
         # Moving and padding entries is linear, and its transpose moves them back.
@@ -86,7 +86,7 @@ def unflatten(flat: jax.Array, shape: tuple[int, ...]) -> jax.Array:
 
     view = layout.on_shards(restore_shard, layout.along(1), plan.spec)(parts, plan.offsets)
     x = view.reshape(*plan.leading, -1)[..., : plan.width].reshape(plan.shape)
-    return layout.with_length(x, size) if len(shape) == 1 else layout.mirrored(x)
+    return layout.with_length(x, size) if len(shape) == 1 else layout.shard_like_param(x)
 
 
 def to_rows(flat: jax.Array, width: int, *, fill: Any = 0) -> jax.Array:
@@ -108,7 +108,7 @@ def to_rows(flat: jax.Array, width: int, *, fill: Any = 0) -> jax.Array:
 def from_rows(rows: jax.Array, length: int) -> jax.Array:
     """The inverse of `to_rows`, for an array of this length."""
     if layout.is_split(rows.size):
-        rows = layout.evened(rows)
+        rows = layout.pad_to_devices(rows)
     return layout.with_length(lax.collapse(rows, 0, 2), length)
 
 
@@ -118,7 +118,7 @@ def map_rows(function: Callable[..., Any], *arrays: jax.Array) -> Any:
     if not layout.axes() or not count:
         return function(*arrays)
     mapped = layout.on_shards(function, layout.along(0), layout.along(0))
-    results = mapped(*map(layout.evened, arrays))
+    results = mapped(*map(layout.pad_to_devices, arrays))
     return jax.tree.map(lambda x: layout.with_length(x, count), results)
 
 
@@ -213,7 +213,7 @@ def _count_shards(names: tuple[str, ...], axes: dict[str, int]) -> int:
 def _shard_shape(
     shape: tuple[int, ...], spec: PartitionSpec, axes: dict[str, int]
 ) -> tuple[int, ...]:
-    names = layout.names_of(spec, len(shape))
+    names = layout.axes_by_dimension(spec, len(shape))
     return tuple(n // _count_shards(part, axes) for n, part in zip(shape, names, strict=True))
 
 
@@ -222,7 +222,7 @@ def _block_sources(shape: tuple[int, ...], plan: _Plan) -> np.ndarray | None:
 
     None if the blocks are many or uneven, or if one all-to-all is enough.
     """
-    names = layout.names_of(layout.spec_of(shape), len(shape))
+    names = layout.axes_by_dimension(layout.infer_spec(shape), len(shape))
     parts, devices = plan.starts.shape
     is_even = parts * devices * plan.length == math.prod(shape)
     if not (is_even and any(plan.names) and tuple(plan.axes) in names):
@@ -261,7 +261,7 @@ def _move_blocks(
 
     def move(shard: jax.Array, device: jax.Array) -> jax.Array:
         blocks = shard.reshape(blocks_per_device, -1)
-        blocks = lane_permutes.permuted(blocks, source, device[0], send)
+        blocks = lane_permutes.permute_rows(blocks, source, device[0], send)
         return blocks.reshape(_shard_shape(shape, after, axes))
 
     return layout.on_shards(move, (before, layout.along(0)), after)(x, layout.device_numbers())
@@ -278,7 +278,7 @@ def _make_plan(shape: tuple[int, ...], parts: int) -> _Plan:
         shape = (round_up(shape[0], devices**2),)
         names = [tuple(axes)]
     else:
-        names = layout.names_of(layout.spec_of(shape), len(shape))
+        names = layout.axes_by_dimension(layout.infer_spec(shape), len(shape))
 
     last_split = max((d for d, mesh_axes in enumerate(names) if mesh_axes), default=0)
     trailing_size = math.prod(shape[last_split:])

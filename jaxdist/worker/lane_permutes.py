@@ -59,7 +59,7 @@ def plan(source: np.ndarray, *, lanes: int) -> Plan:
     return Plan(senders.reshape(permutes, devices), rows, pick)
 
 
-def permuted(
+def permute_rows(
     block: jax.Array,
     source: np.ndarray,
     device: jax.Array,

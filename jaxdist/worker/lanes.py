@@ -19,7 +19,7 @@ from jax.custom_batching import custom_vmap
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import devices
-from jaxdist.worker.scope import allowed, current
+from jaxdist.worker.scope import current, require_communication
 
 
 def vary(tree: PyTree) -> PyTree:
@@ -78,7 +78,7 @@ def communicate(
     such function takes all arrays of a pytree, because tracing one per array takes several times as long.
     `alike(x, lanes)` is the result for an array that is the same in all lanes, without a copy for each.
     """
-    scope = allowed(name)
+    scope = require_communication(name)
     leaves, structure = jax.tree.flatten(tree)
     if scope.forbidden and leaves:
         raise Refused(scope.forbidden)
@@ -86,7 +86,9 @@ def communicate(
     leaves = [devices.vary(jnp.asarray(x)) for x in leaves]
     if not scope.mapped:
         results = [plain(x) for x in leaves]
-        return jax.tree.unflatten(structure, devices.common(results) if common else results)
+        return jax.tree.unflatten(
+            structure, devices.mark_replicated(results) if common else results
+        )
 
     # The worker index is a second operand, which is always batched. A custom_vmap rule is not called if no
     # operand is batched, so without it a constant would not be communicated.
@@ -113,7 +115,7 @@ def communicate(
 
         results = list(map(communicate_leaf, leaves, batched_leaves))
         if common:
-            return devices.common(results), [False] * len(results)
+            return devices.mark_replicated(results), [False] * len(results)
         return results, [True] * len(results)
 
     return jax.tree.unflatten(structure, one_worker(leaves, devices.vary(scope.me)))

@@ -24,7 +24,7 @@ SMALL_SIZE = 1 << 12
 # From this size on, an array that is whole on every device of a worker gets a warning.
 LARGE_BYTES = 64 << 20
 # XLA's partitioner computes positions along a dimension in int32.
-LONGEST = 2**31 - 1
+MAX_LENGTH = 2**31 - 1
 
 
 def axes() -> dict[str, int]:
@@ -49,29 +49,31 @@ def is_split(size: int) -> bool:
     return size >= SMALL_SIZE and bool(axes())
 
 
-def names_of(spec: PartitionSpec, ndim: int) -> list[tuple[str, ...]]:
+def axes_by_dimension(spec: PartitionSpec, ndim: int) -> list[tuple[str, ...]]:
     """The mesh axes of each dimension.
 
-    >>> names_of(PartitionSpec(None, "fsdp"), 3)
+    >>> axes_by_dimension(PartitionSpec(None, "fsdp"), 3)
     [(), ('fsdp',), ()]
     """
     padded_spec = list(spec) + [None] * (ndim - len(spec))
     return [tuple(jax.tree.leaves(part)) for part in padded_spec]
 
 
-def spec_of(shape: tuple[int, ...]) -> PartitionSpec:
-    """`spec_for` with the parameters and the mesh of the step that is being traced."""
-    return spec_for(shape, current().layouts, axes())
+def infer_spec(shape: tuple[int, ...]) -> PartitionSpec:
+    """`infer_spec_from` with the parameters and the mesh of the step that is being traced."""
+    return infer_spec_from(shape, current().layouts, axes())
 
 
-def spec_for(shape: tuple[int, ...], layouts: Layouts, axes: Mapping[str, int]) -> PartitionSpec:
+def infer_spec_from(
+    shape: tuple[int, ...], layouts: Layouts, axes: Mapping[str, int]
+) -> PartitionSpec:
     """The layout of the parameter that an array mirrors, or else one that splits its longest dimensions.
 
     An array mirrors a parameter if it has its shape, possibly with further leading dimensions or with another
     number of stacked layers. The result always divides the shape.
 
     >>> layouts = (((12, 64, 256), PartitionSpec(None, "fsdp")),)
-    >>> spec_for((3, 64, 256), layouts, {"fsdp": 4}), spec_for((2, 4096), layouts, {"fsdp": 4})
+    >>> infer_spec_from((3, 64, 256), layouts, {"fsdp": 4}), infer_spec_from((2, 4096), layouts, {"fsdp": 4})
     (P(None, 'fsdp', None), P(None, 'fsdp'))
     """
 
@@ -80,7 +82,7 @@ def spec_for(shape: tuple[int, ...], layouts: Layouts, axes: Mapping[str, int]) 
 
     params = []
     for param_shape, spec in layouts:
-        names = [drop_other_axes(part) for part in names_of(spec, len(param_shape))]
+        names = [drop_other_axes(part) for part in axes_by_dimension(spec, len(param_shape))]
         if param_shape == tuple(shape):
             return PartitionSpec(*names)
         params.append((param_shape, names))
@@ -94,11 +96,11 @@ def spec_for(shape: tuple[int, ...], layouts: Layouts, axes: Mapping[str, int]) 
         ndim = len(suffix)
         if ndim > 1 and suffix == tuple(shape[-ndim:]) and any(names):
             unsplit = [()] * (len(shape) - ndim)
-            return completed(shape, [*unsplit, *names], axes)
-    return completed(shape, [()] * len(shape), axes)
+            return complete_spec(shape, [*unsplit, *names], axes)
+    return complete_spec(shape, [()] * len(shape), axes)
 
 
-def completed(
+def complete_spec(
     shape: tuple[int, ...], names: list[tuple[str, ...]], axes: Mapping[str, int]
 ) -> PartitionSpec:
     """Adds each mesh axis that `names` lacks to the longest dimension that it divides, if there is one."""
@@ -127,9 +129,9 @@ def split(x: jax.Array, axis: int = 0) -> jax.Array:
     return lax.with_sharding_constraint(x, along(axis % x.ndim)) if is_split(x.size) else x
 
 
-def mirrored(x: jax.Array) -> jax.Array:
+def shard_like_param(x: jax.Array) -> jax.Array:
     """Gives a large array the layout `spec_of(x.shape)`."""
-    return lax.with_sharding_constraint(x, spec_of(x.shape)) if is_split(x.size) else x
+    return lax.with_sharding_constraint(x, infer_spec(x.shape)) if is_split(x.size) else x
 
 
 def with_length(x: jax.Array, length: int, axis: int = 0, *, fill: Any = 0) -> jax.Array:
@@ -141,11 +143,11 @@ def with_length(x: jax.Array, length: int, axis: int = 0, *, fill: Any = 0) -> j
     old_length = x.shape[axis]
     if length == old_length:
         return split(x, axis)
-    if axes() and max(length, old_length) > LONGEST:
+    if axes() and max(length, old_length) > MAX_LENGTH:
         raise Refused(
             f"an array of {old_length:,} entries does not divide evenly among the workers, their "
             f"{device_count()} devices each and the blocks of a compressor, and XLA can pad only "
-            f"{LONGEST:,} entries; use powers of two for all three, or stack fewer layers in one array"
+            f"{MAX_LENGTH:,} entries; use powers of two for all three, or stack fewer layers in one array"
         )
 
     x = split(x, axis)
@@ -158,7 +160,7 @@ def with_length(x: jax.Array, length: int, axis: int = 0, *, fill: Any = 0) -> j
     return split(resized, axis)
 
 
-def evened(x: jax.Array, axis: int = 0, *, fill: Any = 0) -> jax.Array:
+def pad_to_devices(x: jax.Array, axis: int = 0, *, fill: Any = 0) -> jax.Array:
     """Pads a dimension that is `split` to a multiple of the number of devices."""
     return with_length(x, round_up(x.shape[axis], device_count()), axis, fill=fill)
 
@@ -214,20 +216,20 @@ def shard_by_shard(
         return on_shards(function, PartitionSpec(), PartitionSpec())(x)
 
     splittable_shape = tuple(1 if d == whole else n for d, n in enumerate(x.shape))
-    names = names_of(spec_of(x.shape), x.ndim)
+    names = axes_by_dimension(infer_spec(x.shape), x.ndim)
     names = [() if d == whole else part for d, part in enumerate(names)]
-    spec = completed(splittable_shape, names, axes())
-    uses_all_axes = sum(len(part) for part in names_of(spec, x.ndim)) == len(axes())
+    spec = complete_spec(splittable_shape, names, axes())
+    uses_all_axes = sum(len(part) for part in axes_by_dimension(spec, x.ndim)) == len(axes())
     if uses_all_axes or max(splittable_shape) < device_count():
         return on_shards(function, spec, spec)(x)
 
     # Some mesh axis divides no dimension, so the longest dimension is padded.
     longest = splittable_shape.index(max(splittable_shape))
-    result = on_shards(function, along(longest), along(longest))(evened(x, longest))
+    result = on_shards(function, along(longest), along(longest))(pad_to_devices(x, longest))
     return with_length(result, x.shape[longest], longest)
 
 
-def warn_of_whole(what: str, size_bytes: int, instead: str) -> None:
+def warn_if_replicated(what: str, size_bytes: int, instead: str) -> None:
     """Warns that every device of a worker needs a whole array, if that is large."""
     if axes() and size_bytes >= LARGE_BYTES:
         warnings.warn(

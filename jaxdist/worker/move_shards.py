@@ -18,7 +18,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 Box = tuple[tuple[int, int], ...]
 
 
-def moved(x: jax.Array, sharding: NamedSharding) -> jax.Array:
+def move_array(x: jax.Array, sharding: NamedSharding) -> jax.Array:
     """The array with another sharding; a process holds only its own shards and one more.
 
     All processes must call this function.

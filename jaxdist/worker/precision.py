@@ -22,10 +22,10 @@ def _accumulation_dtype(dtype: Any, _x64: bool) -> Any:
         return jnp.promote_types(dtype, jnp.float32)
 
 
-def widened(tree: Any) -> Any:
+def upcast(tree: Any) -> Any:
     """The arrays of a pytree in their `accumulation_dtype`.
 
-    >>> widened([jnp.ones(2, jnp.bfloat16), 1])
+    >>> upcast([jnp.ones(2, jnp.bfloat16), 1])
     [Array([1., 1.], dtype=float32), Array(1, dtype=int32)]
     """
     arrays = jax.tree.map(jnp.asarray, tree)

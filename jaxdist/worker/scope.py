@@ -189,7 +189,7 @@ def is_unbound(error: Exception) -> bool:
     return unbound is not None and unbound[1].startswith(AXIS)
 
 
-def allowed(name: str) -> Scope:
+def require_communication(name: str) -> Scope:
     """The scope, for a primitive that communicates.
 
     Raises:
@@ -228,13 +228,13 @@ def count() -> int:
     scope = current()
     if scope.workers and scope.me is None:  # with_worker_count: nothing is traced
         return scope.workers
-    scope = allowed("count")
+    scope = require_communication("count")
     return scope.workers or lax.axis_size(scope.axis)
 
 
 def index() -> jax.Array:
     """This worker's index, an int32 scalar in `0 .. count() - 1`."""
-    scope = allowed("index")
+    scope = require_communication("index")
     return lax.axis_index(scope.axis) if scope.me is None else scope.me
 
 

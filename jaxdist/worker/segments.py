@@ -24,15 +24,15 @@ from jaxdist.worker.shapes import ceil_div
 BLOCK = 128
 
 
-def concatenated(arrays: Sequence[jax.Array], length: int) -> jax.Array:
+def concatenate_flat(arrays: Sequence[jax.Array], length: int) -> jax.Array:
     """The entries of arrays of one dtype as one vector, padded with zeros to a length.
 
-    >>> concatenated([jnp.eye(2), jnp.ones(())], 6).tolist()
+    >>> concatenate_flat([jnp.eye(2), jnp.ones(())], 6).tolist()
     [1.0, 0.0, 0.0, 1.0, 1.0, 0.0]
     """
     vectors = [flat.flatten(x) for x in arrays]
     if layout.is_split(length):
-        return regrouped(vectors, [length])[0]
+        return regroup(vectors, [length])[0]
 
     padding = length - sum(len(x) for x in vectors)
     if padding:
@@ -47,11 +47,11 @@ def cut(vector: jax.Array, sizes: Sequence[int]) -> list[jax.Array]:
     [[0], [1, 2]]
     """
     if layout.is_split(vector.size):
-        return regrouped([vector], sizes)
+        return regroup([vector], sizes)
     return [vector[end - size : end] for size, end in zip(sizes, accumulate(sizes), strict=True)]
 
 
-def regrouped(
+def regroup(
     vectors: Sequence[jax.Array],
     sizes: Sequence[int],
     *,
@@ -81,7 +81,7 @@ def regrouped(
         read_at = np.cumsum(sizes) - sizes
 
     # The longest arrays can be padded only as blocks, so their shards have to consist of whole blocks.
-    shards = [n // devices for n in (*lengths, *sizes) if n > layout.LONGEST]
+    shards = [n // devices for n in (*lengths, *sizes) if n > layout.MAX_LENGTH]
     block = math.gcd(BLOCK, *lengths, *sizes, *shards, *write_at.flat, *read_at.flat)
     end = int(max((write_at + lengths).max(), (read_at + sizes).max()))
 
@@ -90,7 +90,7 @@ def regrouped(
         return max(ceil_div(size, block * devices**2), 1) * devices
 
     buffer_length = count_turns(end) + 2 * devices
-    if buffer_length > layout.LONGEST:
+    if buffer_length > layout.MAX_LENGTH:
         raise Refused(
             f"{end:,} entries are too many for one flat array on a worker's {devices} devices; use more "
             f"devices, or arrays whose sizes are multiples of {BLOCK} times the number of workers"
@@ -129,7 +129,7 @@ def regrouped(
     return [_from_blocks(x, size, block) for x, size in zip(segments, sizes, strict=True)]
 
 
-def side_by_side(
+def concatenate_columns(
     stacks: Sequence[jax.Array],
 ) -> tuple[jax.Array, Callable[[jax.Array], list[jax.Array]]]:
     """Makes one matrix of arrays `[n, ...]`, and returns the function that cuts a row into arrays `[...]`.
@@ -137,7 +137,7 @@ def side_by_side(
     Each device concatenates its own shards, so the order of the columns depends on the layout, and columns
     of zeros may lie between them.
 
-    >>> matrix, restore = side_by_side([jnp.ones((3, 2, 2)), jnp.ones(3)])
+    >>> matrix, restore = concatenate_columns([jnp.ones((3, 2, 2)), jnp.ones(3)])
     >>> matrix.shape, [x.shape for x in restore(matrix[0])]
     ((3, 5), [(2, 2), ()])
     """
@@ -146,14 +146,14 @@ def side_by_side(
     specs = []
     for x in stacks:
         shape = x.shape[1:]
-        names = layout.names_of(layout.spec_of(shape), len(shape))
-        spec = layout.completed(shape, names, axes)
+        names = layout.axes_by_dimension(layout.infer_spec(shape), len(shape))
+        spec = layout.complete_spec(shape, names, axes)
         uses_all_axes = len(jax.tree.leaves(list(spec))) == len(axes)
         if uses_all_axes:
             operands.append(x)
             specs.append(spec)
         else:
-            operands.append(layout.evened(jax.vmap(flat.flatten)(x), 1))
+            operands.append(layout.pad_to_devices(jax.vmap(flat.flatten)(x), 1))
             specs.append(layout.along(0))
 
     # Tracing `join_shards` records these for `split_row`.
@@ -184,14 +184,14 @@ def side_by_side(
 
 def _to_blocks(vector: jax.Array, count: int, block: int) -> jax.Array:
     """A vector as `[count, block]`, padded with zeros."""
-    if count * block > layout.LONGEST:
+    if count * block > layout.MAX_LENGTH:
         return layout.with_length(flat.to_rows(vector, block), count)
     return layout.with_length(vector, count * block).reshape(count, block)
 
 
 def _from_blocks(blocks: jax.Array, size: int, block: int) -> jax.Array:
     """The inverse of `_to_blocks`, for a vector of this size."""
-    if blocks.size > layout.LONGEST:
+    if blocks.size > layout.MAX_LENGTH:
         blocks = layout.with_length(blocks, size // block)
     return flat.from_rows(blocks, size)
 

@@ -19,12 +19,12 @@ from jaxdist.worker.shapes import ceil_div
 Entries = tuple[jax.Array, jax.Array]
 
 
-def largest(scores: jax.Array, count: int | jax.Array) -> jax.Array:
+def mark_largest(scores: jax.Array, count: int | jax.Array) -> jax.Array:
     """Marks the `count` largest of floating-point scores, in any layout; ties go to the first entries.
 
     The order is that of `lax.top_k`, in which a NaN without a sign is the largest number.
 
-    >>> largest(jnp.array([1.0, -3.0, 2.0, 1.0]), 2).tolist()
+    >>> mark_largest(jnp.array([1.0, -3.0, 2.0, 1.0]), 2).tolist()
     [True, False, True, False]
     """
     check_size("selecting the largest entries", scores.size)
@@ -68,9 +68,9 @@ def _bisect(holds: Callable[[jax.Array], jax.Array], bits: int, dtype: Any) -> j
 
 def check_size(what: str, size: int) -> None:
     """Rejects an array whose entries cannot be numbered in int32."""
-    if size > layout.LONGEST:
+    if size > layout.MAX_LENGTH:
         raise Refused(
-            f"{what} takes arrays of up to {layout.LONGEST:,} entries, and one has {size:,}; stack "
+            f"{what} takes arrays of up to {layout.MAX_LENGTH:,} entries, and one has {size:,}; stack "
             "fewer layers in one array, or compress with jd.compress.chunked_top_k(64, chunk=4096)"
         )
 
@@ -107,7 +107,7 @@ def top_entries(flat: jax.Array, count: int) -> tuple[jax.Array, jax.Array]:
         entries, _ = lax.scan(fill, empty, jnp.arange(devices, dtype=jnp.int32))
         return entries
 
-    values, indices = _map_pieces(collect, flat, largest(jnp.abs(flat), count))
+    values, indices = _map_pieces(collect, flat, mark_largest(jnp.abs(flat), count))
     return layout.with_length(values, count), layout.with_length(indices, count)
 
 
@@ -131,14 +131,14 @@ def from_entries(values: jax.Array, indices: jax.Array, size: int) -> jax.Array:
         piece, _ = lax.fori_loop(0, devices, write, (zeros, (values, indices)))
         return piece
 
-    padded = _map_pieces(scatter, values, layout.evened(indices, fill=-1))
+    padded = _map_pieces(scatter, values, layout.pad_to_devices(indices, fill=-1))
     return layout.with_length(padded, size)
 
 
 def _map_pieces(function: Callable[..., Any], *arrays: jax.Array) -> Any:
     """Calls a function with each device's piece of flat arrays, and with the device's number, `[1]`."""
     mapped = layout.on_shards(function, layout.along(0), layout.along(0))
-    return mapped(*map(layout.evened, arrays), layout.device_numbers())
+    return mapped(*map(layout.pad_to_devices, arrays), layout.device_numbers())
 
 
 def _send_to_next(entries: Entries, axis_names: tuple[str, ...]) -> Entries:

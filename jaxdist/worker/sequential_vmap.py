@@ -20,7 +20,7 @@ from jaxdist.worker import devices
 from jaxdist.worker.scope import current
 
 
-def isolated(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+def isolate(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
     """Wraps a function of one worker that does not communicate, so that its bits do not depend on the layout.
 
     With `reproducible` it has no derivative. All arrays that differ between workers have to be arguments.
@@ -30,7 +30,7 @@ def isolated(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
         if current().reproducible:
             return _call_sequentially(function, args)
         if devices.is_typed():
-            return devices.untyped(function, args)
+            return devices.call_untyped(function, args)
         return function(*args)
 
     return call

@@ -70,7 +70,7 @@ def test_an_error_after_the_config_is_built_names_its_flag(command, tmp_path, mo
         raise Refused("workers=4 is too few; write workers=6 or other=1")
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(experiment, "run_with", refuse)
+    monkeypatch.setattr(experiment, "build_trainer", refuse)
     assert main([command, runs.small(tmp_path)]) == 2
     assert "--workers 4 is too few; write --workers 6 or other=1" in capsys.readouterr().err
 

@@ -21,7 +21,7 @@ def test_ten_million_rows_take_seconds_and_a_finer_grid_gives_slightly_less(step
     began = time.process_time()
     mechanism = accounting.calibrate(32 / 1e7, steps, epsilon=3, delta=1e-8, spent=Counter())
     assert time.process_time() - began < 15
-    stated = accounting.epsilon_of(Counter({mechanism: steps}), 1e-8)
+    stated = accounting.compute_epsilon_bound(Counter({mechanism: steps}), 1e-8)
     assert 2.95 < compute_epsilon(*mechanism, steps, 1e-8, 1e-4) <= stated <= 3
 
 
@@ -29,7 +29,10 @@ def test_ten_million_rows_take_seconds_and_a_finer_grid_gives_slightly_less(step
 def test_a_training_that_was_calibrated_on_the_finer_grid_can_take_all_its_steps():
     epsilon = compute_epsilon(1e-3, 0.7, 10_000, 1e-6, 1e-3 / 0.7 / 20) + 1e-5
     entry = Entry("old", 4000, 1e-3, 0.7, epsilon, 10_000)
-    assert accounting.epsilon_of(Counter({accounting.Mechanism(1e-3, 0.7): 10_000}), 1e-6) > epsilon
+    assert (
+        accounting.compute_epsilon_bound(Counter({accounting.Mechanism(1e-3, 0.7): 10_000}), 1e-6)
+        > epsilon
+    )
     wanted = entry._replace(steps=0, noise_multiplier=0.0)
     ledger = Ledger(epsilon, 1e-6, {"start": entry})
     assert budget.plan(wanted, ledger, {}, remaining=6000)[1] == 6000

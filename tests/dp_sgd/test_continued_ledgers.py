@@ -45,4 +45,4 @@ def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, 
     with pytest.warns(jd.ResultWarning, match="epsilon was"):
         train("new", privacy(epsilon=4, total_epsilon=4), steps=10, **origin)
     (file,) = (tmp_path / "state").rglob("*site-0.json")
-    assert ledger.steps_in(ledger.read(file).entries).total() == 8 + 6
+    assert ledger.count_ledger_steps(ledger.read(file).entries).total() == 8 + 6

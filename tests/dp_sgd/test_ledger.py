@@ -39,7 +39,7 @@ def test_a_second_training_gets_the_rest_of_the_ledger_and_a_longer_one_the_rest
 
 
 def test_any_damage_to_a_ledger_is_noticed(tmp_path):
-    with ledger.locked(path := tmp_path / "a.ledger") as file:
+    with ledger.lock_ledger(path := tmp_path / "a.ledger") as file:
         file.write(SPENT)
     assert ledger.read(path) == SPENT
     whole = path.read_bytes()
@@ -51,11 +51,11 @@ def test_any_damage_to_a_ledger_is_noticed(tmp_path):
 
 
 def test_a_ledger_serves_one_training_and_must_stay_in_place(tmp_path):
-    with ledger.locked(path := tmp_path / "a.ledger") as file:
+    with ledger.lock_ledger(path := tmp_path / "a.ledger") as file:
         file.write(SPENT)
         with (
             pytest.raises(jd.Refused, match=r"a.ledger is in use by .*: wait for it$"),
-            ledger.locked(path),
+            ledger.lock_ledger(path),
         ):
             pass
         path.unlink()

@@ -114,7 +114,7 @@ def test_a_site_that_loses_its_run_folder_neither_repeats_noise_nor_forgets_step
 
 @pytest.mark.slow
 def test_a_site_without_budget_sends_nothing_more_and_gets_the_final_model(tmp_path):
-    with ledger.locked(tmp_path / "1.ledger") as file:
+    with ledger.lock_ledger(tmp_path / "1.ledger") as file:
         file.write(ledger.Ledger(2.0, 1e-5, {"a": ledger.Entry("earlier", 1, 1.0, 2.8, 2.0, 1)}))
     lines = []
     models = joint_jobs.together(

@@ -179,7 +179,9 @@ def test_clipped_gradients_and_epsilon_are_those_of_opacus():
             steps = Counter({accounting.Mechanism(rate, noise): n for noise, rate, n in history})
             # Opacus adds its margin of error to its estimate.
             estimate = theirs.get_epsilon(1e-5, eps_error=0.01) - 0.01
-            assert accounting.epsilon_of(steps, 1e-5) == pytest.approx(estimate, abs=2e-3)
+            assert accounting.compute_epsilon_bound(steps, 1e-5) == pytest.approx(
+                estimate, abs=2e-3
+            )
 
 
 def test_a_worker_has_its_own_noise_in_whichever_process_it_runs():

@@ -70,10 +70,15 @@ def test_axes_that_the_batch_does_not_have_are_rejected(axes, message):
 
 def test_axes_are_a_prefix_of_any_pytree():
     batch = ((1.0, {"a": 2.0, "b": 3.0}), [4.0])
-    assert batch_axes.examples(0, batch) == [True] * 4
-    assert batch_axes.examples(((0, None), 0), batch) == [True, False, False, True]
-    assert batch_axes.examples(((0, {"b": None}), None), batch) == [True, True, False, False]
-    assert batch_axes.examples(None, batch) == [False] * 4
+    assert batch_axes.mark_example_leaves(0, batch) == [True] * 4
+    assert batch_axes.mark_example_leaves(((0, None), 0), batch) == [True, False, False, True]
+    assert batch_axes.mark_example_leaves(((0, {"b": None}), None), batch) == [
+        True,
+        True,
+        False,
+        False,
+    ]
+    assert batch_axes.mark_example_leaves(None, batch) == [False] * 4
 
 
 class Weighted(NamedTuple):
@@ -85,9 +90,9 @@ def test_axes_follow_the_order_of_the_leaves():
     """JAX flattens a dict by its sorted keys, and every other node in the order of its entries."""
     entries = {"x": 1.0, "weights": {"b": 2.0, "a": 3.0}}
     for kind, expected in ((dict, [False, False, True]), (OrderedDict, [True, False, False])):
-        assert batch_axes.examples({"weights": None}, kind(entries)) == expected
-    assert batch_axes.examples({"weights": None}, Weighted(1.0, 2.0)) == [True, False]
-    assert batch_axes.examples(Weighted(0, None), Weighted(1.0, 2.0)) == [True, False]
+        assert batch_axes.mark_example_leaves({"weights": None}, kind(entries)) == expected
+    assert batch_axes.mark_example_leaves({"weights": None}, Weighted(1.0, 2.0)) == [True, False]
+    assert batch_axes.mark_example_leaves(Weighted(0, None), Weighted(1.0, 2.0)) == [True, False]
 
 
 @pytest.mark.medium

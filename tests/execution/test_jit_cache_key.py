@@ -10,7 +10,7 @@ import pytest
 from support.compilations import compilations
 
 import jaxdist as jd
-from jaxdist.execution.jit_cache_key import same
+from jaxdist.execution.jit_cache_key import as_static_function
 
 SCALE = 2.0
 
@@ -49,7 +49,7 @@ def test_a_lambda_in_a_loop_is_traced_once():
 
 def test_a_function_that_reads_another_value_has_another_key(monkeypatch):
     def scaled(by):
-        return same(lambda p, b: by * total(p, b), 1.0, 1.0)
+        return as_static_function(lambda p, b: by * total(p, b), 1.0, 1.0)
 
     assert scaled(2.0) == scaled(2.0) != scaled(3.0)
     assert scaled(0.0) != scaled(-0.0)
@@ -112,7 +112,7 @@ def test_an_array_of_jax_is_compared_without_reading_it():
     examples, others = jnp.ones(3), jnp.ones(3)
 
     def reading(x):
-        return same(lambda p, b: jnp.sum(p * x), examples, 1.0)
+        return as_static_function(lambda p, b: jnp.sum(p * x), examples, 1.0)
 
     with jax.transfer_guard_device_to_host("disallow"):
         assert reading(examples) == reading(examples) != reading(others)

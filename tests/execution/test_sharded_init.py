@@ -9,7 +9,7 @@ from flax import linen as nn
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 import jaxdist as jd
-from jaxdist.execution.sharding.sharded_init import is_materialized, traced
+from jaxdist.execution.sharding.sharded_init import is_materialized, trace_params
 
 W = 2
 KEY = jax.random.key(0)
@@ -118,6 +118,6 @@ def test_a_function_that_needs_arguments_is_rejected(params):
 
 def test_it_is_known_whether_every_process_holds_the_parameters_anyway():
     weights = np.ones((128, 32), np.float32)
-    assert not is_materialized(traced(drawn))
-    assert is_materialized(traced(lambda: {"w": weights, "b": jnp.zeros(32)}))
-    assert is_materialized(traced(lambda: jax.tree.map(np.asarray, drawn())))
+    assert not is_materialized(trace_params(drawn))
+    assert is_materialized(trace_params(lambda: {"w": weights, "b": jnp.zeros(32)}))
+    assert is_materialized(trace_params(lambda: jax.tree.map(np.asarray, drawn())))

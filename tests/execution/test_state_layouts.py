@@ -108,7 +108,7 @@ def test_an_array_keeps_its_values_on_any_other_mesh(workers, fsdp):
     x = np.arange(12 * 6 * 4, dtype=np.float32).reshape(12, 6, 4)
     source = NamedSharding(trainer_of(SIGN, 2, fsdp=2, model=2).mesh, P("worker", "model", "fsdp"))
     target = NamedSharding(trainer_of(SIGN, workers, fsdp=fsdp).mesh, P("worker", "fsdp"))
-    made = move_shards.moved(jax.device_put(x, source), target)
+    made = move_shards.move_array(jax.device_put(x, source), target)
     assert made.sharding == target
     np.testing.assert_array_equal(made, x)
 

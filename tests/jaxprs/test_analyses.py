@@ -17,7 +17,7 @@ from support.source_tree import python_files
 
 import jaxdist as jd
 from jaxdist.audit.jaxpr_flops import flops
-from jaxdist.execution.jit_cache_key import same
+from jaxdist.execution.jit_cache_key import as_static_function
 from jaxdist.execution.rewrites.xla_rewrites import rewritten, rules
 from jaxdist.jaxprs import questions
 from jaxdist.jaxprs.digests import of_program
@@ -121,8 +121,10 @@ def test_products_and_constants_are_seen_inside_every_call():
     for wrap in (*CALLS, *CONTROL_FLOW):
         twice, thrice = (wrap(lambda x, by=by: by * x @ x) for by in (2.0, 3.0))
         assert flops(jax.make_jaxpr(twice)(X)) == 16
-        assert same(twice, X) != same(thrice, X)
-        assert same(wrap(lambda x: jnp.sin(x)), X) != same(wrap(lambda x: jnp.cos(x)), X)
+        assert as_static_function(twice, X) != as_static_function(thrice, X)
+        assert as_static_function(wrap(lambda x: jnp.sin(x)), X) != as_static_function(
+            wrap(lambda x: jnp.cos(x)), X
+        )
         assert of_program(jax.make_jaxpr(twice)(X)) != of_program(jax.make_jaxpr(thrice)(X))
         function, constants = merge_traced([trace(twice, X), trace(thrice, X)])
         np.testing.assert_array_equal(function([x[1] for x in constants], X), 3 * X)

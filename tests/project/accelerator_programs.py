@@ -43,7 +43,9 @@ def traces(devices, config, *options):
         where = eval_step.batch_shardings(batch, mesh, per_worker=evaluation.per_worker)
         given = trainer.abstract_state(params), program.with_shardings(batch, where)
         yield of_state(measure.readout, trainer.programs.readout).trace(*given)
-        yield of_state(measure.workers, frozen.sharing(trainer.programs.evaluated_at)).trace(*given)
+        yield of_state(
+            measure.workers, frozen.wrap_to_share_frozen(trainer.programs.evaluated_at)
+        ).trace(*given)
 
 
 def of_state(measure, read):

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 import jaxdist as jd
 from jaxdist import checkpoint
 from jaxdist.run.config.config_file import read
-from jaxdist.run.loop.history import recorded_evaluations
+from jaxdist.run.loop.history import read_evaluations
 
 
 @given(
@@ -67,7 +67,7 @@ def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path
     variant = dataclasses.replace(made, task=task, stop=criterion)
     jd.train(variant, tmp_path, log=lambda line: None)
     assert "head/loss" in runs.lines(tmp_path)[-1]
-    assert recorded_evaluations(variant, tmp_path, 15) == seen[-1]
+    assert read_evaluations(variant, tmp_path, 15) == seen[-1]
 
 
 @pytest.mark.medium

@@ -8,7 +8,7 @@ from jax.tree_util import KeyPath
 
 from jaxdist.algorithms.base import widest_dtype
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 Merge = Literal["mean", "directions"]
 LEAST_NORM = 1e-12
@@ -30,7 +30,7 @@ class Sums(NamedTuple):
 
 def init_sums(params: Params, merge: Merge) -> Sums:
     """The sums of an empty buffer."""
-    vectors = jax.tree.map(jnp.zeros_like, widened(params))
+    vectors = jax.tree.map(jnp.zeros_like, upcast(params))
     lengths = jax.tree.map(lambda x: jnp.zeros((), x.dtype), vectors)
     return Sums(vectors, () if merge == "mean" else lengths, jnp.zeros((), widest_dtype(params)))
 

@@ -24,7 +24,7 @@ from jaxdist.simulation import faults
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice
 from jaxdist.worker import buckets
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 Placement = Literal["replicated", "sharded"]
@@ -180,7 +180,7 @@ def _make_sharded_server(
 
     def term(local: ServerState, copy: Params) -> Params:
         is_own_row = (jnp.arange(workers) == worker.index())[:, None]
-        rows = [jnp.where(is_own_row, workers * widened(x)[None], 0) for x in local.params]
+        rows = [jnp.where(is_own_row, workers * upcast(x)[None], 0) for x in local.params]
         return join(rows, copy)
 
     return Server(

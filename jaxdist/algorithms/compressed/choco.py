@@ -18,7 +18,7 @@ from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 
@@ -142,6 +142,6 @@ def choco(
         return ChocoLocal(x, inner_state, h, flow, compensation)
 
     def message_bytes(params: Params) -> int:
-        return contracting.bytes(cached_eval_shape(widened, params))
+        return contracting.bytes(cached_eval_shape(upcast, params))
 
     return on_graph("choco", topology, ChocoLocal, init, update, message=message_bytes, inner=inner)

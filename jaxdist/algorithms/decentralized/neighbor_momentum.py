@@ -18,7 +18,7 @@ from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree, Schedule
 from jaxdist.utils.arguments import check_learning_rate
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 # The largest relative error that rounding, amplified by the momentum, may cause in a parameter update.
 MAX_ERROR = 1e-5
@@ -88,10 +88,10 @@ def quasi_global_momentum(
     """
 
     def formula(x, m, g, t, lr, divide_by_lr):
-        adapted = jax.tree.map(lambda x, m, g: _descend(x, lr, momentum * m + widened(g)), x, m, g)
+        adapted = jax.tree.map(lambda x, m, g: _descend(x, lr, momentum * m + upcast(g)), x, m, g)
         new_x = mixing.mix(adapted, topology, t)
 
-        d = jax.tree.map(lambda x, new_x: divide_by_lr(widened(x) - widened(new_x)), x, new_x)
+        d = jax.tree.map(lambda x, new_x: divide_by_lr(upcast(x) - upcast(new_x)), x, new_x)
         m = jax.tree.map(lambda m, d: momentum * m + (1 - momentum) * d, m, d)
         return new_x, m
 
@@ -148,7 +148,7 @@ def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: 
     """
 
     def formula(x, m, g, t, lr, divide_by_lr):
-        adapted = jax.tree.map(lambda x, g: _descend(x, lr, widened(g)), x, g)
+        adapted = jax.tree.map(lambda x, g: _descend(x, lr, upcast(g)), x, g)
         mixed = mixing.mix(adapted, topology, t)
 
         # x - lr m', without dividing by lr and multiplying with it again.
@@ -156,7 +156,7 @@ def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: 
             lambda x, mixed, m: jnp.where(lr > 0, _descend(mixed, lr, momentum * m), x), x, mixed, m
         )
 
-        q = jax.tree.map(lambda x, mixed: divide_by_lr(widened(x) - widened(mixed)), x, mixed)
+        q = jax.tree.map(lambda x, mixed: divide_by_lr(upcast(x) - upcast(mixed)), x, mixed)
         m = jax.tree.map(lambda m, q: momentum * m + q, m, q)
         return new_x, m
 
@@ -185,7 +185,7 @@ def _momentum_algorithm(
         )
 
     def init(params: Params) -> NeighborMomentumLocal:
-        return NeighborMomentumLocal(params, jax.tree.map(jnp.zeros_like, widened(params)))
+        return NeighborMomentumLocal(params, jax.tree.map(jnp.zeros_like, upcast(params)))
 
     def update(
         grads: Params, local: NeighborMomentumLocal, t: jax.Array, **_: Any
@@ -207,4 +207,4 @@ def _momentum_algorithm(
 
 def _descend(x: jax.Array, lr: jax.Array, direction: jax.Array) -> jax.Array:
     """x - lr direction, in the dtype of x."""
-    return (widened(x) - jnp.asarray(lr, direction.dtype) * direction).astype(x.dtype)
+    return (upcast(x) - jnp.asarray(lr, direction.dtype) * direction).astype(x.dtype)

@@ -36,7 +36,7 @@ from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_period
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 
@@ -317,7 +317,7 @@ def _compressed_push_sum(
         v = optax.apply_updates(n, u)
 
         # h_i <- h_i + C(v_i - h_i)
-        difference = jax.tree.map(jnp.subtract, widened(v), local.copy)
+        difference = jax.tree.map(jnp.subtract, upcast(v), local.copy)
         change, sent = mixing.change_compressed(
             difference, topology, t, compressor=contracting, key=key
         )
@@ -338,7 +338,7 @@ def _compressed_push_sum(
         init,
         update,
         message=lambda params: (
-            contracting.bytes(cached_eval_shape(widened, params)) + weight_bytes(params)
+            contracting.bytes(cached_eval_shape(upcast, params)) + weight_bytes(params)
         ),
         weighted=lambda local: (local.numerator, local.weight),
         resize=_resize_compressed(topology),

@@ -18,7 +18,7 @@ from jaxdist.communication import mixing
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 
@@ -111,7 +111,7 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
     slots = _assign_slots(tree)
 
     def scale(params: Params, counts: np.ndarray) -> Params:
-        return jax.tree.map(lambda x: widened(x) * _get_own_entry(counts, widened(x).dtype), params)
+        return jax.tree.map(lambda x: upcast(x) * _get_own_entry(counts, upcast(x).dtype), params)
 
     def average(x: jax.Array, h: jax.Array, *messages: jax.Array) -> jax.Array:
         """1/n (h_i + sum_j m_{j->i}), in the dtype of x."""
@@ -126,13 +126,13 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
         x, inner_state = apply(inner, grads, local.inner, local.params, **loss_args)
         mixing.check_size(tree)
 
-        h = widened(x)
+        h = upcast(x)
         messages = _relay_messages(tree, slots, h, local.messages)
         x = jax.tree.map(average, x, h, *messages)
         return RelayLocal(x, inner_state, messages)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        return len(slots.partners) * size_bytes(cached_eval_shape(widened, params))
+        return len(slots.partners) * size_bytes(cached_eval_shape(upcast, params))
 
     resize = keep_shared(
         convert_fields(params=average_workers, inner=average_workers),

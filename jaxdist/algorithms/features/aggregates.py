@@ -14,7 +14,7 @@ from jaxdist.communication.reduction import robust, shards
 from jaxdist.communication.reduction.robust_sharded import aggregate_shards, robust_reducer
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def combine_workers(
@@ -99,7 +99,7 @@ def combine_clients(pool: PyTree, *, is_robust: bool) -> PyTree:
     with worker.with_faults(worker.Masks()):  # absent workers still compute their shares
         rows = jax.vmap(lambda client: shards.rows(client, worker.count()), out_axes=1)(pool)
         own_shards = jax.tree.map(
-            lambda x: jax.lax.collapse(x, 0, 2), worker.all_to_all(widened(rows))
+            lambda x: jax.lax.collapse(x, 0, 2), worker.all_to_all(upcast(rows))
         )
         median = aggregate_shards(robust.median(), own_shards, weights, first_client, ())
     return jax.tree.map(lambda x, like: x.astype(like.dtype), median, first_client)

@@ -15,7 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.simulation.attacks import Attack, Known
 from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import is_count
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 # Folded into the key, so that the attack and the algorithm draw different numbers.
 ATTACK = np.uint32(2**32 - 2)
@@ -76,12 +76,12 @@ def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack
         is_attacker = jnp.asarray(np.isin(np.arange(worker.count()), attackers))[worker.index()]
         active = jnp.bool_(True) if algorithm.active is None else algorithm.active(state)
         leaves, structure = jax.tree.flatten(grads)
-        honest_moments = _compute_moments(widened(leaves), active & ~is_attacker, attack.moments)
+        honest_moments = _compute_moments(upcast(leaves), active & ~is_attacker, attack.moments)
         attack_key = jax.random.fold_in(jax.random.fold_in(key, ATTACK), worker.global_index())
 
         def corrupt(i: int, x: jax.Array) -> jax.Array:
             leaf_moments = tuple(moment[i] for moment in honest_moments)
-            knowledge = Known(widened(x), jax.random.fold_in(attack_key, i), leaf_moments)
+            knowledge = Known(upcast(x), jax.random.fold_in(attack_key, i), leaf_moments)
             return jnp.where(active & is_attacker, attack.lie(knowledge).astype(x.dtype), x)
 
         corrupted = structure.unflatten(corrupt(i, x) for i, x in enumerate(leaves))

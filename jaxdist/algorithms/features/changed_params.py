@@ -20,7 +20,7 @@ from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal
 from jaxdist.communication import reduction
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import devices
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 # These states hold the parameters in another form than `gradient_at` returns, or a second time.
 _INDIRECT = (
@@ -178,7 +178,7 @@ def _correct_ema(algorithm: Algorithm, old: State, new: State) -> State:
         def correct_node(node: Any) -> Any:
             if not isinstance(node, Averaged) or node.average is None:
                 return node
-            change = optax.tree.sub(*widened((read(new), read(old))))
+            change = optax.tree.sub(*upcast((read(new), read(old))))
             return node._replace(average=optax.tree.add_scale(node.average, 1 - decay, change))
 
         return jax.tree.map(correct_node, part, is_leaf=lambda x: isinstance(x, Averaged))

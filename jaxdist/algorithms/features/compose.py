@@ -197,7 +197,7 @@ def _readout(algorithm: Algorithm, state: State, *, is_deployed: bool) -> Params
         # The check of the loss rejects mutable arrays that depend on the data of a private client.
         with worker.forbid_messages(""):
             mutable = statistics.aggregate(state, algorithm.features, is_deployed)
-    return partition.model_of(state, trained, mutable)
+    return partition.assemble_model(state, trained, mutable)
 
 
 def _read_common_params(algorithm: Algorithm, state: State) -> Params:
@@ -226,4 +226,4 @@ def _read_worker_model(algorithm: Algorithm, state: State) -> Params:
     if has_personal:
         head = personal.read_deployed(algorithm, partition.inner_state(state))
         trained = personal.merge(state, head, trained)
-    return partition.model_of(state, trained, statistics.read_worker_arrays(state))
+    return partition.assemble_model(state, trained, statistics.read_worker_arrays(state))

@@ -20,7 +20,7 @@ from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_count, is_part
 from jaxdist.utils.result_warnings import warn
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 class Averaged(NamedTuple):
@@ -142,8 +142,8 @@ class _Ema:
     def start(self, inner: State) -> State:
         """a_0 = r_0: one copy if all workers share the readout, and otherwise one for each worker."""
         if sends_nothing(self.algorithm.readout, inner):
-            return _wrap(inner, shared=widened(self.algorithm.readout(inner)))
-        average = widened(self._read_own_params(inner))
+            return _wrap(inner, shared=upcast(self.algorithm.readout(inner)))
+        average = upcast(self._read_own_params(inner))
         average, gap = worker.vary((average, self._compute_gap(inner)))
         return _wrap(inner, local=average, gap=gap)
 
@@ -154,7 +154,7 @@ class _Ema:
             return a + (1 - self.decay) * (r - a)
 
         if _is_shared(state):
-            r = widened(self.algorithm.readout(inner))
+            r = upcast(self.algorithm.readout(inner))
             return _wrap(inner, shared=jax.tree.map(blend, state.shared.average, r))
 
         averages = jax.tree.map(blend, _get_local_averages(state), self.compute_terms(inner))
@@ -175,7 +175,7 @@ class _Ema:
             average = state.local.average
             term = self._read_own_params(inner)
         # Adding the mean lag keeps decay=0 exact, also for a readout that is not the mean of its terms.
-        lag = reduction.mean(optax.tree.sub(average, widened(term)))
+        lag = reduction.mean(optax.tree.sub(average, upcast(term)))
         return lags.read_averages(self.algorithm.readout(inner), lag)
 
     def evaluated_at(self, state: State) -> Params:
@@ -186,7 +186,7 @@ class _Ema:
             return _cast_like(state.local.average, x)
 
         def add_distance(a: jax.Array, x: jax.Array, r: jax.Array) -> jax.Array:
-            return a if x is r else a + (widened(x) - widened(r))
+            return a if x is r else a + (upcast(x) - upcast(r))
 
         r = self.algorithm.readout(inner)
         a = self.catch_up(state.shared, state.step)
@@ -205,11 +205,11 @@ class _Ema:
 
     def read_shared(self, shared: Averaged) -> Params:
         """The algorithm's readout r at a site, from the shared state alone."""
-        return widened(self.algorithm.readout(State(shared.since, shared.algorithm, None)))
+        return upcast(self.algorithm.readout(State(shared.since, shared.algorithm, None)))
 
     def compute_terms(self, inner: State) -> tuple[Params, Params]:
         """What a worker adds to its `average` and its `gap`."""
-        return widened((self._read_own_params(inner), self._compute_gap(inner)))
+        return upcast((self._read_own_params(inner), self._compute_gap(inner)))
 
     def _read_own_params(self, inner: State) -> Params:
         read = self.algorithm.evaluated_at or self.algorithm.gradient_at
@@ -220,7 +220,7 @@ class _Ema:
             return None
         term = self.algorithm.readout.term(inner)
         params = self._read_own_params(inner)
-        return optax.tree.sub(widened(term), widened(params))
+        return optax.tree.sub(upcast(term), upcast(params))
 
 
 def _lift_outer_step(ema: _Ema, outer: OuterStep) -> OuterStep:

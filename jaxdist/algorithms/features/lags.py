@@ -9,12 +9,12 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def init(tree: PyTree) -> PyTree:
     """The first lags of floating-point arrays, in at least float32."""
-    return jax.tree.map(jnp.zeros_like, widened(tree))
+    return jax.tree.map(jnp.zeros_like, upcast(tree))
 
 
 def advance(lags: PyTree, old: PyTree, new: PyTree, decay: float) -> PyTree:
@@ -24,9 +24,9 @@ def advance(lags: PyTree, old: PyTree, new: PyTree, decay: float) -> PyTree:
         # The difference of an infinite constant, such as an attention mask, would be NaN.
         return decay * (lag + jnp.where(old == new, 0, old - new))
 
-    return jax.tree.map(advance_leaf, lags, widened(old), widened(new))
+    return jax.tree.map(advance_leaf, lags, upcast(old), upcast(new))
 
 
 def read_averages(tree: PyTree, lags: PyTree) -> PyTree:
     """The EMA of arrays, in their dtypes."""
-    return jax.tree.map(lambda x, lag: (widened(x) + lag).astype(x.dtype), tree, lags)
+    return jax.tree.map(lambda x, lag: (upcast(x) + lag).astype(x.dtype), tree, lags)

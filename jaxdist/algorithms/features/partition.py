@@ -57,16 +57,16 @@ class LocalEntries(NamedTuple):
     lags: dict[str, jax.Array] | None = None
 
 
-def layout_of(state: State) -> Layout | None:
+def get_model_layout(state: State) -> Layout | None:
     """How to merge the arrays of a state into the model; None if the trained arrays are the model."""
     if isinstance(state.shared, SharedEntries):
         return state.shared.layout
     return state.local.layout if isinstance(state.local, WithPersonal) else None
 
 
-def trained_shapes(params: Params, state: State) -> Params:
+def select_trained_arrays(params: Params, state: State) -> Params:
     """The trained arrays of a split model, in the pytree in which the optimizer of a state has them."""
-    layout = layout_of(state)
+    layout = get_model_layout(state)
     if layout is None:
         return params
     return layout.trained.of([x for _, x in entries_of(params)])
@@ -87,7 +87,7 @@ def inner_state(state: State) -> State:
     return State(state.step, state.shared.algorithm, state.local.algorithm)
 
 
-def frozen_entries(state: State) -> PyTree:
+def get_frozen_arrays(state: State) -> PyTree:
     """The frozen arrays in a state; none if its algorithm is not `with_untrained`."""
     return state.shared.frozen if isinstance(state.shared, SharedEntries) else {}
 
@@ -99,7 +99,7 @@ def with_frozen(state: State, frozen: PyTree) -> State:
     return state._replace(shared=state.shared._replace(frozen=frozen))
 
 
-def mutable_entries(state: State) -> PyTree:
+def read_mutable_tree(state: State) -> PyTree:
     """This worker's mutable arrays; each worker has random keys of its own."""
     if not isinstance(state.shared, SharedEntries):
         return {}
@@ -131,12 +131,12 @@ def named_floats(layout: Layout, mutable: PyTree) -> dict[str, jax.Array]:
     return {name: arrays[i] for i, name in float_names(layout, mutable).items()}
 
 
-def model_of(state: State, trained: Params, mutable: Mapping[int, Any]) -> Params:
+def assemble_model(state: State, trained: Params, mutable: Mapping[int, Any]) -> Params:
     """The split model with the frozen arrays of a state."""
-    layout = layout_of(state)
+    layout = get_model_layout(state)
     if layout is None:
         return trained
-    return layout.join(trained, frozen_entries(state), layout.mutable.of(mutable))
+    return layout.join(trained, get_frozen_arrays(state), layout.mutable.of(mutable))
 
 
 def find_carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
@@ -184,11 +184,11 @@ def xor_keys(keys: jax.Array, bits: jax.Array) -> jax.Array:
     return jax.random.wrap_key_data(data, impl=jax.random.key_impl(keys))
 
 
-def unchanged(state: State) -> dict[int, jax.Array]:
+def make_identity_updates(state: State) -> dict[int, jax.Array]:
     """The argument of `statistics.with_updated` for a loss that changes nothing."""
     if not isinstance(state.shared, SharedEntries):
         return {}
-    arrays = state.shared.layout.mutable.arrays(mutable_entries(state))
+    arrays = state.shared.layout.mutable.arrays(read_mutable_tree(state))
     return {i: jax.random.key_data(x) if is_key(x) else x for i, x in arrays.items()}
 
 

@@ -35,7 +35,7 @@ from jaxdist.algorithms.features.wrapping import lift_algorithm
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
@@ -187,7 +187,7 @@ def _lift_outer_step(outer: OuterStep) -> OuterStep:
         return WithStatistics(value, convert(worker.vary(statistics)))
 
     def displacement(state: State) -> PyTree:
-        return attach_statistics(outer.displacement(inner_state(state)), state, widened)
+        return attach_statistics(outer.displacement(inner_state(state)), state, upcast)
 
     def agreed(state: State) -> PyTree:
         return attach_statistics(outer.agreed(inner_state(state)), state, _average_in_site)

@@ -10,7 +10,7 @@ from jax.core import Tracer
 from jax.tree_util import KeyPath
 
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 # The fields of a worker's state that are its model and its optimizer. Other fields, such as the corrections
 # of gradient tracking, have a sum over all workers that a resize has to keep.
@@ -18,7 +18,7 @@ MODEL_FIELDS = frozenset({"params", "weight", "inner", "average", "gap", "lags"}
 PERSONAL_FIELDS = frozenset({"personal", "personal_inner", "personal_lags"})
 
 
-def without_outliers(
+def replace_outliers(
     algorithm: Algorithm, state: State, *, present: np.ndarray | None, workers: int
 ) -> State:
     """The state in which the mean over all workers is the aggregate that the readout takes.
@@ -45,7 +45,7 @@ def without_outliers(
         if present is not None and present.any():
             rows = x[np.flatnonzero(present)]
         xp: ModuleType = jnp if isinstance(x, Tracer) else np
-        rows = widened(rows) if xp is jnp else rows.astype(np.float64)
+        rows = upcast(rows) if xp is jnp else rows.astype(np.float64)
 
         if is_robust:
             # As in `jd.robust`, NaN counts as infinitely large.

@@ -98,7 +98,7 @@ def with_updated(
     return State(state.step, shared, local._replace(key_changes=key_changes))
 
 
-def without_skipped(
+def revert_if_skipped(
     algorithm: Algorithm,
     old: State,
     new: State,

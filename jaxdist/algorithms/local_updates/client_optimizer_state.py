@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist.algorithms.base import local_init
-from jaxdist.algorithms.optax_tools.optimizer_states import map_substates, raw_keys
+from jaxdist.algorithms.optax_tools.optimizer_states import find_raw_keys, map_substates
 from jaxdist.algorithms.optax_tools.pruning import PrunedState
 from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState
 from jaxdist.errors import Refused
@@ -56,7 +56,7 @@ def reset_for_round(
 
     persistent = find_persistent_leaves(inner, params, schedule=schedule)
     fresh = local_init(inner, params)
-    new = jax.tree.map(reset, fresh, old, persistent, raw_keys(inner, params))
+    new = jax.tree.map(reset, fresh, old, persistent, find_raw_keys(inner, params))
     return _copy_records(new, old)
 
 

@@ -36,7 +36,7 @@ from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_period
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 
@@ -133,7 +133,7 @@ def diloco(
     is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
-        residual = chosen_reducer.init(widened(params))
+        residual = chosen_reducer.init(upcast(params))
         inner_state = local_init(inner, params)
         outer_state = outer.init(params)
         return State(
@@ -173,7 +173,7 @@ def diloco(
     def bytes_per_step(params: Params, step: int) -> int:
         if (step + 1) % period:
             return 0
-        return chosen_reducer.bytes(cached_eval_shape(widened, params), step // period)
+        return chosen_reducer.bytes(cached_eval_shape(upcast, params), step // period)
 
     site_rounds = None  # Sites take their compressor from `jd.Joint`.
     if compressor is None and not isinstance(reducer, PowerSGD):

@@ -66,7 +66,7 @@ from jaxdist.errors import Refused
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_period, check_seed
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 
@@ -318,7 +318,7 @@ def _federated(
         return state
 
     def bytes_per_step(params: Params, step: int) -> int:
-        delta_bytes = clients.make_reducer().bytes(cached_eval_shape(widened, params), 0)
+        delta_bytes = clients.make_reducer().bytes(cached_eval_shape(upcast, params), 0)
         if (step + 1) % local_steps:
             return 0
         return 2 * delta_bytes if has_controls else delta_bytes
@@ -487,7 +487,7 @@ def _mean_control(bank: PyTree, dc: PyTree, clients: Clients) -> PyTree:
         weight = jnp.where(is_counted, weights.mean(), 0)
 
     def average_own_clients(bank: jax.Array, dc: jax.Array) -> jax.Array:
-        total = worker.ordered_sum(widened(bank)) + jnp.where(present, widened(dc), 0)
+        total = worker.ordered_sum(upcast(bank)) + jnp.where(present, upcast(dc), 0)
         return jnp.where(is_counted, total / len(bank), 0)
 
     # A real server would remember the c_i of a client that has dropped out, so this sum ignores the faults.

@@ -17,7 +17,7 @@ from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_number, is_count
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 class Clients(NamedTuple):
@@ -126,7 +126,7 @@ class Clients(NamedTuple):
         weights = self.relative_weights()
 
         def add_to_leaf(dc: jax.Array, rows: jax.Array, c: jax.Array) -> jax.Array:
-            return dc + worker.ordered_sum(widened(rows) - widened(c)[None]).astype(dc.dtype)
+            return dc + worker.ordered_sum(upcast(rows) - upcast(c)[None]).astype(dc.dtype)
 
         def add(dc: Params) -> Params:
             return jax.tree.map(add_to_leaf, dc, scale_rows(bank, weights), c)

@@ -24,7 +24,7 @@ from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice, check_count, check_period
 from jaxdist.worker import buckets
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 Memory = Literal["kept", "averaged"]
@@ -240,7 +240,7 @@ def _make_rounds(inner: optax.GradientTransformation, *, period: int, memory: Me
         return jax.tree.map(lambda x, y: x.astype(y.dtype), mean, before)
 
     return outer_step(inner, period, step)._replace(
-        displacement=lambda state: widened(_select_averaged(state, memory)),
+        displacement=lambda state: upcast(_select_averaged(state, memory)),
         agreed=lambda state: reduction.mean(_select_averaged(state, memory)),
         restart=restart,
         compressible=False,

@@ -18,7 +18,7 @@ from jaxdist.algorithms.local_updates.schedule_state import (
 )
 from jaxdist.communication.reduction import Robust
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def outer_step(
@@ -72,4 +72,4 @@ def with_local(state: State, **fields: PyTree) -> State:
 
 def model_delta(z: Params, x: Params) -> Params:
     """z - x in at least float32: the difference of nearby bfloat16 numbers has few significant bits."""
-    return jax.tree.map(lambda z, x: z - x.astype(z.dtype), widened(z), x)
+    return jax.tree.map(lambda z, x: z - x.astype(z.dtype), upcast(z), x)

@@ -22,7 +22,7 @@ from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.arguments import check_period
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 # Folded into the key of the noise, which then differs from all keys of a run with the same seed.
 NOISE = 1710
@@ -116,7 +116,7 @@ def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.Gradie
     ) -> tuple[PyTree, Any]:
         u, inner_state = extended.update(updates, state.inner, params, **extra_args)
         delta = jax.tree.map(
-            lambda x, u, z: widened(x) + widened(u) - widened(z), params, u, state.start
+            lambda x, u, z: upcast(x) + upcast(u) - upcast(z), params, u, state.start
         )
         delta = shortened(delta, norm)
         return _round_updates(params, state.start, delta, norm), state._replace(inner=inner_state)
@@ -132,16 +132,16 @@ def _round_updates(x: Params, z: Params, delta: PyTree, norm: float) -> PyTree:
 
     def compute_updates(share: float) -> PyTree:
         return jax.tree.map(
-            lambda x, z, delta: (widened(z) + share * delta).astype(x.dtype) - x, x, z, delta
+            lambda x, z, delta: (upcast(z) + share * delta).astype(x.dtype) - x, x, z, delta
         )
 
-    if all(jnp.asarray(leaf).dtype == widened(leaf).dtype for leaf in jax.tree.leaves(x)):
+    if all(jnp.asarray(leaf).dtype == upcast(leaf).dtype for leaf in jax.tree.leaves(x)):
         return compute_updates(1.0)
 
     best = compute_updates(SHARES[0])
     for share in SHARES[1:]:
         u = compute_updates(share)
-        rounded_delta = jax.tree.map(lambda x, u, z: widened(x + u) - widened(z), x, u, z)
+        rounded_delta = jax.tree.map(lambda x, u, z: upcast(x + u) - upcast(z), x, u, z)
         fits = optax.tree.norm(rounded_delta) <= norm
         best = jax.tree.map(partial(jnp.where, fits), u, best)
     return best

@@ -55,7 +55,7 @@ from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_fraction, check_period, is_whole
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 
@@ -300,7 +300,7 @@ def _bytes_per_step(
         return 0
     pieces = piece_shapes(jax.tree.leaves(params), assign_pieces(params, fragments)[p])
     earlier_messages = turns.count_earlier_messages(p, step + turns.lead_steps)
-    return reducer.bytes(cached_eval_shape(widened, pieces), earlier_messages)
+    return reducer.bytes(cached_eval_shape(upcast, pieces), earlier_messages)
 
 
 def _init(

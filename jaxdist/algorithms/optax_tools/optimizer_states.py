@@ -96,7 +96,7 @@ def _is_masked(x: Any) -> bool:
     return isinstance(x, optax.MaskedNode)
 
 
-def raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
+def find_raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     """Which leaves of the state are raw random keys, `jax.random.PRNGKey`: uint32 that JAX draws from.
 
     A raw key has no dtype of its own, so the optimizer's update is traced to see which leaves it wraps as
@@ -109,7 +109,7 @@ def raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     ...     key, now = jax.random.split(state["key"])
     ...     return grads + jax.random.normal(now, grads.shape), {"key": key, "counts": state["counts"] + 1}
     >>> start = {"key": jax.random.PRNGKey(0), "counts": jnp.zeros(2, jnp.uint32)}
-    >>> raw_keys(optax.GradientTransformation(lambda params: start, update), jnp.zeros(3))
+    >>> find_raw_keys(optax.GradientTransformation(lambda params: start, update), jnp.zeros(3))
     {'counts': False, 'key': True}
     """
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)

@@ -16,7 +16,7 @@ from jaxdist.algorithms.optax_tools import pruning_masks
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_period, is_count
-from jaxdist.worker.layout import LONGEST
+from jaxdist.worker.layout import MAX_LENGTH
 
 
 class PrunedState(NamedTuple):
@@ -82,9 +82,9 @@ def magnitude(
         )
 
     def choose_mask(x: jax.Array, count: jax.Array) -> jax.Array:
-        if x.size > LONGEST:
+        if x.size > MAX_LENGTH:
             raise Refused(
-                f"jd.pruning.magnitude takes arrays of up to {LONGEST:,} entries, and one has the shape "
+                f"jd.pruning.magnitude takes arrays of up to {MAX_LENGTH:,} entries, and one has the shape "
                 f"{x.shape}; stack fewer layers in one array, or write jd.pruning.structured(optimizer)"
             )
         fraction = sparsity(count) if callable(sparsity) else sparsity

@@ -24,7 +24,7 @@ class Groups:
 
 def mask_largest(scores: jax.Array, count: jax.Array) -> jax.Array:
     """The mask of the `count` largest scores; ties go to the first, and NaN comes last."""
-    return selection.largest(jnp.where(jnp.isnan(scores), -jnp.inf, scores), count)
+    return selection.mark_largest(jnp.where(jnp.isnan(scores), -jnp.inf, scores), count)
 
 
 def mask_largest_in_groups(scores: jax.Array, groups: Groups) -> jax.Array:

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState, skipped_in
+from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState, find_skip_counts
 from jaxdist.type_aliases import PyTree
 
 
@@ -34,12 +34,15 @@ def skips_non_finite(state: PyTree) -> bool:
 
 def may_skip(state: PyTree) -> bool:
     """Whether an optimizer in a state skips any steps."""
-    return skips_non_finite(state) or bool(skipped_in(state))
+    return skips_non_finite(state) or bool(find_skip_counts(state))
 
 
 def was_skipped(old: PyTree, new: PyTree) -> jax.Array | None:
     """Whether an optimizer has skipped the step between two states; None if there is no such optimizer."""
-    flags = [after > before for before, after in zip(skipped_in(old), skipped_in(new), strict=True)]
+    flags = [
+        after > before
+        for before, after in zip(find_skip_counts(old), find_skip_counts(new), strict=True)
+    ]
     for before, after in zip(_find_guards(old), _find_guards(new), strict=True):
         if isinstance(before, optax.ApplyIfFiniteState):
             has_grown = jax.tree.map(jnp.greater, after.total_notfinite, before.total_notfinite)

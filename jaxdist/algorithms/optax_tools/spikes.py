@@ -119,7 +119,7 @@ def _threshold(state: SkipSpikesState, deviations: float) -> jax.Array:
     return mean + deviations * jnp.maximum(jnp.sqrt(variance), 1e-6 * jnp.abs(mean))
 
 
-def skipped_in(state: PyTree) -> list[jax.Array]:
+def find_skip_counts(state: PyTree) -> list[jax.Array]:
     """The number of skipped steps of each `skip_spikes` in a state."""
     nodes = jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, SkipSpikesState))
     return jax.tree.leaves([x.skipped for x in nodes if isinstance(x, SkipSpikesState)])

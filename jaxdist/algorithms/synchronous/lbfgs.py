@@ -17,12 +17,12 @@ from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import check_choice, check_period
 from jaxdist.worker import layout
-from jaxdist.worker.sequential_vmap import isolated
+from jaxdist.worker.sequential_vmap import isolate
 
 LineSearch = Literal["wolfe", "armijo"]
 EXACT = lax.Precision.HIGHEST  # a TPU would otherwise multiply in bfloat16
 # A dot product of this worker's own vectors.
-_dot = isolated(partial(jnp.dot, precision=EXACT))
+_dot = isolate(partial(jnp.dot, precision=EXACT))
 
 
 class LbfgsShared(NamedTuple):
@@ -306,7 +306,7 @@ def _compute_slope(gradient: Params, direction: Params, rows: jax.Array) -> jax.
     """The dot product of a gradient with a direction, which is also given as `_split_into_rows`."""
     if layout.axes():  # Flattening the gradient would move it between the devices.
         products = jax.tree.leaves(jax.tree.map(jnp.multiply, gradient, direction))
-        return isolated(lambda *arrays: sum(map(jnp.sum, arrays)))(*products)
+        return isolate(lambda *arrays: sum(map(jnp.sum, arrays)))(*products)
     flat = shards.split(gradient, 1)[0][0]
     return _dot(flat, rows.ravel()[: flat.size])
 

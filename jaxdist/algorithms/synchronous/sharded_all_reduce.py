@@ -22,7 +22,13 @@ from jaxdist.algorithms.optax_tools import sharded_totals
 from jaxdist.algorithms.resize_rules import reshard_rows
 from jaxdist.algorithms.synchronous import sharded_elements, sharded_matrices
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, shard_by_matrices
-from jaxdist.communication.reduction.shards import from_rows, gathered, rows, scattered_mean, share
+from jaxdist.communication.reduction.shards import (
+    from_rows,
+    gather_shards,
+    rows,
+    scattered_mean,
+    take_own_shard,
+)
 from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
@@ -168,7 +174,7 @@ def _shard_by_elements(
     def init(params: Params) -> State:
         if find_totals(params) is None:
             return _from_matrices(matrices["init"](params))
-        arrays = jax.tree.map(jnp.asarray, inner.init(share(params)))
+        arrays = jax.tree.map(jnp.asarray, inner.init(take_own_shard(params)))
         local = ShardedAllReduceLocal(worker.vary(arrays))
         return State(jnp.int32(0), ShardedAllReduceShared(params), local)
 
@@ -188,7 +194,7 @@ def _shard_by_elements(
         )
         return State(
             state.step + 1,
-            ShardedAllReduceShared(gathered(y, x)),
+            ShardedAllReduceShared(gather_shards(y, x)),
             ShardedAllReduceLocal(inner_state),
         )
 

@@ -18,7 +18,7 @@ from jaxdist.algorithms.optax_tools.elementwise import (
 from jaxdist.communication.reduction import shards
 from jaxdist.jaxprs.editing import slicer
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.sequential_vmap import isolated
+from jaxdist.worker.sequential_vmap import isolate
 from jaxdist.worker.shapes import cached_eval_shape
 
 
@@ -57,7 +57,7 @@ def step_shard(
     has_totals: bool,
 ) -> tuple[PyTree, PyTree]:
     """This worker's shard of the new parameters and its new state, from its shard of the mean gradient."""
-    x = shards.share(params)
+    x = shards.take_own_shard(params)
     if has_totals:
         updates, new_state = _update_with_totals(inner, mean, state, x, params, value)
         y = optax.apply_updates(x, updates)
@@ -66,7 +66,7 @@ def step_shard(
 
     def repair_padding(new: jax.Array, old: jax.Array, whole: jax.ShapeDtypeStruct) -> jax.Array:
         workers = worker.count()
-        is_flat = shards.axis_of(whole.shape, workers) is None
+        is_flat = shards.choose_shard_axis(whole.shape, workers) is None
         shard_size = (whole.size + workers - 1) // workers
         if is_flat and new.shape == (shard_size,):
             return shards.with_finite_padding(new, old, whole.size)
@@ -100,7 +100,7 @@ def _update_with_totals(
     # Only flattened leaves have padding, which must not count in a total.
     masks = []
     for shape, whole in zip(optimizer.shapes, jax.tree.leaves(params), strict=True):
-        is_flat = shards.axis_of(whole.shape, worker.count()) is None
+        is_flat = shards.choose_shard_axis(whole.shape, worker.count()) is None
         masks.append(shards.mask_data_rows(shape[0], whole.size) if is_flat else None)
 
     def reduce_locally(indices: list[int], total_values: list[jax.Array]) -> list[jax.Array]:
@@ -112,11 +112,11 @@ def _update_with_totals(
             pairs = zip(indices, compute_operands(arguments), strict=True)
             return [totals[k].of(operand, masks[totals[k].leaf]) for k, operand in pairs]
 
-        return isolated(reduced)(dict(enumerate(inputs + total_values)), masks)
+        return isolate(reduced)(dict(enumerate(inputs + total_values)), masks)
 
     total_values = sharded_totals.all_reduce_totals(totals, reduce_locally)
 
     # `jax.jit` needs a weak reference to the function, which a tuple does not allow.
     update = partial(slice_results(range(first_operand)))
-    results = isolated(update)(dict(enumerate(inputs + total_values)))
+    results = isolate(update)(dict(enumerate(inputs + total_values)))
     return jax.tree.structure((x, state)).unflatten(results)

@@ -19,8 +19,8 @@ from jaxdist.communication.reduction import shards
 from jaxdist.communication.reduction.leaf_assignment import Assignment, Buffers
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import layout
-from jaxdist.worker.precision import widened
-from jaxdist.worker.sequential_vmap import isolated
+from jaxdist.worker.precision import upcast
+from jaxdist.worker.sequential_vmap import isolate
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
 
@@ -91,7 +91,7 @@ def shard_by_matrices(
         workers = worker.count()
         plan = make_plan(inner, params, workers)
         even = [jax.tree.leaves(plan.pieces)[i] for i in plan.even]
-        wide = [x.update(dtype=dtype or x.dtype) for x in cached_eval_shape(widened, even)]
+        wide = [x.update(dtype=dtype or x.dtype) for x in cached_eval_shape(upcast, even)]
         even_bytes = workers * size_bytes(wide) + size_bytes(even)
         return even_bytes + plan.params.bytes(dtype) + plan.total_bytes
 
@@ -190,7 +190,7 @@ def _update_own_pieces(
             states.append(state)
         return plan.params.pack(params, assignment), plan.state.pack(states, assignment)
 
-    results = [isolated(partial(moved, i))(common, x, g, state) for i, x, g, state in even]
+    results = [isolate(partial(moved, i))(common, x, g, state) for i, x, g, state in even]
     even_params = []
     even_states = []
     for piece, (x, new_state) in zip(even, results, strict=True):
@@ -208,7 +208,7 @@ def _gather_leaves(
 ) -> list[jax.Array]:
     """All-gathers the pieces of all workers into arrays like `leaves`."""
     padded_shapes = [jax.eval_shape(partial(plan.pad, i), leaves[i]) for i in plan.even]
-    padded = shards.gathered(even_params, padded_shapes, leading=True)
+    padded = shards.gather_shards(even_params, padded_shapes, leading=True)
     assigned = plan.unstack(plan.params.gather(own_params), leaves)
 
     new_leaves = {i: x for i, (x,) in assigned.items()}
@@ -313,7 +313,7 @@ def _reduce_own_pieces(
     partial_totals = {}
     for i, x, g, state in even:
         mask = shards.mask_data_rows(len(x), len(leaves[i]))
-        values = isolated(partial(of_piece, i))(mask, common, x, g, state)
+        values = isolate(partial(of_piece, i))(mask, common, x, g, state)
         partial_totals.update(zip(totals_by_leaf[i], values, strict=True))
 
     results_by_kind = _switch_assignment(plan, of_assignment, common, *buffers)
@@ -321,7 +321,7 @@ def _reduce_own_pieces(
         for i in kind:
             for k, x in zip(totals_by_leaf[i], results, strict=True):
                 mask = jnp.asarray(plan.locate(i, leaves))[worker.index()]
-                partial_totals[k] = isolated(parts.totals[k].of)(x, mask)
+                partial_totals[k] = isolate(parts.totals[k].of)(x, mask)
     return partial_totals
 
 
@@ -337,7 +337,7 @@ def _switch_assignment(plan: Plan, function: Callable[..., PyTree], *args: PyTre
     """Calls `function(assignment, *args)` with this worker's assignment, in about one branch per kind."""
     total_size = sum(int(sizes.sum()) for sizes in plan.params.sizes().values())
     if layout.is_split(total_size):
-        return isolated(function)(worker.index(), *args)
+        return isolate(function)(worker.index(), *args)
 
     def run_branch(assignment: Assignment, *args: PyTree) -> PyTree:
         return _replicate(function(assignment, *_replicate(args)))
@@ -345,7 +345,7 @@ def _switch_assignment(plan: Plan, function: Callable[..., PyTree], *args: PyTre
     assignments, branch_by_worker = np.unique(plan.params.assignments, axis=0, return_inverse=True)
     branches = [partial(run_branch, assignment) for assignment in assignments.tolist()]
     branch = jnp.asarray(branch_by_worker.ravel(), jnp.int32)[worker.index()]
-    switch = isolated(lambda i, *args: lax.switch(i, branches, *args))
+    switch = isolate(lambda i, *args: lax.switch(i, branches, *args))
     return _replicate(switch(branch, *_replicate(args)))
 
 

@@ -30,7 +30,7 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys
 from jaxdist.worker import buckets, layout
 from jaxdist.worker.flat import to_parts, unflatten
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 # Folded into the keys of the second compression. No leaf has this index, so its keys differ from the first
@@ -109,7 +109,7 @@ def _average_by_sum(tree: PyTree, compressor: Compressor, key: jax.Array) -> Ave
     leaves, structure = jax.tree.flatten(payloads)
     values = [x for x in leaves if _is_floating(x)]
     if compressor.sum_dtype is not None:
-        values = [*map(widened, values)]  # only the sum is rounded, not the mean
+        values = [*map(upcast, values)]  # only the sum is rounded, not the mean
 
     means = iter(mean(values, compressor.sum_dtype))
     summed = jax.tree.unflatten(structure, [next(means) if _is_floating(x) else x for x in leaves])

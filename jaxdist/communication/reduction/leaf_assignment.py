@@ -20,7 +20,7 @@ from jax import lax
 
 from jaxdist import worker
 from jaxdist.worker import flat, layout, segments
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 # A list of stacks for each kind. If the entries are shapes, they are those of a single array, not of a stack.
 Stacks = Sequence[Sequence[Any]]
@@ -73,10 +73,12 @@ class Layout(NamedTuple):
         def pack_dtype(dtype: str, length: int) -> jax.Array:
             parts = [x for x in arrays if str(x.dtype) == dtype]
             if not isinstance(assignment, jax.Array):
-                return segments.concatenated(parts, length) if parts else jnp.zeros(length, dtype)
+                return (
+                    segments.concatenate_flat(parts, length) if parts else jnp.zeros(length, dtype)
+                )
             vectors = [*map(flat.flatten, parts)]
             starts = self._starts(dtype)
-            return segments.regrouped(vectors, [length], write_at=starts, row=assignment)[0]
+            return segments.regroup(vectors, [length], write_at=starts, row=assignment)[0]
 
         return {dtype: pack_dtype(dtype, int(sizes.max())) for dtype, sizes in self.sizes().items()}
 
@@ -91,7 +93,7 @@ class Layout(NamedTuple):
             sizes = self._lengths(dtype, counts).tolist()
             if not isinstance(assignment, jax.Array):
                 return segments.cut(buffers[dtype], sizes)
-            return segments.regrouped(
+            return segments.regroup(
                 [buffers[dtype]], sizes, read_at=self._starts(dtype), row=assignment
             )
 
@@ -131,7 +133,7 @@ class Layout(NamedTuple):
             return self._own_buffers(worker.mean(self._concatenate_rows(stacks), dtype))
         workers = len(self.assignments)
         table = self.table(stacks)
-        sums = worker.reduce_scatter(widened(table), dtype)
+        sums = worker.reduce_scatter(upcast(table), dtype)
         return {name: (x[0] / workers).astype(name) for name, x in sums.items()}
 
     def gather(self, buffers: Buffers) -> list[list[jax.Array]]:
@@ -210,7 +212,7 @@ class Layout(NamedTuple):
         buffers = {}
         for dtype, sizes in self.sizes().items():
             parts = [x for x in arrays if str(x.dtype) == dtype]
-            buffers[dtype] = segments.concatenated(parts, int(sizes.sum()))
+            buffers[dtype] = segments.concatenate_flat(parts, int(sizes.sum()))
         return buffers
 
     def _own_buffers(self, vectors: Buffers) -> Buffers:
@@ -220,7 +222,7 @@ class Layout(NamedTuple):
             length = int(sizes.max())
             if layout.is_split(vector.size):  # Zeros overwrite what follows the segment.
                 ends = np.cumsum(sizes)[:, None]
-                [segment] = segments.regrouped(
+                [segment] = segments.regroup(
                     [vector, jnp.zeros(length, vector.dtype)],
                     [length],
                     write_at=ends * [0, 1],
@@ -260,6 +262,6 @@ def _place_own_segment(buffer: jax.Array, sizes: np.ndarray) -> jax.Array:
     total = int(sizes.sum())
     if layout.is_split(total):
         begins = (np.cumsum(sizes) - sizes)[:, None]
-        return segments.regrouped([buffer], [total], write_at=begins, row=worker.index())[0]
+        return segments.regroup([buffer], [total], write_at=begins, row=worker.index())[0]
     zeros = jnp.zeros(total + len(buffer), buffer.dtype)
     return lax.dynamic_update_slice_in_dim(zeros, buffer, _get_own_offset(sizes), 0)[:total]

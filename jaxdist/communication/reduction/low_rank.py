@@ -17,7 +17,7 @@ from jaxdist.compress.feedback import PowerSGD
 from jaxdist.type_aliases import PyTree, Schedule
 from jaxdist.utils import keys
 from jaxdist.worker.flat import to_parts, unflatten
-from jaxdist.worker.layout import warn_of_whole
+from jaxdist.worker.layout import warn_if_replicated
 from jaxdist.worker.shapes import size_bytes
 
 
@@ -112,7 +112,7 @@ def _power_iteration(
     # P = orthogonalize(1/W sum_i M_i Q). The small leaves are averaged in the same all-reduce.
     own_Ps = [dot(M, Q) for M, Q in zip(Ms, warm_start, strict=True)]
     Ps, small_means = mean((own_Ps, small))
-    warn_of_whole(
+    warn_if_replicated(
         f"power_sgd({rank}), whose QR decomposition takes the whole factor of the tallest matrix,",
         max(map(size_bytes, Ps), default=0),
         "write a smaller rank, or compress with jd.compress.chunked_top_k(64, chunk=4096)",

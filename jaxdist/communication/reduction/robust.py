@@ -21,7 +21,7 @@ import jax.numpy as jnp
 from jaxdist import worker
 from jaxdist.communication.reduction.robust_sharded import Messages, Robust
 from jaxdist.utils.arguments import check_integer, check_number
-from jaxdist.worker.sequential_vmap import isolated
+from jaxdist.worker.sequential_vmap import isolate
 
 FEW = 32  # up to this many messages are sorted by a sorting network
 
@@ -231,7 +231,7 @@ def _weighted_mean(rows: jax.Array, weights: jax.Array) -> jax.Array:
         fractions = (weights / jnp.where(total > 0, total, 1))[:, None]
         return worker.ordered_sum(jnp.where(fractions > 0, fractions * rows, 0))
 
-    return isolated(mean)(rows, weights)
+    return isolate(mean)(rows, weights)
 
 
 def _clip_rows(rows: jax.Array, norms: jax.Array, radius: float | jax.Array) -> jax.Array:
@@ -252,5 +252,5 @@ def _total_squares(
     messages: Messages, function: Callable[..., jax.Array], *shares: jax.Array
 ) -> jax.Array:
     """Sums the squared distances of shards into those of whole messages; NaN becomes infinity."""
-    total = messages.total(isolated(function)(messages.rows, *shares))
+    total = messages.total(isolate(function)(messages.rows, *shares))
     return jnp.where(jnp.isnan(total), jnp.inf, total)

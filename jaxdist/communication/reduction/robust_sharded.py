@@ -14,7 +14,7 @@ from jaxdist.communication.reduction.base import Reducer, Residual, wide_shape
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets, segments
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
 
@@ -72,7 +72,7 @@ def aggregate_shards(
 
     Args:
       aggregator: the aggregator.
-      shares: this worker's `shards.share` of n messages, in at least float32: leaves `[n, ...]`.
+      shares: this worker's shard of n messages, in at least float32: leaves `[n, ...]`.
       weights: the weight of each message, `[n]`.
       like: the shapes of a message.
       center: the previous result, if the aggregator uses it.
@@ -84,18 +84,18 @@ def aggregate_shards(
     dtype = rows.dtype
     start = jnp.zeros(rows.shape[1], dtype)
     if aggregator.remembers:
-        parts = [x[None].astype(dtype) for x in jax.tree.leaves(shards.share(center))]
-        start = segments.side_by_side(parts)[0][0]
+        parts = [x[None].astype(dtype) for x in jax.tree.leaves(shards.take_own_shard(center))]
+        start = segments.concatenate_columns(parts)[0][0]
 
     own_result = unpack(aggregator.combine(Messages(rows, weights.astype(dtype), start)))
-    return shards.gathered(own_result, like)
+    return shards.gather_shards(own_result, like)
 
 
 def as_matrix(shares: PyTree) -> tuple[jax.Array, Callable[[jax.Array], PyTree]]:
     """Makes a matrix of leaves `[n, ...]`, and returns the function that turns a row into leaves `[...]`."""
     leaves, structure = jax.tree.flatten(shares)
     dtype = np.result_type(*(x.dtype for x in leaves))
-    rows, unpack = segments.side_by_side([x.astype(dtype) for x in leaves])
+    rows, unpack = segments.concatenate_columns([x.astype(dtype) for x in leaves])
 
     def to_tree(row: jax.Array) -> PyTree:
         pairs = zip(unpack(row), leaves, strict=True)
@@ -110,7 +110,7 @@ def robust_reducer(aggregator: Robust) -> Reducer:
     def init(tree: PyTree) -> Residual:
         if not aggregator.remembers:
             return Residual((), ())
-        center = jax.tree.map(jnp.zeros_like, widened(tree))
+        center = jax.tree.map(jnp.zeros_like, upcast(tree))
         return Residual(center, ())
 
     def mean(
@@ -122,7 +122,7 @@ def robust_reducer(aggregator: Robust) -> Reducer:
         # The result does not depend on which worker computes a shard, so workers that have dropped out still
         # do.
         with worker.with_faults(worker.Masks()):
-            buffers, unpack = buckets.pack(shards.rows(widened(tree), worker.count()), leading=1)
+            buffers, unpack = buckets.pack(shards.rows(upcast(tree), worker.count()), leading=1)
             own_shards = unpack(worker.all_to_all(buffers))
             wide = aggregate_shards(aggregator, own_shards, weights, tree, residual.shared)
 

@@ -24,7 +24,7 @@ from jaxdist import worker
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets, flat, layout, segments
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 
 def split(tree: PyTree, workers: int) -> list[jax.Array]:
@@ -44,9 +44,9 @@ def _make_table(leaves: list[jax.Array], workers: int) -> jax.Array:
     if len(leaves) == 1:
         return flat.to_parts(leaves[0], workers)
     if not layout.is_split(size):
-        return flat.to_parts(segments.concatenated(leaves, size), workers)
+        return flat.to_parts(segments.concatenate_flat(leaves, size), workers)
     row_size = (size + workers - 1) // workers
-    parts = segments.regrouped([flat.flatten(x) for x in leaves], [row_size] * workers)
+    parts = segments.regroup([flat.flatten(x) for x in leaves], [row_size] * workers)
     return layout.split(jnp.stack(parts), 1)
 
 
@@ -57,7 +57,7 @@ def join(rows: list[jax.Array], like: PyTree) -> PyTree:
     for members, table in zip(_group_by_dtype(leaves), rows, strict=True):
         sizes = [leaves[i].size for i in members]
         if layout.is_split(table.size):
-            parts = segments.regrouped([*layout.split(table, 1)], sizes)
+            parts = segments.regroup([*layout.split(table, 1)], sizes)
         else:
             parts = jnp.split(table.ravel(), np.cumsum(sizes).tolist())[:-1]
         for i, part in zip(members, parts, strict=True):
@@ -82,7 +82,7 @@ def rows(tree: PyTree, workers: int, leading: bool = False) -> PyTree:
     """
 
     def split_leaf(x: jax.Array) -> jax.Array:
-        axis = 0 if leading else axis_of(x.shape, workers)
+        axis = 0 if leading else choose_shard_axis(x.shape, workers)
         if axis is None:
             return flat.to_parts(x, workers)
         if not _is_cut_flat(x.shape, axis):
@@ -96,7 +96,7 @@ def rows(tree: PyTree, workers: int, leading: bool = False) -> PyTree:
 
 def from_rows(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
     """The inverse of `rows` for one leaf of this shape; works on NumPy and JAX arrays."""
-    axis = 0 if leading else axis_of(shape, len(x))
+    axis = 0 if leading else choose_shard_axis(shape, len(x))
     if axis is None:
         return flat.unflatten(x, shape)
     if _is_cut_flat(shape, axis):
@@ -109,9 +109,9 @@ def from_rows(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
 
 def _spec_without(shape: tuple[int, ...], axis: int) -> PartitionSpec:
     """The layout of a leaf, with the mesh axes of one dimension moved to others that they divide."""
-    names = layout.names_of(layout.spec_of(shape), len(shape))
+    names = layout.axes_by_dimension(layout.infer_spec(shape), len(shape))
     names[axis] = ()
-    return layout.completed((*shape[:axis], 1, *shape[axis + 1 :]), names, layout.axes())
+    return layout.complete_spec((*shape[:axis], 1, *shape[axis + 1 :]), names, layout.axes())
 
 
 def _unshard_axis(x: jax.Array, axis: int) -> jax.Array:
@@ -128,13 +128,13 @@ def _is_cut_flat(shape: tuple[int, ...], axis: int) -> bool:
     return len(jax.tree.leaves([*_spec_without(shape, axis)])) < len(layout.axes())
 
 
-def axis_of(shape: tuple[int, ...], workers: int) -> int | None:
+def choose_shard_axis(shape: tuple[int, ...], workers: int) -> int | None:
     """The longest axis that is divisible by `workers`; of three or more, the leading one is the last choice.
 
     A scan computes the gradient of `[layers, inputs, outputs]` layer by layer. If every worker has a part of
     each layer, it can be sent while the next is computed (`execution/rewrites/overlap_reduce_scatter.py`).
 
-    >>> axis_of((8, 4), 4), axis_of((16, 4, 8), 4), axis_of((8, 3, 3), 4), axis_of((3,), 4)
+    >>> tuple(choose_shard_axis(shape, 4) for shape in [(8, 4), (16, 4, 8), (8, 3, 3), (3,)])
     (0, 2, 0, None)
     """
 
@@ -157,13 +157,13 @@ def own_row(table: jax.Array) -> jax.Array:
     return lax.dynamic_index_in_dim(table, worker.index(), keepdims=False)
 
 
-def share(tree: PyTree) -> PyTree:
+def take_own_shard(tree: PyTree) -> PyTree:
     """This worker's row of `rows`."""
     workers = worker.count()
     me = worker.index()
 
     def slice_leaf(x: jax.Array) -> jax.Array:
-        axis = axis_of(x.shape, workers)
+        axis = choose_shard_axis(x.shape, workers)
         if axis is None or layout.is_split(x.size):
             return own_row(rows(x, workers))
         size = x.shape[axis] // workers
@@ -200,7 +200,7 @@ def _large_leaf_axes(leaves: list[jax.Array], leading: bool) -> dict[int, int]:
     for i, x in enumerate(leaves):
         if not x.size:
             continue
-        axis = 0 if leading else axis_of(x.shape, worker.count())
+        axis = 0 if leading else choose_shard_axis(x.shape, worker.count())
         if axis is not None and buckets.is_large(x) and not _is_cut_flat(x.shape, axis):
             axes[i] = axis
     return axes
@@ -234,7 +234,7 @@ def scattered_mean(
 
     workers = worker.count()
     leaves, structure = jax.tree.flatten(tree)
-    wide = widened(leaves)
+    wide = upcast(leaves)
     sums = {
         i: worker.reduce_scatter(_unshard_axis(wide[i], axis), dtype, axis=axis)
         for i, axis in _large_leaf_axes(wide, leading).items()
@@ -246,7 +246,7 @@ def scattered_mean(
     return structure.unflatten((sums[i] / workers).astype(x.dtype) for i, x in enumerate(leaves))
 
 
-def gathered(tree: PyTree, like: PyTree, *, leading: bool = False) -> PyTree:
+def gather_shards(tree: PyTree, like: PyTree, *, leading: bool = False) -> PyTree:
     """The whole arrays, the same for every worker, from each worker's row of `rows`.
 
     Args:

@@ -19,17 +19,17 @@ from jaxdist.algorithms.features import partition
 from jaxdist.algorithms.features.statistics import cast_like
 from jaxdist.errors import Refused
 from jaxdist.execution.loss import state_updates
-from jaxdist.execution.loss.lost_updates import attributes_of
+from jaxdist.execution.loss.lost_updates import list_attributes
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.execution.loss.step_argument import at_step
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.type_aliases import Params
 from jaxdist.utils.keys import is_key, wrapped_like
 from jaxdist.utils.result_warnings import warn
-from jaxdist.worker.sequential_vmap import isolated
+from jaxdist.worker.sequential_vmap import isolate
 
 
-def changes(
+def compute_changes(
     function: Callable[..., Any] | None,
     algorithm: Algorithm,
     new: State,
@@ -50,7 +50,7 @@ def changes(
     if function is None:
         return {}
 
-    mutable = new.shared.layout.mutable.arrays(partition.mutable_entries(new))
+    mutable = new.shared.layout.mutable.arrays(partition.read_mutable_tree(new))
     for i, x in updated.items():
         convert = wrapped_like if is_key(mutable[i]) else cast_like
         value = convert(mutable[i], x)
@@ -58,11 +58,13 @@ def changes(
             value = optax.tree.where(active, value, mutable[i])
         mutable[i] = value
 
-    model = partition.model_of(new, algorithm.gradient_at(new), mutable)
-    return isolated(partial(_collect_changes, function))(model, new.step)
+    model = partition.assemble_model(new, algorithm.gradient_at(new), mutable)
+    return isolate(partial(_collect_changes, function))(model, new.step)
 
 
-def teachers(function: Callable[..., Any] | None, weights: Weights, inputs: Inputs) -> list[int]:
+def find_teachers(
+    function: Callable[..., Any] | None, weights: Weights, inputs: Inputs
+) -> list[int]:
     """The indices of the mutable arrays that the function computes from trained weights of their shape."""
     layout = inputs.layout
     if function is None or layout is None:
@@ -124,7 +126,7 @@ def _collect_changes(
     """The arrays that the function changes, by their index in the model."""
     model = merge(params)
     entries = params.layout.entries
-    before = attributes_of(model)
+    before = list_attributes(model)
     # A jitted function would return new objects also for the arrays that it leaves alone.
     with worker.forbid_communication(), manual_axes.patch_libraries(), jax.disable_jit():
         result = at_step(function, step, after=1)(model)
@@ -139,7 +141,7 @@ def _collect_changes(
             "write return {**model, 'target': target}"
         )
 
-    lost = [path for path, x in attributes_of(model).items() if before.get(path, x) != x]
+    lost = [path for path, x in list_attributes(model).items() if before.get(path, x) != x]
     if lost:
         raise Refused(
             f"after_update sets {lost[0]!r}, a Python number, which the next step would not see; make it an "
@@ -157,5 +159,5 @@ def _collect_changes(
                 f"to change; return the others as they are, or write mutable={path!r}. To clip or project "
                 "weights, chain a transformation to the optimizer"
             )
-        changed[i] = state_updates.checked("after_update", path, old, arrays[path])
+        changed[i] = state_updates.check_updated_array("after_update", path, old, arrays[path])
     return changed

@@ -17,7 +17,7 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.worker.shapes import round_up
 
 
-def examples(axes: PyTree, batch: PyTree) -> list[bool]:
+def mark_example_leaves(axes: PyTree, batch: PyTree) -> list[bool]:
     """For each leaf of a batch, in `jax.tree.leaves` order, whether it holds examples.
 
     Args:
@@ -27,7 +27,7 @@ def examples(axes: PyTree, batch: PyTree) -> list[bool]:
     Raises:
       Refused: `axes` does not match the structure of the batch, or names an axis other than 0.
 
-    >>> examples({"stats": None}, {"image": 1.0, "label": 2.0, "stats": {"mean": 3.0, "var": 4.0}})
+    >>> mark_example_leaves({"stats": None}, {"image": 1.0, "label": 2.0, "stats": {"mean": 3.0, "var": 4.0}})
     [True, True, False, False]
     """
     if isinstance(batch, PoissonBatch):
@@ -46,12 +46,12 @@ def examples(axes: PyTree, batch: PyTree) -> list[bool]:
                 f"batch_axes names {unknown}, and the batch holds {names}: name leaves of the batch"
             )
         for name, child in children:
-            flags += examples(axes.get(name, 0), child)
+            flags += mark_example_leaves(axes.get(name, 0), child)
         return flags
 
     if isinstance(axes, tuple | list) and type(axes) is type(batch) and len(axes) == len(children):
         for axis, (_, child) in zip(axes, children, strict=True):
-            flags += examples(axis, child)
+            flags += mark_example_leaves(axis, child)
         return flags
 
     if axes is not None and (isinstance(axes, bool) or axes != 0):
@@ -68,7 +68,7 @@ def _key_name(key: Any) -> Any:
     return next(getattr(key, kind) for kind in ("key", "name", "idx") if hasattr(key, kind))
 
 
-def part(batch: PyTree, *, parts: int, held: list[bool]) -> PyTree:
+def split_shapes(batch: PyTree, *, parts: int, held: list[bool]) -> PyTree:
     """The shapes of one microbatch of a worker; leaves without examples are not split."""
     leaves, structure = jax.tree.flatten(batch)
     shapes = [
@@ -92,7 +92,7 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
       Refused: leaves have different numbers of examples, or a number that `parts` does not divide.
     """
     leaves = []
-    for path, x in compress(jax.tree.leaves_with_path(batch), examples(axes, batch)):
+    for path, x in compress(jax.tree.leaves_with_path(batch), mark_example_leaves(axes, batch)):
         if parts > 1 or (cast and _is_floating(x)):  # Other leaves are neither split nor cast.
             leaves.append((f"batch{jax.tree_util.keystr(path)}", jnp.shape(x)[leading + 1 :]))
 
@@ -113,7 +113,7 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
             )
 
 
-def uneven_shares(axes: PyTree, batch: PyTree, *, parts: int, devices: int) -> str:
+def describe_uneven_shares(axes: PyTree, batch: PyTree, *, parts: int, devices: int) -> str:
     """A message if the devices of a worker cannot share the examples of a microbatch evenly; else empty.
 
     Args:
@@ -122,7 +122,7 @@ def uneven_shares(axes: PyTree, batch: PyTree, *, parts: int, devices: int) -> s
       parts: number of microbatches.
       devices: the size of the mesh axis "fsdp".
     """
-    shapes = compress(map(jnp.shape, jax.tree.leaves(batch)), examples(axes, batch))
+    shapes = compress(map(jnp.shape, jax.tree.leaves(batch)), mark_example_leaves(axes, batch))
     multiple = parts * devices
     count = min((shape[1] for shape in shapes if len(shape) > 1), default=0)
     if devices == 1 or count % multiple == 0:

@@ -57,7 +57,7 @@ def call(loss: Callable[..., Any], stored: Weights, cast: Weights, inputs: Input
         return loss(cast, inputs, key)
 
     program, result = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(cast, inputs, key)
-    tables = looked_up(program, rounded)
+    tables = find_tables(program, rounded)
     if not tables:
         return loss(cast, inputs, key)
 
@@ -135,7 +135,7 @@ def is_index(x: Any) -> bool:
     return x.dtype in (jnp.int32, jnp.int64)
 
 
-def looked_up(program: Any, candidates: Collection[int]) -> set[int]:
+def find_tables(program: Any, candidates: Collection[int]) -> set[int]:
     """Those of some arguments of a jaxpr, by their position, that it indexes or subtracts from constants."""
     arguments: list[Sources] = []
     for position, x in enumerate(program.in_avals):

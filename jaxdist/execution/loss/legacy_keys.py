@@ -38,7 +38,7 @@ def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[in
     }
 
 
-def flipped(arrays: Mapping[int, Any], bits: Mapping[int, jax.Array]) -> dict[int, Any]:
+def flip_bits(arrays: Mapping[int, Any], bits: Mapping[int, jax.Array]) -> dict[int, Any]:
     """The mutable arrays with the bits of `masks` flipped."""
     return {i: x ^ bits[i] if i in bits else x for i, x in arrays.items()}
 

@@ -28,7 +28,7 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
         flat = flatten(model)
         if layout:
             flat = flat._replace(entries=layout.entries)
-        before = attributes_of(model)
+        before = list_attributes(model)
         with _watch_nnx_writes() as written, _watch_linen_collections() as collections:
             result = loss_fn(model, *args, **options)
 
@@ -37,7 +37,7 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
         messages = [
             *_describe_arrays(flat, written, collections, returned),
             *_describe_returned_module_state(flat, model, layout, aux),
-            *_describe_attributes(before, attributes_of(model)),
+            *_describe_attributes(before, list_attributes(model)),
         ]
         if messages:
             warn(messages[0], stacklevel=2)
@@ -159,7 +159,7 @@ def _describe_returned_module_state(
             )
 
 
-def attributes_of(model: Any) -> dict[str, Any]:
+def list_attributes(model: Any) -> dict[str, Any]:
     """The Python numbers of NNX modules by path, and None for each array that should outlast a step."""
     modules = {text_of(x.path): x.value for x in leaves_of(model, is_module) if is_module(x.value)}
     if not modules:

@@ -53,7 +53,7 @@ class Inputs(NamedTuple):
 
 
 def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
-    """The arguments of `loss_of` for a split model."""
+    """The arguments of `wrap_loss` for a split model."""
     if not isinstance(params, SplitModel):
         return Weights(params, {}), Inputs(batch, {})
     trained, frozen, mutable = params.parts()
@@ -102,7 +102,7 @@ def with_exact_teachers(aux: dict[str, Any], stored: Inputs, cast: Inputs) -> di
     return {**aux, UPDATED: aux[UPDATED] | restored}
 
 
-def loss_of(
+def wrap_loss(
     loss_fn: Callable[..., Any], axes: WorkerAxes, *, sees_mesh: bool = True
 ) -> Callable[[Weights, Inputs, jax.Array], Any]:
     """The loss as a function of `Weights` and `Inputs`; `aux[UPDATED]` has the new mutable arrays."""
@@ -117,7 +117,7 @@ def loss_of(
         layout = params.layout
         arrays = params.arrays
         model = layout.structure.merge(_reseed_streams(layout, arrays, key))
-        holders = state_updates.holders_in(model)
+        holders = state_updates.find_nnx_holders(model)
         result = _call(function, model, batch, key)
         if not (isinstance(result, tuple) and result and isinstance(result[-1], Mapping)):
             return result
@@ -125,7 +125,7 @@ def loss_of(
         *value, aux = result
         updates = {x: aux[x] for x in aux if state_updates.is_update(layout, x, aux[x])}
         metrics = {x: aux[x] for x in aux if x not in updates}
-        updated = state_updates.collected(name, layout, arrays, updates, holders)
+        updated = state_updates.collect_updates(name, layout, arrays, updates, holders)
         if updated:
             metrics[UPDATED] = updated
         return *value, metrics
@@ -196,7 +196,7 @@ def _in_context(loss: Callable[..., Any], wrap: Callable[..., Any]) -> Callable[
     return lambda params, batch, key: differentiable(*loss_arguments(params, batch), key)
 
 
-def of_trained(
+def make_trained_loss(
     loss_fn: Callable[..., Any], params: Params, batch: PyTree, axes: WorkerAxes
 ) -> tuple[Callable[..., Any], Params, PyTree]:
     """A loss, its parameters and its batch, for a gradient of a split model outside of a trainer.
@@ -210,7 +210,7 @@ def of_trained(
     def loss(trained: Params, untrained: tuple[PyTree, Inputs], key: jax.Array) -> Any:
         frozen, inputs = untrained
         inputs = inputs._replace(step=jnp.int32(0))
-        return loss_of(loss_fn, axes)(Weights(trained, frozen), inputs, key)
+        return wrap_loss(loss_fn, axes)(Weights(trained, frozen), inputs, key)
 
     return loss, weights.trained, (weights.frozen, inputs)
 

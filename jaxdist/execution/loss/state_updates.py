@@ -27,7 +27,7 @@ def is_update(layout: Layout, key: Any, value: Any) -> bool:
     return bool(optional and optional & by_path({key: value}).keys())
 
 
-def holders_in(model: Any) -> list[Leaf]:
+def find_nnx_holders(model: Any) -> list[Leaf]:
     """The NNX modules of a model and the variables outside of them, which a loss can change in place."""
 
     def is_holder(x: Any) -> bool:
@@ -37,7 +37,7 @@ def holders_in(model: Any) -> list[Leaf]:
 
 
 def _read_holders(layout: Layout, holders: list[Leaf]) -> dict[str, Any]:
-    """The arrays that the `holders_in` a model have now, by path."""
+    """The arrays that the NNX holders of a model have now, by path."""
     in_place = by_path({text_of(x.path): x.value for x in holders if not is_module(x.value)})
     if any(layout.entries[i].module is not None for i in layout.mutable.indices):
         places = layout.structure.modules
@@ -46,7 +46,7 @@ def _read_holders(layout: Layout, holders: list[Leaf]) -> dict[str, Any]:
     return in_place
 
 
-def collected(
+def collect_updates(
     loss: str, layout: Layout, arrays: list[Any], updates: Mapping[Any, Any], holders: list[Leaf]
 ) -> dict[int, jax.Array]:
     """The mutable arrays after the loss: from aux, or from the NNX module or variable that holds them.
@@ -86,13 +86,13 @@ def collected(
         # A mean of equal numbers may round or overflow.
         if (not new or new[0] is old) and entry.may_be_constant and not is_key(old):
             continue
-        value = checked(loss, paths[0], old, new[0] if new else old)
+        value = check_updated_array(loss, paths[0], old, new[0] if new else old)
         if not (entry.is_stream and is_key(old)):
             updated[i] = value
     return updated
 
 
-def checked(function: str, path: str, old: jax.Array, new: Any) -> jax.Array:
+def check_updated_array(function: str, path: str, old: jax.Array, new: Any) -> jax.Array:
     """A new value of a mutable array, or the data of a new key; warns if the old dtype cannot hold it.
 
     Raises:

@@ -11,7 +11,7 @@ import jax
 
 from jaxdist.execution.loss.loss_trace import LossTrace, fails_under_mesh, trace_loss
 from jaxdist.execution.loss.lost_updates import with_warnings
-from jaxdist.execution.loss.model_calls import Inputs, Weights, loss_of
+from jaxdist.execution.loss.model_calls import Inputs, Weights, wrap_loss
 from jaxdist.execution.loss.step_argument import takes_step
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.jaxprs.traversal import call_traced
@@ -31,7 +31,7 @@ class TracedLoss:
     """The loss of one worker as a function of `Weights`, `Inputs` and a key."""
 
     def __init__(self, loss_fn: Callable[..., Any], axes: WorkerAxes) -> None:
-        self._function = loss_of(loss_fn, axes)
+        self._function = wrap_loss(loss_fn, axes)
         self._loss_fn = loss_fn
         self._axes = axes
         self.takes_step = takes_step(loss_fn)
@@ -42,10 +42,10 @@ class TracedLoss:
         key = jax.eval_shape(lambda: new_key(0))
         signature = _signature(weights, inputs, key)
         if signature not in self._traces:
-            loss = loss_of(with_warnings(self._loss_fn, inputs.layout), self._axes)
+            loss = wrap_loss(with_warnings(self._loss_fn, inputs.layout), self._axes)
             trace = trace_loss(loss, weights, inputs, key)
             if fails_under_mesh(trace, weights, inputs):
-                self._function = loss_of(self._loss_fn, self._axes, sees_mesh=False)
+                self._function = wrap_loss(self._loss_fn, self._axes, sees_mesh=False)
                 trace = trace_loss(self._function, weights, inputs, key)
             self._traces[signature] = trace
         return self._traces[signature]

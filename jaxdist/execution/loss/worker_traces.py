@@ -97,7 +97,7 @@ def check(
     if execution.accumulate > 1:
         weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
         warn_of_averaged_state(trace, weights, inputs)
-        holds_examples = batch_axes.examples(execution.batch_axes, rows)
+        holds_examples = batch_axes.mark_example_leaves(execution.batch_axes, rows)
         warn_of_compared_examples(trace, weights, holds_examples, parts=execution.accumulate)
         warn_of_summed_examples(trace, weights, holds_examples, parts=execution.accumulate)
 

@@ -78,9 +78,11 @@ def _mark(function: Callable[..., jax.Array], x: jax.Array, *args: Any, **kwargs
         return result
     given = inspect.signature(function).bind(x, *args, **kwargs).arguments
     matrix = (0, 1) if x.ndim == 2 else jax.tree.leaves(given["dimension_numbers"])
-    names = layout.names_of(layout.spec_of(x.shape), x.ndim)
+    names = layout.axes_by_dimension(layout.infer_spec(x.shape), x.ndim)
     if any(names):
-        names = layout.names_of(layout.completed(x.shape, names, layout.axes()), x.ndim)
+        names = layout.axes_by_dimension(
+            layout.complete_spec(x.shape, names, layout.axes()), x.ndim
+        )
     _stacks[call] = stack = Stack(x.shape, (*names,), (*sorted(d % x.ndim for d in matrix),))
     _warn_of_large(stack, x.dtype.itemsize)
     return result
@@ -111,7 +113,7 @@ def _warn_of_large(stack: Stack, itemsize: int) -> None:
     share = sum(math.prod(shape) for shape, _ in scope.current().layouts) / layout.device_count()
     needed *= 3  # the matrix, its next iterate and their products
     if needed > share:
-        layout.warn_of_whole(
+        layout.warn_if_replicated(
             f"Muon, for a matrix of shape {sides},",
             needed * itemsize,
             "if that is too much, leave it to Adam with muon_weight_dimension_numbers",

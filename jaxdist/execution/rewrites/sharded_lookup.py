@@ -81,11 +81,11 @@ def _specs(
         if not any(table.shape[last] in shape for shape in split):
             return None
         by_examples = ("fsdp",) * ("fsdp" in axes and table.shape[0] % axes["fsdp"] == 0)
-        spec = layout.completed(table.shape[:last], [by_examples, *[()] * (last - 1)], axes)
+        spec = layout.complete_spec(table.shape[:last], [by_examples, *[()] * (last - 1)], axes)
         return spec, spec, spec
     if tuple(indexed) != (last - 1,) or matrix not in split or not 1 < width == matrix[-1]:
         return None
-    held = tuple(a for a in layout.names_of(split[matrix], 2)[-1] if a in axes)
-    columns = layout.completed((width,), [held], axes)
+    held = tuple(a for a in layout.axes_by_dimension(split[matrix], 2)[-1] if a in axes)
+    columns = layout.complete_spec((width,), [held], axes)
     of_table, of_rows = (PartitionSpec(*[None] * d, *columns) for d in (last, window[-1]))
     return of_table, PartitionSpec(), of_rows

@@ -227,8 +227,8 @@ def _warn_of_ravel(layouts: Layouts, options: dict[str, Any], x: Any) -> None:
         is_ravel = x.shape[-len(shape) :] == shape and options["new_sizes"][-1:] == (
             math.prod(shape),
         )
-        if is_ravel and any(layout.names_of(spec, len(shape))[1:]):
-            layout.warn_of_whole(
+        if is_ravel and any(layout.axes_by_dimension(spec, len(shape))[1:]):
+            layout.warn_if_replicated(
                 f"flattening a sharded array of shape {shape}, as x.ravel() and optax.flatten do,",
                 x.size * x.dtype.itemsize,
                 "leave out optax.flatten, and in your own code write jd.worker.flatten(x)",

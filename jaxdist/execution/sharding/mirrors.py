@@ -24,11 +24,11 @@ from jaxdist.worker import AXIS, layout
 from jaxdist.worker.scope import Layouts
 
 Shape = tuple[int, ...]
-# Returns the layouts and the tree for the parameters of `told_apart`, or None if that tree cannot be made.
+# Returns the layouts and the tree for the parameters of `make_probe_shapes`, or None if there is no tree.
 Probe = Callable[[], tuple[Annotations, PyTree] | None]
 
 
-def layouts_of(params: PyTree, where: PyTree) -> Annotations:
+def list_layouts(params: PyTree, where: PyTree) -> Annotations:
     """The layout of every array of a split model that has these shardings."""
     shardings = where.arrays if isinstance(where, SplitModel) else jax.tree.leaves(where)
     return tuple(
@@ -42,17 +42,19 @@ def by_shape(layouts: Annotations) -> Layouts:
     return tuple(dict.fromkeys((x.shape, x.spec) for x in layouts if x.spec is not None))
 
 
-def named(path: Name, by_path: Mapping[Name, Annotation]) -> list[Annotation]:
+def find_by_path(path: Name, by_path: Mapping[Name, Annotation]) -> list[Annotation]:
     """The parameters with whose path this one ends, the longest first."""
     return [by_path[path[start:]] for start in range(len(path) + 1) if path[start:] in by_path]
 
 
-def namesake(path: Name, shape: Shape, by_path: Mapping[Name, Annotation]) -> Annotation | None:
+def find_namesake(
+    path: Name, shape: Shape, by_path: Mapping[Name, Annotation]
+) -> Annotation | None:
     """The parameter of this shape with whose path this one ends."""
-    return next((x for x in named(path, by_path) if x.shape == shape), None)
+    return next((x for x in find_by_path(path, by_path) if x.shape == shape), None)
 
 
-def mirrored(
+def find_mirrored_params(
     tree: PyTree, layouts: Annotations, *, local: bool, probe: Probe = lambda: None
 ) -> list[Annotation | None]:
     """The parameter that each leaf mirrors, if any; leaves of `State.local` have a leading worker axis."""
@@ -78,7 +80,7 @@ def mirrored(
 
     def find_param(i: int) -> Annotation | None:
         shape = np.shape(leaves[i].value)[worker_axes:]
-        matches = _rank_by_shape(shape, named(name_of(leaves[i].path), by_path))
+        matches = _rank_by_shape(shape, find_by_path(name_of(leaves[i].path), by_path))
         # A position in a list of some leaves need not be that in a list of parameters.
         if matches and not "".join(matches[0].path).isdigit():
             return matches[0]
@@ -109,7 +111,7 @@ def _rank_by_shape(shape: Shape, layouts: Sequence[Annotation]) -> list[Annotati
     return sorted(matches, key=count_shared_dimensions, reverse=True)
 
 
-def told_apart(params: PyTree, layouts: Annotations) -> tuple[PyTree, Annotations]:
+def make_probe_shapes(params: PyTree, layouts: Annotations) -> tuple[PyTree, Annotations]:
     """The shapes and layouts of a model whose arrays of different layouts differ in their last dimension."""
     kinds = [*dict.fromkeys((x.spec, len(x.shape)) for x in layouts)]
     step = max(x.shape[-1] for x in layouts if x.shape)
@@ -140,14 +142,14 @@ def spec_like(param: Annotation, shape: Shape, sizes: Mapping[str, int]) -> Part
         return param.spec
 
     first = len(shape) - len(param.shape)
-    names = [*[()] * first, *layout.names_of(param.spec, len(param.shape))]
+    names = [*[()] * first, *layout.axes_by_dimension(param.spec, len(param.shape))]
     if shape[first] % math.prod(sizes[axis] for axis in names[first]):
         names[first] = ()
     used = {axis: size for axis, size in sizes.items() if axis in axes_in(param.spec)}
-    return layout.completed(shape, names, used)
+    return layout.complete_spec(shape, names, used)
 
 
-def constrained(
+def constrain_like_params(
     tree: PyTree, layouts: Annotations, mesh: Mesh | None = None, *, local: bool = False
 ) -> PyTree:
     """Gives the arrays of a model, or of its gradient, the layouts of the parameters that are split.
@@ -164,7 +166,7 @@ def constrained(
 
     def constrain(path: Name, x: Any) -> Any:
         shape = np.shape(x)[1:] if local else np.shape(x)
-        param = namesake(path, shape, by_path)
+        param = find_namesake(path, shape, by_path)
         if param is None or param.spec is None or not axes_in(param.spec):
             return x
         spec = PartitionSpec(AXIS, *param.spec) if local else param.spec

@@ -121,14 +121,14 @@ def call_from_host(function: Callable[..., Any], state: PyTree, batch: PyTree) -
         return function(state, structure.unflatten(map(aligned_arrays.constant, leaves)))
 
 
-def signature_of(tree: PyTree, leading: int = 0) -> tuple[Any, ...]:
+def tree_signature(tree: PyTree, leading: int = 0) -> tuple[Any, ...]:
     """What the checks of a tree depend on: its structure, and the shapes and dtypes of its leaves."""
     leaves, structure = jax.tree.flatten(tree)
     return leading, structure, *((np.shape(x), getattr(x, "dtype", None)) for x in leaves)
 
 
-def layout_of(batch: PyTree, leading: int) -> tuple[Any, ...]:
-    """`signature_of` with the shardings of the leaves, which are None on the host."""
+def batch_layout(batch: PyTree, leading: int) -> tuple[Any, ...]:
+    """`tree_signature` with the shardings of the leaves, which are None on the host."""
     leaves, structure = jax.tree.flatten(batch)
     shapes = [getattr(x, "shape", None) for x in leaves]
     dtypes = [getattr(x, "dtype", None) for x in leaves]

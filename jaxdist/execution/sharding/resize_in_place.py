@@ -25,7 +25,7 @@ from jaxdist.jaxprs.editing import pruned
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.type_aliases import Params
 from jaxdist.worker import AXIS, layout
-from jaxdist.worker.move_shards import moved
+from jaxdist.worker.move_shards import move_array
 
 # Resize functions use NumPy for arrays on the host. Only leaves of at least this size stay on
 # the devices, and the function is traced for them.
@@ -35,7 +35,7 @@ PARTS = 8
 
 
 class Conversion(NamedTuple):
-    """A resize as a program on the new devices. It is made from shapes, by `conversion`.
+    """A resize as a program on the new devices. It is made from shapes, by `plan_conversion`.
 
     Attributes:
       given: the shapes and shardings of its arguments: the old state, and if that moves to the new mesh, the
@@ -63,7 +63,7 @@ class Conversion(NamedTuple):
             return jax.make_jaxpr(program)(*self.given)
 
 
-def conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
+def plan_conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
     """Plans the resize of a state of `before`, which may be shapes with shardings."""
     params = jax.eval_shape(before.programs.restart_at, state)
     like = after.abstract_state(_with_annotations(params, before, after.mesh))
@@ -88,7 +88,7 @@ def restart_params(state: State, before: Trainer, after: Trainer) -> Params:
     new = _model_axis_sizes(after.mesh)
     if not old or old == new:
         return params
-    return jax.tree.map(_place_like, params, conversion(state, before, after).given[1])
+    return jax.tree.map(_place_like, params, plan_conversion(state, before, after).given[1])
 
 
 def _model_axis_sizes(mesh: Mesh) -> dict[str, int]:
@@ -104,7 +104,7 @@ def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
 
     def annotate(leaf: Leaf) -> Any:
         x = leaf.value
-        param = mirrors.namesake(name_of(leaf.path), x.shape, chosen)
+        param = mirrors.find_namesake(name_of(leaf.path), x.shape, chosen)
         if param is None:
             return x
         sharding = NamedSharding(mesh, restricted(param.spec, mesh.axis_names))
@@ -126,16 +126,18 @@ def _on_new_devices(state: State, params: Params, after: Trainer) -> tuple[State
     both = state._replace(shared=_WithParams(state.shared, params))
 
     def place(x: Any, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
-        names = layout.names_of(sharding.spec, x.ndim)
+        names = layout.axes_by_dimension(sharding.spec, x.ndim)
         if names[:1] == [(AXIS,)] and len(x) % mesh.shape[AXIS]:
-            sharding = NamedSharding(mesh, layout.completed(x.shape, [(), *names[1:]], mesh.shape))
+            sharding = NamedSharding(
+                mesh, layout.complete_spec(x.shape, [(), *names[1:]], mesh.shape)
+            )
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
 
     shapes = jax.tree.map(place, both, state_shardings(after.spec, mesh, both, ()))
     return shapes._replace(shared=shapes.shared.kept), shapes.shared.params
 
 
-def resized_in_place(
+def resize_on_devices(
     state: State,
     before: Trainer,
     after: Trainer,
@@ -161,7 +163,7 @@ def resized_in_place(
     if not any(map(_is_large, jax.tree.leaves(state))):
         return None
 
-    plan = conversion(state, before, after)
+    plan = plan_conversion(state, before, after)
     params = None
     if plan.given[1] is not None:
         params = jax.tree.map(_place_like, before.programs.restart_at(state), plan.given[1])
@@ -187,7 +189,7 @@ def _place_like(x: jax.Array, like: Any) -> jax.Array:
     if x.sharding == like.sharding:
         return x
     if _is_large(x):
-        return moved(x, like.sharding)
+        return move_array(x, like.sharding)
     return put_global(on_host(x), like.sharding)
 
 
@@ -200,7 +202,7 @@ def _run_in_parts(
       program: the jaxpr.
       arguments: its arguments. Each part moves those that it needs to the new devices.
       plan: the shardings of its arguments and results.
-      donate: see `resized_in_place`.
+      donate: see `resize_on_devices`.
     """
     outputs = jax.tree.leaves(plan.like)
     placements = list(zip(arguments, jax.tree.leaves(plan.given), strict=True))

@@ -68,7 +68,9 @@ class TracedParams:
         return call_traced(self.program.replace(consts=[*constants]), self.shapes)
 
 
-def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes) -> Any:
+def build_or_trace_params(
+    function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes
+) -> Any:
     """Calls a function that makes a model; only traces it if a worker is spread over several devices.
 
     Otherwise it runs eagerly, because compiled results would differ from earlier releases in the last bit.
@@ -81,20 +83,20 @@ def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes)
             if not error_texts.search(error_texts.NO_MESH, error):
                 raise
     with jax.set_mesh(axes.mesh):
-        return traced(function, untrained, axes)
+        return trace_params(function, untrained, axes)
 
 
 def without_values(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes) -> Any:
-    """Like `initial`, for parameters that a checkpoint will replace: traces the function on any mesh.
+    """Traces the function on any mesh, for parameters that a checkpoint will replace.
 
     A function that stores an array elsewhere, such as in a global that the loss reads, would leave a tracer
     there, so it is called again. `jax.checking_leaks` would notice that too, but turns off JAX's caches.
     """
     assert axes.mesh is not None
     with jax.set_mesh(axes.mesh):
-        params = traced(function, untrained, axes)
+        params = trace_params(function, untrained, axes)
     if isinstance(params, TracedParams) and not model_axes(axes.mesh) and _are_tracers_alive():
-        return initial(function, untrained, axes)
+        return build_or_trace_params(function, untrained, axes)
     return params
 
 
@@ -103,16 +105,16 @@ def _are_tracers_alive() -> bool:
     return any(issubclass(kind, Tracer) for kind in {*map(type, gc.get_objects())})
 
 
-def traced(
+def trace_params(
     function: Callable[[], PyTree], untrained: Untrained = NOTHING, axes: WorkerAxes = NO_AXES
 ) -> PyTree | TracedParams:
     """Traces a function that makes parameters; returns the parameters if it cannot be traced.
 
     A function that can be traced is called once, so that its side effects happen once.
 
-    >>> traced(lambda: {"w": jax.numpy.ones((2, 3))}).shapes
+    >>> trace_params(lambda: {"w": jax.numpy.ones((2, 3))}).shapes
     {'w': ShapeDtypeStruct(shape=(2, 3), dtype=float32)}
-    >>> traced(lambda: {"w": np.ones(int(jax.numpy.int32(2) + 1))})
+    >>> trace_params(lambda: {"w": np.ones(int(jax.numpy.int32(2) + 1))})
     {'w': array([1., 1., 1.])}
     """
     check_function("params", function)
@@ -216,7 +218,7 @@ def existing_arrays(
 ) -> tuple[list[Any], list[Any]]:
     """The arrays of a model that take memory before its state is made: those that change, and the frozen."""
     if not isinstance(params, TracedParams):
-        changing, frozen_arrays = frozen.apart(split(params, untrained))
+        changing, frozen_arrays = frozen.split_frozen(split(params, untrained))
         return jax.tree.leaves(changing), jax.tree.leaves(frozen_arrays)
 
     sources = params.sources
@@ -226,7 +228,7 @@ def existing_arrays(
 
     structure = jax.tree.structure(params.shapes)
     leaf_indices = structure.unflatten(range(structure.num_leaves))
-    changing_indices, frozen_indices = frozen.apart(leaf_indices)
+    changing_indices, frozen_indices = frozen.split_frozen(leaf_indices)
     return find_constants(changing_indices), find_constants(frozen_indices)
 
 

@@ -99,10 +99,10 @@ def _parse_axes(axes: Sequence[tuple[str, int]]) -> tuple[list[str], list[int]]:
     return names, [size for _, size in axes]
 
 
-def devices_of(mesh: Mesh) -> str:
+def describe_devices(mesh: Mesh) -> str:
     """Describes the devices of a mesh, and counts the devices that it leaves idle.
 
-    >>> devices_of(default_mesh(4, jax.devices()[:3]))
+    >>> describe_devices(default_mesh(4, jax.devices()[:3]))
     '2 x cpu (6 of 8 devices are idle)'
     """
     total = jax.device_count(mesh.devices.flat[0].platform)
@@ -246,7 +246,7 @@ def shardings(
 
     def choose_spec(name: str, leaf: Leaf, param: Annotation | None) -> PartitionSpec:
         shape = np.shape(leaf.value)[1:] if local else np.shape(leaf.value)
-        annotation = mirrors.namesake(name_of(leaf.path), shape, by_path)
+        annotation = mirrors.find_namesake(name_of(leaf.path), shape, by_path)
         if not layouts:  # The leaf is a parameter.
             if annotation is not None and annotation.spec is not None:
                 return annotation.spec
@@ -266,7 +266,7 @@ def shardings(
         is_split_enough = math.prod(shape) < layout.SMALL_SIZE or axes_in(spec) >= set(axes)
         if is_split_enough and divides(spec, shape, mesh):
             return spec
-        return layout.spec_for(shape, by_shape, axes)
+        return layout.infer_spec_from(shape, by_shape, axes)
 
     def place(name: str, leaf: Leaf, param: Annotation | None) -> NamedSharding:
         spec = choose_spec(name, leaf, param)
@@ -275,17 +275,24 @@ def shardings(
 
     paths, structure = jax.tree.flatten_with_path(tree)
     names = [jax.tree_util.keystr(keys) for keys, _ in paths]
-    params = mirrors.mirrored(tree, layouts, local=local, probe=probe) if layouts else repeat(None)
+    params = (
+        mirrors.find_mirrored_params(tree, layouts, local=local, probe=probe)
+        if layouts
+        else repeat(None)
+    )
     return structure.unflatten(map(place, names, leaves_of(tree), params))
 
 
 def divides(spec: PartitionSpec, shape: tuple[int, ...], mesh: Mesh) -> bool:
     """Whether an array of this shape can have this layout."""
-    counts = [math.prod(mesh.shape[a] for a in part) for part in layout.names_of(spec, len(shape))]
+    counts = [
+        math.prod(mesh.shape[a] for a in part)
+        for part in layout.axes_by_dimension(spec, len(shape))
+    ]
     return len(counts) == len(shape) and not np.any(np.mod(shape, counts))
 
 
-def whole_note(state: State, mesh: Mesh) -> str:
+def describe_replicated_state(state: State, mesh: Mesh) -> str:
     """A warning that names the large arrays of a state that are replicated within a worker, or else "".
 
     If the mesh has "fsdp" or "model", other axes do not count: they may be for sequence parallelism.
@@ -321,7 +328,7 @@ def _describe_replicated(state: State, mesh: Mesh, axes: set[str]) -> str:
     )
 
 
-def shardings_of(
+def get_leaf_shardings(
     state: PyTree, otherwise: Callable[[], PyTree], mesh: Mesh
 ) -> tuple[NamedSharding, ...]:
     """The shardings of the leaves of a state, normalized so that equivalent shardings compare equal.

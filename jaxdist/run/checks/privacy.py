@@ -97,7 +97,7 @@ def _of_site(experiment: Any) -> Iterator[str]:
 
 
 def _check_records(stream: data.Stream, delta: float) -> None:
-    rows = np.concatenate(sampling.shards_of(stream))
+    rows = np.concatenate(sampling.list_shards(stream))
     if (counts := np.bincount(rows)).max() > 1:
         raise Refused(
             f"example {counts.argmax()} is in the shards {counts.max()} times, and differential privacy "
@@ -112,7 +112,7 @@ def _check_records(stream: data.Stream, delta: float) -> None:
 
 def check_finite(stream: data.Stream) -> None:
     """Rejects a NaN before the training, because an error at the step that samples it would be observable."""
-    rows = np.concatenate(sampling.shards_of(stream))
+    rows = np.concatenate(sampling.list_shards(stream))
     for path, x in jax.tree.leaves_with_path(stream.examples):
         if x.dtype.kind == "f" and x.size:
             is_nan = np.isnan(x.max(axis=tuple(range(1, x.ndim))))[rows]

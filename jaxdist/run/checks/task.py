@@ -109,7 +109,7 @@ def check_start(
         loaded = task.stream.batch(0, **only)
         (task.check or check_batch)(loaded)
         batch = trainer.put_batch(loaded) if only else loaded
-        make = sharded_init.initial if needs_values else sharded_init.without_values
+        make = sharded_init.build_or_trace_params if needs_values else sharded_init.without_values
         initial = make(partial(task.init, jax.random.key(seed)), task.untrained, axes)
         params = param_shapes(initial, task.untrained)
         held = len(trainer.local_workers)

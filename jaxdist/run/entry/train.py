@@ -15,7 +15,7 @@ from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.preparing import prepare
-from jaxdist.run.loop.tracker import tracking
+from jaxdist.run.loop.tracker import open_tracker
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.metrics import throughput
 from jaxdist.run.privacy.planning import fill_in_clip_norm
@@ -73,10 +73,10 @@ def train(
         site = None
         joint = config.experiment.joint
         if joint is not None:
-            from jaxdist.run.sites.site import joining
+            from jaxdist.run.sites.hook import open_site_hook
 
             site = stack.enter_context(
-                joining(
+                open_site_hook(
                     joint,
                     config,
                     context,
@@ -114,7 +114,9 @@ def train(
         watch, read_phase_seconds = throughput.phase_seconds(watch)
         context = context._replace(watch=watch, stop_requested=stop_requested)
         with contextlib.ExitStack() as training:
-            tracker = training.enter_context(tracking(run, context, hooks, after_write=after_write))
+            tracker = training.enter_context(
+                open_tracker(run, context, hooks, after_write=after_write)
+            )
             open_batches = input_pipeline.batches_of_run
             if privacy_hook:
                 open_batches = privacy_hook.batches_of_run
@@ -147,9 +149,9 @@ def _open_privacy_hook(
     """The hook of a private run, or None."""
     settings = config.experiment.privacy
     if settings is not None:
-        from jaxdist.run.privacy.hook import keeping_budget
+        from jaxdist.run.privacy.hook import open_privacy_hook
 
-        return keeping_budget(settings, config.experiment, context, init_from)
+        return open_privacy_hook(settings, config.experiment, context, init_from)
     if resume != "overwrite" and paths.exists(context.folder / privacy_status.STATUS_FILE):
         raise Refused(
             f"{context.folder} holds a run with differential privacy, and this experiment has none: turn it "

@@ -12,7 +12,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_
 from jaxdist import worker
 from jaxdist.execution import frozen, worker_map
 from jaxdist.execution.loss.model_calls import on_split_model
-from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.placement import local_workers, put_batch, rows_in
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
@@ -139,7 +139,7 @@ def measure_on(
             mesh=mesh,
             layouts=lambda: mirrors.by_shape(axes.layouts),
         )
-        return lambda params, *more: mapped(*frozen.apart(params), *more)
+        return lambda params, *more: mapped(*frozen.split_frozen(params), *more)
 
     def jitted(function: Callable[..., PyTree], result: NamedSharding) -> Callable[..., PyTree]:
         return jax.jit(lambda *args: lax.with_sharding_constraint(function(*args), result))
@@ -152,7 +152,7 @@ def measure_on(
 
     @cache
     def on_one_device() -> Callable[..., PyTree]:
-        return jax.jit(as_in_a_step(keyed, Mesh(mesh.local_devices[:1], (worker.AXIS,))))
+        return jax.jit(wrap_in_mesh(keyed, Mesh(mesh.local_devices[:1], (worker.AXIS,))))
 
     def alone(params: Params, batch: PyTree, index: np.int32) -> PyTree:
         device = make_single_device_sharding(mesh.local_devices[0])
@@ -160,7 +160,7 @@ def measure_on(
             params, put_batch(batch, jax.tree.map(lambda _: device, batch)), index
         )
 
-    of_one_model = jitted(as_in_a_step(keyed, mesh, axes), replicated)
+    of_one_model = jitted(wrap_in_mesh(keyed, mesh, axes), replicated)
     return Measure(
         put=put,
         readout=jitted(over_workers(None), of_workers) if per_worker else of_one_model,

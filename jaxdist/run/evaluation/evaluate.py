@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxdist.algorithms.features.partition import frozen_entries
+from jaxdist.algorithms.features.partition import get_frozen_arrays
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen, program
 from jaxdist.execution.sharding import sharded_init
@@ -71,7 +71,7 @@ def evaluator(
       measures: compiled measures by name, which a sweep shares between runs. None means `measures_of`.
     """
     measures = measures or measures_of(evaluations, trainer, seed=seed)
-    points_of = frozen.sharing(trainer.programs.evaluated_at)
+    points_of = frozen.wrap_to_share_frozen(trainer.programs.evaluated_at)
     evaluations = {name: in_microbatches(x, trainer) for name, x in evaluations.items()}
     baselines = {
         n: x.compute for n, x in evaluations.items() if isinstance(x.compute, WithBaseline)
@@ -135,9 +135,9 @@ def evaluator(
 def _on_devices(make: Callable[[], Params], trainer: Trainer, state: PyTree) -> Params:
     """The model that a function makes, sharded like the readout; it shares equal frozen arrays."""
     with jax.set_mesh(trainer.mesh):
-        params = sharded_init.traced(make, trainer.spec.untrained, trainer.spec.axes)
+        params = sharded_init.trace_params(make, trainer.spec.untrained, trainer.spec.axes)
     _, given = sharded_init.existing_arrays(params, trainer.spec.untrained)
-    shared = None if frozen.differ(given, state) else frozen_entries(state)
+    shared = None if frozen.has_other_frozen(given, state) else get_frozen_arrays(state)
     return program.put_model(trainer.spec, trainer.mesh, params, shared)
 
 

@@ -21,7 +21,7 @@ from jaxdist.adapter.structure import Role
 from jaxdist.algorithms.optax_tools.hyperparameters import compute_initial_values
 from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program
-from jaxdist.execution.execute import loss_for
+from jaxdist.execution.execute import make_local_loss
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.execution.sharding import state_sharding
@@ -284,7 +284,7 @@ def _trace_with_stand_in(
         finite=False, gradient_norm=False, learning_rate=False, sharding=None
     )
     spec = spec._replace(
-        loss=loss_for(stand_in, how), alone=spec.workers == mesh.size, execution=how
+        loss=make_local_loss(stand_in, how), alone=spec.workers == mesh.size, execution=how
     )
     with ignore_warnings():  # The run's own trainer issues them.
         warnings.filterwarnings("default", compat.WARNING)  # these are emitted only once

@@ -24,7 +24,7 @@ from jaxdist.worker.shapes import round_up
 
 # The default number of steps between two reports, and its limit.
 REPORT_STEPS = 10
-MOST_REPORT_STEPS = 100
+MAX_REPORT_STEPS = 100
 # The longest time between two reports, so that the log shows a loss at least every ten seconds.
 REPORT_SECONDS = 5.0
 MEASURED_STEP = 2  # The first step after a start includes compilation.
@@ -40,8 +40,8 @@ MANY_PARAMETERS_ELSEWHERE = 3e8
 BYTES = 32 << 20
 # Limits for the steps of one call, because a run reports and stops between calls only. The second is for
 # streams that may take long to make a batch.
-MOST_STEPS = 100
-MOST_STEPS_OF_ANY_STREAM = 10
+MAX_STEPS_PER_CALL = 100
+MAX_STEPS_OF_ANY_STREAM = 10
 
 
 def default_steps_per_call(
@@ -59,7 +59,7 @@ def default_steps_per_call(
       stream: the stream of batches.
       batch: the batch of one step.
     """
-    max_steps = MOST_STEPS if isinstance(stream, data.Stream) else MOST_STEPS_OF_ANY_STREAM
+    max_steps = MAX_STEPS_PER_CALL if isinstance(stream, data.Stream) else MAX_STEPS_OF_ANY_STREAM
     batch_bytes = sum(x.nbytes for x in jax.tree.leaves(batch))
     max_batches = BYTES // max(batch_bytes, 1)
 
@@ -126,7 +126,7 @@ class Cadence(NamedTuple):
     report_every: int
 
 
-def cadence(experiment: Experiment, trainer: Trainer, params: Any, batch: Any) -> Cadence:
+def choose_cadence(experiment: Experiment, trainer: Trainer, params: Any, batch: Any) -> Cadence:
     """Returns the steps per call and per report, as configured or else chosen from the cost of a step.
 
     Short steps are grouped into one call, with one report after each call, because a report takes the host as
@@ -159,7 +159,7 @@ def report_every(experiment: Experiment) -> int:
     16
     """
     period = _communication_period(experiment)
-    default = min(round_up(REPORT_STEPS, period), MOST_REPORT_STEPS)
+    default = min(round_up(REPORT_STEPS, period), MAX_REPORT_STEPS)
     return min(experiment.report_every or default, experiment.save_every)
 
 
@@ -175,7 +175,7 @@ def _communication_period(experiment: Experiment) -> int:
     return synchronization.period
 
 
-def report_due(
+def make_report_schedule(
     every: int, begin: int, *, clock: Callable[[], float] = time.monotonic
 ) -> Callable[[int], bool]:
     """Returns `due(step)`, which tells whether to gather the metrics of the steps before this one.
@@ -188,7 +188,7 @@ def report_due(
       clock: `clock()` returns seconds.
 
     Example:
-      >>> due = report_due(10, 0, clock=iter(range(0, 99, 2)).__next__)
+      >>> due = make_report_schedule(10, 0, clock=iter(range(0, 99, 2)).__next__)
       >>> [step for step in range(13) if due(step)]
       [0, 2, 4, 6, 8, 10, 12]
     """

@@ -18,7 +18,7 @@ History = list[dict[str, float]]
 SelectCheckpoints = Callable[[list[int]], Collection[int]]
 
 
-def recorded_evaluations(experiment: Experiment, folder: Path, step: int) -> History:
+def read_evaluations(experiment: Experiment, folder: Path, step: int) -> History:
     """The recorded evaluations up to a step; empty if nothing is decided from them.
 
     Empty in all processes but the first, which decides for all.
@@ -71,17 +71,17 @@ def is_run_finished(experiment: Experiment, folder: Path) -> bool:
 
     if experiment.stop is None:
         return False
-    history = recorded_evaluations(experiment, folder, step)
+    history = read_evaluations(experiment, folder, step)
     return bool(experiment.stop(history, partial(better_of, experiment)))
 
 
-def ranking(experiment: Experiment) -> dict[str, Any]:
+def make_ranking_extra(experiment: Experiment) -> dict[str, Any]:
     """What a checkpoint stores so that `best_step` can choose without the experiment."""
     best = experiment.keep.best
     return {} if best is None else {BEST: [best, better_of(experiment, best)]}
 
 
-def unsaved_evaluations(experiment: Experiment) -> str:
+def describe_unsaved_evaluations(experiment: Experiment) -> str:
     """A warning if `Keep.best` cannot see all evaluations; empty otherwise. Sites save their best step."""
     name, _, _ = (experiment.keep.best or "").partition("/")
     evaluation = experiment.task.evaluations.get(name)
@@ -97,7 +97,7 @@ def unsaved_evaluations(experiment: Experiment) -> str:
     )
 
 
-def retention(experiment: Experiment, saves: Path) -> SelectCheckpoints:
+def make_retention_policy(experiment: Experiment, saves: Path) -> SelectCheckpoints:
     """Returns a function that selects the checkpoints to keep, according to `Experiment.keep`.
 
     Each checkpoint stores its evaluation, so the choice of the best does not depend on metrics.jsonl, which

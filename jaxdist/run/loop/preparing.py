@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist.algorithms.features.partition import trained_shapes, with_frozen
+from jaxdist.algorithms.features.partition import select_trained_arrays, with_frozen
 from jaxdist.algorithms.optax_tools.hyperparameters import replace_hyperparameters
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
@@ -34,8 +34,8 @@ from jaxdist.run.identity.batch_digests import BatchDigests
 from jaxdist.run.identity.changed_settings import describe_changes
 from jaxdist.run.identity.existing_run import read_matching_record, suggest_fixes
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
-from jaxdist.run.loop.call_sizes import Cadence, cadence
-from jaxdist.run.loop.history import is_run_finished, recorded_evaluations, stops_early
+from jaxdist.run.loop.call_sizes import Cadence, choose_cadence
+from jaxdist.run.loop.history import is_run_finished, read_evaluations, stops_early
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.overwrite import remove_run
 from jaxdist.run.loop.prepared_run import PreparedRun
@@ -290,7 +290,7 @@ def _mark_other_base_model(
     if initial.origin == "init" or "base_model" not in task.metadata:
         return config
     _, base_arrays = existing_arrays(checked.initial, task.untrained)
-    if not frozen.differ(base_arrays, initial.state):
+    if not frozen.has_other_frozen(base_arrays, initial.state):
         return config
 
     warn_in_first_process(
@@ -321,7 +321,7 @@ def _assemble_run(
     # Without a checkpoint, any metrics in the folder are those of a run that is being replaced.
     history = []
     if initial.origin == "checkpoint":
-        history = recorded_evaluations(experiment, context.folder, step)
+        history = read_evaluations(experiment, context.folder, step)
 
     stopped_early = extra.get(saved_state.STOPPED_EARLY)
     if step >= experiment.steps:
@@ -340,7 +340,7 @@ def _assemble_run(
         context.watch.enter("compile", step)
         check_next_step(batch, trainer, state)
         # This traces the gradient, which can fail where the loss by itself does not.
-        call_cadence = cadence(experiment, trainer, checked.params, checked.batch)
+        call_cadence = choose_cadence(experiment, trainer, checked.params, checked.batch)
 
     to_save = () if is_complete else with_frozen(state, {})
     run_folder.check_disk_space(context.folder, to_save, kept=experiment.keep.newest)
@@ -348,7 +348,7 @@ def _assemble_run(
     return PreparedRun(
         config=config,
         trainer=trainer,
-        params=trained_shapes(checked.params, state),
+        params=select_trained_arrays(checked.params, state),
         evaluator=evaluator,
         meter=meter,
         state=state,

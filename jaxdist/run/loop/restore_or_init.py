@@ -111,5 +111,5 @@ def _find_frozen_on_devices(trainer: Trainer, initial: Any) -> Any:
     is_cpu = trainer.mesh.devices.flat[0].platform == "cpu"
     if not any(is_cpu or isinstance(x, jax.Array) for x in arrays):
         return {}
-    _, frozen_arrays = frozen.apart(program.put_model(trainer.spec, trainer.mesh, initial))
+    _, frozen_arrays = frozen.split_frozen(program.put_model(trainer.spec, trainer.mesh, initial))
     return frozen_arrays

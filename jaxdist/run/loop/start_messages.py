@@ -19,7 +19,7 @@ from jaxdist.run import memory
 from jaxdist.run.batch_loading import redundant_reads
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import data_summary, flag_names
-from jaxdist.run.loop.history import unsaved_evaluations
+from jaxdist.run.loop.history import describe_unsaved_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
@@ -40,7 +40,7 @@ def log_start(
     workers = f"{run.experiment.workers} workers"
     if not is_swept:
         messages += _describe_task(run, checked)
-        workers += f" on {state_sharding.devices_of(run.trainer.mesh)}"
+        workers += f" on {state_sharding.describe_devices(run.trainer.mesh)}"
     messages += _list_notes(run, checked)
     for message in filter(None, messages):
         context.log(message)
@@ -86,7 +86,7 @@ def _list_warnings(run: PreparedRun) -> Iterator[str]:
     if not run.is_complete:
         if run.config.stop is not None:
             yield describe_stale_evaluations(run.experiment)
-        yield unsaved_evaluations(run.experiment)
+        yield describe_unsaved_evaluations(run.experiment)
     yield _describe_slow_average(run)
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
         yield (
@@ -121,7 +121,7 @@ def _list_notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
 
         execution = run.experiment.execution
         devices = run.trainer.mesh.shape.get("fsdp", 1)
-        note = batch_axes.uneven_shares(
+        note = batch_axes.describe_uneven_shares(
             execution.batch_axes, checked.batch, parts=execution.accumulate, devices=devices
         )
         if note:

@@ -16,7 +16,12 @@ from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.evaluation.evaluate import drop_non_finite
 from jaxdist.run.export import stablehlo_export
-from jaxdist.run.loop.history import evaluation_record, ranking, retention, stops_early
+from jaxdist.run.loop.history import (
+    evaluation_record,
+    make_ranking_extra,
+    make_retention_policy,
+    stops_early,
+)
 from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.memory import is_large
@@ -41,7 +46,7 @@ StepRecord = tuple[int, dict[str, float], int | None]
 
 
 @contextlib.contextmanager
-def tracking(
+def open_tracker(
     run: PreparedRun,
     context: RunContext,
     hooks: Sequence[Hook] = (),
@@ -66,7 +71,7 @@ def tracking(
     for_writers = Run(
         folder, run.first_step, experiment.steps, run.config.keywords, context.assert_lock_held
     )
-    keep = retention(experiment, folder / saved_state.CHECKPOINTS)
+    keep = make_retention_policy(experiment, folder / saved_state.CHECKPOINTS)
     with (
         recording(
             for_writers,
@@ -81,7 +86,7 @@ def tracking(
 
 
 class Tracker:
-    """Records, evaluates and checkpoints one run on the host; `tracking` makes it."""
+    """Records, evaluates and checkpoints one run on the host; `open_tracker` makes it."""
 
     def __init__(
         self,
@@ -242,7 +247,7 @@ class Tracker:
         for hook in self._hooks:
             extra |= hook.checkpoint_extra(step)
         extra |= stream_extra(task.stream, step)
-        extra |= ranking(self.run.experiment)
+        extra |= make_ranking_extra(self.run.experiment)
         extra |= self.run.batch_digests.as_extra(step)
 
         self._saver.save(step, with_frozen(state, {}), extra)

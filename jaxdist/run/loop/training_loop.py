@@ -57,7 +57,7 @@ class TrainingLoop:
         """Trains until the run is over or is asked to stop. The last step is always saved."""
         watch = self.context.watch
         tracker = self.tracker
-        is_report_due = call_sizes.report_due(self.run.cadence.report_every, self.step)
+        is_report_due = call_sizes.make_report_schedule(self.run.cadence.report_every, self.step)
 
         for hook in self.hooks:
             self._call_hook(hook, hook.on_start)

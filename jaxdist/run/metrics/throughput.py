@@ -127,7 +127,7 @@ def meter(
 
 def examples_in(trainer: Trainer, batch: PyTree) -> int:
     """The number of examples of all workers in a batch with leaves `[workers, examples, ...]`."""
-    held = batch_axes.examples(trainer.spec.execution.batch_axes, batch)
+    held = batch_axes.mark_example_leaves(trainer.spec.execution.batch_axes, batch)
     shapes = [np.shape(x) for x, of in zip(jax.tree.leaves(batch), held, strict=True) if of]
     return max((math.prod(shape[:2]) for shape in shapes), default=trainer.workers)
 

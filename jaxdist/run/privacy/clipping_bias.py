@@ -17,8 +17,8 @@ from jax import lax
 from jaxdist.adapter.leaves import leaves_of, text_of
 from jaxdist.algorithms.base import State
 from jaxdist.dp_sgd import sampling
-from jaxdist.execution.loss.model_calls import loss_arguments, loss_of
-from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.execution.loss.model_calls import loss_arguments, wrap_loss
+from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
@@ -26,7 +26,7 @@ from jaxdist.run.checks.privacy import get_clip_norm, records_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
-from jaxdist.worker.precision import widened
+from jaxdist.worker.precision import upcast
 
 CHUNK_RECORDS = 128
 MOST_RECORDS = 16_384
@@ -95,7 +95,7 @@ def _sample_gradients(
     experiment: Experiment, trainer: Trainer, state: State
 ) -> tuple[np.ndarray, np.ndarray]:
     records = records_of(experiment.task.stream)
-    indices = np.concatenate(sampling.shards_of(records.order))
+    indices = np.concatenate(sampling.list_shards(records.order))
     training_gradients = experiment.steps * records.workers * records.order.batch_size
     count = max(int(SHARE_OF_TRAINING * training_gradients), CHUNK_RECORDS)
     count = min(count, MOST_RECORDS, len(indices))
@@ -112,7 +112,7 @@ def _sample_gradients(
 
 def _build_program(trainer: Trainer, intercept: str) -> Callable[[State, PyTree], jax.Array]:
     """A function that returns, for each example, the gradient of the intercept and then the whole norm."""
-    loss = loss_of(trainer.loss_fn, trainer.spec.axes)
+    loss = wrap_loss(trainer.loss_fn, trainer.spec.axes)
 
     def measure_example(params: Params, step: jax.Array, example: PyTree) -> jax.Array:
         weights, inputs = loss_arguments(params, jax.tree.map(lambda x: x[None], example))
@@ -123,13 +123,13 @@ def _build_program(trainer: Trainer, intercept: str) -> Callable[[State, PyTree]
             )
             return loss(*arguments, keys.key(0))[0]
 
-        grads = widened(jax.grad(compute_loss)(weights.trained))
+        grads = upcast(jax.grad(compute_loss)(weights.trained))
         return jnp.append(_name_arrays(grads)[intercept], optax.tree.norm(grads))
 
     def measure_chunk(params: Params, step: jax.Array, examples: PyTree) -> jax.Array:
         return lax.map(partial(measure_example, params, step), examples)
 
-    measure = as_in_a_step(measure_chunk, trainer.mesh, trainer.spec.axes)
+    measure = wrap_in_mesh(measure_chunk, trainer.mesh, trainer.spec.axes)
     return jax.jit(
         lambda state, examples: measure(trainer.programs.readout(state), state.step, examples)
     )

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.dp_sgd.budget import Budget
-from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, merged, steps_in
+from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, count_ledger_steps, merge_entries
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.run.loop.preparing import PreparedRun
@@ -21,7 +21,7 @@ from jaxdist.storage import home, manifest, paths
 from jaxdist.storage.privacy_status import PRIVACY
 
 
-def ledger_path(settings: DPSGD, joint: Joint | None, folder: Path | None) -> Path | None:
+def find_ledger_path(settings: DPSGD, joint: Joint | None, folder: Path | None) -> Path | None:
     """The file of the ledger; None for a run that counts only in its checkpoints."""
     if settings.ledger is not None:
         path = home.expanded(os.fspath(settings.ledger)).resolve()
@@ -88,8 +88,8 @@ def merge_checkpoint(
         saved_ledger = Ledger.from_json(extra["ledger"])
         deltas.add(saved_ledger.delta)
         seen = {name: Entry(**x) for name, x in extra["seen"].items()}
-        all_entries = merged(ledger.entries, saved_ledger.entries)
-        if extra["file"] and steps_in(all_entries) != steps_in(ledger.entries):
+        all_entries = merge_entries(ledger.entries, saved_ledger.entries)
+        if extra["file"] and count_ledger_steps(all_entries) != count_ledger_steps(ledger.entries):
             raise Refused(
                 f"the checkpoint has steps that were counted in the ledger {extra['file']}, and "
                 f"{path or 'this run'} lacks them: name that ledger, or put its newest version back"
@@ -105,7 +105,7 @@ def merge_checkpoint(
     return training, ledger, seen
 
 
-def of_run(
+def merge_run(
     run: PreparedRun, settings: DPSGD, path: Path | None, stored: Ledger | None
 ) -> tuple[str, Ledger, Entries]:
     """`merge_checkpoint` for a run, whose ledger must also count all that its site has sent."""
@@ -117,7 +117,7 @@ def of_run(
             training = shared.training
         protocol = protocol_setup.make_protocol_config(run.experiment, joint)
         sent = transport.Transport(shared, joint.site).run(retirement.count_sent_steps(protocol))
-        counted = steps_in(ledger.entries, training).total()
+        counted = count_ledger_steps(ledger.entries, training).total()
         if sent > counted:
             raise Refused(
                 f"site {joint.site} has sent {sent:,} steps to {joint.root}, and the ledger {path} counts "

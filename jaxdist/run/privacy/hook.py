@@ -9,7 +9,7 @@ from typing import Any
 
 from jaxdist.algorithms.base import MeanUpdate, State
 from jaxdist.dp_sgd import accounting, budget, ledger, sampling
-from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, steps_in
+from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, count_ledger_steps
 from jaxdist.dp_sgd.libraries import jax_privacy
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
@@ -31,7 +31,7 @@ from jaxdist.worker import AXIS
 
 
 @contextlib.contextmanager
-def keeping_budget(
+def open_privacy_hook(
     settings: DPSGD, experiment: Experiment, context: RunContext, init_from: InitFrom
 ) -> Iterator["PrivacyHook"]:
     """Locks and verifies the ledger, before anything else happens."""
@@ -68,7 +68,9 @@ class PrivacyHook:
         self._context = context
         self._records = records_of(experiment.task.stream)
         self._is_site = experiment.joint is not None
-        self._ledger_path = earlier_steps.ledger_path(settings, experiment.joint, context.folder)
+        self._ledger_path = earlier_steps.find_ledger_path(
+            settings, experiment.joint, context.folder
+        )
         self._ledger_file: ledger.LedgerFile | None = None
         self._on_first_process = partial(on_first_process, context.heartbeat)
         self._status: dict[str, Any] = {}
@@ -76,7 +78,7 @@ class PrivacyHook:
     def open_ledger(self, stack: contextlib.ExitStack) -> None:
         """Holds the ledger until the stack is closed."""
         if self._ledger_path is not None:
-            self._ledger_file = stack.enter_context(ledger.locked(self._ledger_path))
+            self._ledger_file = stack.enter_context(ledger.lock_ledger(self._ledger_path))
 
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
         """Rejects an optimizer that reads the loss."""
@@ -114,7 +116,9 @@ class PrivacyHook:
     def _plan(self, run: PreparedRun) -> list[Any]:
         """The first four fields of the `Budget`, as JSON for the other processes."""
         stored = self._ledger_file.ledger if self._ledger_file else None
-        training, spent, seen = earlier_steps.of_run(run, self._settings, self._ledger_path, stored)
+        training, spent, seen = earlier_steps.merge_run(
+            run, self._settings, self._ledger_path, stored
+        )
         start = planning.Start(training, spent, seen, run.first_step, self._ledger_path)
         entry, steps_left = planning.plan_start(run.config, start)
 
@@ -191,7 +195,7 @@ class PrivacyHook:
             self._on_first_process(self.budget.spend)
 
         seen = {} if self._is_site else self.budget.seen
-        entries = ledger.merged(self.budget.ledger.entries, seen)
+        entries = ledger.merge_entries(self.budget.ledger.entries, seen)
         epsilon = self._compute_epsilon(entries, self._entry.training)
 
         if step < self._experiment.steps and step % self._experiment.evaluate_every == 0:
@@ -215,7 +219,9 @@ class PrivacyHook:
         return self._is_site or step == end or len(call) <= self.budget.steps_left
 
     def _compute_epsilon(self, entries: Entries, training: str | None = None) -> float:
-        return accounting.epsilon_of(steps_in(entries, training), self._settings.delta)
+        return accounting.compute_epsilon_bound(
+            count_ledger_steps(entries, training), self._settings.delta
+        )
 
     def _write_ledger(self, new_ledger: Ledger) -> None:
         if self._ledger_file:

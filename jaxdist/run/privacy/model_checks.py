@@ -8,16 +8,16 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jaxdist.algorithms.base import Algorithm, updates, uses_last
+from jaxdist.algorithms.base import Algorithm, depends_on_last_argument, updates
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.dp_sgd import sampling
 from jaxdist.errors import Refused
-from jaxdist.execution.loss.model_calls import loss_arguments, loss_of
-from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.execution.loss.model_calls import loss_arguments, wrap_loss
+from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.run.sites.model_probe import filled
+from jaxdist.run.sites.model_probe import fill_zeros
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 
@@ -35,7 +35,7 @@ def check_optimizer(algorithm: Algorithm, shapes: Params) -> None:
         return updates(inner, params, inner.init(params), params, value=loss)
 
     try:
-        if not uses_last(update, shapes, np.float32(0)):
+        if not depends_on_last_argument(update, shapes, np.float32(0)):
             return
     except Refused as error:
         if error.__cause__ is None:
@@ -53,18 +53,18 @@ def check_examples_are_separate(trainer: Trainer, state: Any, records: RecordStr
     If the loss is a sum or a weighted mean over examples, then its mean on the batches (a, b) and (b, a) lies
     between its values on (a, a) and (b, b), also with dropout.
     """
-    rows = sampling.shards_of(records.order)[0]
+    rows = sampling.list_shards(records.order)[0]
     generator = np.random.default_rng(0)
     indices = generator.choice(rows, 2 * PAIRS, replace=len(rows) < 2 * PAIRS)
     examples = records.read(indices, generator)
 
     a, b = np.arange(2 * PAIRS).reshape(2, PAIRS)
     pairs = np.concatenate([np.stack(x, 1) for x in ((a, a), (b, b), (a, b), (b, a))])
-    loss = loss_of(trainer.loss_fn, trainer.spec.axes)
+    loss = wrap_loss(trainer.loss_fn, trainer.spec.axes)
 
     def compute_loss(params: Params, batch: PyTree, key: jax.Array) -> jax.Array:
         weights, inputs = loss_arguments(params, batch)
-        weights = weights._replace(trained=jax.tree.map(filled, weights.trained))
+        weights = weights._replace(trained=jax.tree.map(fill_zeros, weights.trained))
         arguments = trainer.spec.loss.cast(weights, inputs._replace(step=jnp.int32(0)))
         return loss(*arguments, key)[0]
 
@@ -75,7 +75,7 @@ def check_examples_are_separate(trainer: Trainer, state: Any, records: RecordStr
         pair_losses = lax.map(partial(compute_loss, params, key=keys.key(0)), batches)
         return jnp.concatenate([pair_losses, single_losses])
 
-    compute_in_mesh = as_in_a_step(compute_all_losses, trainer.mesh, trainer.spec.axes)
+    compute_in_mesh = wrap_in_mesh(compute_all_losses, trainer.mesh, trainer.spec.axes)
     program = jax.jit(
         lambda state, batches: compute_in_mesh(trainer.programs.readout(state), batches)
     )

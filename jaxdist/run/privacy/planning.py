@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from jaxdist.algorithms.base import MeanUpdate
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.dp_sgd import accounting, budget, sampling
-from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, steps_in
+from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, count_ledger_steps
 from jaxdist.errors import Refused
 from jaxdist.run.checks.privacy import get_clip_norm, records_of
 from jaxdist.run.config.config_file import Config
@@ -23,7 +23,7 @@ PERSON = "person"  # A unit of persons begins with this word, and so do the name
 
 
 class Start(NamedTuple):
-    """Where a run stands: the result of `earlier_steps.of_run`, its step, and the file of its ledger."""
+    """Where a run stands: the result of `earlier_steps.merge_run`, its step, and the file of its ledger."""
 
     training: str
     ledger: Ledger
@@ -74,8 +74,8 @@ def plan_start(config: Config, start: Start) -> tuple[Entry, int]:
         if covered <= 0:  # The record must not take a length that cannot be trained.
             raise Refused(f"step {start.step}: {describe_spent_budget(start.path)}")
     elif start.step == experiment.joint.continue_at and covered <= 0:
-        spent = accounting.epsilon_of(
-            steps_in(start.ledger.entries, start.training), start.ledger.delta
+        spent = accounting.compute_epsilon_bound(
+            count_ledger_steps(start.ledger.entries, start.training), start.ledger.delta
         )
         if spent > experiment.privacy.epsilon:
             raise Refused(
@@ -106,8 +106,8 @@ def describe_shortfall(start: Start, entry: Entry, covered: int) -> str:
     ledger = start.ledger
     remaining = entry.planned_steps - start.step
     planned = {**ledger.entries, "": entry._replace(steps=remaining)}
-    before = accounting.epsilon_of(steps_in(ledger.entries), ledger.delta)
-    after = accounting.epsilon_of(steps_in(planned), ledger.delta)
+    before = accounting.compute_epsilon_bound(count_ledger_steps(ledger.entries), ledger.delta)
+    after = accounting.compute_epsilon_bound(count_ledger_steps(planned), ledger.delta)
     total = math.ceil(10 * after) / 10
 
     if start.step:
@@ -158,14 +158,16 @@ def compute_status(config: Config, ledger: Ledger, training: str) -> dict[str, A
     """With `inherit_terms`, the content of `privacy.json`, from which the privacy statement is made."""
     experiment = config.experiment
     assert experiment.privacy is not None
-    steps = steps_in(ledger.entries, training)
+    steps = count_ledger_steps(ledger.entries, training)
     others = [name for name, x in ledger.entries.items() if x.steps and x.training != training]
     has_rows = not all(name.startswith(PERSON) for name in others)
     return {
         "has_mixed_units": has_rows and experiment.task.privacy_unit.startswith(PERSON),
-        "epsilon": accounting.epsilon_of(steps, ledger.delta),
+        "epsilon": accounting.compute_epsilon_bound(steps, ledger.delta),
         "planned_epsilon": experiment.privacy.epsilon,
-        "ledger_epsilon": accounting.epsilon_of(steps_in(ledger.entries), ledger.delta),
+        "ledger_epsilon": accounting.compute_epsilon_bound(
+            count_ledger_steps(ledger.entries), ledger.delta
+        ),
         "total_epsilon": ledger.total_epsilon,
         "delta": ledger.delta,
         "clip_norm": get_clip_norm(experiment),

@@ -31,12 +31,12 @@ def preview_statement(config: Config, folder: Path | None) -> str:
     step, extra = _read_start(folder, joint)
     terms = planning.inherit_terms(config, extra)
 
-    path = earlier_steps.ledger_path(experiment.privacy, joint, folder)
+    path = earlier_steps.find_ledger_path(experiment.privacy, joint, folder)
     stored = ledger.read(path) if path else None
     training, spent, seen = earlier_steps.merge_checkpoint(extra, experiment.privacy, path, stored)
     # A site does not repeat the steps that it has sent, unless a continuation has undone them.
     if joint is not None and joint.continue_at is None:
-        step = max(step, ledger.steps_in(spent.entries, training).total())
+        step = max(step, ledger.count_ledger_steps(spent.entries, training).total())
 
     if step < experiment.steps:
         start = planning.Start(training, spent, seen, step, path)
@@ -46,7 +46,7 @@ def preview_statement(config: Config, folder: Path | None) -> str:
         if step + covered < experiment.steps:
             warn(as_flags(planning.describe_shortfall(start, entry, covered), config.keywords))
         planned = {**seen, "": entry._replace(steps=covered)}
-        spent = spent._replace(entries=ledger.merged(spent.entries, planned))
+        spent = spent._replace(entries=ledger.merge_entries(spent.entries, planned))
     return format_statement(planning.compute_status(config, spent, training) | terms)
 
 
@@ -56,7 +56,7 @@ def list_remarks(config: Config, folder: Path | None) -> list[str]:
     if experiment.privacy is None:
         return []
     remarks = list(planning.describe_repeated_noise(experiment))
-    path = earlier_steps.ledger_path(experiment.privacy, experiment.joint, folder)
+    path = earlier_steps.find_ledger_path(experiment.privacy, experiment.joint, folder)
     if path is None:
         remarks.append(
             "there is no ledger, and none can be added afterwards; name one if these data may be used again"

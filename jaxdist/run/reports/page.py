@@ -51,7 +51,7 @@ def texts(
       link: the network for which `network_time.timer` has added fields to all records, which gives one more
         axis.
       version: see `page`.
-      sites: the section with the tables of sites, see `sites_table.section`.
+      sites: the section with the tables of sites, see `sites_table.format_html_section`.
 
     Raises:
       Refused: the target cannot be read.

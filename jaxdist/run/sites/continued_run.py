@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.partition import frozen_entries
+from jaxdist.algorithms.features.partition import get_frozen_arrays
 from jaxdist.algorithms.local_updates.streaming_diloco import StreamingDilocoLocal
 from jaxdist.algorithms.optax_tools.hyperparameters import replace_hyperparameters
 from jaxdist.checkpoint import orbax_arrays
@@ -125,7 +125,7 @@ def restore_earlier_state(
 
 def _warn_of_other_frozen(earlier: Path, checked: Checked) -> None:
     trainer = checked.trainer
-    if not jax.tree.leaves(frozen_entries(trainer.abstract_state(checked.initial))):
+    if not jax.tree.leaves(get_frozen_arrays(trainer.abstract_state(checked.initial))):
         return
     names = earlier_training.find_other_frozen(
         earlier, trainer.init(checked.initial, share_frozen=True)

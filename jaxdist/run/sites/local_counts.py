@@ -3,7 +3,7 @@
 import jax
 
 from jaxdist.adapter.leaves import text_of
-from jaxdist.algorithms.features.partition import layout_of
+from jaxdist.algorithms.features.partition import get_model_layout
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.microbatch_state import find_counts
 from jaxdist.execution.loss.model_calls import loss_arguments
@@ -14,7 +14,7 @@ from jaxdist.run.loop.prepared_run import PreparedRun
 def warn_of_local_counts(run: PreparedRun) -> None:
     """Names the integers that will differ between the readouts of the sites. A count of steps will not."""
     trainer = run.trainer
-    layout = layout_of(run.state)
+    layout = get_model_layout(run.state)
     # Under DP-SGD no state may depend on the examples.
     if layout is None or not layout.mutable.indices or trainer.spec.loss.is_private:
         return

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.execution.loss.model_calls import on_split_model
-from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.jaxprs.digests import shapes_text
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
@@ -46,13 +46,13 @@ def probe(run: PreparedRun) -> dict[str, Any]:
 
     def sketch(params: Params, inputs: PyTree) -> jax.Array:
         result = on_split_model(compute_outputs, trainer.spec.axes)(
-            jax.tree.map(filled, params), inputs
+            jax.tree.map(fill_zeros, params), inputs
         )
         output_bytes.append(sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(result)))
         return sketches.sketch_tree(result, tolerance=1.0)
 
     def of_state(state: PyTree, inputs: PyTree) -> jax.Array:
-        sketch_on_mesh = as_in_a_step(sketch, trainer.mesh, trainer.spec.axes)
+        sketch_on_mesh = wrap_in_mesh(sketch, trainer.mesh, trainer.spec.axes)
         return sketch_on_mesh(trainer.programs.readout(state), inputs)
 
     def trace(example: PyTree) -> tuple[jax.stages.Traced, PyTree]:
@@ -115,7 +115,7 @@ def _make_up_examples(like: Any, axes: int, repeats: np.ndarray) -> np.ndarray:
     return values.astype(jax.dtypes.canonicalize_dtype(like.dtype))
 
 
-def filled(x: jax.Array) -> jax.Array:
+def fill_zeros(x: jax.Array) -> jax.Array:
     """Replaces zeros, with which many models begin, and behind which all functions look the same."""
     if keys.is_key(x) or not jnp.issubdtype(x.dtype, jnp.floating) or x.size > SMALL:
         return x

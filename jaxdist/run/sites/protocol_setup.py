@@ -8,7 +8,7 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.loop.history import ranking
+from jaxdist.run.loop.history import make_ranking_extra
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.sites import shared_evaluation
 from jaxdist.run.state import saved_state
@@ -66,7 +66,7 @@ def read_position(run: PreparedRun, protocol: ProtocolConfig, folder: Path) -> P
     best = extra.get(BEST_STEP, 0)
     if extra and BEST_STEP not in extra and protocol.evaluate_every and run.experiment.keep.best:
         with contextlib.suppress(Refused):  # The site has chosen alone so far.
-            best = best_step(folder, ranking(run.experiment)[saved_state.BEST])
+            best = best_step(folder, make_ranking_extra(run.experiment)[saved_state.BEST])
     return Position(
         taken,
         start,

@@ -86,7 +86,7 @@ def format_table(status: dict[str, Any]) -> str:
     return f"{title}\n{aligned([COLUMNS, *rows], numbers=range(1, len(COLUMNS)))}"
 
 
-def section(trainings: Iterable[dict[str, Any]]) -> str:
+def format_html_section(trainings: Iterable[dict[str, Any]]) -> str:
     """Formats several statuses as a section of the HTML page; empty if there are none."""
     tables = "".join(
         f'<div class="table"><pre>{html.escape(format_table(x))}</pre></div>' for x in trainings

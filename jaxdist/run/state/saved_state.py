@@ -9,7 +9,7 @@ from pathlib import Path
 import jax
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
+from jaxdist.algorithms.features.partition import get_frozen_arrays, with_frozen
 from jaxdist.checkpoint import async_save, checkpoint, orbax_arrays, step_folders, stored_chunks
 from jaxdist.checkpoint.reading import Restored, read_arrays
 from jaxdist.errors import Refused
@@ -52,7 +52,7 @@ def saving(
 
 def write_frozen(context: RunContext, state: State) -> None:
     """Saves the frozen arrays of a state, unless the run has them already."""
-    frozen = frozen_entries(state)
+    frozen = get_frozen_arrays(state)
     if not jax.tree.leaves(frozen):
         return
     folder, step, first = context.folder, int(state.step), 0
@@ -122,7 +122,7 @@ def read(
     Raises:
       Refused: see `checkpoint.restore`, or the frozen arrays are gone.
     """
-    frozen = frozen_entries(like)
+    frozen = get_frozen_arrays(like)
     changing = with_frozen(like, {})
     restored = checkpoint.read(folder / CHECKPOINTS, changing, step=step, heartbeat=heartbeat)
     if restored is None or not jax.tree.leaves(frozen):

@@ -23,7 +23,7 @@ from jaxdist.run.loop import call_sizes
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.preparing import Compiled, prepare
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
-from jaxdist.run.loop.tracker import Tracker, tracking
+from jaxdist.run.loop.tracker import Tracker, open_tracker
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.sweeps import run_axis
@@ -76,7 +76,7 @@ def train_together(
             with contextlib.ExitStack() as opened:
                 trackers = [
                     opened.enter_context(
-                        tracking(runs[row], contexts[row], progress=row == rows[0])
+                        open_tracker(runs[row], contexts[row], progress=row == rows[0])
                     )
                     for row in rows
                 ]

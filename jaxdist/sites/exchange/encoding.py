@@ -29,9 +29,9 @@ def encode_delta(
             errors.append(x - decode_array(compressor, payloads[-1], x))
 
     # The result of a program can be sharded only where the devices divide it.
-    layout.warn_of_whole(
+    layout.warn_if_replicated(
         f"the part of a message of {compressor!r} whose lengths the devices do not divide",
-        size_bytes([x for x in jax.tree.leaves(payloads) if not any(layout.spec_of(x.shape))]),
+        size_bytes([x for x in jax.tree.leaves(payloads) if not any(layout.infer_spec(x.shape))]),
         "use blocks, chunks and fractions that are powers of two, such as jd.compress.top_k(1 / 128)",
     )
     residual = structure.unflatten(errors) if isinstance(compression, Feedback) else None

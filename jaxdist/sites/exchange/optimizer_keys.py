@@ -6,7 +6,7 @@ import jax
 import numpy as np
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.optax_tools.optimizer_states import may_be_raw_key, raw_keys
+from jaxdist.algorithms.optax_tools.optimizer_states import find_raw_keys, may_be_raw_key
 from jaxdist.execution.loss.worker_traces import without_axes
 from jaxdist.processes import coordinator
 from jaxdist.sites.exchange.site_workers import SiteWorkers
@@ -22,7 +22,7 @@ def mark_keys(workers: SiteWorkers, state: State) -> list[bool]:
     raw_key_paths = set()
     if optimizer is not None and any(may_be_raw_key(x) for _, x in leaves):
         params = without_axes(jax.eval_shape(workers.read_params, state), 1)
-        flags = jax.tree.leaves_with_path(raw_keys(optimizer, params))
+        flags = jax.tree.leaves_with_path(find_raw_keys(optimizer, params))
         raw_key_paths = {path for path, is_raw in flags if is_raw}
 
     def is_optimizer_key(path: jax.tree_util.KeyPath, x: jax.Array) -> bool:

@@ -127,7 +127,7 @@ def _get_previous_result(agreed: PyTree) -> PyTree:
 
 
 def _flatten(leaves: list[jax.Array]) -> tuple[jax.Array, Callable[[jax.Array], PyTree]]:
-    return as_matrix([x[None] for x in shards.share(leaves)])
+    return as_matrix([x[None] for x in shards.take_own_shard(leaves)])
 
 
 def _to_row(leaves: list[jax.Array]) -> jax.Array:
@@ -138,7 +138,7 @@ def _to_row(leaves: list[jax.Array]) -> jax.Array:
 def _unflatten(like: list[jax.ShapeDtypeStruct], row: jax.Array) -> list[jax.Array]:
     zeros = [jnp.zeros(x.shape, x.dtype) for x in like]
     _, split_row = _flatten(zeros)
-    return shards.gathered(split_row(row), zeros)
+    return shards.gather_shards(split_row(row), zeros)
 
 
 def _aggregate_block(

@@ -68,7 +68,7 @@ class SiteWorkers:
         self, function: Callable[..., PyTree], in_axes: tuple[Any, ...], out_axes: Any
     ) -> Callable[..., PyTree]:
         """Maps a function of one worker over all; the axes are as in `jax.vmap`."""
-        over_workers = program.mapping(self, self.mesh)
+        over_workers = program.make_worker_map(self, self.mesh)
         return over_workers(function, in_axes, out_axes)
 
     def call_in_worker(self, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
@@ -96,11 +96,11 @@ class SiteWorkers:
         if not self.is_sharded:
             return ()
         compute_defaults = partial(program.state_shardings, self, self.mesh, state, ())
-        return state_sharding.shardings_of(state, compute_defaults, self.mesh)
+        return state_sharding.get_leaf_shardings(state, compute_defaults, self.mesh)
 
     def read_params(self, state: State) -> Params:
         """The trained parameters of each worker, with leaves `[workers, ...]`. Call it while tracing."""
         params = self.map(partial(gradient_point, self), (program.STATE_AXES,), 0)(state)
         if not self.is_sharded or SPARE in self.mesh.axis_names:
             return params
-        return mirrors.constrained(params, self.axes.layouts, self.mesh, local=True)
+        return mirrors.constrain_like_params(params, self.axes.layouts, self.mesh, local=True)

@@ -67,7 +67,7 @@ def uncut(sliced: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
 
     rows, slices, _ = sliced.shape
     if rows > 1:
-        sliced = layout.evened(sliced)
+        sliced = layout.pad_to_devices(sliced)
     parts = sliced.swapaxes(0, 1).reshape(slices, -1)
     slice_length = -(-like.size // slices)
     return flat.unflatten(layout.with_length(parts, slice_length, 1), like.shape)

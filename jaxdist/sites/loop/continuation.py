@@ -4,7 +4,7 @@ from functools import partial
 from pathlib import Path
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.partition import frozen_entries, with_frozen
+from jaxdist.algorithms.features.partition import get_frozen_arrays, with_frozen
 from jaxdist.errors import Refused
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.sites.exchange import earlier_training, outer_state_files
@@ -71,7 +71,7 @@ def _restore_earlier_state(record: LoopRecord, state: State) -> tuple[State, Pos
         )
 
     loses_progress = on_first(partial(earlier_training.loses_progress, earlier, facts, config))
-    frozen = frozen_entries(state)
+    frozen = get_frozen_arrays(state)
     state, position = outer_state_files.read(
         earlier,
         with_frozen(state, {}),

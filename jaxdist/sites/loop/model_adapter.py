@@ -51,7 +51,7 @@ class ModelAdapter:
 
     def __init__(self, workers: SiteWorkers, flat: Flat, state: State) -> None:
         self._workers = workers
-        self._layout = partition.layout_of(state)
+        self._layout = partition.get_model_layout(state)
         self._names = [name_of(entry.path) for entry in flat.entries]
         if self._layout:
             self._trained = self._layout.trained

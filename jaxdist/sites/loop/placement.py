@@ -26,7 +26,7 @@ from jaxdist.processes import equal_values, script
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import any_mesh
-from jaxdist.worker.layout import names_of, spec_for
+from jaxdist.worker.layout import axes_by_dimension, infer_spec_from
 
 
 def make_single_worker(
@@ -52,7 +52,7 @@ def make_single_worker(
         first=site,
     )
     if workers.is_sharded:
-        workers.axes.layouts = mirrors.layouts_of(params, _find_param_shardings(workers, params))
+        workers.axes.layouts = mirrors.list_layouts(params, _find_param_shardings(workers, params))
     program.check_algorithm_state(workers, mesh, param_shapes(params))
     return workers
 
@@ -87,9 +87,9 @@ def _translate_specs(
             and sharding.mesh == loop_mesh
             and not sharding.is_fully_replicated
         ):
-            return PartitionSpec(*map(rename_axes, names_of(sharding.spec, array.ndim)))
+            return PartitionSpec(*map(rename_axes, axes_by_dimension(sharding.spec, array.ndim)))
         if role == Role.TRAINED:  # The outer state is sharded even if the model is not.
-            return spec_for(np.shape(array), (), axis_sizes)
+            return infer_spec_from(np.shape(array), (), axis_sizes)
         return PartitionSpec()
 
     entries = params.layout.entries if isinstance(params, SplitModel) else flat.entries
@@ -128,7 +128,7 @@ def init_state(workers: SiteWorkers, params: Params) -> State:
         # A program would copy the frozen arrays that it returns.
         return with_frozen(program.constrain_shardings(init(model), shardings), {})
 
-    _, frozen_arrays = frozen.apart(model)
+    _, frozen_arrays = frozen.split_frozen(model)
     # The program may read the arrays of the loop in place, and the loop may donate them next.
     return jax.block_until_ready(with_frozen(start(model), frozen_arrays))
 
@@ -142,7 +142,7 @@ def _put_model(workers: SiteWorkers, params: Params) -> Params:
 
     shardings = _find_param_shardings(workers, params)
     params = jax.tree.map(leave_explicit_mesh, params, shardings)
-    if frozen.is_in(params):
+    if frozen.has_frozen_arrays(params):
         equal_values.check_close("params", params)
         return program.put_model(workers, workers.mesh, params)
 

@@ -13,7 +13,7 @@ from jaxdist.run import batch_loading
 from jaxdist.run.config.config_file import read
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.loop import call_sizes
-from jaxdist.run.loop.call_sizes import cadence
+from jaxdist.run.loop.call_sizes import choose_cadence
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def made(tmp_path_factory):
 def usual(experiment):
     params = experiment.task.init(jax.random.key(0))
     batch = experiment.task.stream.batch(0)
-    return cadence(experiment, trainer_of(experiment), params, batch).steps_per_call
+    return choose_cadence(experiment, trainer_of(experiment), params, batch).steps_per_call
 
 
 @pytest.mark.medium

@@ -8,7 +8,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.errors import NoMemory
-from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.models.attention import attend
 from jaxdist.run import memory
 from jaxdist.storage.metric_records import stream_metrics
@@ -158,7 +158,7 @@ def test_a_transformer_that_cannot_be_evaluated_on_its_mesh_says_what_it_loses()
 
     def trace(*shape):
         mesh = jd.make_mesh(shape, ("worker", "fsdp"), devices=jax.devices()[:2])
-        jax.eval_shape(as_in_a_step(metric, mesh), X.reshape(2, 8, 2, 4))
+        jax.eval_shape(wrap_in_mesh(metric, mesh), X.reshape(2, 8, 2, 4))
 
     trace(2, 1)
     with pytest.warns(UserWarning, match="without sharded activations.* it calls the host"):

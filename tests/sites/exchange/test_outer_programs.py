@@ -13,7 +13,7 @@ from jaxdist.algorithms.local_updates.schedule_state import (
     schedule_numbers,
     with_schedule_numbers,
 )
-from jaxdist.execution.execute import run_with
+from jaxdist.execution.execute import build_trainer
 from jaxdist.execution.step import Execution
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
@@ -45,7 +45,7 @@ def test_formulas_differ_by_the_role_of_a_number_and_not_by_the_site(standard_pr
     def of(*, b1=0.9, b2=0.99, boundary=100, nesterov=False, first=0, **execution):
         inner = optax.adam(optax.piecewise_constant_schedule(0.1, {boundary: 0.5}), b1, b2)
         algorithm = jd.diloco(inner, optax.sgd(0.7, 0.9, nesterov), period=2)
-        trainer = run_with(
+        trainer = build_trainer(
             algorithm, noisy, workers=2, execution=Execution(**execution), first=first
         )
         return digest_formulas(trainer, jax.eval_shape(trainer.init, jnp.ones(6)))
@@ -63,7 +63,7 @@ def test_formulas_differ_by_the_role_of_a_number_and_not_by_the_site(standard_pr
 @pytest.mark.medium
 def test_error_feedback_compiles_its_compressor_once(caplog):
     algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=2)
-    trainer = run_with(algorithm, noisy, workers=WORKERS, execution=Execution())
+    trainer = build_trainer(algorithm, noisy, workers=WORKERS, execution=Execution())
     programs = OuterPrograms(
         SiteWorkers.from_trainer(trainer), jd.compress.error_feedback(jd.compress.top_k(0.5))
     )
@@ -80,10 +80,10 @@ def test_two_sites_take_the_steps_of_the_method(x64, name, label):
     problem = quadratic(WORKERS, 5, seed=3, noise=0.1)
     outer = algorithm.outer_step
     half = WORKERS // 2
-    whole = run_with(algorithm, noisy, workers=WORKERS, execution=Execution())
+    whole = build_trainer(algorithm, noisy, workers=WORKERS, execution=Execution())
     local = algorithm._replace(update=outer.update, outer_step=outer)
     jobs = [
-        run_with(local, noisy, workers=half, execution=Execution(), first=first)
+        build_trainer(local, noisy, workers=half, execution=Execution(), first=first)
         for first in (0, half)
     ]
     programs = [OuterPrograms(SiteWorkers.from_trainer(job)) for job in jobs]
@@ -178,7 +178,7 @@ def test_random_rounding_differs_between_sites_and_repeats_after_a_restart():
         return slope @ x, {}
 
     def encode_the_same_update(site):
-        trainer = run_with(algorithm, loss_fn, workers=1, execution=Execution(), first=site)
+        trainer = build_trainer(algorithm, loss_fn, workers=1, execution=Execution(), first=site)
         state, _ = trainer.step(trainer.init(jnp.zeros(256)), slopes)
         message = OuterPrograms(SiteWorkers.from_trainer(trainer), jd.compress.ternary()).encode(
             state

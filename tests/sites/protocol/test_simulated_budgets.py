@@ -9,7 +9,7 @@ from site_schedules import schedule
 from site_simulation import PERIOD, Site, World
 
 from jaxdist.dp_sgd.budget import Budget
-from jaxdist.dp_sgd.ledger import Entry, Ledger, merged, steps_in
+from jaxdist.dp_sgd.ledger import Entry, Ledger, count_ledger_steps, merge_entries
 from jaxdist.sites.protocol import retirement
 from jaxdist.sites.protocol.config import ProtocolConfig
 
@@ -29,7 +29,7 @@ class PrivateSite(Site):
 
     @property
     def counted(self):
-        return steps_in(self.ledger.entries).total()
+        return count_ledger_steps(self.ledger.entries).total()
 
     def start(self, after=0.0):
         if self.world.now > 1500:  # Nobody starts it any more.
@@ -41,7 +41,7 @@ class PrivateSite(Site):
             del self.checkpoints[self.world.draw.randint(1, len(self.checkpoints)) :]
         (self.saved, seen, self.inside) = self.checkpoints[-1]
         start = self.world.name()
-        left = self.limit - steps_in(merged(self.ledger.entries, seen)).total()
+        left = self.limit - count_ledger_steps(merge_entries(self.ledger.entries, seen)).total()
         seen = {**seen, start: Entry("", 0, 0.1, 1.0, 1.0, 1)}
         self.budget = Budget(self.ledger, seen, start, left, lambda x: setattr(self, "ledger", x))
         sent = yield from self._carry_out(retirement.count_sent_steps(self.config))

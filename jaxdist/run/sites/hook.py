@@ -35,7 +35,7 @@ from jaxdist.type_aliases import PyTree, StopRequested
 
 
 @contextlib.contextmanager
-def joining(
+def open_site_hook(
     joint: Joint,
     config: Config,
     context: RunContext,
