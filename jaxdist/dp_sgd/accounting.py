@@ -9,10 +9,10 @@ import math
 from collections import Counter
 from typing import Any, NamedTuple
 
-# A batch has room for its sample, except with a probability of this fraction of delta. Truncating it adds at
+# A sample exceeds the size of the batch with a probability of at most OVERFLOW * delta. Truncating it adds at
 # most that probability to delta in each step.
 OVERFLOW = 1e-10
-LEAST_NOISE = 0.125
+LEAST_NOISE = 0.125  # The search for less noise ends once it is below this multiplier.
 # The most grid points for the privacy losses of one step. The time of the accountant is proportional to it.
 POINTS = 20_000
 

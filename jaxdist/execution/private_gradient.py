@@ -28,7 +28,7 @@ from jaxdist.worker.shapes import ceil_div
 CPU_LIMITS = (16, 2**22)
 ACCELERATOR_LIMITS = (1024, 2**30)
 
-NON_FINITE = "non_finite_gradients"  # The metric with the share of such examples in a sample.
+NON_FINITE = "non_finite_gradients"  # The share of examples whose gradient is not finite.
 CLIPPED = "clipped_share"  # The metric with the share of clipped examples.
 SAMPLE_SIZE = "sampled_records"  # The metric by which those of the workers are weighted.
 LOOP_SCOPE = "private_microbatches_of_"  # With their size, it names the loop for `jaxdist inspect`.
@@ -60,7 +60,8 @@ def private_gradient(
     batch = inputs.batch
     if not isinstance(batch, PoissonBatch):
         batch = _make_placeholder_sample(batch)
-    # With a public key, one record would move the others to dropout masks that an observer knows.
+    # An added record shifts the positions of the others, and so changes their dropout masks. The key of the
+    # loss must therefore be secret too.
     noise_key, loss_key = jax.random.wrap_key_data(batch.keys, impl=keys.IMPL)
 
     def example_loss(trained: Params, example: PyTree, key: jax.Array) -> Any:
@@ -83,7 +84,7 @@ def private_gradient(
             clip = jax_privacy().clipping.clip_pytree
             grads, grad_norm = clip(grads, norm, return_zero=is_padding)
 
-        # That norm leaves out NaN, and a gradient whose norm overflows becomes zero.
+        # Clipping hides a NaN, which the sum reveals, and zeroes a gradient whose norm overflows.
         aux = {**aux, NON_FINITE: ~jnp.isfinite(checksum + grad_norm), CLIPPED: grad_norm > norm}
         metrics = jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), (value, aux))
         return grads, metrics
@@ -116,7 +117,8 @@ def _choose_microbatch_size(weights: Weights, max_size: int, platform: str) -> i
     trained_size = optax.tree.size(weights.trained)
     frozen_size = optax.tree.size(weights.frozen)
 
-    # Each microbatch reads all frozen weights, which is worth a byte of gradients for each of them.
+    # Each microbatch reads all frozen weights. To amortize that, the gradients may take at least one byte
+    # for each frozen parameter.
     budget_bytes = max(devices * bytes_per_device, frozen_size)
     gradient_bytes = 4 * trained_size
     capacity = min(budget_bytes // gradient_bytes, devices * examples_per_device)

@@ -211,6 +211,7 @@ def abstract_state(spec: StateSpec, mesh: Mesh, params: Params, annotated: Annot
 
     @cache
     def probe() -> tuple[Annotations, State] | None:
+        """Gives parameters of different layouts distinct shapes, to see which one a state array mirrors."""
         try:
             probe_params, probe_layouts = mirrors.make_probe_shapes(params, layouts(spec, mesh))
             with ignore_warnings():
@@ -239,7 +240,7 @@ def constrain_shardings(state: State, shardings: tuple[NamedSharding, ...]) -> S
 def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
     """Builds the jitted functions of a trainer.
 
-    A step that is not `tuned` lacks the rewrites that only make it faster, which a digest must not depend on.
+    `tuned=False` omits the rewrites that only gain speed, so that they do not change a run's fingerprint.
     """
     over_workers = make_worker_map(spec, mesh)
     init_workers = over_workers(partial(initial_state, spec), (None,), STATE_AXES)

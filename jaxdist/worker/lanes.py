@@ -35,7 +35,7 @@ def vary(tree: PyTree) -> PyTree:
 def is_per_worker(x: jax.Array) -> bool:
     """Whether a value being traced may differ between workers, as far as JAX can tell.
 
-    With one worker per device it cannot, and the answer is yes.
+    With one worker per device it returns True, unless the types of `shard_map` show that the value is shared.
     """
     return are_per_worker([x])[0]
 
@@ -71,12 +71,18 @@ def communicate(
     common: bool = False,
     alike: Callable[[jax.Array, int], jax.Array] | None = None,
 ) -> PyTree:
-    """Runs `plain` on each array of one worker per device, or `lanes` on blocks `[lanes, ...]` of workers.
+    """Applies a collective to each array of a pytree, whether a device has one worker or several.
 
-    If the result is `common` to all workers, `lanes` returns it once, else for each lane. With several lanes
-    the body of the `custom_vmap` function is never executed and only determines shapes, so it is `shape`. One
-    such function takes all arrays of a pytree, because tracing one per array takes several times as long.
-    `alike(x, lanes)` is the result for an array that is the same in all lanes, without a copy for each.
+    One `custom_vmap` function takes all arrays, because tracing one per array takes several times as long.
+
+    Args:
+      name: that of the collective, for error messages.
+      tree: the arrays of one worker.
+      plain: the collective for a device with one worker.
+      lanes: the collective for a block `[lanes, ...]` with the arrays of all workers of a device.
+      shape: returns any array like the result of one worker. It is traced for its shape, and never executed.
+      common: whether all workers get the same result. `lanes` then returns it once, and not for each lane.
+      alike: `alike(x, lane_count)` replaces `lanes` for an array that is equal in all lanes, to save copies.
     """
     scope = require_communication(name)
     leaves, structure = jax.tree.flatten(tree)

@@ -227,8 +227,10 @@ def _asynchronous(
 
         tick, times = clock.tick(record.times, alive=worker.alive())
         exchanges = tick.active & (times.counts % period == 0)
-        pull_at = jnp.where(exchanges, tick.rank, clock.size)
-        turn, record = record_arrivals(record, tick, times, pushes=exchanges, pull_at=pull_at)
+        reads_center_at = jnp.where(exchanges, tick.rank, clock.size)
+        turn, record = record_arrivals(
+            record, tick, times, pushes=exchanges, pull_at=reads_center_at
+        )
 
         me = worker.index()
         z, seen_z = _exchange_in_turn(z, x, turn, exchanges, attraction)

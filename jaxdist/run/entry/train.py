@@ -107,7 +107,7 @@ def train(
         elif run.experiment.callbacks:
             hooks.append(CallbackHook(run))
 
-        def after_write() -> None:
+        def after_report_or_save() -> None:
             store_programs()
             warnings.store()
 
@@ -115,7 +115,7 @@ def train(
         context = context._replace(watch=watch, stop_requested=stop_requested)
         with contextlib.ExitStack() as training:
             tracker = training.enter_context(
-                open_tracker(run, context, hooks, after_write=after_write)
+                open_tracker(run, context, hooks, after_report_or_save=after_report_or_save)
             )
             open_batches = input_pipeline.batches_of_run
             if privacy_hook:

@@ -24,7 +24,8 @@ from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
 
-LARGEST_INITIAL_SHARE = 0.1  # of the initial weights in the EMA at the end of a run
+# A run warns if the initial weights exceed this share of its final EMA.
+LARGEST_INITIAL_SHARE = 0.1
 
 
 def log_start(

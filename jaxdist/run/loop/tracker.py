@@ -51,7 +51,7 @@ def open_tracker(
     context: RunContext,
     hooks: Sequence[Hook] = (),
     *,
-    after_write: Callable[[], None] = lambda: None,
+    after_report_or_save: Callable[[], None] = lambda: None,
     progress: bool = True,
 ) -> Iterator["Tracker"]:
     """Opens the metrics and the checkpoints of a run. Both are on disk when the block ends.
@@ -60,7 +60,7 @@ def open_tracker(
       run: the result of `prepare`.
       context: the folder and its lock.
       hooks: their state goes into the checkpoints.
-      after_write: called after each report and each save.
+      after_report_or_save: called after each report and each save.
       progress: whether to show progress on stderr.
     """
     if is_large(run.trainer, run.state):
@@ -82,7 +82,14 @@ def open_tracker(
         ) as recorder,
         saved_state.saving(context, algorithm=experiment.algorithm.name, keep=keep) as saver,
     ):
-        yield Tracker(run, context, hooks, recorder=recorder, saver=saver, after_write=after_write)
+        yield Tracker(
+            run,
+            context,
+            hooks,
+            recorder=recorder,
+            saver=saver,
+            after_report_or_save=after_report_or_save,
+        )
 
 
 class Tracker:
@@ -96,14 +103,14 @@ class Tracker:
         *,
         recorder: Recorder,
         saver: Saver,
-        after_write: Callable[[], None],
+        after_report_or_save: Callable[[], None],
     ) -> None:
         self.run = run
         self.context = context
         self._hooks = hooks
         self._recorder = recorder
         self._saver = saver
-        self._after_write = after_write
+        self._after_report_or_save = after_report_or_save
 
         # These three describe the state at the current step.
         self._is_over = run.is_complete
@@ -173,7 +180,7 @@ class Tracker:
             self._write_record(step, metrics, sent_bytes)
 
         calls.clear()
-        self._after_write()
+        self._after_report_or_save()
 
     def _write_record(self, step: int, metrics: dict[str, float], sent_bytes: int | None) -> None:
         """Writes the training metrics of a step, together with those of hooks and evaluations."""
@@ -256,7 +263,7 @@ class Tracker:
             stablehlo_export.write_programs(
                 self.context.folder, task, trainer, state, self.context.log
             )
-        self._after_write()
+        self._after_report_or_save()
 
     def wait_for_saves(self) -> None:
         """Returns when all checkpoints are on disk."""

@@ -114,7 +114,7 @@ class TrainingLoop:
     def _save_on_error(self, problem: str) -> Iterator[None]:
         """Saves the state if a block fails that leaves it intact, so that a bad example costs no training.
 
-        Other processes would not take part in that save, and sites and sweeps save only in step.
+        Several processes, sites and the stacked runs of a sweep must save together, so they skip this save.
         """
         try:
             yield

@@ -42,7 +42,7 @@ def sketch_array(x: jax.Array, *, has_workers: bool = False) -> list[float]:
 
 
 def sketch_trained(x: jax.Array) -> jax.Array:
-    """A shorter sketch that needs no copy of the array, so one program can sketch all trained arrays."""
+    """Returns `[1, norm, projection]` without copying the array, so one program can sketch a whole model."""
     x = _to_float32(x)
     norm = jnp.sqrt((x * x).sum())
     projection = (x * make_factors(x.shape, 1)).sum()
@@ -50,7 +50,7 @@ def sketch_trained(x: jax.Array) -> jax.Array:
 
 
 def sketch_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
-    """The distance that rounding explains, and two projections of all floats; see `records.distance`."""
+    """Returns `[tolerated distance, projection, projection]` of all floats; see `records.distance`."""
     total = jnp.zeros(3, jnp.float32)
     for i, x in enumerate(jax.tree.leaves(tree)):
         if not is_key(x) and jnp.issubdtype(x.dtype, jnp.inexact):

@@ -1,4 +1,7 @@
-"""Stores the record of a cross-site training, and remembers which runs belong to it."""
+"""Stores the record of a cross-site training, and remembers which runs belong to it.
+
+The record holds the facts of the training, which are the settings on which all sites must agree.
+"""
 
 import base64
 import contextlib
@@ -120,7 +123,7 @@ def _extract_facts(shared: Shared, name: str, stored: dict[str, Any]) -> dict[st
             "another folder"
         )
 
-    if is_from_loop(facts):
+    if is_from_site_api(facts):
         late_facts = shared.read_json(LATE_RECORD)
         if isinstance(late_facts, dict):
             return late_facts | facts
@@ -152,7 +155,7 @@ def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None
         )
 
 
-def is_from_loop(facts: Mapping[str, Any]) -> bool:
+def is_from_site_api(facts: Mapping[str, Any]) -> bool:
     """Whether these are the facts of a `jd.Site`."""
     return "algorithm" in facts and WORKERS not in facts
 
@@ -162,7 +165,7 @@ def _unseal_facts(shared: Shared, name: str, text: Any) -> dict[str, Any] | None
     for context in (name, RECORD):
         with contextlib.suppress(ValueError):
             facts = json.loads(shared.unseal(context, base64.b64decode(str(text))))
-            # Release 0.3.0 sealed its early record, which has no facts, under the name of the other.
+            # Release 0.3.0 sealed EARLY_RECORD under the name RECORD. That is accepted only without facts.
             return facts if context == name or not facts else None
     return None
 

@@ -59,7 +59,7 @@ def check(
         raise Refused(_explain_differences(root, names, recorded, facts, fix))
 
     # Earlier releases recorded no meaning, and a training that has only a name has no facts yet.
-    if "jobs" in recorded and not (shared.has_checkpoints or agreement.is_from_loop(facts)):
+    if "jobs" in recorded and not (shared.has_checkpoints or agreement.is_from_site_api(facts)):
         _check_declared(root, recorded, facts)
     return recorded
 
@@ -92,7 +92,7 @@ def record(
     """Like `check`, but records the facts of the first site, and those that a member may change."""
     agreement.create(root, keys, facts)
     recorded = check(root, facts, keys=keys, is_member=is_member, fix=fix)
-    if agreement.is_from_loop(recorded) and agreement.WORKERS in facts:
+    if agreement.is_from_site_api(recorded) and agreement.WORKERS in facts:
         agreement.open_folder(root, keys).create_json(agreement.LATE_RECORD, facts)
         recorded = check(root, facts, keys=keys, is_member=is_member, fix=fix)
     if not is_member:
@@ -183,7 +183,7 @@ def _check_declared(root: Path, recorded: Identity, facts: Identity) -> None:
     problems = []
     if only_there:
         problems.append(f"only the other sites declare {_abbreviate(only_there, 5)}")
-    if only_here and not agreement.is_from_loop(recorded):
+    if only_here and not agreement.is_from_site_api(recorded):
         problems.append(f"only this site declares {_abbreviate(only_here, 5)}")
     if problems:
         raise Refused(

@@ -17,7 +17,7 @@ def parse_fields(kind: Any, fields: Mapping[str, Any]) -> Any:
 
 
 def list_decided(shared: Shared) -> list[int]:
-    """The rounds that have a record, oldest first; old ones are removed."""
+    """The rounds whose records still exist, oldest first."""
     return shared.list_numbers(ROUNDS)
 
 

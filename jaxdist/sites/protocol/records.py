@@ -8,12 +8,13 @@ MessageId = tuple[int, int]
 
 
 class Header(NamedTuple):
-    """The header of a message. Snapshots, and messages of early releases, have only the first two fields.
+    """The header of a message or a snapshot. Snapshots and early releases set only some of its fields.
 
     Attributes:
       version: the version of the outer parameters that the message starts from, or that the snapshot holds.
       saved: the round from which the site would resume after a kill. It may still need the messages since
         then.
+      step: the step at which the site has sent the message.
       steps: the local steps that the site has taken since it adopted these outer parameters.
       examples: the examples in these steps.
       size_bytes: the size of the arrays.
