@@ -237,7 +237,10 @@ class Tracker:
         self.run.history.append(evaluation_record(step, metrics))
 
     def save(self, state: State, step: int) -> None:
-        """Syncs the metrics to disk, and then writes a checkpoint if the parameters are finite."""
+        """Syncs the metrics to disk, and then writes a checkpoint if the parameters are finite.
+
+        The checkpoint may be written in the background, so call `wait_for_saves` before reading its files.
+        """
         trainer = self.run.trainer
         task = self.run.experiment.task
         finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
