@@ -2,6 +2,7 @@
 
 import dataclasses
 
+import numpy as np
 import pytest
 
 import jaxdist as jd
@@ -63,6 +64,29 @@ def test_an_empty_list_from_a_record_is_the_default():
     jd.options.LoRA(lora_layers=[]).check(is_pretrained=True)
     with pytest.raises(jd.Refused, match="--lora-layers is for LoRA"):
         jd.options.LoRA(lora_layers=["q_proj"]).check(is_pretrained=True)
+
+
+def test_epochs_follow_from_a_table_and_steps_replace_a_default_of_epochs():
+    @dataclasses.dataclass(frozen=True)
+    class TwoEpochs(jd.options.Schedule):
+        epochs: float | None = 2
+
+    rows = {"x": np.random.default_rng(0).normal(size=100), "y": ["a", "b"] * 50}
+    task = jd.tasks.table(rows, label="y", workers=2, batch_size=4)  # 80 rows train.
+    assert TwoEpochs().count_steps(task) == 20
+    assert TwoEpochs().count_steps(task, period=8) == 24
+    assert TwoEpochs(steps=4).count_steps(task) == 4
+    with pytest.raises(jd.Refused, match="epoch_steps="):
+        TwoEpochs().count_steps(task._replace(stream=None))
+
+
+def test_a_default_folder_does_not_make_a_site():
+    @dataclasses.dataclass(frozen=True)
+    class WithFolder(jd.options.Site):
+        folder: str | None = "shared"
+
+    assert WithFolder().make_joint() is None
+    assert WithFolder(jobs=2).make_joint() == jd.Joint("shared", site=0, sites=2)
 
 
 class Undecorated(jd.options.Privacy):

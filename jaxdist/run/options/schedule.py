@@ -5,6 +5,7 @@ import math
 
 import optax
 
+from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.run.options.groups import list_changed_flags
 from jaxdist.tasks.base import Task
@@ -37,7 +38,7 @@ class Schedule:
             return
         if not 0 < self.epochs < 1e9:
             raise Refused(f"--epochs {self.epochs}: expected a positive number; write --epochs 3")
-        if list_changed_flags(self, "steps"):
+        if list_changed_flags(self, "steps") and list_changed_flags(self, "epochs"):
             raise Refused(
                 f"--epochs {self.epochs:g} and --steps {self.steps}: expected one of them"
             )
@@ -54,7 +55,8 @@ class Schedule:
           Refused: `steps` is no multiple of the period, or the length of an epoch is unknown.
         """
         period = max(1, period)  # The algorithm rejects a smaller one.
-        if self.epochs is None:
+        # --steps replaces the epochs that a derived class has as its default.
+        if self.epochs is None or list_changed_flags(self, "steps"):
             if self.steps % period:
                 raise Refused(
                     f"--steps {self.steps} is not a multiple of --period {period}, so the last steps would "
@@ -66,9 +68,7 @@ class Schedule:
             raise Refused(
                 "--epochs with --sites: all sites need the same number of steps; write --steps"
             )
-        if not task.epoch_steps:
-            raise Refused("--epochs needs a task with epoch_steps: set them, or write --steps")
-        periods = round(self.epochs * max(task.epoch_steps) / period, 9)
+        periods = round(self.epochs * _count_epoch_steps(task) / period, 9)
         return period * max(1, math.ceil(periods))
 
     def make_learning_rate(self, peak: float, steps: int) -> optax.Schedule:
@@ -77,3 +77,17 @@ class Schedule:
         end = peak / (1 / self.decay_to) if self.decay_to else 0.0
         warmup_steps = int(self.warmup * steps)
         return optax.warmup_cosine_decay_schedule(0.0, peak, warmup_steps, max(1, steps), end)
+
+
+def _count_epoch_steps(task: Task) -> float:
+    if task.epoch_steps:
+        return max(task.epoch_steps)
+
+    stream = task.stream
+    if not isinstance(stream, Stream):
+        raise Refused(
+            "--epochs: the length of this task's data is unknown; write --steps, or "
+            "task._replace(epoch_steps=[examples / (workers * batch_size)])"
+        )
+    examples = sum(len(shard) for shard in stream.shards)
+    return examples / (stream.workers * stream.batch_size)

@@ -50,7 +50,8 @@ class Site:
     @property
     def is_alone(self) -> bool:
         """Whether the run is no site."""
-        return self.job == 0 and self.jobs == 1 and not self.folder
+        names_folder = bool(self.folder and list_changed_flags(self, "folder"))
+        return self.job == 0 and self.jobs == 1 and not names_folder
 
     def make_joint(
         self, compressor: Compressor | Feedback | None = None, *, folder_flag: str = "--folder"
