@@ -38,7 +38,8 @@ def log_start(
 ) -> None:
     """Logs what a run is about to do. A sweep logs once what its runs have in common."""
     messages = [origin]
-    workers = f"{run.experiment.workers} workers"
+    count = run.experiment.workers
+    workers = "1 worker" if count == 1 else f"{count} workers"
     if not is_swept:
         messages += _describe_task(run, checked)
         workers += f" on {state_sharding.describe_devices(run.trainer.mesh)}"
