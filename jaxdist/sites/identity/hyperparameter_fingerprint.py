@@ -6,14 +6,13 @@ import math
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr
 
 from jaxdist.algorithms.base import State
 from jaxdist.execution import program
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
-from jaxdist.jaxprs import digests
+from jaxdist.jaxprs import ClosedJaxpr, digests
 from jaxdist.jaxprs.traversal import constants_in
 from jaxdist.sites.exchange import optimizer_keys
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
