@@ -108,7 +108,7 @@ def test_every_private_name_is_hidden_by_a_test_and_present_in_the_installed_ver
 @pytest.mark.processes
 @pytest.mark.parametrize("function", PRIVATE)
 def test_a_single_process_trains_saves_and_resumes_without_a_private_name(function, tmp_path):
-    asked = f"\nfrom jaxdist import compat\nassert compat.{function}() is None"
+    asked = f"\nfrom jaxdist.utils import compat\nassert compat.{function}() is None"
     done = subprocess.run(
         [sys.executable, "-c", hiding(function) + TRAIN + asked],
         env=runs.environment(FOLDER=str(tmp_path / "run")),

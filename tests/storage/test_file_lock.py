@@ -39,7 +39,7 @@ def test_who_has_lost_its_lock_stops_and_writes_nothing(tmp_path, capsys):
     config.write_text(
         text.replace(
             "import jaxdist as jd",
-            "import os, pathlib\nimport jaxdist as jd\nfrom jaxdist.run.record import folder_lock",
+            "import os, pathlib\nimport jaxdist as jd\nfrom jaxdist.processes import folder_lock",
         )
     )
     code = main.main(["train", str(config), "--workdir", str(folder)])

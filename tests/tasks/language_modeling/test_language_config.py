@@ -38,7 +38,8 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, opti
         algorithm = CONFIG.experiment(**files | {"from_scratch": True} | options).algorithm
     recipe = (algorithm.name, optimizer.call_args.args[0])
     if make.called:
-        recipe += (algorithm.outer_step.period, make.call_args.args[0].compress)
+        diloco = make.call_args.args[0]
+        recipe += (diloco.local_steps, diloco.compress)
     assert recipe == expected
 
 
