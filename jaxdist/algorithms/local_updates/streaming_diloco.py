@@ -376,7 +376,11 @@ class _Exchange:
             z, outer_states, x = self._apply(p, (z, outer_states, x), d=d)
             return z, outer_states, x, shared_residual, local_residual
 
-        z, outer_states, in_flight, shared_residual = self.state.shared
+        z = self.state.shared.params
+        outer_states = self.state.shared.outer
+        in_flight = self.state.shared.in_flight
+        shared_residual = self.state.shared.residual
+
         branch = self.turns.branch_to_apply(step)
         carry = z, outer_states, x, shared_residual, local_residual
         carry = switch_fragment(branch, self.turns.fragments, send_and_apply, carry)
@@ -394,7 +398,11 @@ class _Exchange:
         sent_x: Leaves | None,
     ) -> tuple[StreamingDilocoShared, Leaves, list[PyTree]]:
         """Sends the fragment that `branch` selects, and applies one that was sent before."""
-        z, outer_states, in_flight, shared_residual = self.state.shared
+        z = self.state.shared.params
+        outer_states = self.state.shared.outer
+        in_flight = self.state.shared.in_flight
+        shared_residual = self.state.shared.residual
+
         count = self.turns.fragments
 
         # The message has the parameters before this step's update, so it does not depend on the gradient.
