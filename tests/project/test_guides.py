@@ -12,7 +12,9 @@ shows lines that the block before it prints. A comment above a block, `<!-- test
 
 import ast
 import contextlib
+import inspect
 import re
+import runpy
 import shlex
 import sys
 
@@ -136,11 +138,13 @@ def test_the_commands_on_the_pages_have_their_options(capsys):
         for command, *arguments in commands(text_of(page)):
             assert command in helps, f"{page}: jaxdist {command}"
             # A config adds its options; those that pages define themselves are in the page.
-            sources = [(ROOT / a).read_text() for a in arguments if a.startswith("configs/")]
-            sources += [
+            sources = [
                 block.code for block in blocks(text_of(page)) if "def experiment" in block.code
             ]
             keywords = set(re.findall(r"(\w+): ", "".join(sources)))
+            for config in (a for a in arguments if a.startswith("configs/")):
+                function = runpy.run_path(str(ROOT / config))["experiment"]
+                keywords |= set(inspect.signature(function).parameters)
             keywords |= {new for x in ALIASES for old, new in x.items() if old in keywords}
             known = helps[command] + (helps["train"] if "--" in arguments else "")
             unknown += [

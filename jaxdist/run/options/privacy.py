@@ -16,8 +16,8 @@ class Privacy:
     Attributes:
       epsilon: protect each record by differential privacy, and spend this much (docs/differential_privacy.md)
       delta: of that guarantee; it has to be below one over the number of records
-      clip_norm: the norm to which the gradient of each record is clipped (default: 1, or what follows from
-        the schema of a table)
+      clip_norm: the norm to which the gradient of each record is clipped (default: 1 for chats and image
+        folders, and what follows from the schema of a table; other tasks need it)
       ledger: the file that counts what all trainings have spent on these records
       total_epsilon: what all trainings in the ledger may spend together (default: the ledger's limit)
     """
