@@ -82,10 +82,17 @@ def test_the_statement_is_the_same_everywhere_and_check_notices_a_spent_ledger(c
 @pytest.mark.usefixtures("_patients")
 @pytest.mark.parametrize("options", [PLAIN, PRIVATE])
 def test_a_run_of_the_release_keeps_its_norm_without_a_reported_change(options):
-    released = CONFIG.read_text().replace(
-        "clip_norm: float | None = None", "clip_norm: float = 1.0"
+    group = """
+import dataclasses
+import jaxdist as jd
+
+@dataclasses.dataclass(frozen=True)
+class Released(jd.options.Privacy):
+    clip_norm: float = 1.0
+"""
+    Path("table.py").write_text(
+        group + CONFIG.read_text().replace("jd.options.Privacy", "Released")
     )
-    Path("table.py").write_text(released)
     run(options, "table.py", data_version=1)
     assert json.loads(Path("run/experiment.json").read_text())["keywords"]["clip_norm"] == 1
     log = run(options, data_version=1)
