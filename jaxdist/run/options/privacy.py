@@ -7,6 +7,7 @@ from pathlib import Path
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.run.options.groups import list_changed_flags
+from jaxdist.storage import privacy_statement
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -63,7 +64,7 @@ class Privacy:
 
 
 def _reject_private_export(folder: str) -> None:
-    if Path(folder, "differential_privacy.txt").expanduser().exists():
+    if Path(folder, privacy_statement.FILE).expanduser().exists():
         raise Refused(
             f"{folder} has already spent privacy, which a new statement would leave out: resume that run "
             "with more --steps and a larger --epsilon, or name its --ledger; if it was trained on other "
