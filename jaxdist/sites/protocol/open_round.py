@@ -340,8 +340,14 @@ class OpenRound:
         """Creates the record unless another site was faster, and returns the one that holds."""
         config = self._config
         number = self._number
-        records = requests.Read(ROUNDS, number), requests.Read(ROUNDS, number - 1)
-        decision, before, announced = yield [*records, requests.Announced()]
+        # A list of requests gets a list of answers, in the same order.
+        answers = yield [
+            requests.Read(ROUNDS, number),
+            requests.Read(ROUNDS, number - 1),
+            requests.Announced(),
+        ]
+        decision, before, announced = answers
+
         # Records are removed oldest first, and a site that is missing here may be far ahead.
         if decision is None and (before is None or len(proposal.sites) < config.sites):
             decision = yield poll(number, in_doubt=True)
