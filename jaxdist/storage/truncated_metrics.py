@@ -48,7 +48,9 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
     if damaged:
         copy = _copy(file)
         log(f"{damaged_lines(folder, damaged, number)}; the file as it was is kept as {copy.name}")
-    if again:
+    if len(again) == 1:
+        log(f"step {min(again)} was recorded but not saved: it is repeated")
+    elif again:
         log(f"steps {spans(sorted(again))} were recorded but not saved: they are repeated")
     if (lost := present.count(False)) and not skips:
         steps = (first + 1 + i for i, is_present in enumerate(present) if not is_present)
