@@ -6,7 +6,7 @@ from an option or an edit of its config, and continues with a warning if it come
 something that no record holds, such as an environment variable.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -314,7 +314,7 @@ def _sort_parts(
     if (of_model and (edits or causes)) or (is_suspect and not is_traced):
         what = comparison.describe(parts) or "the training step cannot be compared"
         reasons = filter(None, [describe_changes(causes), what, *edits[:1]])
-        raise _make_error(config, folder, "; ".join(reasons), is_swept=is_swept)
+        raise _make_error(config, folder, "; ".join(reasons), is_swept=is_swept, causes=causes)
 
     has_other_model = of_model or of_length or differences.of_result or not are_explained
     differences.is_only_evaluation = bool(parts) and not has_other_model
@@ -402,14 +402,27 @@ def _find_edits(config: Config, record: Record) -> list[str]:
     return provenance.edits(record, {"source": config.source, "modules": config.modules})
 
 
-def _make_error(config: Config, folder: Path, changed: str, *, is_swept: bool) -> Refused:
-    fixes = suggest_fixes(config, folder)
+def _make_error(
+    config: Config, folder: Path, changed: str, *, is_swept: bool, causes: Sequence[Change] = ()
+) -> Refused:
+    fixes = suggest_fixes(config, folder) + _suggest_sweep(config, causes)
     if is_swept:
         overwrite = "--resume overwrite" if config.source else 'resume="overwrite"'
         fixes = (
             f"choose another folder, or train the changed runs of this sweep again with {overwrite}"
         )
     return Refused(f"{folder} holds another experiment ({changed}): undo the change, {fixes}")
+
+
+def _suggest_sweep(config: Config, causes: Sequence[Change]) -> str:
+    """Whoever changes one hyperparameter usually wants to compare its values."""
+    experiment = config.experiment
+    if len(causes) != 1 or experiment.joint is not None or experiment.privacy is not None:
+        return ""
+    change = causes[0]
+    if not (isinstance(change.old, float) and isinstance(change.new, float)):
+        return ""
+    return f"; jaxdist sweep with --set {change.option}={change.old},{change.new} compares both"
 
 
 def renew_fields(
