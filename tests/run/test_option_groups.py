@@ -113,3 +113,21 @@ def test_names_must_be_unique_and_renamed_fields_must_exist():
         jd.options.flatten(function)
     with pytest.raises(jd.Refused, match="'dleta', which is a field of no group"):
         jd.options.flatten(function, rename={"dleta": "privacy_delta"})
+
+
+def test_a_field_that_a_derived_site_adds_needs_no_sites():
+    @dataclasses.dataclass(frozen=True)
+    class NamedSite(jd.options.Site):
+        name: str = ""
+
+    assert NamedSite(name="north").make_joint() is None
+
+
+def test_the_name_of_a_flag_and_an_optional_group_get_their_fix():
+    with pytest.raises(TypeError, match="write jobs="):
+        experiment(sites=2)
+
+    def function(*, site: jd.options.Site | None): ...
+
+    with pytest.raises(jd.Refused, match="expected only its class"):
+        jd.options.flatten(function)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.run import site_experiment
-from jaxdist.run.config import command_line, flag_names
+from jaxdist.run.config import command_line, flag_names, recipes
 from jaxdist.run.config.config_module import load, source_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import (
@@ -135,12 +135,13 @@ def read(
         called = command_line.read(
             build, arguments, program=f"jaxdist train {path}", is_recorded=keywords is not None
         ).arguments
+        called = recipes.apply_recipe(build, called, arguments)
         if keywords is not None:
             called = _as_recorded(called, keywords)
         # A user who did not write this command line has no flags to change.
         with flag_names.of(build) if keywords is None else contextlib.nullcontext():
             _check_values(path, called)
-            experiment = build(**called)
+            experiment = build(**recipes.omit_defaults(build, called, arguments))
     if not isinstance(experiment, Experiment):
         raise Refused(
             f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"

@@ -12,7 +12,7 @@ from jaxdist.algorithms.local_updates.fragments import layers
 from jaxdist.algorithms.local_updates.streaming_diloco import streaming_diloco
 from jaxdist.compress import Compressor, Feedback, chunked_top_k, error_feedback, int4, int8, sign
 from jaxdist.errors import Refused
-from jaxdist.run.options.groups import list_changed_flags
+from jaxdist.run.options.base import Group, list_changed_flags
 
 Compress = Literal["none", "int8", "int4", "sign", "sparse", "unbiased_int4"]
 COMPRESSORS = {
@@ -27,7 +27,7 @@ DEFAULT_PERIOD = 20
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class DiLoCo:
+class DiLoCo(Group):
     """The options of `jd.diloco` and `jd.streaming_diloco`, whose outer optimizer has Nesterov momentum.
 
     Attributes:

@@ -5,10 +5,13 @@ import functools
 import inspect
 from collections.abc import Callable, Mapping
 from inspect import Parameter
-from typing import Any, NamedTuple, get_type_hints
+from typing import Any, NamedTuple, get_args, get_type_hints
 
 from jaxdist.errors import Refused
 from jaxdist.run.config import grouped_help
+from jaxdist.run.config.command_line import aliases
+from jaxdist.run.config.recipes import ATTRIBUTE, OPTION, Recipes, format_flags, get_recipe
+from jaxdist.run.options.base import Group
 
 
 class _Option(NamedTuple):
@@ -22,7 +25,11 @@ class _Option(NamedTuple):
 
 
 def flatten(
-    function: Callable[..., Any] | None = None, /, *, rename: Mapping[str, str] | None = None
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    rename: Mapping[str, str] | None = None,
+    recipes: Mapping[str, Mapping[str, Any]] | None = None,
 ) -> Callable[..., Any]:
     """Decorates the function of a config, so that each field of a dataclass argument becomes a keyword.
 
@@ -32,9 +39,12 @@ def flatten(
     Args:
       function: all its parameters are keywords.
       rename: other keywords for some fields, such as `{"folder": "shared_folder"}`.
+      recipes: named sets of other defaults, such as `{"slow_link": {"period": 100}}`. The function's keyword
+        `recipe` selects one, and whatever the user writes takes precedence.
 
     Raises:
-      Refused: two options have one name, a dataclass argument has a default, or `rename` names no field.
+      Refused: two options have one name, a dataclass argument has a default, or `rename` or a recipe
+        names no option.
 
     Example:
       >>> import jaxdist as jd
@@ -45,52 +55,64 @@ def flatten(
       (100, 3.0)
     """
     if function is None:
-        return functools.partial(flatten, rename=rename)
+        return functools.partial(flatten, rename=rename, recipes=recipes)
 
     hints = get_type_hints(function, include_extras=True)
     options = _list_options(function, hints, rename or {})
     _check_names(options, rename or {})
+    if recipes:
+        _check_recipes(options, recipes)
     signature = inspect.Signature([option.parameter for option in options])
 
     @functools.wraps(function)
     def call(**keywords: Any) -> Any:
+        for keyword, flag in aliases(signature.parameters).items():
+            if flag in keywords:
+                raise TypeError(f"the keyword of the flag --{flag} is {keyword}: write {keyword}=")
         signature.bind(**keywords)  # Raises Python's own error for an unknown or a missing keyword.
+        recipe = get_recipe(call, keywords)
         arguments = {}
-        groups = {option.argument: {} for option in options if option.field}
+        groups: dict[str, dict[str, Parameter]] = {}
         for option in options:
-            value = keywords.get(option.parameter.name, option.parameter.default)
+            name = option.parameter.name
             if option.field:
-                groups[option.argument][option.field] = value
+                groups.setdefault(option.argument, {})[option.field] = option.parameter
             else:
-                arguments[option.argument] = value
-        for name, fields in groups.items():
-            arguments[name] = hints[name](**fields)
+                arguments[name] = keywords.get(name, recipe.get(name, option.parameter.default))
+        for name, parameters in groups.items():
+            arguments[name] = _make_group(hints[name], parameters, keywords, recipe)
         return function(**arguments)
 
     # tyro would follow `__wrapped__` to the parameters of the original function.
     del call.__wrapped__
     vars(call)["__signature__"] = signature
+    vars(call)[ATTRIBUTE] = recipes or {}
     call.__annotations__ = {
         name: parameter.annotation
         for name, parameter in signature.parameters.items()
         if parameter.annotation is not Parameter.empty
     }
-    call.__doc__ = _format_docstring(function, options)
+    call.__doc__ = _format_docstring(function, options, recipes or {})
     return call
 
 
-def list_changed_flags(group: Any, *names: str) -> list[str]:
-    """The flags of those fields of a group that differ from their defaults; without names, of all fields."""
-    flags = []
-    for field in dataclasses.fields(group):
-        value = getattr(group, field.name)
-        if isinstance(value, list):  # The record of a run stores a tuple as a list.
-            value = tuple(value)
-        if value == field.default or (names and field.name not in names):
-            continue
-        prefix = "--no-" if value is False else "--"
-        flags.append(prefix + field.name.replace("_", "-"))
-    return flags
+def _make_group(
+    group: type,
+    parameters: Mapping[str, Parameter],
+    keywords: Mapping[str, Any],
+    recipe: Mapping[str, Any],
+) -> Any:
+    """Makes one dataclass argument. `parameters` has the keyword of each of its fields."""
+    written = {}
+    from_recipe = {}
+    for field, parameter in parameters.items():
+        if parameter.name in keywords:
+            written[field] = keywords[parameter.name]
+        elif parameter.name in recipe:
+            from_recipe[field] = recipe[parameter.name]
+    if issubclass(group, Group):
+        return group._from_options(written, from_recipe)
+    return group(**from_recipe, **written)
 
 
 def _list_options(
@@ -106,6 +128,8 @@ def _list_options(
     options = []
     for name, parameter in inspect.signature(function).parameters.items():
         hint = hints.get(name, Parameter.empty)
+        if any(isinstance(x, type) and issubclass(x, Group) for x in get_args(hint)):
+            raise Refused(f"the group {name} has the type {hint}: expected only its class")
         if not (isinstance(hint, type) and dataclasses.is_dataclass(hint)):
             keyword = parameter.replace(kind=Parameter.KEYWORD_ONLY, annotation=hint)
             title = titles.get(name, "General options")
@@ -173,7 +197,24 @@ def _check_names(options: list[_Option], rename: Mapping[str, str]) -> None:
             )
 
 
-def _format_docstring(function: Callable[..., Any], options: list[_Option]) -> str:
+def _check_recipes(options: list[_Option], recipes: Recipes) -> None:
+    defaults = {option.parameter.name: option.parameter.default for option in options}
+    if OPTION not in defaults:
+        raise Refused(
+            f"no option selects one of the recipes: add the keyword {OPTION}: str | None = None"
+        )
+    for title, recipe in recipes.items():
+        for name in recipe:
+            if defaults.get(name, Parameter.empty) is Parameter.empty:
+                raise Refused(
+                    f"the recipe {title} has {name!r}: expected a keyword that has a default, one of "
+                    f"{', '.join(defaults)}"
+                )
+
+
+def _format_docstring(
+    function: Callable[..., Any], options: list[_Option], recipes: Recipes
+) -> str:
     """The docstring of the function, with a section for each group in the order of the parameters."""
     own_sections = grouped_help.read_sections(function)
     sections: dict[str, dict[str, str]] = {}
@@ -181,6 +222,9 @@ def _format_docstring(function: Callable[..., Any], options: list[_Option]) -> s
         # A section of the function keeps the order in which it lists its options.
         entries = sections.setdefault(option.title, dict(own_sections.get(option.title, {})))
         entries[option.parameter.name] = option.description
+        if option.parameter.name == OPTION:
+            lists = [f"{name} has {format_flags(recipe)}" for name, recipe in recipes.items()]
+            entries[OPTION] = "; ".join(filter(None, [option.description, *lists]))
 
     lines = [grouped_help.read_summary(function)]
     for title, entries in sections.items():

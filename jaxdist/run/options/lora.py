@@ -4,11 +4,11 @@ import dataclasses
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.run.options.groups import list_changed_flags
+from jaxdist.run.options.base import Group, list_changed_flags
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class LoRA:
+class LoRA(Group):
     """The options with which `jd.tasks.text` trains an adapter in place of all weights.
 
     Attributes:
@@ -54,7 +54,7 @@ class LoRA:
     def to_task_arguments(self) -> dict[str, Any]:
         """Returns the keywords for `jd.tasks.text`. `adapter` is for `jd.models.load_pretrained`."""
         return {
-            "lora_rank": self.lora,
+            "lora_rank": 0 if self.adapter else self.lora,  # An adapter replaces a recipe's rank.
             "lora_alpha": self.lora_alpha,
             "lora_layers": self.lora_layers or None,
             "lora_tokens": self.lora_tokens or None,

@@ -2,17 +2,20 @@
 
 import dataclasses
 import math
+from collections.abc import Mapping
+from typing import Any, Self
 
 import optax
 
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
-from jaxdist.run.options.groups import list_changed_flags
+from jaxdist.run.options.base import Group, list_changed_flags
 from jaxdist.tasks.base import Task
+from jaxdist.utils.result_warnings import warn
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Schedule:
+class Schedule(Group):
     """A length in steps or epochs, and a learning rate with a linear warm-up and a cosine decay.
 
     Attributes:
@@ -42,6 +45,17 @@ class Schedule:
             raise Refused(
                 f"--epochs {self.epochs:g} and --steps {self.steps}: expected one of them"
             )
+
+    @classmethod
+    def _from_options(cls, written: Mapping[str, Any], from_recipe: Mapping[str, Any]) -> Self:
+        schedule = super()._from_options(written, from_recipe)
+        # Released configs have accepted epochs together with the default number of steps.
+        if "steps" in written and schedule.epochs and not list_changed_flags(schedule, "steps"):
+            warn(
+                f"--steps {schedule.steps} is ignored because of --epochs {schedule.epochs:g}; to train for "
+                "these steps, write --epochs None"
+            )
+        return schedule
 
     def count_steps(self, task: Task, *, period: int = 1, sites: int = 1) -> int:
         """Returns the `steps` of an experiment.

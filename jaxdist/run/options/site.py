@@ -5,13 +5,13 @@ from typing import Literal
 
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
-from jaxdist.run.options.groups import list_changed_flags
+from jaxdist.run.options.base import Group, list_changed_flags
 from jaxdist.sites.settings import Joint
 from jaxdist.utils.result_warnings import warn
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Site:
+class Site(Group):
     """The options of `jd.Joint`. The flags of `job` and `jobs` are `--site` and `--sites`.
 
     Attributes:
@@ -79,7 +79,9 @@ class Site:
         return Joint(compressor=compressor, **options)
 
     def _reject_unused(self, fix: str) -> None:
-        for flag in list_changed_flags(self):
+        # The fields that a derived class adds may have a meaning without sites.
+        names = [field.name for field in dataclasses.fields(Site)]
+        for flag in list_changed_flags(self, *names):
             message = f"{flag} is for sites: {fix}"
             if flag == "--deadline-seconds":  # Released configs have accepted it.
                 warn(message)

@@ -4,10 +4,11 @@ import dataclasses
 from typing import Any
 
 from jaxdist.errors import Refused
+from jaxdist.run.options.base import Group
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Text:
+class Text(Group):
     """The options with which `jd.tasks.text` reads its data.
 
     Attributes:

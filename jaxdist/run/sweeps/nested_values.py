@@ -2,10 +2,11 @@
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jaxdist.errors import Refused
+from jaxdist.run.config.recipes import get_recipe
 
 MOST_FIELDS = 100  # A larger dict holds data, such as a vocabulary, and not options.
 
@@ -45,18 +46,23 @@ def nest_values(function: Callable[..., Any], values: Mapping[str, Any]) -> dict
     return arguments
 
 
-def list_defaults(function: Callable[..., Any], *, without: Collection[str]) -> dict[str, Any]:
+def list_defaults(function: Callable[..., Any], *, without: Mapping[str, Any]) -> dict[str, Any]:
     """The defaults that a table can show: plain values and tuples of them, also in a dataclass or a dict.
 
     >>> def experiment(*, rate=0.1, sgd={"momentum": 0.9}, data=[1, 2], seed=0): ...
-    >>> list_defaults(experiment, without=["rate"])
+    >>> list_defaults(experiment, without={"rate": 1.0})
     {'sgd.momentum': 0.9, 'seed': 0}
     """
     try:
         parameters = inspect.signature(function).parameters
     except (TypeError, ValueError):
         return {}
-    defaults = {name: x.default for name, x in parameters.items() if name not in without}
+    recipe = get_recipe(function, without)
+    defaults = {
+        name: recipe.get(name, parameter.default)
+        for name, parameter in parameters.items()
+        if name not in without
+    }
     return _flatten_plain_values(defaults, "")
 
 
