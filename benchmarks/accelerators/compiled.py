@@ -33,9 +33,7 @@ TARGETS = "v5e:4x4", "v5p:2x2x4", "h100:8"
 WORSE = 0.03
 
 
-HEAD = (
-    "| workload | chips | peak memory | sent | sent during products | cycles |\n" + "|---" * 6 + "|"
-)
+COLUMNS = ("workload", "chips", "peak memory", "sent", "sent during products", "cycles")
 
 
 class Size(NamedTuple):
@@ -283,7 +281,12 @@ def measure(
     """
     if unknown := {*jobs} - {*JOBS}:
         raise Refused(f"no job is called {', '.join(unknown)}; write some of {', '.join(JOBS)}")
-    lines, failed = [], []
+    # XLA estimates cycles only for TPUs.
+    has_tpu = not all(target.startswith("h100") for target in targets)
+    columns = COLUMNS if has_tpu else COLUMNS[:-1]
+    head = [f"| {' | '.join(columns)} |", "|---" * len(columns) + "|"]
+    lines = []
+    failed = []
     for name in jobs:
         for target in targets:
             print(f"compiling {name} for {target}", file=sys.stderr, flush=True)
@@ -292,11 +295,11 @@ def measure(
             except Refused as error:
                 cells = [f"failed: {error}", "", "", ""]
                 failed.append(str(error))
-            lines.append(f"| {' | '.join([name, target, *cells])} |")
+            lines.append(f"| {' | '.join([name, target, *cells][: len(columns)])} |")
             print(lines[-1], file=sys.stderr, flush=True)
     if len(failed) == len(lines):
         raise Refused(f"no step could be compiled: {failed[-1]}")
-    return "\n".join([f"The models have {layers} layers.", "", HEAD, *lines])
+    return "\n".join([f"The models have {layers} layers.", "", *head, *lines])
 
 
 def compared(target: str, name: str, *, size: str = "", layers: int = 2) -> tuple[Cost, Cost]:

@@ -68,8 +68,8 @@ def test_a_job_that_fails_does_not_lose_the_others(monkeypatch):
     monkeypatch.setattr(compiled, "compared", compared)
     lines = compiled.measure(targets=("h100:8",), jobs=("fsdp", "gossip")).splitlines()
     assert lines[-2:] == [
-        "| fsdp | h100:8 | failed: XLA aborted |  |  |  |",
-        "| gossip | h100:8 | **2.00 GB (+50 %)** | f32 1.00 GB |  |  |",
+        "| fsdp | h100:8 | failed: XLA aborted |  |  |",
+        "| gossip | h100:8 | **2.00 GB (+50 %)** | f32 1.00 GB |  |",
     ]
     with pytest.raises(Refused, match="XLA aborted"):
         compiled.measure(targets=("h100:8",), jobs=("fsdp",))
