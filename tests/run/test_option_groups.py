@@ -124,7 +124,7 @@ def test_a_field_that_a_derived_site_adds_needs_no_sites():
 
 
 def test_the_name_of_a_flag_and_an_optional_group_get_their_fix():
-    with pytest.raises(TypeError, match="write jobs="):
+    with pytest.raises(jd.Refused, match="write jobs="):
         experiment(sites=2)
 
     def function(*, site: jd.options.Site | None): ...

@@ -12,7 +12,7 @@ from jaxdist.algorithms.local_updates.fragments import layers
 from jaxdist.algorithms.local_updates.streaming_diloco import streaming_diloco
 from jaxdist.compress import Compressor, Feedback, chunked_top_k, error_feedback, int4, int8, sign
 from jaxdist.errors import Refused
-from jaxdist.run.options.base import Group, list_changed_flags
+from jaxdist.run.options.defaults import list_changed_flags
 
 Compress = Literal["none", "int8", "int4", "sign", "sparse", "unbiased_int4"]
 COMPRESSORS = {
@@ -27,16 +27,15 @@ DEFAULT_PERIOD = 20
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class DiLoCo(Group):
+class DiLoCo:
     """The options of `jd.diloco` and `jd.streaming_diloco`, whose outer optimizer has Nesterov momentum.
 
     Attributes:
-      period: the local steps between two outer steps (default: 20, unless the config says otherwise)
-      compress: the messages; int4, sign and sparse have error feedback (default: none, unless the config says
-        otherwise)
+      period: the local steps between two outer steps (default: 20)
+      compress: the messages; int4, sign and sparse have error feedback (default: none)
       outer_rate: the learning rate of the outer optimizer
       outer_momentum: its momentum; the paper has 0.9, for runs of hundreds of outer steps
-      fragments: the parts in which streaming DiLoCo sends the model
+      fragments: the parts in which streaming DiLoCo sends the model; a divisor of --period
       delay: the steps for which a fragment travels while training continues
       merge: progress keeps the steps taken during --delay; blend averages the local and the outer model
     """
@@ -89,10 +88,19 @@ class DiLoCo(Group):
         if flags and method != "streaming_diloco":
             raise Refused(f"{flags[0]} is for streaming DiLoCo: use --algorithm streaming_diloco")
 
-        if method == "streaming_diloco" and 0 < self.local_steps <= self.delay:
+        if method != "streaming_diloco":
+            return
+
+        if 0 < self.local_steps <= self.delay:
             raise Refused(
                 f"--delay {self.delay} with --period {self.local_steps}: a fragment must arrive before it "
                 f"is sent again; write --period {self.delay + 1}, or a shorter delay"
+            )
+        if self.fragments > 0 and self.local_steps % self.fragments:
+            fewer = max(n for n in range(1, min(self.fragments, 100)) if self.local_steps % n == 0)
+            raise Refused(
+                f"--period {self.local_steps} is not a multiple of the {self.fragments} fragments; write "
+                f"--fragments {fewer}"
             )
 
     def make_diloco(

@@ -3,15 +3,18 @@
 import dataclasses
 import functools
 import inspect
+import itertools
 from collections.abc import Callable, Mapping
 from inspect import Parameter
-from typing import Any, NamedTuple, get_args, get_type_hints
+from types import NoneType, UnionType
+from typing import Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 from jaxdist.errors import Refused
 from jaxdist.run.config import grouped_help
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.recipes import ATTRIBUTE, OPTION, Recipes, format_flags, get_recipe
-from jaxdist.run.options.base import Group
+from jaxdist.run.options.defaults import is_built_in, replace_defaults
+from jaxdist.run.options.schedule import Schedule, warn_of_ignored_steps
 
 
 class _Option(NamedTuple):
@@ -53,6 +56,12 @@ def flatten(
       ...     return steps, privacy.make_dpsgd().epsilon
       >>> experiment(epsilon=3.0)
       (100, 3.0)
+
+      >>> @jd.options.flatten(recipes={"long": {"steps": 9000, "rate": 0.01}})
+      ... def experiment(*, recipe: str | None = None, steps: int = 100, rate: float = 0.1):
+      ...     return steps, rate
+      >>> experiment(recipe="long", rate=0.1)
+      (9000, 0.1)
     """
     if function is None:
         return functools.partial(flatten, rename=rename, recipes=recipes)
@@ -68,7 +77,7 @@ def flatten(
     def call(**keywords: Any) -> Any:
         for keyword, flag in aliases(signature.parameters).items():
             if flag in keywords:
-                raise TypeError(f"the keyword of the flag --{flag} is {keyword}: write {keyword}=")
+                raise Refused(f"the keyword of the flag --{flag} is {keyword}: write {keyword}=")
         signature.bind(**keywords)  # Raises Python's own error for an unknown or a missing keyword.
         recipe = get_recipe(call, keywords)
         arguments = {}
@@ -110,9 +119,13 @@ def _make_group(
             written[field] = keywords[parameter.name]
         elif parameter.name in recipe:
             from_recipe[field] = recipe[parameter.name]
-    if issubclass(group, Group):
-        return group._from_options(written, from_recipe)
-    return group(**from_recipe, **written)
+    if from_recipe and is_built_in(group):
+        # As a default, the period of a recipe is no error if the user chooses data parallelism.
+        group = replace_defaults(group, from_recipe)
+    instance = group(**from_recipe, **written)
+    if isinstance(instance, Schedule) and "steps" in written:
+        warn_of_ignored_steps(instance)
+    return instance
 
 
 def _list_options(
@@ -128,7 +141,7 @@ def _list_options(
     options = []
     for name, parameter in inspect.signature(function).parameters.items():
         hint = hints.get(name, Parameter.empty)
-        if any(isinstance(x, type) and issubclass(x, Group) for x in get_args(hint)):
+        if any(map(is_built_in, get_args(hint))):
             raise Refused(f"the group {name} has the type {hint}: expected only its class")
         if not (isinstance(hint, type) and dataclasses.is_dataclass(hint)):
             keyword = parameter.replace(kind=Parameter.KEYWORD_ONLY, annotation=hint)
@@ -198,18 +211,42 @@ def _check_names(options: list[_Option], rename: Mapping[str, str]) -> None:
 
 
 def _check_recipes(options: list[_Option], recipes: Recipes) -> None:
-    defaults = {option.parameter.name: option.parameter.default for option in options}
-    if OPTION not in defaults:
+    parameters = {option.parameter.name: option.parameter for option in options}
+    keywords_by_flag = {flag: keyword for keyword, flag in aliases(parameters).items()}
+    if OPTION not in parameters:
         raise Refused(
             f"no option selects one of the recipes: add the keyword {OPTION}: str | None = None"
         )
     for title, recipe in recipes.items():
-        for name in recipe:
-            if defaults.get(name, Parameter.empty) is Parameter.empty:
+        for name, value in recipe.items():
+            if name in keywords_by_flag:
+                raise Refused(
+                    f"the recipe {title} has the flag {name!r}: write its keyword, {keywords_by_flag[name]!r}"
+                )
+            if name not in parameters or parameters[name].default is Parameter.empty:
                 raise Refused(
                     f"the recipe {title} has {name!r}: expected a keyword that has a default, one of "
-                    f"{', '.join(defaults)}"
+                    f"{', '.join(parameters)}"
                 )
+            choices = _list_choices(parameters[name].annotation)
+            if choices and value not in choices:
+                raise Refused(f"the recipe {title} has {name}={value!r}: expected one of {choices}")
+
+
+def _list_choices(hint: Any) -> list[Any]:
+    """The values of a type that allows only some; empty for any other type.
+
+    >>> _list_choices(Literal["a", "b"] | None), _list_choices(int | None)
+    (['a', 'b', None], [])
+    """
+    if hint is NoneType:
+        return [None]
+    if get_origin(hint) is Literal:
+        return list(get_args(hint))
+    if get_origin(hint) not in (Union, UnionType):
+        return []
+    members = [_list_choices(member) for member in get_args(hint)]
+    return list(itertools.chain(*members)) if all(members) else []
 
 
 def _format_docstring(
@@ -223,7 +260,10 @@ def _format_docstring(
         entries = sections.setdefault(option.title, dict(own_sections.get(option.title, {})))
         entries[option.parameter.name] = option.description
         if option.parameter.name == OPTION:
-            lists = [f"{name} has {format_flags(recipe)}" for name, recipe in recipes.items()]
+            lists = [
+                f"{name} changes the defaults to {format_flags(recipe)}"
+                for name, recipe in recipes.items()
+            ]
             entries[OPTION] = "; ".join(filter(None, [option.description, *lists]))
 
     lines = [grouped_help.read_summary(function)]

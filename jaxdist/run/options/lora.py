@@ -4,11 +4,11 @@ import dataclasses
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.run.options.base import Group, list_changed_flags
+from jaxdist.run.options.defaults import list_changed_flags
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class LoRA(Group):
+class LoRA:
     """The options with which `jd.tasks.text` trains an adapter in place of all weights.
 
     Attributes:

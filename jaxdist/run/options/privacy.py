@@ -6,12 +6,12 @@ from pathlib import Path
 
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
-from jaxdist.run.options.base import Group, list_changed_flags
+from jaxdist.run.options.defaults import list_changed_flags
 from jaxdist.storage import privacy_statement
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Privacy(Group):
+class Privacy:
     """The options of `jd.DPSGD`. A record is a row or a person of a table, an image, or a chat.
 
     Attributes:

@@ -2,20 +2,18 @@
 
 import dataclasses
 import math
-from collections.abc import Mapping
-from typing import Any, Self
 
 import optax
 
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
-from jaxdist.run.options.base import Group, list_changed_flags
+from jaxdist.run.options.defaults import list_changed_flags
 from jaxdist.tasks.base import Task
 from jaxdist.utils.result_warnings import warn
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Schedule(Group):
+class Schedule:
     """A length in steps or epochs, and a learning rate with a linear warm-up and a cosine decay.
 
     Attributes:
@@ -45,17 +43,6 @@ class Schedule(Group):
             raise Refused(
                 f"--epochs {self.epochs:g} and --steps {self.steps}: expected one of them"
             )
-
-    @classmethod
-    def _from_options(cls, written: Mapping[str, Any], from_recipe: Mapping[str, Any]) -> Self:
-        schedule = super()._from_options(written, from_recipe)
-        # Released configs have accepted epochs together with the default number of steps.
-        if "steps" in written and schedule.epochs and not list_changed_flags(schedule, "steps"):
-            warn(
-                f"--steps {schedule.steps} is ignored because of --epochs {schedule.epochs:g}; to train for "
-                "these steps, write --epochs None"
-            )
-        return schedule
 
     def count_steps(self, task: Task, *, period: int = 1, sites: int = 1) -> int:
         """Returns the `steps` of an experiment.
@@ -91,6 +78,15 @@ class Schedule(Group):
         end = peak / (1 / self.decay_to) if self.decay_to else 0.0
         warmup_steps = int(self.warmup * steps)
         return optax.warmup_cosine_decay_schedule(0.0, peak, warmup_steps, max(1, steps), end)
+
+
+def warn_of_ignored_steps(schedule: Schedule) -> None:
+    """Is called if the user has written `steps`. Released configs have accepted their default with epochs."""
+    if schedule.epochs and not list_changed_flags(schedule, "steps"):
+        warn(
+            f"--steps {schedule.steps} is ignored because of --epochs {schedule.epochs:g}; to train for "
+            "these steps, write --epochs None"
+        )
 
 
 def _count_epoch_steps(task: Task) -> float:

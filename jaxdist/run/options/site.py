@@ -5,13 +5,13 @@ from typing import Literal
 
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
-from jaxdist.run.options.base import Group, list_changed_flags
+from jaxdist.run.options.defaults import list_changed_flags
 from jaxdist.sites.settings import Joint
 from jaxdist.utils.result_warnings import warn
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Site(Group):
+class Site:
     """The options of `jd.Joint`. The flags of `job` and `jobs` are `--site` and `--sites`.
 
     Attributes:

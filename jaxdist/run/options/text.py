@@ -4,11 +4,10 @@ import dataclasses
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.run.options.base import Group
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Text(Group):
+class Text:
     """The options with which `jd.tasks.text` reads its data.
 
     Attributes:

@@ -83,7 +83,7 @@ def test_help_lists_the_flags_of_a_recipe(path, capsys):
     with pytest.raises(SystemExit, match="0"):
         config_file.read(str(path), ["--help"])
     printed = " ".join(capsys.readouterr().out.split())
-    assert "slow_link has --algorithm diloco --period 5 --outer-rate 0.9 --nesterov" in printed
+    assert "defaults to --algorithm diloco --period 5 --outer-rate 0.9 --nesterov" in printed
 
 
 def test_unknown_names_are_rejected(path):
@@ -91,6 +91,13 @@ def test_unknown_names_are_rejected(path):
         config_file.read(str(path), ["--recipe", "slow"])
     with pytest.raises(jd.Refused, match="the recipe long has 'stpes'"):
         jd.options.flatten(lambda *, recipe=None, steps=1: None, recipes={"long": {"stpes": 9}})
+
+    def function(*, recipe=None, site: jd.options.Site): ...
+
+    with pytest.raises(jd.Refused, match="write its keyword, 'jobs'"):
+        jd.options.flatten(function, recipes={"many": {"sites": 9}})
+    with pytest.raises(jd.Refused, match=r"expected one of \['gather'"):
+        jd.options.flatten(function, recipes={"many": {"route": "exchnage"}})
     with pytest.raises(jd.Refused, match="add the keyword recipe"):
         jd.options.flatten(lambda *, steps=1: None, recipes={"long": {"steps": 9}})
 
