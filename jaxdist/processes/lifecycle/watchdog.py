@@ -231,6 +231,7 @@ def _watchdog_loop(loop: _Loop, over: threading.Event, stall_timeout: float) -> 
             spoke = instant
             # While steps are taken, the lines of progress are enough.
             if not means.rate or status["lasted"] >= QUIET_SECONDS / 2:
+                warned = instant
                 loop.log(loop.waits_for(status))
 
 

@@ -47,14 +47,20 @@ def short_names(groups: Sequence[Group], renames: Mapping[str, str] = NO_RENAMES
       >>> names = short_names([Group(name, ()) for name in folders], {"b": "Ours"})
       >>> names.title, names.texts
       ('method, rate', ['a, 0.1', 'Ours, 0.2, period=4'])
+
+      A folder that is named after a value is not repeated:
+
+      >>> short_names([Group("a/method=a", ()), Group("new/method=b", ())]).texts
+      ['a', 'new, b']
     """
     pairs = _list_differences(groups)
     keywords = [key for key, _ in pairs[0] if key and all(key in dict(each) for each in pairs)]
     words = {word: renames.get(word, word) for word in list_words(groups)}
     values = []
     for each in pairs:
-        folders = [words[value] for key, value in each if value and not key]
         listed = [words[dict(each)[key]] for key in keywords]
+        folders = [words[value] for key, value in each if value and not key]
+        folders = [folder for folder in folders if folder not in listed]
         others = [f"{words[key]}={words[x]}" for key, x in each if key and key not in keywords]
         values.append((*folders, *listed, *others))
     title = (renames.get(key, re.sub("[_.]", " ", key)) for key in keywords)
