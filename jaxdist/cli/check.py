@@ -80,7 +80,7 @@ def run(
         warn(flag_names.as_flags(unused_steps, made.keywords))
     for name, value in made.keywords.items():
         printing.row(name, value)
-    for line in data_summary.lines(planned.task, made.keywords):
+    for line in data_summary.lines(planned.task, made.keywords, most=len(planned.task.read)):
         printing.row("data", line)
     if epochs := data_summary.epochs(planned.task, planned.steps):
         printing.row("data", epochs)

@@ -26,6 +26,10 @@ from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import data_versions, package_versions, result_warnings
 
+OTHER_OPTIONS = (
+    "These are the config's options. jaxdist train --help lists --workdir, --resume and others.\n"
+)
+
 
 class Config(NamedTuple):
     """An experiment with everything that is recorded about its config.
@@ -132,6 +136,8 @@ def read(
             raise Refused(
                 f"{path} defines no experiment(); write def experiment(*, workers: int = 8)"
             )
+        if command_line.HELP.intersection(arguments):
+            print(OTHER_OPTIONS)
         called = command_line.read(
             build, arguments, program=f"jaxdist train {path}", is_recorded=keywords is not None
         ).arguments

@@ -9,7 +9,7 @@ from jaxdist.utils import terminal
 MOST = 20
 
 
-def lines(task: Task, options: Collection[str] = ()) -> list[str]:
+def lines(task: Task, options: Collection[str] = (), most: int = MOST) -> list[str]:
     """The first lines of `Task.read`, in which control characters are escaped.
 
     Suggested arguments are shown as flags if they are among the `options` of the config.
@@ -18,9 +18,9 @@ def lines(task: Task, options: Collection[str] = ()) -> list[str]:
     >>> lines(SimpleNamespace(read=[f"x{i}: numbers" for i in range(30)]))[-2:]
     ['x19: numbers', 'and 10 more']
     """
-    more = len(task.read) - MOST
+    more = len(task.read) - most
     last = [f"and {more:,} more"] if more > 0 else []
-    return [*(terminal.printable(as_flags(line, options)) for line in task.read[:MOST]), *last]
+    return [*(terminal.printable(as_flags(line, options)) for line in task.read[:most]), *last]
 
 
 def epochs(task: Task, steps: int) -> str:

@@ -15,13 +15,19 @@ def describe_step(then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     >>> then = {"numbers": [0.01, 0.1], "uses": [2, 2]}
     >>> describe_step(then, {"numbers": [0.1], "uses": [4]})
     '0.01 then, 0.1 now'
+    >>> describe_step({"numbers": [2.0]}, {"numbers": [3.0, 4.0]})
+    'constants: 2 then, 3, 4 now'
     """
     details = []
     if "period" in then and "period" in now and then["period"] != now["period"]:
         details.append(f"the period was {then['period']} and is {now['period']}")
 
     old_numbers, new_numbers = _compare_numbers(then, now)
-    details += _list_values(map("{:g}".format, old_numbers), map("{:g}".format, new_numbers))
+    numbers = _list_values(map("{:g}".format, old_numbers), map("{:g}".format, new_numbers))
+    # Whole numbers alone would read as the numbers of steps.
+    if numbers and all(x % 1 == 0 for x in (*old_numbers, *new_numbers)):
+        numbers[0] = f"constants: {numbers[0]}"
+    details += numbers
     if "is_random" in then and then["is_random"] != now.get("is_random", then["is_random"]):
         when = "now" if now["is_random"] else "then"
         details.append(f"random numbers in the loss, as for dropout, only {when}")

@@ -207,8 +207,9 @@ class PendingExchanges:
         self._has_advised = True
         fix = _suggest_delay(self._config, busy_steps, longest_steps)
         self._log(
-            f"this site waits for {waiting_share:.0%} of its time, because an exchange takes as long as "
-            f"{longest_steps:.1f} of its steps: {fix}, unless another site takes slower steps"
+            f"this site waits for {waiting_share:.0%} of its time in its recent rounds, because an exchange "
+            f"takes as long as {longest_steps:.1f} of its steps: {fix}, unless another site takes slower "
+            "steps"
         )
 
 
