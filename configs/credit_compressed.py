@@ -21,7 +21,7 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight lenders predict bad loans together and send only a tenth of the entries of their gradients.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -19,7 +19,7 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight lenders predict bad loans with a logistic regression by gossip: one neighbor per step, no server.
 
     Args:
       workers: the number of workers, each with its own part of the data

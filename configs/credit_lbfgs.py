@@ -12,7 +12,7 @@ import jaxdist as jd
 
 
 def experiment(*, workers: int = 8, steps: int = 20, seed: int = 0) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight lenders fit a logistic regression for bad loans with L-BFGS, on all loans at every step.
 
     Args:
       workers: the number of workers, each with its own part of the data

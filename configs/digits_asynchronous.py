@@ -23,7 +23,7 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers of unequal speed learn handwritten digits by asynchronous local SGD, in simulated time.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -23,7 +23,7 @@ def experiment(
     steps: int = 1000,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """128 clients learn handwritten digits by SCAFFOLD; eight of them take part in each round.
 
     Args:
       workers: the number of clients that take part in a round

@@ -22,7 +22,7 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers on a ring, each with images of two digits only, learn all ten by exact diffusion.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -22,7 +22,7 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight clients with different digits learn by federated averaging, in rounds of 20 steps.
 
     Args:
       workers: the number of workers, each with its own part of the data

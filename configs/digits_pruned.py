@@ -20,7 +20,7 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn handwritten digits while nine of ten weights are pruned.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -19,7 +19,7 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers on a ring learn handwritten digits by D-PSGD, which overlaps sending and computing.
 
     Args:
       workers: the number of workers, each with its own part of the data

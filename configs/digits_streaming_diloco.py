@@ -23,7 +23,7 @@ def experiment(
     seed: int = 0,
     overlap: bool = False,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn handwritten digits by Streaming DiLoCo, sending half of the model every 10 steps.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -25,7 +25,7 @@ def experiment(
     clip: float | None = None,
     evaluate_every: int = 200,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Four workers train a small language model by averaging their gradients: the baseline.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -30,7 +30,7 @@ def experiment(
     outer_momentum: float = 0.9,
     evaluate_every: int = 200,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Four workers train a small language model by DiLoCo, with an outer step every 20 steps.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -46,7 +46,7 @@ def experiment(
     steps: int = 300,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Four workers train a small language model by MuLoCo: DiLoCo with Muon as the inner optimizer.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -21,7 +21,7 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Four workers train a language model on paragraphs of varying length; every byte has the same weight.
 
     Args:
       workers: the number of workers, each with its own part of the data

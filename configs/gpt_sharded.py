@@ -50,7 +50,7 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """A GPT of any size, each worker spread over several devices: DiLoCo, gossip or all-reduce between them.
 
     Model options:
       size: the size of the model

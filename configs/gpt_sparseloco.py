@@ -23,7 +23,7 @@ def experiment(
     steps: int = 300,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Four workers train a small language model by SparseLoCo: DiLoCo with a 130th of the bytes.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -20,7 +20,7 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Five hospitals learn to diagnose breast cancer together: the mean of all gradients.
 
     Args:
       workers: the number of hospitals

@@ -21,7 +21,7 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Five hospitals learn to diagnose breast cancer, and send only a tenth of their gradients' entries.
 
     Args:
       workers: the number of hospitals

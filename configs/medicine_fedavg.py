@@ -21,7 +21,7 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Five hospitals learn to diagnose breast cancer by federated averaging, in rounds of 20 steps.
 
     Args:
       workers: the number of hospitals

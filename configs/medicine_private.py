@@ -29,7 +29,7 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Sixteen hospitals learn to diagnose breast cancer by federated averaging with differential privacy.
 
     Args:
       workers: the number of hospitals

@@ -27,7 +27,7 @@ def experiment(
     resident: bool = False,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn MNIST by gossip with Adam: an MLP 784-64-10, batches of 32, five epochs.
 
     Args:
       workers: the number of workers, each with its own part of the data

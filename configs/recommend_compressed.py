@@ -30,7 +30,7 @@ def experiment(
     seed: int = 0,
     epsilon: float = 1e-8,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """The same as recommend_all_reduce, but only the entries of the gradient that are not zero are sent.
 
     Args:
       workers: the number of workers, each with its own part of the data

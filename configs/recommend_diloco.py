@@ -30,7 +30,7 @@ def experiment(
     outer_learning_rate: float = 0.7,
     outer_momentum: float = 0.9,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers train a recommender for 1,000 users by DiLoCo: one message in 20 steps.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -53,7 +53,7 @@ def experiment(
     steps: int = 390,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Four workers learn to predict clicks with DLRM, each on one device or on several.
 
     Model options:
       size: the size of the model

@@ -30,7 +30,7 @@ def experiment(
     seed: int = 0,
     epsilon: float = 1e-8,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers train a recommender for 1,000 users by gossip: one neighbor per step, no server.
 
     Args:
       workers: the number of workers, each with its own part of the data

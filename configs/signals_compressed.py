@@ -28,7 +28,7 @@ def experiment(
     steps: int = 6000,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn to classify signals by DiLoCo, with pseudo-gradients compressed to int4.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -26,7 +26,7 @@ def experiment(
     steps: int = 6000,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn to classify signals by DiLoCo, with an outer step every 20 steps.
 
     Args:
       workers: the number of workers, each with its own part of the data

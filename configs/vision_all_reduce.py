@@ -21,7 +21,7 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn digits with a residual network: the mean of all gradients in every step.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -27,7 +27,7 @@ def experiment(
     test: str = "test",
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn CIFAR-10 with ResNet-18: the mean of all gradients in every step.
 
     Args:
       workers: the number of workers, each with its own part of the data

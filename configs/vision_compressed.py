@@ -24,7 +24,7 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn to recognize digits with a residual network by DiLoCo, with messages in int4.
 
     Args:
       workers: the number of workers, each with its own part of the data

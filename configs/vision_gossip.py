@@ -20,7 +20,7 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options.
+    """Eight workers learn to recognize digits with a residual network by gossip: one neighbor per step.
 
     Args:
       workers: the number of workers, each with its own part of the data

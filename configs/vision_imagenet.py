@@ -33,7 +33,9 @@ def experiment(
     test: str = "validation",
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options. The learning rate is that of 256 images.
+    """Eight workers learn ImageNet with ResNet-50 in bfloat16: the mean of all gradients in every step.
+
+    The learning rate is that of 256 images.
 
     Args:
       workers: the number of workers, each with its own part of the data

@@ -50,7 +50,9 @@ def experiment(
     test: str = "test",
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options. The learning rate is that of 64 images.
+    """Sixteen workers on a ring learn CIFAR-10 with ResNet-20 and batch norms, as in papers on gossip.
+
+    The learning rate is that of 64 images.
 
     Args:
       workers: the number of workers, each with its own part of the data
