@@ -6,8 +6,9 @@
     jaxdist export runs/language_model --to tuned               # a folder that transformers opens
 
 A new model is trained with Muon and DiLoCo, whose workers send one bit per parameter every four steps.
-That is the recipe of docs/benchmarks.md: `--algorithm all_reduce` sends 85 times as much with two workers,
-and 101 times with four, for a slightly lower loss. A pretrained model is tuned with AdamW and `all_reduce`.
+`--algorithm all_reduce` sends 85 times as much with two workers, and 101 times with four, for a slightly
+lower loss. A pretrained model is tuned with AdamW and `all_reduce`. Sites on a slow link write
+`--recipe fine_tuning` or `--recipe pre_training`.
 
 `--model` needs the extra `pretrained`. A run records `tokens_per_second`, `mfu` and `test/perplexity`, and
 writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and two TPU slices.
@@ -23,6 +24,28 @@ from optax.contrib import MuonDimensionNumbers
 
 import jaxdist as jd
 
+# The settings for slow links that docs/benchmarks.md measures. `choose_learning_rate` has their rates.
+RECIPES = {
+    "fine_tuning": {
+        "lora": 8,
+        "method": "diloco",
+        "period": 30,
+        "compress": "int8",
+        "outer_rate": 1.2,
+        "outer_momentum": 0.5,
+    },
+    "pre_training": {
+        "method": "streaming_diloco",
+        "period": 30,
+        "delay": 5,
+        "merge": "progress",
+        "compress": "unbiased_int4",
+        "outer_rate": 0.9,
+        "outer_momentum": 0.6,
+        "warmup": 0.01,
+    },
+}
+
 
 @dataclass(frozen=True)
 class Site(jd.options.Site):
@@ -31,7 +54,18 @@ class Site(jd.options.Site):
     deadline_seconds: float = 1800.0
 
 
-@jd.options.flatten
+@dataclass(frozen=True)
+class DiLoCo(jd.options.DiLoCo):
+    """Two defaults depend on the training.
+
+    Attributes:
+      period: the local steps between two outer steps (default: 4 to pre-train without --sites, else 20)
+      compress: the messages; int4, sign and sparse have error feedback (default: sign to pre-train without
+        --sites, else none)
+    """
+
+
+@jd.options.flatten(recipes=RECIPES)
 def experiment(
     *,
     text: jd.options.Text,
@@ -55,7 +89,7 @@ def experiment(
     peak_flops: float | None = None,
     method: Literal["all_reduce", "zero", "diloco", "streaming_diloco", "gossip"] | None = None,
     workers: int = 2,
-    diloco: jd.options.DiLoCo,
+    diloco: DiLoCo,
     fsdp: int = 1,
     accumulate: int = 1,
     bfloat16: bool = False,
@@ -63,8 +97,9 @@ def experiment(
     remat_policy: Literal["nothing", "dots"] = "nothing",
     site: Site,
     privacy: jd.options.Privacy,
+    recipe: Literal["fine_tuning", "pre_training"] | None = None,
 ) -> jd.Experiment:
-    """Trains a language model. Pre-training with DiLoCo on one site defaults to --period 4 --compress sign.
+    """Pre-trains or fine-tunes a language model on texts, chats or token shards.
 
     Model options:
       model: a name on Hugging Face, or a folder (default: a new model of --layers and --width)
@@ -78,7 +113,7 @@ def experiment(
       batch_size: rows per worker and step
       inner: the optimizer of a worker (default: muon to pre-train, except with zero; else adamw)
       learning_rate: the peak (default: 5e-5 to fine-tune, 1e-3 with --lora; to pre-train 1 / width with Muon,
-        and 0.4 / width with AdamW)
+        and 0.4 / width with AdamW; with --recipe, 2e-3 for LoRA and 0.704 / width for Muon)
       momentum: of the inner optimizer
       skip_spikes: skip the steps at which the loss or the gradient spikes
       seed: of the parameters and the order of the data
@@ -88,6 +123,7 @@ def experiment(
       peak_flops: the FLOP/s of one device, for the MFU (default: known for TPUs and common GPUs)
 
     Algorithm options:
+      recipe: defaults for a slow link, also of --learning-rate, which your own flags override
       method: the algorithm; zero is ZeRO-1 (default: diloco to pre-train or with --sites, else all_reduce)
       workers: the workers of all sites; each has a copy of the model
 
@@ -116,6 +152,13 @@ def experiment(
     # Wrong options are rejected before the model is loaded.
     dpsgd = privacy.make_dpsgd(pretrained=[model, lora.adapter])
     joint = site.make_joint(diloco.compressor)
+    if recipe == "fine_tuning" and not is_pretrained:
+        raise jd.Refused("--recipe fine_tuning needs --model, without --from-scratch")
+    if recipe == "pre_training" and not is_new:
+        raise jd.Refused(
+            "--recipe pre_training is for a new model without LoRA: add --from-scratch, or write --recipe "
+            "fine_tuning"
+        )
     lora.check(is_pretrained=is_pretrained)
     diloco.check(method)
     if joint and not is_diloco:
@@ -154,11 +197,14 @@ def experiment(
         note = "the frozen weights are random: this run only tests speed"
         task = task._replace(read=[*task.read, note])
 
-    if learning_rate is None and is_new:
-        learning_rate = (1.0 if inner == "muon" else 0.4) / network.width
-    elif learning_rate is None:
-        learning_rate = 1e-3 if lora.is_enabled else 5e-5
+    if learning_rate is None:
+        learning_rate = choose_learning_rate(recipe, inner, lora, network.width, is_new=is_new)
     period = diloco.local_steps if is_diloco else 1
+    if recipe:
+        note = f"{recipe}: {method}, period {period}, {inner}, learning rate {learning_rate:g}"
+        if lora.adapter:
+            note += ", with the adapter's own rank"
+        task = task._replace(read=[note, *task.read])
     steps = schedule.count_steps(task, period=period, sites=site.jobs)
     learning_rates = schedule.make_learning_rate(learning_rate, steps)
     optimizer = make_optimizer(inner, learning_rates, momentum)
@@ -244,6 +290,19 @@ def load_model(
         return network, {"tokenizer": tokenizer}
     base_model = network.name_or_path if name == lora.adapter else name
     return network, {"tokenizer": tokenizer, "params": params, "base_model": base_model}
+
+
+def choose_learning_rate(
+    recipe: str | None, inner: str, lora: jd.options.LoRA, width: int, *, is_new: bool
+) -> float:
+    """The default for the peak. A recipe's rate applies only to the training for which it was tuned."""
+    if lora.is_enabled:
+        return 2e-3 if recipe == "fine_tuning" else 1e-3
+    if not is_new:
+        return 5e-5
+    if inner == "adamw":
+        return 0.4 / width
+    return (0.704 if recipe == "pre_training" else 1.0) / width
 
 
 def make_optimizer(

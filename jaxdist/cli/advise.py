@@ -7,6 +7,12 @@ from tyro.conf import Suppress
 
 from jaxdist.cli import accelerators, printing
 
+SLOW_BYTES_PER_SECOND = 100e6 / 8
+RECIPES = (
+    "this ranking is by the time to a modest accuracy; for the final loss, start from --recipe fine_tuning "
+    "or --recipe pre_training of configs/language_model.py (docs/slow_links.md)"
+)
+
 
 def run(
     config: str | None = None,
@@ -87,6 +93,8 @@ def run(
     printing.row("  about as fast", "; ".join(others) or "none")
     if slower > 1:
         printing.row("stragglers", advise.STRAGGLERS)
+    if link.network.bytes_per_second <= SLOW_BYTES_PER_SECOND:
+        printing.row("language models", RECIPES)
     size = size_bytes(params)
     printing.row("parameters", f"{size:,} bytes")
     printing.row("time of a gradient", f"{step_seconds:.3g} s, {source}")

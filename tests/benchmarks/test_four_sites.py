@@ -2,8 +2,13 @@
 
 import doctest
 import json
+import re
+
+import numpy as np
+import pytest
 
 from benchmarks.cross_site import four_sites, site_tuning
+from jaxdist.run.config import config_file
 
 
 def test_both_sides_reach_their_optimum_on_the_validation_set(tmp_path, monkeypatch):
@@ -44,6 +49,17 @@ def test_runs_of_the_same_new_seed_are_compared_and_none_is_repeated(tmp_path, m
     assert doctest.testmod(four_sites).failed == 0
 
 
-def test_the_guide_has_the_options_of_the_benchmark():
-    guide = (four_sites.ROOT / "docs" / "slow_links.md").read_text("utf-8").replace(" \\\n ", "")
-    assert site_tuning.flags(four_sites.settings(four_sites.LARGE)[1]) in guide
+@pytest.mark.medium
+def test_the_guide_has_the_options_of_the_benchmark(tmp_path, monkeypatch, standard_promotion):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "corpus.txt").write_text(str(list(range(5000))))
+    guide = (four_sites.ROOT / "docs" / "slow_links.md").read_text("utf-8").replace("\\\n", "")
+    command = re.search(r"(?m)^jaxdist train \S+ (--recipe pre_training .*)", guide)[1]
+    config = config_file.read(str(site_tuning.CONFIG), command.replace("s3://", "").split())
+
+    _, measured = four_sites.settings(four_sites.LARGE)
+    for name in ("test_windows", "evaluate_every", "save_every"):
+        del measured[name]
+    rates = config.experiment.schedules["learning_rate"](np.arange(measured["steps"]))
+    assert rates.max() == pytest.approx(measured.pop("learning_rate"))
+    assert {name: config.keywords[name] for name in measured} == measured

@@ -164,6 +164,13 @@ def test_a_command_without_what_it_needs_is_rejected(words, message, capsys):
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(("network", "is_slow"), [("100Mbit/s", True), ("ethernet_1g", False)])
+def test_a_slow_link_leads_to_the_recipes(network, is_slow, capsys):
+    sizes = ["--model-bytes", "500e6", "--step-seconds", "0.2"]
+    assert main.main(["advise", *sizes, "--network", network]) == 0
+    assert ("--recipe pre_training" in capsys.readouterr().out) == is_slow
+
+
 def test_sites_that_differ_in_speed_on_a_slow_link_are_advised_not_to_wait(capsys):
     given = ["advise", "--model-bytes", "500e6", "--step-seconds", "0.2", "--workers", "2"]
     assert main.main([*given, "--network", "100Mbit/s", "--slower", "3"]) == 0

@@ -55,6 +55,9 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, opti
         ({"model": "any", "adapter": "any", "lora": 4}, "--adapter has its own settings"),
         ({"lora": 4, "frozen_bfloat16": True, "lora_layers": ("q_proj", "v")}, "no layer 'v'"),
         ({"epochs": 2.0, "steps": 8}, "expected one of them"),
+        ({"recipe": "fine_tuning"}, "needs --model"),
+        ({"recipe": "pre_training", "model": "any"}, "add --from-scratch"),
+        ({"recipe": "pre_training", "layers": 12, "fragments": 12}, "write --fragments 10"),
         ({"epochs": 0.0}, "expected a positive"),
         ({"chat_template": "plain"}, "only for chats"),
         ({"lora_tokens": ("a",)}, "is for LoRA"),
@@ -176,3 +179,10 @@ def test_check_shows_what_the_model_learns_and_how_often(files, capsys, tmp_path
     printed = capsys.readouterr().out
     assert "in 18 steps the model sees the training data 2 times" in printed, "36 rows, 4 in a step"
     assert r"?<|im_end|>\n<|im_start|>assistant\n⟦Ahoy<|im_end|>⟧" in printed
+
+
+@pytest.mark.medium
+def test_the_rate_of_the_recipe_for_lora_is_not_used_for_all_weights(files):
+    experiment = CONFIG.experiment(**files, recipe="fine_tuning", lora=0, warmup=0.0)
+    assert experiment.schedules["learning_rate"](0) == pytest.approx(5e-5)
+    assert experiment.task.read[0] == "fine_tuning: diloco, period 30, adamw, learning rate 5e-05"
