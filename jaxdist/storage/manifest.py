@@ -3,6 +3,8 @@
 import errno
 import hashlib
 import json
+import os
+import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
@@ -167,9 +169,18 @@ def damage(
 
 
 def error_summary(error: BaseException) -> str:
-    """An error in one line; a long message is cut in the middle, since the cause is often at its end."""
+    """An error in one line; a long message is cut in the middle, since the cause is often at its end.
+
+    >>> error_summary(ValueError("Error writing a file [os_error_code='28']"))[-25:]
+    '(No space left on device)'
+    """
     text = " ".join(str(error).split())
     short = text if len(text) <= 200 else f"{text[:100]} ... {text[-100:]}"
+    # TensorStore may have the cause in the middle, and only its number at the end.
+    code = re.search(r"os_error_code='(\d+)'", text)
+    cause = os.strerror(int(code[1])) if code else ""
+    if cause not in short:
+        short += f" ({cause})"
     return f"{type(error).__name__}: {short}"
 
 
