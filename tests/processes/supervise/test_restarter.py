@@ -47,7 +47,8 @@ def test_without_interference_all_processes_exit_as_restartable(tmp_path, restar
     config, folder, port = runs.small(tmp_path), tmp_path / "run", runs.free_port()
     plan = {"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "term:0@step=9,term:1@step=9"}
     more = {**plan, "JAXDIST_RESTARTER": restarter}
-    both = [runs.join(i, port, config, folder, **more) for i in (0, 1)]
+    # At full speed, the run may end before the processes have agreed on a step to stop at.
+    both = [runs.join(i, port, config, folder, "--slow", "0.2", **more) for i in (0, 1)]
     ends = [runs.ended(process) for process in both]
     assert [code for code, _, _ in ends] == [expected, expected], ends
     assert "saved step" in ends[0][1]
