@@ -55,7 +55,8 @@ def test_the_guide_has_the_options_of_the_benchmark(tmp_path, monkeypatch, stand
     (tmp_path / "corpus.txt").write_text(str(list(range(5000))))
     guide = (four_sites.ROOT / "docs" / "slow_links.md").read_text("utf-8").replace("\\\n", "")
     command = re.search(r"(?m)^jaxdist train \S+ (--recipe pre_training .*)", guide)[1]
-    config = config_file.read(str(site_tuning.CONFIG), command.replace("s3://", "").split())
+    words = re.sub(r"s3://|--workdir \S+", "", command).split()
+    config = config_file.read(str(site_tuning.CONFIG), words)
 
     _, measured = four_sites.settings(four_sites.LARGE)
     for name in ("test_windows", "evaluate_every", "save_every"):
