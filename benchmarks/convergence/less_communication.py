@@ -20,8 +20,8 @@ import numpy as np
 
 import jaxdist as jd
 from benchmarks.convergence import curves
-from benchmarks.cross_site.site_tuning import flags
 from jaxdist.run.config import config_module
+from jaxdist.run.config.recipes import format_flags
 from jaxdist.run.reports.comparison import spread
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -171,7 +171,7 @@ def tuned(inner: str, method: str, folder: Path) -> Options:
     ]
     losses = [curve(options, 0, folder).losses[-1] for options in trials]
     for options, loss in zip(trials, losses, strict=True):
-        print(f"validation loss {loss:.4f}: {flags(options)}", file=sys.stderr)
+        print(f"validation loss {loss:.4f}: {format_flags(options)}", file=sys.stderr)
     return trials[int(np.nanargmin(losses))]
 
 
@@ -189,7 +189,7 @@ def table(results: Sequence[tuple[Options, Sequence[Curve]]]) -> str:
         rest = {name: x for name, x in options.items() if name not in ("inner", "method")}
         sent = f"{runs[0].sent[-1] / 1e6:.3g}"
         rows.append(
-            f"| {label(options)} | {spread([*losses])} | {gap} | {sent} | `{flags(rest)}` |"
+            f"| {label(options)} | {spread([*losses])} | {gap} | {sent} | `{format_flags(rest)}` |"
         )
     return "\n".join(rows)
 

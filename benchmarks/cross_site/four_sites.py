@@ -27,13 +27,13 @@ from benchmarks.cross_site.site_tuning import (
     SMALL,
     Options,
     corpus,
-    flags,
     stored,
     train,
 )
 from benchmarks.harness.site_network import ROOT, Network, isolated
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle.goodput import KINDS, Goodput, read_goodput
+from jaxdist.run.config.recipes import format_flags
 from jaxdist.run.reports.comparison import spread
 
 # 5,100 steps of 2,048 bytes are 10.3 tokens for each of the 1,017,216 parameters.
@@ -81,7 +81,7 @@ def pace(time: Goodput | None, records: Sequence[Options], period: int) -> tuple
 def train_sites(network: Network, megabits: float, **options: Any) -> dict[str, Any]:
     """Runs `jaxdist train` at each site, on a quarter of the files. The link stays slow to the end."""
     files = corpus()
-    command = [sys.executable, "-m", "jaxdist", "train", CONFIG, *flags(options).split()]
+    command = [sys.executable, "-m", "jaxdist", "train", CONFIG, *format_flags(options).split()]
     command += ["--sites", SITES, "--workers", SITES, "--folder", network.bucket()]
     network.limit(megabits)
     for site in range(SITES):

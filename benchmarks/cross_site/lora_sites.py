@@ -26,7 +26,8 @@ from benchmarks.cross_site.lora_in_one_launch import (
     train_alone,
     train_together,
 )
-from benchmarks.cross_site.site_tuning import CONFIG, SITES, Options, flags, stored
+from benchmarks.cross_site.site_tuning import CONFIG, SITES, Options, stored
+from jaxdist.run.config.recipes import format_flags
 from jaxdist.storage.metric_records import read_metrics
 
 POOLED = "pooled training"
@@ -53,7 +54,7 @@ def train_sites(folder: Path, *, split: str, **options: Any) -> dict[str, Any]:
     """Runs `jaxdist train` at each site, which evaluates the common model on its own held-out text."""
     with contextlib.ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=folder)))
-        common = ["train", CONFIG, "--model", options.pop("model"), *flags(options).split()]
+        common = ["train", CONFIG, "--model", options.pop("model"), *format_flags(options).split()]
         common += ["--sites", SITES, "--workers", SITES, "--folder", root / "shared"]
         processes = []
         for site, kind in enumerate(KINDS):
@@ -101,7 +102,7 @@ def tune(folder: Path, size: Options) -> tuple[dict[str, Options], str]:
         for candidate in candidates:
             result = run_once(folder, train_together, size | TUNING | ALGORITHMS[side] | candidate)
             losses.append(result["losses"][-1])
-            lines.append(f"| {side} | `{flags(candidate)}` | {losses[-1]:.3f} |")
+            lines.append(f"| {side} | `{format_flags(candidate)}` | {losses[-1]:.3f} |")
         best[side] = ALGORITHMS[side] | candidates[np.nanargmin(losses)]
     return best, "\n".join(lines)
 

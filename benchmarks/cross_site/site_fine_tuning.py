@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 
 from benchmarks.convergence.less_communication import corpus
-from benchmarks.cross_site.site_tuning import flags
 from benchmarks.harness.site_network import FAST_MEGABITS, ROOT, Network, isolated
 from jaxdist.errors import Refused
+from jaxdist.run.config.recipes import format_flags
 
 SITES = 2
 RECIPE = {"method": "streaming_diloco", "merge": "progress", "batch_size": 1, "test_windows": 4}
@@ -45,7 +45,7 @@ def train(network: Network, model: str, megabits: float, options: dict[str, Any]
     files, cores = corpus(), sorted(os.sched_getaffinity(0))
     command = [sys.executable, "-m", "jaxdist", "train", ROOT / "configs" / "language_model.py"]
     command += ["--model", model, "--sites", SITES, "--folder", network.bucket()]
-    command += [*flags(RECIPE | options).split(), "--held-out", *files["test"][:4]]
+    command += [*format_flags(RECIPE | options).split(), "--held-out", *files["test"][:4]]
     network.limit(megabits)
     for site in range(SITES):
         pinned = "taskset", "-c", ",".join(map(str, cores[site::SITES] or cores))
@@ -105,5 +105,7 @@ def measure(
         for records, peak_bytes in sites
     ]
     rows = [f"| {name} | {' | '.join(f'{x[name]:,.1f}' for x in columns)} |" for name in columns[0]]
-    setting = f"The link has {megabits:g} Mbit/s, and the options are `{flags(RECIPE | options)}`."
+    setting = (
+        f"The link has {megabits:g} Mbit/s, and the options are `{format_flags(RECIPE | options)}`."
+    )
     return "\n".join(["| | site 0 | site 1 |", "|---|--:|--:|", *rows, "", setting])

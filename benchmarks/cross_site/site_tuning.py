@@ -13,7 +13,7 @@ import math
 import platform
 import sys
 import sysconfig
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -22,6 +22,7 @@ import jax
 
 import jaxdist as jd
 from jaxdist.run.config import config_module
+from jaxdist.run.config.recipes import format_flags
 from jaxdist.run.options.diloco import COMPRESSORS
 from jaxdist.utils.arguments import check_count
 
@@ -117,14 +118,10 @@ def stored(folder: Path, run: Callable[..., Any], **options: Any) -> Any:
         folder.mkdir(parents=True, exist_ok=True)
         file.with_suffix(".new").write_text(json.dumps([options, result]), "utf-8")
         file.with_suffix(".new").replace(file)
-        print(f"loss {result['losses'][-1]:.4f}: {flags(options)}", file=sys.stderr, flush=True)
+        print(
+            f"loss {result['losses'][-1]:.4f}: {format_flags(options)}", file=sys.stderr, flush=True
+        )
     return json.loads(file.read_text("utf-8"))[1]
-
-
-def flags(options: Mapping[str, Any]) -> str:
-    """Options as on the command line of the config."""
-    words = (f"--{name.replace('_', '-')} {value}" for name, value in options.items())
-    return " ".join(words).replace("--method ", "--algorithm ")
 
 
 def search(start: Options, loss_of: Callable[[Options], float]) -> Iterator[tuple[float, Options]]:
@@ -170,5 +167,8 @@ def measure(*, trials: int = TRIALS, folder: Path = FOLDER, chosen: Path = CHOSE
     best = {name: options for name, (_, _, options) in ends.items()}
     chosen.write_text(json.dumps(best, indent=2) + "\n", "utf-8")
     rows = ["| | settings tried | validation loss | best options |", "|---|--:|--:|---|"]
-    rows += [f"| {name} | {n} | {loss:.3f} | `{flags(x)}` |" for name, (n, loss, x) in ends.items()]
+    rows += [
+        f"| {name} | {n} | {loss:.3f} | `{format_flags(x)}` |"
+        for name, (n, loss, x) in ends.items()
+    ]
     return "\n".join([*rows, "", f"The corpus is that of Python {platform.python_version()}."])

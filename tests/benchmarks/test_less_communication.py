@@ -52,7 +52,7 @@ def test_the_loop_of_the_benchmark_has_the_loss_and_the_bytes_of_the_default_run
     curve = benchmark.train(options, seed=0, held_out="test", evaluations=1)
     words = ["--file", *files["train"], "--held-out", *files["test"], "--workdir", str(tmp_path)]
     config = str(ROOT / "configs" / "language_model.py")
-    assert main.main(["train", config, *words, *benchmark.flags(options).split()]) == 0
+    assert main.main(["train", config, *words, *benchmark.format_flags(options).split()]) == 0
     last = runs.lines(tmp_path)[-1]
     assert curve.sent == [last["bytes_sent"]]
     assert curve.losses == [pytest.approx(math.log(last["test/perplexity"]), rel=1e-3)]

@@ -59,7 +59,9 @@ def test_the_recipe_is_the_best_setting_on_the_page():
     rate = config.choose_learning_rate(
         "fine_tuning", "adamw", jd.options.LoRA(lora=8), 576, is_new=False
     )
-    (winner,) = (x for x in lora_sites.CANDIDATES[lora_sites.RECIPE] if lora_sites.flags(x) == best)
+    (winner,) = (
+        x for x in lora_sites.CANDIDATES[lora_sites.RECIPE] if lora_sites.format_flags(x) == best
+    )
     measured = lora_sites.ALGORITHMS[lora_sites.RECIPE] | winner | {"lora": 8}
     assert config.RECIPES["fine_tuning"] | {"learning_rate": rate} == measured
 
