@@ -61,7 +61,8 @@ inside() {
     return 1
   fi
   echo "\$$(printf ' %q' "${@:2}")"
-  PATH="$work/$1/bin:$PATH" VIRTUAL_ENV="$work/$1" TESTS_CACHE_DIR="$work/$1.compiled" "${@:2}"
+  local cache=${TESTS_CACHE_DIR:-$work/$1.compiled}
+  PATH="$work/$1/bin:$PATH" VIRTUAL_ENV="$work/$1" TESTS_CACHE_DIR=$cache "${@:2}"
 }
 
 # Makes an empty environment: make_environment NAME PYTHON_VERSION
