@@ -28,8 +28,7 @@ from jaxdist.run.memory import is_large
 from jaxdist.run.metrics import worker_metrics
 from jaxdist.run.metrics.recorder import Recorder, recording
 from jaxdist.run.metrics.schedules import (
-    at_paused_steps,
-    at_steps,
+    ScheduleValues,
     describe_paused_rate,
     is_paused_by_spikes,
 )
@@ -124,6 +123,7 @@ class Tracker:
             *run.experiment.schedules,
             *evaluations,
         }
+        self._schedule_values = ScheduleValues(run.experiment.schedules, run.experiment.steps)
         self._is_rate_paused = is_paused_by_spikes(run.experiment.schedules, run.state)
         self._has_warned_of_rate = False
         self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
@@ -296,9 +296,6 @@ class Tracker:
         run = self.run
         first_step = min(calls)
         capacity = run.cadence.report_every
-        schedules = run.experiment.schedules
-        rates = at_steps(schedules, range(first_step, last_step + 1), capacity=capacity)
-        skipped = 0
         sent = run.bytes_sent(range(first_step - 1, last_step))
 
         with self._suggest_replay():
@@ -307,13 +304,9 @@ class Tracker:
             )
             for step, metrics in records:
                 # The optimizer's schedule pauses in a skipped step, which shifts all later learning rates.
-                skipped_before = skipped
                 skipped = round(metrics.get("skipped_steps", 0)) if self._is_rate_paused else 0
-                if skipped != skipped_before:
-                    later_steps = range(step, last_step + 1)
-                    paused = at_paused_steps(schedules, later_steps, skipped, capacity=capacity)
-                    rates = {later: rates[later] | paused[later] for later in later_steps}
-                yield step, {**metrics, **rates[step]}, sent[step - first_step]
+                rates = self._schedule_values.look_up(step, skipped=skipped)
+                yield step, {**metrics, **rates}, sent[step - first_step]
 
     @contextlib.contextmanager
     def _suggest_replay(self) -> Iterator[None]:

@@ -1,6 +1,6 @@
 """Evaluates optax schedules, such as the learning rate, at the steps of a run, to record them."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -12,6 +12,8 @@ from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState
 from jaxdist.errors import Refused
 from jaxdist.execution.gradient_report import RATE
 from jaxdist.type_aliases import PyTree, Schedule
+
+BLOCK_STEPS = 1024
 
 
 def check_schedules(schedules: object) -> None:
@@ -84,30 +86,46 @@ def _find_states(state: PyTree, kind: Any) -> list[Any]:
     return [x for x in jax.tree.leaves(state, lambda x: isinstance(x, kind)) if isinstance(x, kind)]
 
 
-def at_steps(
-    schedules: Mapping[str, Schedule], steps: Sequence[int], *, capacity: int
-) -> dict[int, dict[str, float]]:
-    """The values of schedules at some steps.
+class ScheduleValues:
+    """The values of the schedules of a run, which are computed for many steps at once.
 
-    Args:
-      schedules: by the name under which they are recorded.
-      steps: counted from 1, as in the metrics of a run; optax counts updates from 0.
-      capacity: the maximum number of steps; inputs are padded to it, so that one program is compiled.
+    A program for each report would wait for the step in flight, and the devices would then wait for the host.
 
     Example:
-      >>> at_steps({"learning_rate": lambda count: 1.0 / (1 + count)}, [1, 2], capacity=4)
-      {1: {'learning_rate': 1.0}, 2: {'learning_rate': 0.5}}
+      >>> values = ScheduleValues({"learning_rate": lambda count: 1.0 / (1 + count)}, steps=9)
+      >>> values.look_up(4), values.look_up(4, skipped=2)
+      ({'learning_rate': 0.25}, {'learning_rate': 0.5})
     """
-    if not schedules or not steps:
-        return {step: {} for step in steps}
-    counts = jnp.asarray([*steps, *[steps[-1]] * (capacity - len(steps))], jnp.int32) - 1
-    values = {
-        name: jax.device_get(_values(schedule, counts)) for name, schedule in schedules.items()
-    }
-    return {
-        step: {name: float(rows[place]) for name, rows in values.items()}
-        for place, step in enumerate(steps)
-    }
+
+    def __init__(self, schedules: Mapping[str, Schedule], steps: int) -> None:
+        self._schedules = schedules
+        self._last_count = steps - 1
+        # The values of each schedule, by the count of updates.
+        self._blocks: dict[str, dict[int, float]] = {name: {} for name in schedules}
+
+    def look_up(self, step: int, *, skipped: int = 0) -> dict[str, float]:
+        """The value of each schedule at a step.
+
+        Args:
+          step: counted from 1, as in the metrics of a run; optax counts updates from 0.
+          skipped: the steps for which the schedule of the learning rate has paused.
+        """
+        values = {}
+        for name, schedule in self._schedules.items():
+            count = step - 1
+            if name == RATE:
+                count -= skipped
+            if count not in self._blocks[name]:
+                self._blocks[name] = self._compute_block(schedule, count)
+            values[name] = self._blocks[name][count]
+        return values
+
+    def _compute_block(self, schedule: Schedule, first_count: int) -> dict[int, float]:
+        counts = range(first_count, first_count + BLOCK_STEPS)
+        # A schedule may be undefined after the end of the run.
+        valid_counts = np.minimum(counts, self._last_count).astype(np.int32)
+        values = np.asarray(_values(schedule, jnp.asarray(valid_counts)), np.float64)
+        return dict(zip(counts, values.tolist(), strict=True))
 
 
 @jax.jit(static_argnums=0)
@@ -115,12 +133,3 @@ def _values(schedule: Schedule, counts: jax.Array) -> jax.Array:
     return jnp.broadcast_to(
         jax.vmap(lambda count: jnp.asarray(schedule(count)))(counts), counts.shape
     )
-
-
-def at_paused_steps(
-    schedules: Mapping[str, Schedule], steps: Sequence[int], skipped: int, *, capacity: int
-) -> dict[int, dict[str, float]]:
-    """Like `at_steps`, for only the learning rate, whose schedule has paused for `skipped` steps."""
-    applied_steps = [step - skipped for step in steps]
-    values = at_steps({RATE: schedules[RATE]}, applied_steps, capacity=capacity)
-    return dict(zip(steps, values.values(), strict=True))
