@@ -13,7 +13,7 @@ from jaxdist.run.config import command_line
 
 
 def test_every_option_of_every_config_is_described_once():
-    for file in (ROOT / "configs").glob("*.py"):
+    for file in [*ROOT.glob("configs/*.py"), *ROOT.glob("jaxdist/cli/templates/[a-z]*.py")]:
         function = runpy.run_path(str(file))["experiment"]
         described = re.findall(r"(?m)^  (\w+): \S", inspect.getdoc(function))
         assert sorted(described) == sorted(inspect.signature(function).parameters), file.name

@@ -86,6 +86,14 @@ def test_help_lists_the_flags_of_a_recipe(path, capsys):
     assert "defaults to --algorithm diloco --period 5 --outer-rate 0.9 --nesterov" in printed
 
 
+def test_help_shows_the_defaults_of_the_selected_recipe(path, capsys):
+    with pytest.raises(SystemExit, match="0"):
+        config_file.read(str(path), ["--recipe", "slow_link", "--help"])
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "between two outer steps (default: 5) --compress" in printed
+    assert "of the outer optimizer (default: 0.9)" in printed
+
+
 def test_unknown_names_are_rejected(path):
     with pytest.raises(jd.Refused, match="expected one of slow_link"):
         config_file.read(str(path), ["--recipe", "slow"])

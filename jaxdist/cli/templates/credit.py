@@ -58,7 +58,16 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keyword arguments are command-line options."""
+    """Trains a credit model by federated averaging.
+
+    Args:
+      workers: the number of lenders
+      learning_rate: the learning rate of the optimizer
+      local_steps: the steps between two averagings
+      batch_size: examples per worker and step
+      steps: the steps of the whole run
+      seed: of the parameters and the order of the data
+    """
     return jd.Experiment(
         algorithm=jd.federated(optax.sgd(learning_rate), local_steps=local_steps),
         task=task(workers, batch_size=batch_size, seed=seed),

@@ -13,7 +13,7 @@ import jaxdist as jd
 
 def experiment(
     *,
-    file: str = "",  # your text: "novel.txt", or "novels/*.txt"
+    file: str = "",
     model: str = "distilbert/distilgpt2",
     lora: int = 0,
     context: int = 128,
@@ -24,7 +24,20 @@ def experiment(
     steps: int = 100,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keyword arguments are command-line options."""
+    """Fine-tunes a language model with DiLoCo.
+
+    Args:
+      file: your text, such as novel.txt or "novels/*.txt"
+      model: a name on Hugging Face, or a folder
+      lora: the rank of the LoRA matrices; 0 trains all weights
+      context: the tokens of a row
+      workers: the number of workers
+      learning_rate: the learning rate of the optimizer
+      period: the local steps between two outer steps
+      batch_size: examples per worker and step
+      steps: the steps of the whole run
+      seed: of the parameters and the order of the data
+    """
     if not file:
         raise jd.Refused("pass the text to train on: --file novel.txt")
     pretrained = jd.models.load_pretrained(model, weights=jd.models.needs_weights())

@@ -25,7 +25,18 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keyword arguments are command-line options."""
+    """Fine-tunes an image classifier with data parallelism.
+
+    Args:
+      folder: it has a subfolder of pictures for each class
+      pretrained: a name on Hugging Face, or a folder
+      workers: the number of workers
+      learning_rate: the learning rate of the optimizer
+      side: the height and width of a picture, in pixels
+      batch_size: examples per worker and step
+      steps: the steps of the whole run
+      seed: of the parameters and the order of the data
+    """
     if folder is None:
         raise jd.Refused("write --folder PICTURES, a folder that has a subfolder for each class")
     return jd.Experiment(

@@ -26,7 +26,20 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keyword arguments are command-line options."""
+    """Trains a small GPT with DiLoCo.
+
+    Args:
+      file: your text (default: the Python language reference)
+      layers: the number of blocks
+      width: of the model, a multiple of 32
+      context: the tokens of a row
+      workers: the number of workers
+      learning_rate: the learning rate of the optimizer
+      period: the local steps between two outer steps
+      batch_size: examples per worker and step
+      steps: the steps of the whole run
+      seed: of the parameters and the order of the data
+    """
     model = jd.models.GPT(
         vocabulary=256, context=context, layers=layers, heads=width // 32, width=width
     )

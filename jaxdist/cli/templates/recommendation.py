@@ -60,7 +60,15 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keyword arguments are command-line options."""
+    """Trains a model of ratings with data parallelism.
+
+    Args:
+      workers: the number of workers
+      learning_rate: the learning rate of the optimizer
+      batch_size: examples per worker and step
+      steps: the steps of the whole run
+      seed: of the parameters and the order of the data
+    """
     return jd.Experiment(
         algorithm=jd.all_reduce(optax.adam(learning_rate)),
         task=task(workers, batch_size=batch_size, seed=seed),

@@ -26,7 +26,18 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keyword arguments are command-line options."""
+    """Trains a model of a table by federated averaging.
+
+    Args:
+      file: your table, as CSV, Parquet or Excel
+      workers: the number of workers, unless BY names a column
+      hidden: the sizes of the hidden layers (default: a linear model)
+      learning_rate: the learning rate of the optimizer
+      local_steps: the steps between two averagings
+      batch_size: examples per worker and step
+      steps: the steps of the whole run
+      seed: of the parameters and the order of the data
+    """
     if not file:
         raise jd.Refused("name your table, CSV, Parquet or Excel: --file loans.csv")
     task = jd.tasks.table(

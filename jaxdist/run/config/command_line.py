@@ -6,7 +6,7 @@ import inspect
 import io
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from decimal import Decimal
 from types import NoneType, UnionType
 from typing import Annotated, Any, NoReturn, Union, get_type_hints
@@ -78,7 +78,12 @@ def _parse_integer(text: str) -> int:
 
 
 def read(
-    function: Callable[..., Any], words: Sequence[str], *, program: str, is_recorded: bool = False
+    function: Callable[..., Any],
+    words: Sequence[str],
+    *,
+    program: str,
+    is_recorded: bool = False,
+    recipe: Mapping[str, Any] | None = None,
 ) -> inspect.BoundArguments:
     """Parses a command line into the arguments of a function, without calling it.
 
@@ -87,6 +92,7 @@ def read(
       words: the command line without the program.
       program: the program's name, for messages.
       is_recorded: whether the words are those of a stored run, in which two names of an option may disagree.
+      recipe: other defaults, which `--help` shows.
 
     Raises:
       Refused: an unknown option, a value of the wrong type, or a missing argument. `--help` prints the help
@@ -102,7 +108,7 @@ def read(
     """
     second_names = {} if is_recorded else aliases(inspect.signature(function).parameters)
     if HELP.intersection(words) and grouped_help.read_groups(function):
-        print(grouped_help.format_options(function, program, second_names))
+        print(grouped_help.format_options(function, program, second_names, recipe or {}))
         raise SystemExit(0)
     words = merge_flags(function, words, second_names)
     with _refused_in_one_line(words, program):

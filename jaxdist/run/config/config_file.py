@@ -136,10 +136,16 @@ def read(
             raise Refused(
                 f"{path} defines no experiment(); write def experiment(*, workers: int = 8)"
             )
+        recipe_for_help = {}
         if command_line.HELP.intersection(arguments):
+            recipe_for_help = recipes.find_recipe(build, arguments)
             print(OTHER_OPTIONS)
         called = command_line.read(
-            build, arguments, program=f"jaxdist train {path}", is_recorded=keywords is not None
+            build,
+            arguments,
+            program=f"jaxdist train {path}",
+            is_recorded=keywords is not None,
+            recipe=recipe_for_help,
         ).arguments
         called = recipes.apply_recipe(build, called, arguments)
         if keywords is not None:

@@ -50,8 +50,16 @@ def read_groups(function: Callable[..., Any]) -> Groups:
     return {title: entries for title, entries in groups.items() if entries}
 
 
-def format_options(function: Callable[..., Any], program: str, aliases: Mapping[str, str]) -> str:
-    """The help of a function with groups; `aliases` has today's names of some of its parameters."""
+def format_options(
+    function: Callable[..., Any],
+    program: str,
+    aliases: Mapping[str, str],
+    recipe: Mapping[str, Any],
+) -> str:
+    """The help of a function with groups; `aliases` has today's names of some of its parameters.
+
+    The values of the `recipe` are shown in place of the defaults.
+    """
     parameters = inspect.signature(function).parameters
     hints = get_type_hints(function)
     groups: dict[str, dict[str, str]] = {}
@@ -59,12 +67,16 @@ def format_options(function: Callable[..., Any], program: str, aliases: Mapping[
         groups[title] = {}
         for name, text in entries.items():
             default = parameters[name].default
+            description = text
+            if name in recipe:
+                default = recipe[name]
+                description = text.partition(" (default: ")[0]
             flag = aliases.get(name, name).replace("_", "-")
             hint = hints.get(name, type(default))
             usage = f"--{flag}, --no-{flag}" if hint is bool else f"--{flag} {_format_type(hint)}"
             earlier_name = f"(also --{name})" if name in aliases else ""
             groups[title][usage] = " ".join(
-                filter(None, [text, _format_default(default), earlier_name])
+                filter(None, [description, _format_default(default), earlier_name])
             )
     return format_groups(f"{program} [OPTIONS]", read_summary(function), groups)
 

@@ -31,6 +31,13 @@ def get_recipe(function: Callable[..., Any], keywords: Mapping[str, Any]) -> Map
     return recipes[name]
 
 
+def find_recipe(function: Callable[..., Any], words: Sequence[str]) -> Mapping[str, Any]:
+    """Like `get_recipe`, for a command line that has not been parsed."""
+    flags = split_flags(words)[1:]
+    keywords = {flag.name: flag.values[0] for flag in flags if flag.values}
+    return get_recipe(function, keywords)
+
+
 def apply_recipe(
     function: Callable[..., Any], parsed: Mapping[str, Any], words: Sequence[str]
 ) -> dict[str, Any]:
