@@ -92,9 +92,11 @@ class DiLoCo:
             return
 
         if 0 < self.local_steps <= self.delay:
+            fragments = max(self.fragments, 1)
+            period = (self.delay // fragments + 1) * fragments
             raise Refused(
                 f"--delay {self.delay} with --period {self.local_steps}: a fragment must arrive before it "
-                f"is sent again; write --period {self.delay + 1}, or a shorter delay"
+                f"is sent again; write --period {period}, or a shorter delay"
             )
         if self.fragments > 0 and self.local_steps % self.fragments:
             fewer = max(n for n in range(1, min(self.fragments, 100)) if self.local_steps % n == 0)

@@ -71,6 +71,7 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, opti
         ({"fragments": 4}, "--fragments is for streaming DiLoCo"),
         ({"method": "streaming_diloco", "period": 1}, "write --period 2"),
         ({"method": "streaming_diloco", "delay": 7}, "write --period 8"),
+        ({"method": "streaming_diloco", "delay": 4}, "write --period 6"),
         ({"delay": 2}, "--delay is for streaming DiLoCo"),
         ({"merge": "progress"}, "--merge is for streaming DiLoCo"),
         ({"quorum": 1}, "--quorum is for sites"),
