@@ -124,11 +124,11 @@ def federated(
     reducer: reduction.Robust | None = None,
     compressor: None = None,
 ) -> Algorithm:
-    """Federated learning (FedAvg, FedOpt): clients start each round from z, which moves by their mean delta.
+    """Federated learning (FedAvg, FedOpt): in each round, the global model moves by the clients' mean delta.
 
-    With S the clients of the round, x_i the parameters of client i and u_i(g) the update that `inner`
-    returns for a gradient g, at each of the `local_steps` steps of a round (first line), and at its end
-    (second),
+    With z the global model, S the clients of the round, x_i the parameters of client i and u_i(g) the update
+    that `inner` returns for a gradient g, at each of the `local_steps` steps of a round (first line), and at
+    its end (second),
 
         x_i <- x_i + u_i(g_i)                                          for i in S
         d    = z - sum_S w_i x_i / sum_S w_i;   z <- z + outer(d);     x_i <- z
