@@ -18,6 +18,8 @@ TOLERATED_WAITING = (
     0.05  # A site that waits for more than this fraction of its time says what would help.
 )
 DELAY_MARGIN = 1.1  # The suggested delay is this much longer than the measured one.
+# The restart of another site slows one period, and its compiling the next.
+MEASURED_PERIODS = 3
 
 
 @dataclass
@@ -54,7 +56,9 @@ class PendingExchanges:
         self._log = log
         self._pending: dict[int, PendingExchange] = {}
         self._step_seconds: deque[float] = deque(maxlen=9)
-        self._finished: deque[PendingExchange] = deque(maxlen=2 * max(config.fragments, 2))
+        self._finished: deque[PendingExchange] = deque(
+            maxlen=MEASURED_PERIODS * max(config.fragments, 2)
+        )
         self._finished_count = 0
         self._has_advised = False
 
@@ -185,12 +189,12 @@ class PendingExchanges:
         return statistics.median_low(self._step_seconds) if self._step_seconds else 0.0
 
     def _advise(self) -> None:
-        """Says once which delay would be enough, if the site has waited in two periods in a row."""
+        """Says once which delay would be enough, if the site has waited in three periods in a row."""
         if self._has_advised or len(self._finished) != self._finished.maxlen:
             return
         period = self._config.period
         step_seconds = max(self._estimate_step_seconds(), 1e-9)
-        waited = _summarize_better_half(
+        waited = _summarize_best_period(
             statistics.fmean, [x.waited_seconds for x in self._finished]
         )
         waiting_share = waited / (waited + period * step_seconds)
@@ -198,11 +202,11 @@ class PendingExchanges:
             return
 
         durations = [x.ended - x.began for x in self._finished]
-        busy_steps = _summarize_better_half(statistics.fmean, durations) / step_seconds
+        busy_steps = _summarize_best_period(statistics.fmean, durations) / step_seconds
         # The queue counts only on a link that keeps up. Otherwise it grows as long as the delay allows.
         if busy_steps <= period:
             durations = [x.ended - x.launched for x in self._finished]
-        longest_steps = _summarize_better_half(max, durations) / step_seconds
+        longest_steps = _summarize_best_period(max, durations) / step_seconds
 
         self._has_advised = True
         fix = _suggest_delay(self._config, busy_steps, longest_steps)
@@ -213,12 +217,13 @@ class PendingExchanges:
         )
 
 
-def _summarize_better_half(
+def _summarize_best_period(
     summarize: Callable[[list[float]], float], seconds: list[float]
 ) -> float:
-    """The smaller summary of the two halves of some timings, so that one slow period does not count."""
-    middle = len(seconds) // 2
-    return min(summarize(seconds[:middle]), summarize(seconds[middle:]))
+    """Summarizes the timings of each measured period, and returns the smallest summary."""
+    rounds = len(seconds) // MEASURED_PERIODS
+    periods = [seconds[start : start + rounds] for start in range(0, len(seconds), rounds)]
+    return min(map(summarize, periods))
 
 
 def _suggest_delay(config: ProtocolConfig, busy_steps: float, longest_steps: float) -> str:

@@ -227,6 +227,17 @@ def test_a_site_that_waits_names_a_delay_with_which_it_does_not():
     assert not [line for line in lines(world, 0) if "delay" in line]
 
 
+@pytest.mark.parametrize("seconds", [20, 24])
+def test_a_site_that_pauses_and_then_compiles_is_not_taken_for_a_slow_link(seconds):
+    world = started(2, 20, fragments=2, delay=2).run(seconds)
+    world.sites[1].frozen_until = world.now + 20
+    world.run(24)
+    world.sites[1].frozen_until = world.now + 10
+    world.run()
+    assert longest_pause(world.sites[0]) > 10
+    assert not [line for line in lines(world, 0) if "delay" in line]
+
+
 @pytest.mark.parametrize("slices", [0, 3])
 def test_every_step_counts_once_whenever_a_streaming_site_is_killed(slices):
     wanted = [sum(change(x, n) for x in range(3) for n in range(sent)) / 3 for sent in (13, 17)]
