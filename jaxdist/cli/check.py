@@ -79,7 +79,10 @@ def run(
     if unused_steps:
         warn(flag_names.as_flags(unused_steps, made.keywords))
     for name, value in made.keywords.items():
-        printing.row(name, value)
+        if name == "steps" and value != planned.steps:
+            printing.row(name, f"{planned.steps} in the run, although --steps is {value}")
+        else:
+            printing.row(name, value)
     for line in data_summary.lines(planned.task, made.keywords, most=len(planned.task.read)):
         printing.row("data", line)
     if epochs := data_summary.epochs(planned.task, planned.steps):

@@ -44,8 +44,10 @@ def print_text(text: str) -> None:
 
 
 def rows(line: Mapping[str, float]) -> None:
-    """Prints the metrics of evaluations, each with the value of the worst worker."""
+    """Prints the metrics of evaluations, each with the value of the worst worker, or else the loss."""
     names = metric_names([line])
+    if not names and "loss" in line:
+        row("last training loss", as_text(line["loss"]))
     for name in names:
         row(in_words(name, names), as_text(line[name]))
         if (worst := worst_of(name)) in line:

@@ -121,6 +121,13 @@ def test_the_default_number_of_steps_is_not_ignored_silently(path):
 
 
 @pytest.mark.medium
+def test_check_shows_the_steps_that_the_epochs_give(path, capsys):
+    steps = config_file.read(str(path), ["--epochs", "2"]).experiment.steps
+    assert main.main(["check", str(path), "--epochs", "2"]) == 0
+    assert re.search(rf"(?m)^steps +{steps} in the run", capsys.readouterr().out)
+
+
+@pytest.mark.medium
 def test_the_sweep_that_a_changed_run_suggests_trains_both_values(path, tmp_path, capsys):
     words = [str(path), "--recipe", "slow_link", "--steps", "5", "--workdir"]
     assert main.main(["train", *words, str(tmp_path / "run")]) == 0

@@ -28,11 +28,11 @@ def experiment(
     """Fine-tunes an image classifier with data parallelism.
 
     Args:
-      folder: it has a subfolder of pictures for each class
+      folder: it has a subfolder of images for each class
       pretrained: a name on Hugging Face, or a folder
       workers: the number of workers
       learning_rate: the learning rate of the optimizer
-      side: the height and width of a picture, in pixels
+      side: the height and width of an image, in pixels
       batch_size: examples per worker and step
       steps: the steps of the whole run
       seed: of the parameters and the order of the data

@@ -274,7 +274,7 @@ def check_finite(step: int, finite: np.ndarray, params: PyTree, *, of: str = "gr
         worker, leaf = bad[0]
         raise NotFinite(
             f"step {step}: worker {worker} has a value that is not finite in its {names[leaf]} ({len(bad)} "
-            "such leaves in all workers); earlier checkpoints are kept; check the data of this step, use a "
+            "such leaves in all workers); any checkpoints are kept; check the data of this step, use a "
             "smaller learning rate, or skip such steps: optax.apply_if_finite(optimizer, 5)",
             step=step,
             worker=int(worker),

@@ -94,7 +94,7 @@ class SiteArrays:
         )
         if not bool(is_finite):
             raise NotFinite(
-                f"step {self.step}: the parameters of a worker are not finite or nearly so; earlier "
+                f"step {self.step}: the parameters of a worker are not finite or nearly so; any "
                 "checkpoints are kept, and the other sites continue; use a smaller learning rate"
             )
         if step > self.step and message.schedules:
