@@ -157,7 +157,7 @@ def experiment(
     if recipe == "pre_training" and not is_new:
         raise jd.Refused(
             "--recipe pre_training is for a new model without LoRA: add --from-scratch, or write --recipe "
-            "fine_tuning"
+            "fine_tuning, with --lora 0 to tune all weights"
         )
     lora.check(is_pretrained=is_pretrained)
     diloco.check(method)
