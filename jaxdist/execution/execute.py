@@ -13,6 +13,7 @@ from jaxdist.adapter.selectors import Selector, as_tuple
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.features.compose import compose
 from jaxdist.execution import program
+from jaxdist.execution.cache_guard import guard_compilation_cache
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
 from jaxdist.execution.loss import batch_axes as axes_of_batch
@@ -211,6 +212,7 @@ def build_trainer(
     )
     checks.check_metrics(execution.metrics)
 
+    guard_compilation_cache()
     mesh = any_mesh.automatic(mesh)
     if isinstance(mesh, Mesh) and state_sharding.is_cpu_cluster(mesh):
         # With JAX 0.12 the collectives of CPU processes wait forever unless their programs have the same

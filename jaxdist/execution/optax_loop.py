@@ -16,6 +16,7 @@ from jaxdist.algorithms.features.changed_params import holds_params, with_common
 from jaxdist.algorithms.features.compose import compose
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
+from jaxdist.execution.cache_guard import guard_compilation_cache
 from jaxdist.execution.checks.outer_guards import skipped_by_another, warn_if_chained
 from jaxdist.execution.gradient import where_active
 from jaxdist.jaxprs.editing import pruned
@@ -92,6 +93,7 @@ def as_optax(
         raise Refused(
             f"reduced={reduced!r}: expected 'sum' or 'mean'; leave it out for each worker's own gradient"
         )
+    guard_compilation_cache()
 
     def init(params: Params) -> Any:
         check_real(params)

@@ -75,10 +75,11 @@ def orbax_client_getter() -> Any:
 
 @_optional(
     "jax._src.compiler.distributed",
-    consequence="CPU processes other than the first compile again after a restart.",
+    consequence="CPU processes other than the first compile again after a restart. Before JAX 0.12.1, a "
+    "cached step may crash on several CPU devices.",
 )
 def compiler() -> Any:
-    """The module of JAX that decides which process writes to the compilation cache."""
+    """The module of JAX that reads the compilation cache, and decides which process writes to it."""
     from jax._src import compiler
 
     module: Any = compiler
