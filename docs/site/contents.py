@@ -65,6 +65,8 @@ HEADINGS = {
         "docs/data_reference": "",
         "docs/language_model_reference": "",
         "docs/sharding_reference": "",
+        "docs/results_reference": "",
+        "docs/multi_host_reference": "",
         "docs/site_reference": "",
         "docs/privacy_reference": "",
         "docs/resuming": "",
