@@ -22,7 +22,8 @@ PARAMS = random_params(MODEL)
 
 def commands(section):
     """The arguments of the `jaxdist` commands in a section, with absolute paths."""
-    code = blocks(PAGE.split(f"\n## {section}\n")[1])[0].code.replace(" &\n", "\n")
+    code = blocks(PAGE.split(f"\n## {section}\n")[1])[0].code
+    code = code.replace("\\\n", "").replace(" &\n", "\n")
     code = code.replace("HuggingFaceTB/SmolLM2-135M-Instruct", "model").replace(
         "configs/", f"{ROOT}/configs/"
     )
