@@ -10,6 +10,7 @@ from pathlib import Path
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.config.config_file import read_data_version
 from jaxdist.run.entry import train as loop
 from jaxdist.run.experiment import Experiment
@@ -114,7 +115,10 @@ def train(
         call = "the same call"
         if workdir is None or resume != "auto":
             call = f"jd.train(experiment, {str(folder)!r})"
-        log(f"stopped after step {outcome.step} of {experiment.steps}: {call} resumes the run")
+        message = f"stopped after step {outcome.step} of {experiment.steps}: {call} resumes the run"
+        log(message)
+        if not verbose:
+            warn_in_first_process(f"{folder} was {message}")
     return outcome
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, signals
+from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.options import as_config
@@ -152,7 +153,10 @@ def sweep(
         check_folders(configs, [folder / run.name for run in runs], log, resume=resume)
         finished = of_configs.train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
     if not finished:
-        log("stopped before all runs have ended: the same call continues the sweep")
+        message = "stopped before all runs have ended: the same call continues the sweep"
+        log(message)
+        if not verbose:
+            warn_in_first_process(f"{folder} was {message}")
     table = notebooks.Preformatted(results_table.table(runs, folder))
     return Sweep(folder, tuple(run.name for run in runs), finished, table)
 

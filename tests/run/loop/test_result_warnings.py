@@ -1,5 +1,6 @@
 """What affects a result is a Python warning, stays in the record, and is marked in comparisons."""
 
+import signal
 import warnings
 from pathlib import Path
 
@@ -34,6 +35,17 @@ def test_verbose_false_leaves_only_the_warning_which_points_to_the_caller(tmp_pa
             jd.train(make_diloco(), tmp_path, verbose=False)
         assert [warning.filename for warning in caught] == [__file__]
     assert capfd.readouterr() == ("", "")
+
+
+@pytest.mark.medium
+def test_a_quiet_sweep_warns_if_it_is_interrupted(tmp_path):
+    def experiment(*, period):
+        interrupt = jd.Callback(lambda model, step: signal.raise_signal(signal.SIGINT), every=2)
+        return make_diloco(period, callbacks=[interrupt])
+
+    with pytest.warns(jd.ResultWarning, match="was stopped before all runs have ended"):
+        sweep = jd.sweep(experiment, tmp_path, values={"period": [1, 2]}, verbose=False)
+    assert not sweep.finished
 
 
 @pytest.mark.medium

@@ -51,7 +51,8 @@ def test_frames_tell_a_stopped_run_from_one_that_ended_early_and_have_defaults(t
         return jd.Experiment(algorithm=algorithm, task=task, steps=4, workers=1, **options)
 
     interrupt = jd.Callback(lambda model, step: signal.raise_signal(signal.SIGINT), every=2)
-    jd.train(experiment(callbacks=[interrupt]), tmp_path / "stopped", verbose=False)
+    with pytest.warns(jd.ResultWarning, match="was stopped after step 2 of 4"):
+        jd.train(experiment(callbacks=[interrupt]), tmp_path / "stopped", verbose=False)
     jd.train(
         experiment(stop=lambda history, better: bool(history)), tmp_path / "early", verbose=False
     )
