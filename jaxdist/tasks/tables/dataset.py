@@ -140,6 +140,7 @@ def load(
     mine = shares(branches, strata_of(cells), held_out, workers=workers, seed=seed)
     train = np.concatenate(mine.train)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
+    own_summaries = {column: fitting.summary(x, train) for column, x in inputs.items()}
     sites = exchange(
         COLUMNS,
         {
@@ -148,7 +149,7 @@ def load(
             "test": [len(rows) for rows in mine.test],
             "label": labels.summary(cells, train),
             "missing": sorted(map(str, options.missing)),
-            "columns": {column: fitting.summary(x, train) for column, x in inputs.items()},
+            "columns": own_summaries,
         },
     )
     if known is not None:
@@ -174,7 +175,11 @@ def load(
         if not any(map(len, mine.test)):
             raise Refused(f"each class of {name} has one row: expected several, some for testing")
     of_columns = {column: [site["columns"][column] for site in sites] for column in inputs}
-    lines = summary.lines(sheets, joined, predicted, targets, columns.described, of_columns)
+    is_pooled = [site["columns"] for site in sites] != [own_summaries]
+    pooled_rows = sum(sum(site["train"]) for site in sites) if is_pooled else 0
+    lines = summary.lines(
+        sheets, joined, predicted, targets, columns.described, of_columns, pooled_rows
+    )
     features = columns.encode(inputs)
     label_values = find_label_values(sheets, predicted, targets)
     return Dataset(

@@ -119,12 +119,16 @@ def _linear(
 
 def _thresholds(judged: Quality, best: float, labels: np.ndarray) -> list[str]:
     """The recall of the rarer class, with the usual threshold and with the best on the training rows."""
-    rare, lines = int(labels.mean() <= 0.5), []
-    for threshold, name in ((0.5, "0.5"), (best, f"{best:g}, the best F1 in training")):
+    classes = judged.label.classes
+    rare = int(labels.mean() <= 0.5)
+    frequent = 1 - rare
+    lines = []
+    for threshold, remark in ((0.5, ""), (best, ", the best F1 in training")):
         counts = judged._replace(threshold=threshold).confusion()[1]
         lines.append(
-            f"threshold {name}: finds {counts[rare, rare]:,} of {counts[rare].sum():,} "
-            f"{judged.label.classes[rare]!r}, with {counts[1 - rare, rare]:,} false alarms"
+            f"threshold {threshold:g} for {classes[1]!r}{remark}: "
+            f"finds {counts[rare, rare]:,} of {counts[rare].sum():,} {classes[rare]!r}, "
+            f"and misses {counts[frequent, rare]:,} of {counts[frequent].sum():,} {classes[frequent]!r}"
         )
     return lines
 

@@ -20,6 +20,7 @@ def lines(
     targets: np.ndarray,
     features: Sequence[Feature],
     columns: Mapping[str, Sequence[Mapping[str, Any]]],
+    pooled_rows: int,
 ) -> Iterator[str]:
     """How tables were read: the rows, the label, what is left out, and the inputs.
 
@@ -30,8 +31,14 @@ def lines(
       targets: see `label.targets`.
       features: the columns that are inputs.
       columns: for each column the summary of every process.
+      pooled_rows: the training rows behind these summaries; 0 if they are only those of this process.
     """
     yield f"{len(joined.file):,} rows of {shown([sheet.name for sheet in sheets])}"
+    if pooled_rows:
+        yield (
+            f"the means, categories and missing cells below are those of {pooled_rows:,} training rows, "
+            "pooled over the sites or processes that have fitted the encoding"
+        )
     cure = f"; write categories=[{label.name!r}] if that is a class" * bool(
         joined.marks[label.name]
     )

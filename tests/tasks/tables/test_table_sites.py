@@ -57,6 +57,7 @@ def test_the_encoding_is_that_of_all_rows_and_a_later_site_adopts_it(tmp_path):
     ages = np.concatenate(AGES[:2])
     for job, task in enumerate((first, second, third)):
         assert task.meaning == first.meaning
+        assert "are those of 80 training rows, pooled" in task.read[1]
         wards = [[1, 0, 0], [0, job == 0, job == 1]] * 20
         want = np.column_stack([(AGES[job] - ages.mean()) / ages.std(), wards])
         np.testing.assert_allclose(task.stream.examples["features"][:40], want, rtol=1e-6)
