@@ -101,6 +101,8 @@ def write(
         is_member = agreement.has_joined(joint.root, context.folder)
         recorded = fact_checks.record(joint.root, facts, keys=keys, is_member=is_member)
 
+        if run.origin == "other run":
+            _warn_of_other_schedule(joint, facts)
         if is_initial and STOP in recorded:
             _warn_of_other_stop(recorded[STOP], facts[STOP])
         if PROBE in model_facts:
@@ -137,6 +139,19 @@ def _describe_optimizers(run: PreparedRun) -> dict[str, Any]:
         f"{NUMBERS} of {versions}": find_optimizer_constants(run.trainer, run.state),
         **name_formulas(digest_formulas(run.trainer, run.state)),
     }
+
+
+def _warn_of_other_schedule(joint: Joint, facts: Mapping[str, Any]) -> None:
+    earlier = find_earlier_folder(joint)
+    if earlier is None:
+        return
+    old_facts = agreement.read_own_facts(earlier)
+    changed = [name for name, value in facts.items() if old_facts.get(name, value) != value]
+    if "steps" in changed and any(name.startswith(NUMBERS) for name in changed):
+        warn_in_first_process(
+            f"the optimizers have other hyperparameters than in {earlier}. If that comes from a schedule "
+            f"that depends on the steps, it jumps after step {joint.continue_at:,}"
+        )
 
 
 def _warn_of_other_stop(recorded: list[str], own: list[str]) -> None:
