@@ -2,13 +2,16 @@
 
 import json
 import shutil
+from collections import Counter
+from functools import partial
 
 import optax
 import pytest
-from private_runs import TASK, experiment, privacy
+from private_runs import TASK, experiment, privacy, stream
+from support.joint_jobs import together
 
 import jaxdist as jd
-from jaxdist.dp_sgd import ledger
+from jaxdist.dp_sgd import accounting, ledger
 
 pytestmark = [
     pytest.mark.slow,
@@ -46,3 +49,34 @@ def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, 
         train("new", privacy(epsilon=4, total_epsilon=4), steps=10, **origin)
     (file,) = (tmp_path / "state").rglob("*site-0.json")
     assert ledger.count_ledger_steps(ledger.read(file).entries).total() == 8 + 6
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        jd.federated(optax.sgd(0.1), local_steps=4),
+        jd.streaming_diloco(optax.sgd(0.1), optax.sgd(1.0), period=4, fragments=2, delay=1),
+    ],
+    ids=["federated", "streaming"],
+)
+def test_a_new_site_spends_its_epsilon_on_the_steps_that_it_takes(tmp_path, algorithm):
+    def train(name, site, sites, steps, epsilon, **origin):
+        joint = jd.Joint(tmp_path / name, site=site, sites=sites, deadline_seconds=100, **origin)
+        settings = privacy(epsilon=epsilon, total_epsilon=3, ledger=tmp_path / f"{site}.ledger")
+        task = TASK._replace(stream=stream(sizes=[48] * sites))
+        options = {"algorithm": algorithm, "joint": joint, "privacy": settings, "steps": steps}
+        folder = tmp_path / f"{name}{site}"
+        jd.train(experiment(task, **options), folder, verbose=False)
+        return json.loads((folder / "privacy.json").read_text())
+
+    train("old", 0, sites=1, steps=16, epsilon=2)
+    with pytest.raises(jd.Refused, match="total_epsilon has to cover both"):
+        train("old", 0, sites=1, steps=16, epsilon=1)
+
+    join = partial(train, "new", sites=2, steps=24, epsilon=3, continue_at=16)
+    _, newcomer = together(partial(join, 0, continue_from=tmp_path / "old0"), partial(join, 1))
+    # The last message leaves before the steps of the delay.
+    assert newcomer["steps"] == 8 - algorithm.outer_step.delay
+    (mechanism,) = newcomer["mechanisms"]
+    expected = accounting.calibrate(8 / 48, 8, epsilon=3, delta=1e-5, spent=Counter())
+    assert mechanism["noise_multiplier"] == pytest.approx(expected.noise_multiplier)

@@ -61,9 +61,13 @@ def suggest_fixes(config: Config, folder: Path) -> str:
     experiment = config.experiment
     overwrite = "--resume overwrite" if config.source else 'resume="overwrite"'
     if experiment.joint is not None:
-        return f"start over with a new shared folder and {overwrite}, or choose two new folders"
-    fixes = f"choose another folder, or replace that run with {overwrite}"
-    if config.source and experiment.privacy is None:
+        fixes = f"start over with a new shared folder and {overwrite}, or choose two new folders"
+    else:
+        fixes = f"choose another folder, or replace that run with {overwrite}"
+
+    if experiment.privacy is not None and experiment.privacy.ledger:
+        fixes += "; the ledger counts both trainings, so total_epsilon has to cover both"
+    if config.source and experiment.privacy is None and experiment.joint is None:
         fixes += f"; --workdir NEW --init-from {folder} starts a new run from its model"
     return fixes
 

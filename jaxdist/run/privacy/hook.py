@@ -119,7 +119,12 @@ class PrivacyHook:
         training, spent, seen = earlier_steps.merge_run(
             run, self._settings, self._ledger_path, stored
         )
-        start = planning.Start(training, spent, seen, run.first_step, self._ledger_path)
+        step = run.first_step
+        joint = self._experiment.joint
+        if joint is not None and joint.continue_at is not None:
+            # A new site takes over the model of that step, so the earlier steps cost it nothing.
+            step = max(step, joint.continue_at)
+        start = planning.Start(training, spent, seen, step, self._ledger_path)
         entry, steps_left = planning.plan_start(run.config, start)
 
         name = planning.name_start(self._experiment)

@@ -113,9 +113,11 @@ class RoundLogger:
 
         never_counted = [site for site in self._expected if not totals[site].rounds]
         if never_counted:
+            fix = f"to wait for every site, write min_sites={len(self._expected)}"
+            if config.has_budget:
+                fix += "; a site that has spent its privacy budget needs a larger epsilon and total_epsilon"
             self._warn(
-                f"the model has not seen the data of {format_sites(never_counted)}{since}; to wait for "
-                f"every site, write min_sites={len(self._expected)}"
+                f"the model has not seen the data of {format_sites(never_counted)}{since}; {fix}"
             )
         rarely_counted = [site for site, x in enumerate(totals) if 0 < 2 * x.rounds < record.summed]
         if rarely_counted:

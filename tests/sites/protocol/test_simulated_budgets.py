@@ -126,3 +126,13 @@ def test_a_site_that_is_killed_while_it_trains_or_waits_still_affords_every_roun
         site.start()
     world.run(seconds).sites[0].start()
     assert [(x.result.step, x.counted) for x in world.run().sites] == [(20, 20)] * 2
+
+
+def test_the_warning_of_an_unused_site_names_its_budget():
+    world = World(ProtocolConfig(0, 2, PERIOD, 5 * PERIOD), kind=PrivateSite)
+    world.sites[1].limit = 0
+    for site in world.sites:
+        site.start()
+    *_, warning = (line for _, site, line in world.run().lines if site == 0)
+    assert "has not seen the data of site 1" in warning
+    assert warning.endswith("needs a larger epsilon and total_epsilon")
