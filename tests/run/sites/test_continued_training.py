@@ -151,7 +151,10 @@ def test_another_delay_starts_from_the_global_model(tmp_path, before, after):
 
     old = tmp_path / "old"
     model = train_run(old, 0, make_algorithm(0.1, before), 8, sites=1)
-    with pytest.warns(jd.ResultWarning, match="loses up to a period"):
+    with (
+        pytest.warns(jd.ResultWarning, match="other hyperparameters"),
+        pytest.warns(jd.ResultWarning, match="loses up to a period"),
+    ):
         continued = train_run(
             tmp_path / "new", 0, make_algorithm(0.0, after), 16, sites=1, earlier=old, continue_at=8
         )
