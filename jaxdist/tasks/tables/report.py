@@ -61,9 +61,7 @@ def report(
     lines = judged.lines()
     if len(label.classes) == 2:
         scores = predicted(loaded.features[train.rows], train.workers)
-        lines += _thresholds(
-            judged, quality.best_threshold(scores, truth[train.rows]), truth[train.rows]
-        )
+        lines += _thresholds(judged, quality.best_threshold(scores, truth[train.rows]))
     few = Rows(*(x[:SHUFFLED] for x in test))
     counting = _importances(loaded, few, truth[few.rows], predicted)
     named = ", ".join(f"{name} {100 * rise:+.0f} %" for name, rise in counting.items())
@@ -117,18 +115,16 @@ def _linear(
     return {name: result}
 
 
-def _thresholds(judged: Quality, best: float, labels: np.ndarray) -> list[str]:
-    """The recall of the rarer class, with the usual threshold and with the best on the training rows."""
-    classes = judged.label.classes
-    rare = int(labels.mean() <= 0.5)
-    frequent = 1 - rare
+def _thresholds(judged: Quality, best: float) -> list[str]:
+    """The recall of both classes, with the usual threshold and with the best on the training rows."""
+    negative, positive = judged.label.classes
     lines = []
-    for threshold, remark in ((0.5, ""), (best, ", the best F1 in training")):
+    for threshold, remark in ((0.5, ""), (best, ", the best F1 of the rarer class in training")):
         counts = judged._replace(threshold=threshold).confusion()[1]
         lines.append(
-            f"threshold {threshold:g} for {classes[1]!r}{remark}: "
-            f"finds {counts[rare, rare]:,} of {counts[rare].sum():,} {classes[rare]!r}, "
-            f"and misses {counts[frequent, rare]:,} of {counts[frequent].sum():,} {classes[frequent]!r}"
+            f"threshold {threshold:g} for {positive!r}{remark}: "
+            f"finds {counts[1, 1]:,} of {counts[1].sum():,} {positive!r}, "
+            f"and {counts[0, 0]:,} of {counts[0].sum():,} {negative!r}"
         )
     return lines
 

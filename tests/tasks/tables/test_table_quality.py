@@ -56,8 +56,8 @@ def test_a_hidden_layer_is_better_than_the_pooled_linear_model_where_it_is_neede
 @pytest.mark.medium
 def test_a_threshold_is_for_yes_even_if_no_is_the_rare_class(tmp_path, standard_promotion):
     text, _ = reported(tmp_path, X[0] > -1)
-    pattern = r"threshold 0.5 for 'yes': finds \d+ of (\d+) 'no', and misses \d+ of (\d+) 'yes'"
-    rare, frequent = map(int, re.search(pattern, text).groups())
+    pattern = r"threshold 0.5 for 'yes': finds \d+ of (\d+) 'yes', and \d+ of (\d+) 'no'"
+    frequent, rare = map(int, re.search(pattern, text).groups())
     assert 0 < rare < frequent
 
 
