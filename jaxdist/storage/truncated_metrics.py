@@ -48,10 +48,13 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
     if damaged:
         copy = _copy(file)
         log(f"{damaged_lines(folder, damaged, number)}; the file as it was is kept as {copy.name}")
+    or_skipped = ", unless the other sites are ahead" if skips else ""
     if len(again) == 1:
-        log(f"step {min(again)} was recorded but not saved: it is repeated")
+        log(f"step {min(again)} was recorded but not saved: it is repeated{or_skipped}")
     elif again:
-        log(f"steps {spans(sorted(again))} were recorded but not saved: they are repeated")
+        log(
+            f"steps {spans(sorted(again))} were recorded but not saved: they are repeated{or_skipped}"
+        )
     if (lost := present.count(False)) and not skips:
         steps = (first + 1 + i for i, is_present in enumerate(present) if not is_present)
         log(

@@ -210,6 +210,9 @@ def test_a_restart_removes_the_records_behind_its_checkpoint_and_parses_no_other
     assert file.read_bytes() == b"".join(text.splitlines(keepends=True)[:90])
     assert messages == ["steps 91 to 100 were recorded but not saved: they are repeated"]
 
+    truncate_metrics(tmp_path, 80, 0, log=messages.append, skips=True)
+    assert messages[-1].endswith("they are repeated, unless the other sites are ahead")
+
 
 @pytest.mark.parametrize("damage", [b"\0" * 40 + b"\n", b"{}\n", b""])
 @pytest.mark.parametrize("place", [0, 49, 94])

@@ -37,7 +37,7 @@ from jaxdist.run.record.run_folder import IS_LAST
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
 from jaxdist.run.writers import Run
-from jaxdist.storage.metric_records import DISTANCE
+from jaxdist.storage.metric_records import DISTANCE, stream_metrics
 from jaxdist.utils.arguments import log_nothing
 
 # A step, its metrics, and the bytes that a worker sent in it.
@@ -134,9 +134,16 @@ class Tracker:
         self._pending_hook_metrics: dict[int, Mapping[str, float]] = {}
         # The newest evaluation, by its step, which a checkpoint of that step stores.
         self._newest_evaluation: dict[int, Mapping[str, float]] = {}
-        # An empty sample has no loss, and needs a record even if no step has come before it.
-        self._last_loss: float | None = 0.0 if run.experiment.privacy else None
+        self._last_loss = self._read_last_loss() if run.experiment.privacy else None
         self._warned_metrics: set[str] = set()
+
+    def _read_last_loss(self) -> float:
+        """The loss that a private run repeats for an empty sample or a skipped step; 0 if it has none yet."""
+        loss = 0.0
+        if self.run.first_step and coordinator.is_first():
+            for record in stream_metrics(self.context.folder):
+                loss = record["loss"]
+        return loss
 
     def seconds(self) -> float:
         """The wall time in the newest metrics record, which reports show."""

@@ -186,7 +186,13 @@ class TrainingLoop:
         if result.error:
             self._save_unfinished()
             self.tracker.wait_for_saves()
-            raise Refused(f"step {self.step}: {result.error}")
+            message = f"step {self.step}: {result.error}"
+            if self.step == self.run.experiment.steps:
+                message += (
+                    ". A last round is saved only when it is complete, so resume this run before you use "
+                    "its model, which is that of an earlier checkpoint"
+                )
+            raise Refused(message)
         return has_skipped
 
     def _barrier(self, phase: str) -> None:

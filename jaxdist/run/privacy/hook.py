@@ -15,7 +15,7 @@ from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
-from jaxdist.processes.first_process import on_first_process
+from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.run.checks.privacy import check_finite, records_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop import call_sizes, input_pipeline
@@ -74,6 +74,7 @@ class PrivacyHook:
         self._ledger_file: ledger.LedgerFile | None = None
         self._on_first_process = partial(on_first_process, context.heartbeat)
         self._status: dict[str, Any] = {}
+        self._has_warned_of_shortfall = False
 
     def open_ledger(self, stack: contextlib.ExitStack) -> None:
         """Holds the ledger until the stack is closed."""
@@ -205,6 +206,7 @@ class PrivacyHook:
 
         if step < self._experiment.steps and step % self._experiment.evaluate_every == 0:
             self._context.log(f"step {step}: epsilon {epsilon:.3g} of {self._settings.epsilon:g}")
+        self._warn_of_shortfall(step)
         if step == self._experiment.steps and self._has_intercept:
             clipping_bias.warn_of_bias(self._experiment, self._trainer, state)
         return self.on_start(state, step, stop)._replace(metrics={"epsilon": epsilon})
@@ -214,6 +216,23 @@ class PrivacyHook:
         if not self._is_site:
             self._on_first_process(self.budget.spend)
         return {PRIVACY: earlier_steps.as_extra(self.budget, self._ledger_path) | self._terms}
+
+    def _warn_of_shortfall(self, step: int) -> None:
+        """Warns a site that takes every step if its budget ends before the training does."""
+        joint = self._experiment.joint
+        outer = self._experiment.algorithm.outer_step
+        if joint is None or outer is None or not joint.is_lockstep or self._has_warned_of_shortfall:
+            return
+
+        remaining = self._experiment.steps - outer.delay - step
+        if 0 < self.budget.steps_left < remaining:
+            self._has_warned_of_shortfall = True
+            warn_in_first_process(
+                f"step {step}: the privacy budget covers {self.budget.steps_left:,} of the remaining "
+                f"{remaining:,} steps, because lost steps and other trainings stay spent. The others can "
+                "finish without this site if min_sites allows it; otherwise it needs a larger epsilon and "
+                "total_epsilon"
+            )
 
     def _is_callback_due(self, step: int) -> bool:
         return any(step % callback.every == 0 for callback in self._experiment.callbacks)

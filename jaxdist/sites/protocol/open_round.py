@@ -208,9 +208,7 @@ class OpenRound:
                 record = yield from self._follow_plan(inbox, plan)
             elif missing and not is_overdue:
                 if is_log_due and waiting.quorum_at is None:
-                    self._log_once(
-                        f"waiting for {format_sites(missing)}, up to {config.deadline_seconds:g} s"
-                    )
+                    self._log_waiting(missing, announced)
             elif len(inbox.members()) < config.min_sites:
                 yield from self._verify(inbox)
                 yield from self._wait_for_minimum(inbox, announced, waited)
@@ -219,6 +217,13 @@ class OpenRound:
             if record:
                 return record
             yield from requests.pause(next(pauses))
+
+    def _log_waiting(self, missing: list[int], announced: Mapping[int, int]) -> None:
+        message = f"waiting for {format_sites(missing)}, up to {self._config.deadline_seconds:g} s"
+        retired = [site for site, number in announced.items() if number == requests.RETIRED]
+        if retired:
+            message += f"; the privacy budget of {format_sites(retired)} is spent"
+        self._log_once(message)
 
     def _poll_messages(
         self, inbox: Inbox, missing: list[int], *, needs_all: bool

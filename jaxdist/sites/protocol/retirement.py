@@ -28,7 +28,7 @@ def explain_too_few_sites(config: ProtocolConfig, announced: Mapping[int, int]) 
     fewer = "a smaller min_sites, or with " if len(retired) < config.sites else ""
     return (
         f"the privacy budget of {format_sites(retired)} is spent, and a round needs "
-        f"min_sites={config.min_sites}, so the training ends with the model so far; it can resume with "
+        f"min_sites={config.min_sites}, so the training stops here; it can resume with "
         f"{fewer}a larger epsilon and total_epsilon"
     )
 

@@ -136,3 +136,12 @@ def test_the_warning_of_an_unused_site_names_its_budget():
     *_, warning = (line for _, site, line in world.run().lines if site == 0)
     assert "has not seen the data of site 1" in warning
     assert warning.endswith("needs a larger epsilon and total_epsilon")
+
+
+def test_a_site_that_waits_for_one_site_is_told_that_another_has_no_budget():
+    world = World(ProtocolConfig(0, 3, PERIOD, 5 * PERIOD, min_sites=3), kind=PrivateSite)
+    world.sites[1].limit = 0
+    for site in world.sites[:2]:
+        site.start()
+    (waiting,) = (line for _, _, line in world.run(60).lines if "waiting for site 2" in line)
+    assert waiting.endswith("the privacy budget of site 1 is spent")
