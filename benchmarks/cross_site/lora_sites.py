@@ -1,6 +1,6 @@
 """Four sites fine-tune SmolLM2-135M with LoRA on four kinds of text, compared with pooled training.
 
-    python -m benchmarks lora_sites    # needs the extra `pretrained` and apt-get, and takes about two hours
+    python -m benchmarks lora_sites    # needs the extra `pretrained` and apt-get, and takes about three hours
 
 Finished runs are kept in `runs/lora_sites`, so a stopped command continues with the run that it had begun.
 """
@@ -27,14 +27,17 @@ from benchmarks.cross_site.lora_in_one_launch import (
     train_together,
 )
 from benchmarks.cross_site.site_tuning import CONFIG, SITES, Options, stored
+from jaxdist.errors import Refused
 from jaxdist.run.config.recipes import format_flags
 from jaxdist.storage.metric_records import read_metrics
+
+Losses = dict[str, Sequence[float]]
 
 POOLED = "pooled training"
 RECIPE = "four sites"
 PRETRAINED = "before fine-tuning"
 TUNING = {"seed": 0, "split": "validation", "test_windows": 21}
-TESTING = {"seed": 1, "split": "test", "test_windows": 63}
+TESTING = {"split": "test", "test_windows": 63}
 ALGORITHMS: dict[str, Options] = {
     POOLED: {"method": "all_reduce"},
     RECIPE: {"method": "diloco", "period": 30, "compress": "int8"},
@@ -107,18 +110,39 @@ def tune(folder: Path, size: Options) -> tuple[dict[str, Options], str]:
     return best, "\n".join(lines)
 
 
-def format_losses(rows: Mapping[str, Sequence[float]]) -> str:
-    """The table of the test losses, of which each row has one for each kind of text and their mean."""
+def confirm(folder: Path, testing: Options, best: Mapping[str, Options]) -> Losses:
+    """The test losses of one seed: before training, after pooled training, and through real sites."""
+    return {
+        PRETRAINED: run_once(folder, evaluate_pretrained, testing)["losses"],
+        POOLED: run_once(folder, train_together, testing | best[POOLED])["losses"],
+        RECIPE: run_once(folder, train_sites, testing | best[RECIPE])["losses"],
+    }
+
+
+def percent_of_pooled(rows: Losses, name: str) -> float:
+    """How much a row improves the mean loss, in percent of the improvement of pooled training."""
     before = rows[PRETRAINED][-1]
-    pooled_improvement = before - rows[POOLED][-1]
+    return 100 * (before - rows[name][-1]) / (before - rows[POOLED][-1])
+
+
+def format_seeds(confirmations: Sequence[Losses]) -> str:
+    """A sentence with the sites' share for each seed, and the mean of these shares."""
+    shares = [percent_of_pooled(rows, RECIPE) for rows in confirmations]
+    each = ", ".join(f"{share:.1f} %" for share in shares)
+    return (
+        f"The sites reach **{np.mean(shares):.1f} %** on average. Seed by seed, they reach {each}."
+    )
+
+
+def format_losses(rows: Losses) -> str:
+    """The table of the test losses, of which each row has one for each kind of text and their mean."""
     lines = [
         f"| test loss | {' | '.join(KINDS)} | mean | share of the pooled improvement |",
         "|---|" + "--:|" * (len(KINDS) + 2),
     ]
     for name, losses in rows.items():
-        share = (before - losses[-1]) / pooled_improvement
         cells = " | ".join(f"{loss:.3f}" for loss in losses)
-        lines.append(f"| {name} | {cells} | {100 * share:z.1f} % |")
+        lines.append(f"| {name} | {cells} | {percent_of_pooled(rows, name):z.1f} % |")
     return "\n".join(lines)
 
 
@@ -129,8 +153,9 @@ def measure(
     context: int = 64,
     batch_size: int = 1,
     folder: Path = Path("runs/lora_sites"),
+    seeds: int = 5,
 ) -> str:
-    """Tunes both sides in one launch, and compares their best settings with a new seed.
+    """Tunes both sides in one launch, and compares their best settings with new seeds.
 
     Args:
       model: a name on Hugging Face, or a folder
@@ -138,18 +163,21 @@ def measure(
       context: the tokens of a row
       batch_size: the rows of a site in a step
       folder: keeps the texts and the finished runs
+      seeds: the number of new seeds; the sites train alone only with the first
     """
+    if seeds < 1:
+        raise Refused(f"--seeds must be at least 1, not {seeds}")
+
     versions = four_texts.prepare(folder)
     size = {"model": model, "lora": 8, "context": context, "batch_size": batch_size, "steps": steps}
     best, tuning_table = tune(folder, size)
 
-    testing = size | TESTING
-    sites = run_once(folder, train_sites, testing | best[RECIPE])
-    alone = run_once(folder, train_alone, testing | best[POOLED])
+    trials = [size | TESTING | {"seed": seed} for seed in range(1, seeds + 1)]
+    confirmations = [confirm(folder, trial, best) for trial in trials]
+    sites = run_once(folder, train_sites, trials[0] | best[RECIPE])
+    alone = run_once(folder, train_alone, trials[0] | best[POOLED])
     rows = {
-        PRETRAINED: run_once(folder, evaluate_pretrained, testing)["losses"],
-        POOLED: run_once(folder, train_together, testing | best[POOLED])["losses"],
-        RECIPE: sites["losses"],
+        **confirmations[0],
         "the mean of four separate adapters": alone["losses"],
         **{f"alone on {kind}": losses for kind, losses in zip(KINDS, alone["sites"], strict=True)},
     }
@@ -157,4 +185,4 @@ def measure(
         f"The messages of a site had {sites['message_bytes'] / 1e6:.1f} MB in all. The texts are those of "
         f"Python {platform.python_version()}, {versions}."
     )
-    return "\n\n".join([format_losses(rows), tuning_table, about])
+    return "\n\n".join([format_losses(rows), format_seeds(confirmations), tuning_table, about])

@@ -26,10 +26,10 @@ def options(tmp_path, monkeypatch, standard_promotion):
             text = "".join(generator.choice(list(letters), 2000))
             Path(four_texts.get_file(tmp_path, kind, split)).write_text(text)
     size = {"lora": 2, "context": 16, "batch_size": 1, "steps": 20, "learning_rate": 0.01}
-    return {"model": str(tmp_path / "model"), **size, **lora_sites.TESTING}
+    return {"model": str(tmp_path / "model"), "seed": 1, **size, **lora_sites.TESTING}
 
 
-def test_the_best_settings_are_tested_with_a_new_seed(tmp_path, monkeypatch):
+def test_the_best_settings_are_tested_with_new_seeds(tmp_path, monkeypatch):
     pooled, sites = lora_sites.CANDIDATES.values()
     assert len(pooled) == len(sites)
 
@@ -41,15 +41,25 @@ def test_the_best_settings_are_tested_with_a_new_seed(tmp_path, monkeypatch):
             assert options["seed"] == 0
             return {"losses": [1.0 if is_best else 2.0]}
         assert is_best
-        assert options["seed"] == 1
-        loss = {"train_together": 2.0, "train_sites": 2.1, "train_alone": 2.5}[function.__name__]
+        by_seed = {
+            1: {"train_together": 2.0, "train_sites": 2.1, "train_alone": 2.5},
+            2: {"train_together": 1.0, "train_sites": 1.6},
+        }
+        loss = by_seed[options["seed"]][function.__name__]
         return {"losses": [loss] * 5, "sites": [[3.2] * 5] * 4, "message_bytes": 1e6}
 
     monkeypatch.setattr(lora_sites, "run_once", run_once)
     monkeypatch.setattr(four_texts, "prepare", lambda folder: "")
-    rows = lora_sites.measure(folder=tmp_path).splitlines()[2:7]
+    results = lora_sites.measure(folder=tmp_path, seeds=2)
+    assert "**80.0 %** on average. Seed by seed, they reach 90.0 %, 70.0 %." in results
+    rows = results.splitlines()[2:7]
     assert [row.split()[-3] for row in rows] == ["0.0", "100.0", "90.0", "50.0", "-20.0"]
     assert doctest.testmod(four_texts).failed == 0
+
+
+def test_zero_seeds_are_rejected_before_the_tuning(tmp_path):
+    with pytest.raises(jd.Refused, match="--seeds must be at least 1, not 0"):
+        lora_sites.measure(folder=tmp_path, seeds=0)
 
 
 def test_the_recipe_is_the_best_setting_on_the_page():
