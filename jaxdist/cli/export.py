@@ -221,18 +221,18 @@ def _load(folder: Path, to: Path, serving: Serving, *, step: Any, worker: str | 
     from jaxdist.run.export import exported_model, unpacking
 
     about = {}
-    with contextlib.suppress(FileNotFoundError, ValueError):  # `load_model` explains these
+    with contextlib.suppress(FileNotFoundError, ValueError):  # `stored_model` explains these
         about = exported_model.read_about(folder / exported_model.FOLDER)
     if about:
         _is_served(about["metadata"], about["parameters"], to, serving)
     if not pretrained.is_described(about.get("metadata", {})):
-        return exported_model.load_model(folder, step=step, worker=worker)
+        return exported_model.stored_model(folder, step, worker)
     if worker is not None or to.suffix == PROGRAM:
         printing.row(
             "memory",
             f"{PROGRAM if worker is None else '--worker'} holds the whole model at least twice",
         )
-        return exported_model.load_model(folder, step=step, worker=worker)
+        return exported_model.stored_model(folder, step, worker)
     scratch = None if paths.is_remote(to) else next(x for x in (to, *to.parents) if x.is_dir())
     with paths.explain_os_errors(
         scratch or Path(tempfile.gettempdir()), "a temporary copy of the model"

@@ -39,6 +39,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import expired_readout, readout_ir
+from jaxdist.run.export.unfinished_runs import warn_if_unfinished
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
@@ -277,8 +278,8 @@ def load_model(
 
     Args:
       folder: a run's folder, or one that `jaxdist export RUN --to FOLDER` has written; a path or a URL.
-      step: the step of the checkpoint. None means the newest intact one, and `"best"` the best one by
-        the metric of the run's `jd.checkpoint.Keep(best=...)`.
+      step: the step of the checkpoint. None means the newest intact one, with a warning if the run has not
+        ended there. `"best"` means the best one by the metric of the run's `jd.checkpoint.Keep(best=...)`.
       worker: in a run with `Task.personal`, whose model to load, as it was evaluated: the index of a worker
         of this run or of a client, or a name in `metadata["workers"]`. None means the readout.
       like: a model of the type that `params` is to have, such as an NNX or Equinox module; it is not changed.
@@ -310,6 +311,8 @@ def load_model(
         step = best_step(paths.folder(folder))
     model = stored_model(paths.folder(folder), step, worker)
     loaded_models.remember(paths.folder(folder))
+    if step is None:
+        warn_if_unfinished(paths.folder(folder), model.step)
     if like is None:
         return model
     stored = dict(zip(map(name_of, model.names), model.data, strict=True))

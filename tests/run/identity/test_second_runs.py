@@ -257,7 +257,8 @@ def test_another_test_loader_does_not_get_the_old_metrics():
 def test_a_bad_test_example_costs_no_training():
     with pytest.raises(OSError, match="truncated image"):
         jd.train(with_test_loader(3, fails=True), "run")
-    assert jd.load_model("run").step == 4
+    with pytest.warns(jd.ResultWarning, match="is that of step 4 of 8"):
+        assert jd.load_model("run").step == 4
     assert jd.train(with_test_loader(3), "run").last["step"] == 8
 
 

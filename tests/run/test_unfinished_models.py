@@ -1,0 +1,52 @@
+"""Whoever loads the model of an unfinished run is told so. The tests turn any other warning into an error."""
+
+import shutil
+
+import optax
+import pytest
+
+import jaxdist as jd
+from jaxdist.cli.main import main
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
+
+
+def train(folder, steps=4, **fields):
+    experiment = jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(0.01)),
+        task=jd.tasks.digits(2),
+        workers=2,
+        steps=steps,
+        save_every=2,
+        **fields,
+    )
+    jd.train(experiment, folder, verbose=False)
+
+
+def test_only_the_default_step_of_an_unfinished_run_gives_a_warning(tmp_path, capsys):
+    run = tmp_path / "run"
+    train(run)
+    assert jd.load_model(run).step == 4
+
+    shutil.rmtree(run / "checkpoints/4")
+    with pytest.warns(jd.ResultWarning, match="is that of step 2 of 4") as caught:
+        assert jd.load_model(run).step == 2
+    assert [warning.filename for warning in caught] == [__file__]
+    assert jd.load_model(run, step=2).step == 2
+
+    main(["export", str(run), "--to", str(tmp_path / "export")])
+    assert "2 of 4" in capsys.readouterr().out
+    assert jd.load_model(tmp_path / "export").step == 2
+
+
+def test_an_extension_that_has_saved_nothing_gives_a_warning(tmp_path):
+    train(tmp_path, steps=2)
+    train(tmp_path, steps=4)
+    shutil.rmtree(tmp_path / "checkpoints/4")
+    with pytest.warns(jd.ResultWarning, match="is that of step 2 of 4"):
+        jd.load_model(tmp_path)
+
+
+def test_a_run_that_its_stopping_criterion_has_ended_gives_no_warning(tmp_path):
+    train(tmp_path, evaluate_every=2, stop=lambda history, better: bool(history))
+    assert jd.load_model(tmp_path).step == 2
