@@ -9,7 +9,7 @@ from jaxdist.utils.result_warnings import warn
 
 
 def warn_if_unfinished(folder: Path, step: int) -> None:
-    """Warns if the run in a folder was to go on after this step, which is its newest intact checkpoint."""
+    """Warns if the run in a folder has not ended at this step, that of its newest intact checkpoint."""
     try:
         record = read_record(folder)
     except Refused:  # An export has no record, and a copy of a run needs none to be loaded.
