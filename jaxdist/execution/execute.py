@@ -1,6 +1,6 @@
 """`jd.execute`: builds a `Trainer` from an algorithm, a loss and a mesh."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -23,6 +23,7 @@ from jaxdist.execution.loss.step_argument import at_step, warn_of_default
 from jaxdist.execution.loss.traced_loss import TracedLoss
 from jaxdist.execution.private_gradient import private_gradient
 from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding.spreading import SpreadExamples, should_spread
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution, StepSpec
 from jaxdist.execution.trainer import Trainer
@@ -31,6 +32,7 @@ from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.utils import any_mesh, keys
 from jaxdist.utils.arguments import check_count, check_function, is_count
+from jaxdist.worker.shapes import ceil_div
 
 
 def execute(
@@ -58,6 +60,8 @@ def execute(
     average_mutable: bool = False,
     personal: Selector = (),
     after_update: Callable[..., Any] | None = None,
+    spread_examples: SpreadExamples = False,
+    compiler_options: Mapping[str, Any] | None = None,
 ) -> Trainer:
     """Builds a `Trainer` that runs an algorithm with any number of workers on any number of devices.
 
@@ -109,6 +113,11 @@ def execute(
       after_update: `after_update(model) -> model`, a pure function that each worker runs after each update,
         for target networks and teachers. It may change only mutable arrays, which the loss then need not
         return. A further parameter `step` gets the number of steps including this one.
+      spread_examples: spread the examples of each worker over the devices that the workers leave idle.
+        Results change only by rounding. With `workers=1` this is the program of one device on all devices,
+        so masked means, batch statistics and contrastive losses keep their meaning. A `mesh` of your own
+        does the same with an axis named "examples".
+      compiler_options: options of XLA for the step, as for `jax.jit`.
 
     `jd.Execution` describes `accumulate`, `compute_dtype` and the other options that it shares with this
     function in more detail.
@@ -165,6 +174,8 @@ def execute(
             gradient_norm=gradient_norm,
             learning_rate=learning_rate,
             metrics=metrics,
+            spread_examples=spread_examples,
+            compiler_options=compiler_options,
         ),
         untrained=checked(
             mutable, frozen, average=average_mutable, personal=personal, after_update=after_update
@@ -182,14 +193,12 @@ def build_trainer(
     seed: int = 0,
     untrained: Untrained = NOTHING,
     first: int = 0,
-    by_process: bool = False,
     clipping: tuple[float, int] | None = None,
 ) -> Trainer:
     """`execute` with its options in one `Execution`, as `jd.Experiment` stores them.
 
-    `first` is the index of worker 0 among the workers of all sites that train one model. `by_process` is
-    for the default mesh; see `device_order.ordered_mesh`. `clipping` turns on DP-SGD, with a clipping norm
-    and the size of an average batch.
+    `first` is the index of worker 0 among the workers of all sites that train one model. `clipping` turns
+    on DP-SGD, with a clipping norm and the size of an average batch.
     """
     checks.check_algorithm(algorithm)
     check_function("loss_fn", at_step(loss_fn, 0), "params", "batch", "key")
@@ -201,7 +210,7 @@ def build_trainer(
 
     algorithm = compose(algorithm, untrained, clock=execution.clock, network=execution.network)
     if mesh is None:
-        mesh = _make_default_mesh(workers, execution, by_process=by_process)
+        mesh = make_default_mesh(workers, execution)
     script.warn_if_alone()
     state_sharding.check_mesh(mesh, workers)
     workers = int(workers)
@@ -249,13 +258,33 @@ def build_trainer(
     return Trainer(loss_fn, spec, mesh, program.build(spec, mesh))
 
 
-def _make_default_mesh(workers: int, execution: Execution, *, by_process: bool) -> Mesh:
+def make_default_mesh(
+    workers: int,
+    execution: Execution,
+    devices: Sequence[Any] | None = None,
+    *,
+    by_process: bool = False,
+    batch_size: int | None = None,
+) -> Mesh:
+    """The mesh of a trainer with these options; see `state_sharding.default_mesh`.
+
+    `batch_size` is the number of a worker's examples in a step, if it is known.
+    """
     threads.size_pool()  # This has to happen before JAX initializes its devices.
-    count = (
-        int(workers) if is_count(workers) else 1
-    )  # `check_mesh` rejects an invalid number later.
+    platform = (jax.devices() if devices is None else devices)[0].platform
+    is_spread = should_spread(
+        execution.spread_examples, platform=platform, reproducible=execution.reproducible
+    )
+    examples = None
+    if batch_size is not None:
+        examples = ceil_div(batch_size, check_count("accumulate", execution.accumulate))
     return state_sharding.default_mesh(
-        count, model_axes=execution.model_axes, by_process=by_process
+        int(workers) if is_count(workers) else 1,  # `check_mesh` rejects an invalid number later.
+        devices,
+        model_axes=execution.model_axes,
+        by_process=by_process,
+        spread_examples=is_spread,
+        examples=examples,
     )
 
 

@@ -77,9 +77,9 @@ def _split(x: jax.Array, count: int, axis: int) -> jax.Array:
     x = x.reshape(*x.shape[:axis], count, size, *x.shape[axis + 1 :])
     x = jnp.moveaxis(x, axis, 0)
 
-    devices = layout.axes().get("fsdp")
-    if devices is None or size % devices:
+    axes = layout.example_axes(layout.axes(), size)
+    if not axes:
         return x
     # Without this constraint, each microbatch stays on the few devices that hold its rows.
     unsplit = [None] * (axis + 1)
-    return lax.with_sharding_constraint(x, jax.P(*unsplit, "fsdp"))
+    return lax.with_sharding_constraint(x, jax.P(*unsplit, axes))

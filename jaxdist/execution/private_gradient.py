@@ -149,11 +149,11 @@ def _sum_over_sample(
         padding = [(0, count * size - len(x))] + [(0, 0)] * (x.ndim - 1)
         x = jnp.pad(x, padding).reshape(count, size, *x.shape[1:])
 
-        devices = layout.axes().get("fsdp")
-        if devices is None:
+        if layout.axes().keys().isdisjoint(layout.EXAMPLE_AXES):
             return x
-        example_axis = "fsdp" if size % devices == 0 else None
-        return lax.with_sharding_constraint(x, jax.P(None, example_axis))
+        return lax.with_sharding_constraint(
+            x, jax.P(None, layout.example_axes(layout.axes(), size))
+        )
 
     examples = jax.tree.map(split, batch.examples)
 

@@ -1,6 +1,6 @@
 """One training step of one worker, as pure functions."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -22,6 +22,7 @@ from jaxdist.execution.loss.microbatch_state import loss_scales
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.loss.traced_loss import TracedLoss
 from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.sharding.spreading import SpreadExamples
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
@@ -70,6 +71,12 @@ class Execution(NamedTuple):
         at which workers wait for each other. `"workers"` reports each worker's values in
         `metrics["workers"]`, leaves `[workers, ...]`, and sends nothing. If not all workers take part in
         every step, `metrics["active"]`, bool `[workers]`, marks those that did; the others report zeros.
+      spread_examples: spread the examples of each worker over the devices that the workers leave idle, also
+        across hosts. They form the mesh axis "examples", along which the parameters are replicated. The loss
+        still sees the worker's whole batch, so results change only by rounding. `"auto"` spreads them on
+        accelerators, and not on CPUs or with `reproducible`.
+      compiler_options: options of XLA for the training step, as for `jax.jit`. They take precedence over
+        jaxdist's own defaults for GPUs.
     """
 
     accumulate: int = 1
@@ -86,6 +93,8 @@ class Execution(NamedTuple):
     gradient_norm: bool = False
     learning_rate: bool = False
     metrics: Literal["mean", "workers"] = "mean"
+    spread_examples: SpreadExamples = False
+    compiler_options: Mapping[str, Any] | None = None
 
 
 class StateSpec(Protocol):

@@ -15,13 +15,14 @@ from jax.sharding import PartitionSpec
 from jaxdist.errors import Refused
 from jaxdist.models import cpu_attention, cudnn_attention
 from jaxdist.models.fold_vmap import fold_forward
+from jaxdist.worker import layout
 
 Attention = Literal["xla", "cudnn"]
 
 # Below this length XLA is as fast as a kernel on TPUs, whose blocks have at most so many positions.
 BLOCK = 512
-# The mesh axes over which a worker may be spread, for [batch, length, heads, size].
-AXES = ("fsdp", None, "model", None)
+# The mesh axes over which a worker may be spread: those of the examples, and that of the heads.
+AXES = {*layout.EXAMPLE_AXES, "model"}
 
 
 def attend(
@@ -77,7 +78,7 @@ def _choices(given: tuple[jax.Array, ...], implementation: Attention | None) -> 
     # XLA cannot partition a TPU kernel, so each device calls it for its own shard. Outside of a mesh JAX does
     # not tell whether a program is for several devices.
     of_mesh = "no_mesh" if mesh.empty else ""
-    if mesh.explicit_axes or not _spread() <= {*AXES}:
+    if mesh.explicit_axes or not _spread() <= AXES:
         of_mesh = "axes"
     # XLA can partition cuDNN's kernel, but not inside a `shard_map`. Without a mesh the program may be
     # exported for several platforms, which JAX rejects with that kernel, so only a process with a GPU uses it
@@ -190,14 +191,14 @@ def _is_per_device() -> bool:
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.empty or mesh.explicit_axes:
         return False
-    return bool(mesh.manual_axes) or _spread() <= {*AXES}
+    return bool(mesh.manual_axes) or _spread() <= AXES
 
 
 def _on_each_device(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
     mesh = jax.sharding.get_abstract_mesh()
     if not _is_per_device() or not mesh.auto_axes:
         return kernel
-    if given[0].shape[0] == 1 and "fsdp" in _spread():
+    if given[0].shape[0] == 1 and not _spread().isdisjoint(layout.EXAMPLE_AXES):
         return _on_mapped_shards(kernel)
     return _on_shards(kernel, given)
 
@@ -221,10 +222,10 @@ def _on_mapped_shards(kernel: Any) -> Any:
 
 def _on_shards(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
     mesh = jax.sharding.get_abstract_mesh()
-    names = [
-        axis if axis in _spread() and length % mesh.shape[axis] == 0 else None
-        for axis, length in zip(AXES, given[1].shape, strict=True)
-    ]
+    sizes = {axis: mesh.shape[axis] for axis in _spread()}
+    count, _, heads, _ = given[1].shape
+    head_axis = "model" if "model" in sizes and heads % sizes["model"] == 0 else None
+    names = [layout.example_axes(sizes, count), None, head_axis, None]
     specs = tuple(PartitionSpec(*names[: x.ndim]) for x in given)
     return jax.shard_map(
         kernel, in_specs=specs, out_specs=specs[0], axis_names={*mesh.auto_axes}, check_vma=False

@@ -3,6 +3,7 @@
 Wijmans et al., Cut Your Losses in Large-Vocabulary Language Models, ICLR 2025. arXiv:2411.09009
 """
 
+import math
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -72,7 +73,7 @@ def tiled_cross_entropy(
     # Each device along "model" has its own words, and every tile takes some words from each.
     groups = decoder.devices_along("model", vocabulary)
     words = vocabulary // groups
-    tokens = labels.size // decoder.devices_along("fsdp", len(labels))
+    tokens = labels.size // math.prod(decoder.split_examples(len(labels)).values())
     fits, for_cache = tokens * words <= tile_size, words > CPU_SMALL_VOCABULARY and is_on_one_cpu()
     if (fits and not for_cache) or words <= LANES:
         logits = decoder.logits(states, embedding.astype(states.dtype))

@@ -147,6 +147,13 @@ def devices_along(axis: str, length: int) -> int:
     return mesh.shape[axis] if axis in mesh.auto_axes and length % mesh.shape[axis] == 0 else 1
 
 
+def split_examples(count: int) -> dict[str, int]:
+    """The automatic mesh axes that share a number of examples, with their sizes."""
+    mesh = jax.sharding.get_abstract_mesh()
+    sizes = {name: mesh.shape[name] for name in mesh.auto_axes}
+    return {name: sizes[name] for name in layout.example_axes(sizes, count)}
+
+
 def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
     """`table[tokens]`. Under FSDP with tensor parallelism, each device looks into its own shard.
 
@@ -176,12 +183,12 @@ def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
 
 
 def by_examples(x: jax.Array) -> jax.Array:
-    """Shards activations over the axis `fsdp` by examples, so that only parameters are communicated.
+    """Shards activations by examples over the devices of a worker, so that only parameters are communicated.
 
     Without this XLA splits them like the parameters, by width, and sums every product over the devices.
     """
     # DP-SGD maps the model over batches of one example, so the examples are on the mapped axis.
-    if x.shape[0] == 1 and "fsdp" in layout.axes():
+    if x.shape[0] == 1 and not layout.axes().keys().isdisjoint(layout.EXAMPLE_AXES):
         return _shard_mapped_rows(x)
     return _shard_rows(x)
 
@@ -196,11 +203,11 @@ _shard_mapped_rows.defjvps(lambda tangent, result, x: tangent)
 
 
 def _shard_rows(x: jax.Array) -> jax.Array:
-    mesh = jax.sharding.get_abstract_mesh()
-    if "fsdp" not in mesh.auto_axes or x.shape[0] % mesh.shape["fsdp"]:
+    axes = split_examples(x.shape[0])
+    if not axes:
         return x
     rest = (PartitionSpec.UNCONSTRAINED,) * (x.ndim - 1)
-    return jax.lax.with_sharding_constraint(x, PartitionSpec("fsdp", *rest))
+    return jax.lax.with_sharding_constraint(x, PartitionSpec(tuple(axes), *rest))
 
 
 @jax.custom_vjp

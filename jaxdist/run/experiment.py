@@ -17,7 +17,7 @@ from jaxdist.deprecated import keep_arguments
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import warn_of_numbers
-from jaxdist.execution.execute import build_trainer
+from jaxdist.execution.execute import build_trainer, make_default_mesh
 from jaxdist.execution.sharding.placement import check_integers
 from jaxdist.execution.sharding.sharded_init import param_shapes, trace_params
 from jaxdist.execution.sharding.state_sharding import devices_per_worker
@@ -36,7 +36,7 @@ from jaxdist.sites.settings import Joint
 from jaxdist.storage import metric_records
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import Schedule
-from jaxdist.utils.arguments import check_count, check_period, check_seed
+from jaxdist.utils.arguments import check_count, check_period, check_seed, is_count
 
 DEFAULT_EXECUTION, DEFAULT_KEEP = Execution(), Keep()
 
@@ -80,6 +80,8 @@ class Experiment:
         or a common GPU; on other devices no `mfu` is recorded then.
       callbacks: functions to call with the model every n steps: `[jd.Callback(function, every=100)]`.
       privacy: differential privacy for each example: `jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1)`.
+      evaluate_workers: whether evaluations also measure the workers' own models, for `NAME/worst_METRIC`.
+        False measures only the readout, which is the global or averaged model.
 
     Raises:
       Refused: a number is not positive, the stream has another number of workers, or a field has the wrong
@@ -112,6 +114,7 @@ class Experiment:
     peak_flops: float | None = None
     callbacks: Sequence[Callback] = ()
     privacy: DPSGD | None = None
+    evaluate_workers: bool = True
 
     def __post_init__(self) -> None:
         for name in ("steps", "workers", "evaluate_every", "save_every"):
@@ -208,9 +211,11 @@ def trainer_of(
     """The trainer of an experiment. It returns the metrics of each worker, for `worker_metrics.step_records`.
 
     Args:
-      mesh: the devices. None takes the largest number of devices that divides the number of workers.
+      mesh: the devices. None means the result of `make_experiment_mesh`.
       workers: another number of workers, for reading the state of an earlier run.
     """
+    if mesh is None:
+        mesh = make_experiment_mesh(experiment)
     clipping = None
     if experiment.privacy is not None:
         clipping = (get_clip_norm(experiment), records_of(experiment.task.stream).order.batch_size)
@@ -228,9 +233,28 @@ def trainer_of(
         ),
         untrained=experiment.task.untrained,
         first=first_worker(experiment),
-        by_process=isinstance(experiment.task.stream, ProcessLocal),
         clipping=clipping,
     )
+
+
+def make_experiment_mesh(experiment: Experiment, devices: Sequence[Any] | None = None) -> Mesh:
+    """The mesh on which an experiment runs with some devices; None means all."""
+    stream = experiment.task.stream
+    return make_default_mesh(
+        experiment.workers,
+        experiment.execution,
+        devices,
+        by_process=isinstance(stream, ProcessLocal),
+        batch_size=get_batch_size(stream),
+    )
+
+
+def get_batch_size(stream: Any) -> int | None:
+    """The examples of a worker in a step, if a stream tells them without loading a batch."""
+    if isinstance(stream, ProcessLocal):
+        stream = stream.stream
+    batch_size = getattr(stream, "batch_size", None)
+    return batch_size if is_count(batch_size) else None
 
 
 def fit_to_devices(experiment: Experiment) -> Experiment:

@@ -25,6 +25,10 @@ SMALL_SIZE = 1 << 12
 LARGE_BYTES = 64 << 20
 # XLA's partitioner computes positions along a dimension in int32.
 MAX_LENGTH = 2**31 - 1
+# The mesh axis of `spread_examples`, along which the parameters are replicated.
+EXAMPLES = "examples"
+# The examples of a worker are split along these mesh axes.
+EXAMPLE_AXES = (EXAMPLES, "fsdp")
 
 
 def axes() -> dict[str, int]:
@@ -37,6 +41,23 @@ def _automatic_axes() -> dict[str, int]:
     if current().axis not in mesh.manual_axes:
         return {}
     return {name: mesh.shape[name] for name in mesh.auto_axes}
+
+
+def example_axes(sizes: Mapping[str, int], count: int) -> tuple[str, ...]:
+    """The mesh axes that split a number of examples evenly, over as many devices as possible.
+
+    >>> sizes = {"worker": 2, "examples": 4, "fsdp": 2, "model": 2}
+    >>> example_axes(sizes, 16), example_axes(sizes, 4), example_axes(sizes, 6), example_axes(sizes, 3)
+    (('examples', 'fsdp'), ('examples',), ('fsdp',), ())
+    """
+    names = tuple(name for name in EXAMPLE_AXES if sizes.get(name, 1) > 1)
+    candidates = [(), *((name,) for name in names), names]
+
+    def count_devices(candidate: tuple[str, ...]) -> int:
+        return math.prod(sizes[name] for name in candidate)
+
+    dividing = [x for x in candidates if count > 0 and count % count_devices(x) == 0]
+    return max(dividing, key=count_devices, default=())
 
 
 def device_count() -> int:

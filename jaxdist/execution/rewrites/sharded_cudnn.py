@@ -1,7 +1,7 @@
 """Calls cuDNN's attention shard by shard, if a worker has mesh axes of its own.
 
 JAX partitions this kernel with `custom_partitioning`, which fails inside the `shard_map` over the workers.
-Here each device gets some rows, along `fsdp`, and some heads, along `model`.
+Here each device gets some rows, along `examples` and `fsdp`, and some heads, along `model`.
 """
 
 from collections.abc import Callable
@@ -11,6 +11,7 @@ from typing import Any
 import jax
 from jax.sharding import PartitionSpec
 
+from jaxdist.adapter.annotations import axes_in
 from jaxdist.jaxprs import Primitive
 from jaxdist.utils import compat
 from jaxdist.worker import layout
@@ -35,7 +36,8 @@ def _backward(kernel: Primitive, options: dict[str, Any], *operands: Any) -> Cal
     specs[10:13] = of_statistics, specs[0], specs[0]  # the statistics, the result and its cotangent
     _, has_bias_gradient = options["variadic_args"]
     # Devices that share a bias each have a term of its gradient.
-    of_terms = PartitionSpec(tuple(x for x in specs[0] if x and x not in specs[3]), *specs[3])
+    sharing_axes = [x for x in jax.tree.leaves([*specs[0]]) if x not in axes_in(specs[3])]
+    of_terms = PartitionSpec(tuple(sharing_axes), *specs[3])
 
     def of_shards(*shards: jax.Array) -> Any:
         results = kernel.bind(*shards, **options)
@@ -60,10 +62,9 @@ def _specs(options: dict[str, Any], *operands: Any) -> tuple[list[PartitionSpec]
     # Page tables and score functions may refer to any row or head, so every device then computes all.
     axes = {} if page_table.size or options.get("score_mod") else layout.axes()
     has_heads_first = options["layout"] == 1
-    rows, heads = (
-        axis if axis in axes and key.shape[dimension] % axes[axis] == 0 else None
-        for axis, dimension in (("fsdp", 0), ("model", 1 if has_heads_first else 2))
-    )
+    rows = layout.example_axes(axes, key.shape[0]) or None
+    head_count = key.shape[1 if has_heads_first else 2]
+    heads = "model" if "model" in axes and head_count % axes["model"] == 0 else None
     specs = [
         PartitionSpec(rows, heads) if has_heads_first else PartitionSpec(rows, None, heads)
     ] * 3

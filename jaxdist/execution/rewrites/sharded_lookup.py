@@ -80,7 +80,7 @@ def _specs(
     if tuple(indexed) == (last,) and batch and batch == {d: d for d in range(last)} and not window:
         if not any(table.shape[last] in shape for shape in split):
             return None
-        by_examples = ("fsdp",) * ("fsdp" in axes and table.shape[0] % axes["fsdp"] == 0)
+        by_examples = layout.example_axes(axes, table.shape[0])
         spec = layout.complete_spec(table.shape[:last], [by_examples, *[()] * (last - 1)], axes)
         return spec, spec, spec
     if tuple(indexed) != (last - 1,) or matrix not in split or not 1 < width == matrix[-1]:

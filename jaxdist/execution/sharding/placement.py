@@ -16,7 +16,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
-from jaxdist.worker import AXIS
+from jaxdist.worker import AXIS, layout
 
 
 class Rows(NamedTuple):
@@ -213,9 +213,10 @@ def examples_sharding(
     """
     spec = [*[None] * leading, AXIS]
     count = np.shape(x)[leading + 1] if np.ndim(x) > leading + 1 else 0
-    if spread and examples and "fsdp" in mesh.shape and count and count % mesh.shape["fsdp"] == 0:
+    axes = layout.example_axes(mesh.shape, count)
+    if spread and examples and axes:
         # Each device of a worker computes on its own share of the worker's examples.
-        spec.append("fsdp")
+        spec.append(axes)
     return _sharding(mesh, PartitionSpec(*spec))
 
 

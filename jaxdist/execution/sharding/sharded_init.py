@@ -22,7 +22,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution import frozen
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.sharding.placement import put_global
-from jaxdist.execution.sharding.state_sharding import largest_axis, model_axes
+from jaxdist.execution.sharding.state_sharding import largest_axis, parameter_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs import ClosedJaxpr, Literal
 from jaxdist.jaxprs.traversal import call_traced, equations
@@ -71,12 +71,12 @@ class TracedParams:
 def build_or_trace_params(
     function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes
 ) -> Any:
-    """Calls a function that makes a model; only traces it if a worker is spread over several devices.
+    """Calls a function that makes a model; only traces it if its parameters are split over devices.
 
     Otherwise it runs eagerly, because compiled results would differ from earlier releases in the last bit.
     """
     assert axes.mesh is not None
-    if not model_axes(axes.mesh):
+    if not parameter_axes(axes.mesh):
         try:
             return build_model(function)
         except (ValueError, RuntimeError) as error:
@@ -95,7 +95,7 @@ def without_values(function: Callable[[], Any], untrained: Untrained, axes: Work
     assert axes.mesh is not None
     with jax.set_mesh(axes.mesh):
         params = trace_params(function, untrained, axes)
-    if isinstance(params, TracedParams) and not model_axes(axes.mesh) and _are_tracers_alive():
+    if isinstance(params, TracedParams) and not parameter_axes(axes.mesh) and _are_tracers_alive():
         return build_or_trace_params(function, untrained, axes)
     return params
 
@@ -192,7 +192,7 @@ def _put_without_copy(x: Any, sharding: NamedSharding) -> jax.Array:
 
 def put_constants(constants: list[Any], mesh: Mesh) -> list[Any]:
     """Puts the constants of a traced function on the devices; large ones are split over those of a worker."""
-    rules = [largest_axis(axis, mesh.shape[axis]) for axis in model_axes(mesh)]
+    rules = [largest_axis(axis, mesh.shape[axis]) for axis in parameter_axes(mesh)]
 
     def put(x: Any) -> Any:
         if getattr(getattr(x, "sharding", None), "mesh", None) == mesh:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import repeat
 from typing import Any
 
@@ -17,11 +18,12 @@ from jaxdist.errors import Refused
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.annotations import SPARE, Annotation, Annotations, check_axes
 from jaxdist.execution.sharding.device_order import ordered_mesh
+from jaxdist.execution.sharding.spreading import Grid, rank_grids
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import is_count
 from jaxdist.worker import AXIS, layout
-from jaxdist.worker.shapes import round_up
+from jaxdist.worker.shapes import ceil_div, round_up
 
 Rule = Callable[[str, tuple[int, ...]], PartitionSpec]
 
@@ -40,6 +42,8 @@ def default_mesh(
     *,
     model_axes: Sequence[tuple[str, int]] = (),
     by_process: bool = False,
+    spread_examples: bool = False,
+    examples: int | None = None,
 ) -> Mesh:
     """The largest mesh on which every device holds the same number of workers; see `make_mesh`.
 
@@ -48,6 +52,8 @@ def default_mesh(
       devices: the devices to choose from; None: all.
       model_axes: further axes with their sizes, over which each worker is spread.
       by_process: see `ordered_mesh`.
+      spread_examples: whether the devices that are left form the axis "examples"; see `Execution`.
+      examples: the examples of a worker's microbatch, if they are known.
 
     Raises:
       Refused: `model_axes` is invalid, or one worker needs more devices than there are.
@@ -56,6 +62,8 @@ def default_mesh(
     2
     >>> dict(default_mesh(8, jax.devices(), model_axes=[("fsdp", 4)]).shape)
     {'worker': 2, 'fsdp': 4}
+    >>> dict(default_mesh(2, jax.devices(), spread_examples=True).shape)
+    {'worker': 2, 'examples': 4}
     """
     available = jax.devices() if devices is None else devices
     names, sizes = _parse_axes(model_axes)
@@ -67,7 +75,28 @@ def default_mesh(
             f"{len(available)}; write sizes whose product is at most {len(available)}"
         )
     used = max(d for d in range(1, max_rows + 1) if workers % d == 0)
-    return ordered_mesh((used, *sizes), (AXIS, *names), devices, by_process=by_process)
+    grid = Grid(used, 1)
+    if spread_examples and layout.EXAMPLES not in names:
+        if examples is not None:
+            examples = ceil_div(examples, dict(model_axes).get("fsdp", 1))
+        grids = rank_grids(workers, max_rows, examples)
+        fits = partial(_fits_processes, available, per_worker, by_process=by_process)
+        grid = next(filter(fits, grids), grid)
+
+    if grid.columns > 1:
+        names = [layout.EXAMPLES, *names]
+        sizes = [grid.columns, *sizes]
+    return ordered_mesh((grid.rows, *sizes), (AXIS, *names), devices, by_process=by_process)
+
+
+def _fits_processes(
+    devices: Sequence[Any], per_worker: int, grid: Grid, *, by_process: bool
+) -> bool:
+    """Whether a grid gives every process devices, and with `by_process` workers of its own."""
+    processes = len({device.process_index for device in devices})
+    if processes == 1 or grid.rows % processes == 0:
+        return True
+    return not by_process and grid.rows * grid.columns * per_worker == len(devices)
 
 
 def devices_per_worker(model_axes: Sequence[tuple[str, int]]) -> int:
@@ -154,6 +183,11 @@ def mesh_of_worker(mesh: Mesh) -> AbstractMesh:
 def model_axes(mesh: Mesh) -> tuple[str, ...]:
     """The mesh axes over which one worker is spread."""
     return tuple(name for name in mesh.axis_names if name != AXIS and mesh.shape[name] > 1)
+
+
+def parameter_axes(mesh: Mesh) -> tuple[str, ...]:
+    """The mesh axes over which the parameters of a worker may be split."""
+    return tuple(name for name in model_axes(mesh) if name != layout.EXAMPLES)
 
 
 def bucket_bytes(mesh: Mesh) -> int:
@@ -297,7 +331,7 @@ def describe_replicated_state(state: State, mesh: Mesh) -> str:
 
     If the mesh has "fsdp" or "model", other axes do not count: they may be for sequence parallelism.
     """
-    axes = {*model_axes(mesh)} - {SPARE}
+    axes = {*parameter_axes(mesh)} - {SPARE}
     groups = [{axis} for axis in ("fsdp", "model") if axis in axes] or [axes]
     return ". ".join(filter(None, (_describe_replicated(state, mesh, group) for group in groups)))
 

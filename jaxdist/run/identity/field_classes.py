@@ -48,6 +48,7 @@ FIELD_CLASSES = {
     "profile": MONITORING,
     "peak_flops": MONITORING,
     "callbacks": MONITORING,
+    "evaluate_workers": MONITORING,
     "execution.accumulate": EXECUTION,
     "execution.compute_dtype": RESULT,
     "execution.batch_axes": EXECUTION,
@@ -63,6 +64,8 @@ FIELD_CLASSES = {
     "execution.gradient_norm": MONITORING,
     "execution.learning_rate": MONITORING,
     "execution.metrics": MONITORING,
+    "execution.spread_examples": EXECUTION,
+    "execution.compiler_options": EXECUTION,
     "joint": RESULT,
     "joint.folder": EXECUTION,
     "joint.site": RESULT,
@@ -95,7 +98,7 @@ FIELD_CLASSES = {
 # These fields are made of functions, so the fingerprint compares them.
 FINGERPRINTED = "algorithm", "task", "stop"
 # These monitoring fields determine what a stopping criterion sees.
-SEEN_BY_STOP = "evaluate_every", "joint.share_metrics", "joint.min_examples"
+SEEN_BY_STOP = "evaluate_every", "evaluate_workers", "joint.share_metrics", "joint.min_examples"
 
 
 def classify_field(name: str, *, has_stop: bool) -> FieldClass:

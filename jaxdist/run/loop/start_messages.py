@@ -146,7 +146,7 @@ def _list_notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
             "or a loop; write Algorithm(..., bytes_per_step=lambda params, step: ...)"
         )
 
-    if state_sharding.model_axes(run.trainer.mesh) and is_materialized(checked.initial):
+    if state_sharding.parameter_axes(run.trainer.mesh) and is_materialized(checked.initial):
         yield (
             "every process makes all initial parameters, because the task's init(key) does not draw them "
             "with JAX; write it as for jax.jit, and each device makes only its own part"
