@@ -2,8 +2,8 @@
 
 A library may rename or remove a private name in any release. So each one is imported only when it is needed.
 If it is missing, its function here warns once and returns None, and the caller does without it. They are all
-present in JAX 0.10.2 to 0.12.1, Orbax 0.12.8 to 0.12.13, Grain 0.2.18 to 0.2.19 and gcsfs 2026.10 to
-2026.12.
+present in JAX 0.10.2 to 0.12.1, Flax 0.12.8 to 0.12.12, Orbax 0.12.8 to 0.12.13, Grain 0.2.18 to 0.2.19 and
+gcsfs 2026.10 to 2026.12.
 """
 
 import functools
@@ -186,6 +186,19 @@ def cudnn_attention() -> Any:
             module._dot_product_attention_bwd_p_wrapper,
         ),
     )
+
+
+@_optional(
+    "_raw_value or _var_metadata of nnx.Variable",
+    consequence="The host takes longer to start a step of an NNX model.",
+)
+def nnx_variable_slots() -> Any:
+    """The descriptors of the slots in which an `nnx.Variable` has its value and its metadata."""
+    from flax import nnx
+
+    names = "_raw_value", "_var_metadata"
+    _require(nnx.Variable(0), *names)
+    return [_require(getattr(nnx.Variable, name), "__get__", "__set__") for name in names]
 
 
 @_optional(

@@ -32,6 +32,7 @@ PRIVATE = {
     "is_zonal": ("gcsfs.extended_gcsfs", "ExtendedGcsFileSystem"),
     "muon": ("optax.contrib", "_muon"),
     "cudnn_attention": ("jax._src.cudnn", "fused_attention_stablehlo"),
+    "nnx_variable_slots": ("flax.nnx:Variable", "_raw_value"),
     "register_before_threads_end": ("threading", "_register_atexit"),
 }
 # The library itself still needs the name, so only code of jaxdist finds it missing.

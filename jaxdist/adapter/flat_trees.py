@@ -1,0 +1,57 @@
+"""A stand-in for a tree with NNX objects, which JAX flattens without calling Python for each of them."""
+
+import dataclasses
+import sys
+import weakref
+from typing import Any
+
+import jax
+
+from jaxdist.type_aliases import PyTree
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class SharedTreeDef:
+    """A pytree structure that is compared by identity, because comparing NNX structures is slow."""
+
+    treedef: Any
+
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass(frozen=True)
+class FlatTree:
+    """The leaves and the structure of a tree. As a pytree it has the same leaves."""
+
+    leaves: list[Any]
+    structure: SharedTreeDef = dataclasses.field(metadata={"static": True})
+
+    def unflatten(self) -> PyTree:
+        """A new tree with these leaves."""
+        return self.structure.treedef.unflatten(self.leaves)
+
+
+# Equal structures get the same object for as long as anything, such as the cache of `jax.jit`, holds it.
+_structures: weakref.WeakValueDictionary[Any, SharedTreeDef] = weakref.WeakValueDictionary()
+
+
+def flatten_if_nnx(tree: PyTree) -> PyTree:
+    """A `FlatTree` if the tree has an NNX module or variable, and otherwise the tree itself."""
+    if "flax.nnx" not in sys.modules:
+        return tree
+    leaves, treedef = jax.tree.flatten(tree)
+    if not _has_nnx_node(treedef):
+        return tree
+    return FlatTree(leaves, _structures.setdefault(treedef, SharedTreeDef(treedef)))
+
+
+def is_nnx_type(kind: type) -> bool:
+    """Whether this is the type of an NNX module or variable."""
+    nnx = sys.modules["flax.nnx"]
+    return issubclass(kind, (nnx.Variable, nnx.Pytree))
+
+
+def _has_nnx_node(treedef: Any) -> bool:
+    node_data = treedef.node_data()
+    if node_data is None:
+        return False
+    return is_nnx_type(node_data[0]) or any(map(_has_nnx_node, treedef.children()))
