@@ -23,6 +23,7 @@ from jaxdist.models.attention import BLOCK, attend
 from jaxdist.models.cudnn_attention import MOST_DOCUMENTS
 from jaxdist.run.evaluation.eval_step import Measure
 from jaxdist.run.evaluation.evaluate import measures_of
+from jaxdist.run.evaluation.row_meshes import view_on
 from jaxdist.run.metrics.throughput import attention_of
 
 # Rounding to bfloat16 gives relative errors below 0.01, and a wrong mask gives far larger ones.
@@ -117,10 +118,11 @@ def llama(*, workers: int, fsdp: int = 1) -> Comparison:
 
 def _test_loss(measure: Measure, readout: Any, batch: Any, kernel: str) -> float:
     """The loss as the evaluation of a run computes it, which must be with this kernel."""
-    given = readout, measure.put(batch), np.int32(0)
-    if (other := kernels(jax.make_jaxpr(measure.readout)(*given), jax.default_backend())) != kernel:
+    program = measure.plan(readout, batch).full
+    given = view_on(readout, program.mesh, source=measure.mesh), *program.put({0: batch})
+    if (other := kernels(jax.make_jaxpr(program.run)(*given), jax.default_backend())) != kernel:
         raise RuntimeError(f"the step has {kernel}, but the evaluation has {other}")
-    sums = jax.device_get(measure.readout(*given))
+    sums = program.select(jax.device_get(program.run(*given)), 0)
     return float(sums["loss"] / sums["windows"])
 
 

@@ -1,7 +1,8 @@
 """Runs a function of one model, such as the readout, in the context in which a step runs the loss."""
 
+import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -14,6 +15,7 @@ from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs.questions import Answer, calls_host
 from jaxdist.type_aliases import Params
+from jaxdist.worker.layout import EXAMPLE_AXES
 
 
 def wrap_in_mesh(
@@ -71,11 +73,20 @@ def find_trainer_mesh(params: Params) -> Mesh | None:
     return None
 
 
+def count_example_devices(sizes: Mapping[str, int]) -> int:
+    """The number of devices that share the examples of one worker, in a mesh of this shape.
+
+    >>> count_example_devices({"worker": 3, "examples": 2, "fsdp": 4, "model": 5})
+    8
+    """
+    return math.prod(sizes.get(name, 1) for name in EXAMPLE_AXES)
+
+
 def _describe_mesh_features(mesh: Mesh) -> str:
     """What a transformer has only inside this mesh. cuDNN's kernel works outside too."""
     features = []
     if mesh.devices.flat[0].platform == "tpu":
         features.append("the attention kernel")
-    if mesh.shape.get("fsdp", 1) > 1:
+    if count_example_devices(mesh.shape) > 1:
         features.append("sharded activations")
     return " and ".join(features)

@@ -11,7 +11,7 @@ from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
 from jaxdist.execution import frozen
 from jaxdist.execution.program import param_shardings, with_shardings
 from jaxdist.execution.sharding.sharded_init import TracedParams, existing_arrays
-from jaxdist.execution.sharding.state_sharding import model_axes
+from jaxdist.execution.sharding.state_sharding import parameter_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.job import size
 from jaxdist.run.export.export_memory import export_bytes
@@ -21,7 +21,7 @@ from jaxdist.worker.shapes import size_bytes
 
 def is_large(trainer: Trainer, state: Any) -> bool:
     """Whether a copy of the parameters may not fit, so that avoiding it is worth another compiled program."""
-    return bool(model_axes(trainer.mesh)) or has_many_bytes(state)
+    return bool(parameter_axes(trainer.mesh)) or has_many_bytes(state)
 
 
 def has_many_bytes(state: Any) -> bool:

@@ -53,13 +53,15 @@ class Evaluation(NamedTuple):
 
     The metrics of the readout are recorded as `NAME/METRIC`, where NAME is the evaluation's key in
     `Task.evaluations`. For metrics with a direction (see `better`), the parameters of every worker are
-    evaluated as well, and the worst value is recorded as `NAME/worst_METRIC`.
+    evaluated as well, and the worst value is recorded as `NAME/worst_METRIC`. Workers that all hold the
+    readout are not measured again, and `Experiment(evaluate_workers=False)` leaves them out in any case.
 
     Attributes:
       batches: `batches()` -> an iterable over the data, new at each call: a generator function, or a function
         that returns a list. Leaves are host arrays `[examples, ...]`; with `per_worker`
-        `[workers, examples, ...]`. At most two batches are on the devices at a time. `measure` is compiled
-        once for each batch size. Every process must read the same batches.
+        `[workers, examples, ...]`. At most two batches are on a device at a time. `measure` is compiled for
+        each batch size. Every process must get the same batches. Of a `collections.abc.Sequence` that loads
+        a batch when it is indexed, a process loads only the first batch and those that it measures.
       measure: `measure(params, batch, key)` -> a pytree of arrays, for one model and one batch: with
         `merge="sum"` sums over the examples, with `merge="stack"` arrays `[examples, ...]`. The key depends
         only on the run's seed and the batch's position, so all workers and all evaluations use the same.

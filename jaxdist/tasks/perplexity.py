@@ -12,7 +12,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.adapter.split_model import split
 from jaxdist.execution.loss.model_calls import on_split_model
-from jaxdist.execution.one_model import find_trainer_mesh, wrap_in_mesh
+from jaxdist.execution.one_model import count_example_devices, find_trainer_mesh, wrap_in_mesh
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation
 
@@ -61,9 +61,9 @@ def perplexity(
     """
 
     def measure(params: Any, batch: Any, key: jax.Array) -> dict[str, jax.Array]:
-        # Unless the devices along "fsdp" get equally many windows, each of them computes all.
+        # Unless the devices of a worker get equally many windows, each of them computes all.
         count = len(jax.tree.leaves(batch)[0])
-        if missing := -count % jax.sharding.get_abstract_mesh().shape.get("fsdp", 1):
+        if missing := -count % count_example_devices(jax.sharding.get_abstract_mesh().shape):
             batch = jax.tree.map(lambda x: jnp.concatenate([x, x[:1].repeat(missing, 0)]), batch)
         of_each = losses(params, batch)[:count]
         return {"loss": of_each.sum(), "windows": jnp.int32(len(of_each))}

@@ -1,5 +1,6 @@
 """Evaluations of a run in two processes: sums, rows and each worker's own examples are those of one."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -57,9 +58,9 @@ def test_two_processes_measure_what_one_does(tmp_path):
     config.write_text(f"{text[:start]}            evaluations=evaluations,{text[end:]}")
     code, _, err = runs.ended(runs.launch(str(config), tmp_path / "two", "--steps", "12"))
     assert code == 0, err
-    # Where no worker's own model is measured, the processes share the batches. All measure the first.
+    # The processes share the batches, and each is measured by one of them.
     batches = [{*Path(f"{config}_{process}").read_text().split()} for process in (0, 1)]
-    assert batches == [{"0", "20", "40", "60"}, {"0", "10", "30", "50"}]
+    assert batches == [{"0", "20", "40", "60"}, {"10", "30", "50"}]
     given = ["train", str(config), "--steps", "12", "--workdir", str(tmp_path / "one")]
     assert main.main(given) == 0
     two, single = runs.lines(tmp_path / "two"), runs.lines(tmp_path / "one")
@@ -104,3 +105,60 @@ def test_processes_that_read_unlike_numbers_of_batches_are_rejected_and_do_not_h
     code, _, err = runs.ended(runs.launch(str(config), tmp_path / "run", "--steps", "12"))
     assert code == 2, err
     assert "the evaluation 'test' has 3 batches in process 0 and 4 batches in process 1" in err
+
+
+SHARES = """
+import collections.abc, json
+import jax, jax.numpy as jnp, numpy as np, optax
+import jaxdist as jd
+from jaxdist.processes import coordinator
+from jaxdist.run.evaluation.evaluate import Evaluator
+
+coordinator.join()
+
+x = np.random.default_rng(0).normal(size=(38, 4)).astype(np.float32)
+loaded = []
+
+class Lazy(collections.abc.Sequence):
+    def __len__(self):
+        return 5
+
+    def __getitem__(self, number):
+        loaded.append(number)
+        return x[8 * number : 8 * number + 8]
+
+def check_rows(rows):
+    return {"deviation": np.abs(rows - x @ np.ones(4)).max()}
+
+def rows_of(batches):
+    return jd.tasks.Evaluation(batches, lambda w, x, key: x @ w, check_rows, merge="stack", better="lower")
+
+evaluations = {"lazy": rows_of(Lazy), "single": rows_of(lambda: [x])}
+for shape in SHAPES:
+    mesh = jd.make_mesh(tuple(shape.values()), tuple(shape))
+    loss = lambda w, x, key: ((x @ w).mean(), {})
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=4, mesh=mesh)
+    state = trainer.init(np.ones(4, np.float32))
+    evaluator = Evaluator(evaluations, trainer, seed=0, every=1)
+    evaluator.rehearse(state)
+    loaded.clear()
+    print(json.dumps([evaluator.measure(state, list(evaluations)), loaded]), flush=True)
+"""
+
+
+@pytest.mark.essential
+def test_each_process_loads_its_share_of_the_batches_and_gets_the_rows_of_all():
+    everything = [[0, 1, 2, 3, 4]] * 2
+    cases = [
+        ({"worker": 4}, [[0, 1, 4], [0, 2, 3]]),  # The first batch tells the shapes to all.
+        ({"worker": 2, "examples": 2}, [[0, 2, 4], [0, 1, 3]]),
+        ({"worker": 1, "examples": 4}, everything),
+    ]
+    program = f"SHAPES = {[shape for shape, _ in cases]}\n{SHARES}"
+    for process, (out, _) in enumerate(runs.together(program, JAX_NUM_CPU_DEVICES="2")):
+        lines = [line for line in out.splitlines() if line.startswith("[{")]  # Gloo prints too.
+        for line, (_, expected) in zip(lines, cases, strict=True):
+            record, loaded = json.loads(line)
+            assert loaded == expected[process]
+            assert len(record) == 5
+            assert max(record.values()) < 1e-5

@@ -22,7 +22,7 @@ from jaxdist.plan import target_names, targets
 from jaxdist.plan.chips import GPUS
 from jaxdist.run import experiment
 from jaxdist.run.config import config_file
-from jaxdist.run.evaluation import eval_step
+from jaxdist.run.evaluation.batch_placement import batch_shardings
 from jaxdist.run.evaluation.eval_batches import in_microbatches
 from jaxdist.run.evaluation.evaluate import measures_of
 
@@ -40,12 +40,24 @@ def traces(devices, config, *options):
     for name, measure in measures_of(run.task.evaluations, trainer, seed=0).items():
         evaluation = in_microbatches(run.task.evaluations[name], trainer)
         batch = next(iter(evaluation.batches()))
-        where = eval_step.batch_shardings(batch, mesh, per_worker=evaluation.per_worker)
+        where = batch_shardings(batch, mesh, per_worker=evaluation.per_worker)
         given = trainer.abstract_state(params), program.with_shardings(batch, where)
-        yield of_state(measure.readout, trainer.programs.readout).trace(*given)
+        if evaluation.per_worker or mesh.shape["worker"] == 1:
+            yield of_state(measure.readout, trainer.programs.readout).trace(*given)
+        else:
+            yield trace_round(measure.scheduler.compile_on(mesh), trainer, given[0], batch)
         yield of_state(
             measure.workers, frozen.wrap_to_share_frozen(trainer.programs.evaluated_at)
         ).trace(*given)
+
+
+def trace_round(round_program, trainer, state, batch):
+    """Traces the evaluation of the readout on one batch in each row of the mesh."""
+    numbers = np.arange(round_program.size, dtype=np.int32)
+    batches = jax.tree.map(lambda x: np.broadcast_to(x, (len(numbers), *x.shape)), batch)
+    where = batch_shardings(batches, trainer.mesh, per_worker=True)
+    run = jax.jit(lambda state, x: round_program.run(trainer.programs.readout(state), x, numbers))
+    return run.trace(state, program.with_shardings(batches, where))
 
 
 def of_state(measure, read):

@@ -1,6 +1,6 @@
-"""Regroups the examples of an evaluation into microbatches of the training step's size."""
+"""Reads the batches of an evaluation, as they are or in microbatches of the training step's size."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 import jax
@@ -9,15 +9,53 @@ import numpy as np
 from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes.equal_values import digest
 from jaxdist.tasks.base import Evaluation
 from jaxdist.tasks.evaluation import batched
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import is_count
 
 
+class BatchReader:
+    """Reads the batches of an evaluation once, as arrays.
+
+    A sequence that is no list or tuple may load a batch only when it is indexed. Of such a sequence a process
+    loads the batches that it needs, and no others.
+
+    Attributes:
+      count: the number of batches so far, with those that were not loaded.
+      digests: those of the batches that every process has loaded, if they were asked for.
+    """
+
+    def __init__(self, evaluation: Evaluation, *, with_digests: bool = False) -> None:
+        self.count = 0
+        self.digests: list[str] = []
+        self._evaluation = evaluation
+        self._with_digests = with_digests
+
+    def read(self, is_needed: Callable[[int], bool]) -> Iterator[tuple[int, PyTree]]:
+        """Yields the number and the arrays of each batch that is needed."""
+        source = self._evaluation.batches()
+        loaded: Iterable[tuple[int, PyTree]]
+        if isinstance(source, Sequence) and not isinstance(source, list | tuple):
+            is_lazy = True
+            self.count = len(source)
+            loaded = ((number, source[number]) for number in range(self.count) if is_needed(number))
+        else:
+            is_lazy = False
+            loaded = enumerate(source)
+
+        for number, batch in loaded:
+            arrays = convert_tensors(batch)
+            self.count = max(self.count, number + 1)
+            if self._with_digests and (number == 0 or not is_lazy):
+                self.digests.append(digest(arrays))
+            if is_needed(number):
+                yield number, arrays
+
+
 def in_microbatches(evaluation: Evaluation, trainer: Trainer) -> Evaluation:
     """The evaluation with the batches that a run measures; see `Evaluation.training_batch_size`."""
-    evaluation = evaluation._replace(batches=partial(_read_arrays, evaluation.batches))
     if (examples := evaluation.training_batch_size) is None:
         return evaluation
     if not is_count(examples):
@@ -30,10 +68,6 @@ def in_microbatches(evaluation: Evaluation, trainer: Trainer) -> Evaluation:
     return evaluation._replace(batches=batches)
 
 
-def _read_arrays(batches: Callable[[], Iterable[PyTree]]) -> Iterator[PyTree]:
-    yield from map(convert_tensors, batches())
-
-
 def _regrouped(
     batches: Callable[[], Iterable[PyTree]], size: int, *, axis: int
 ) -> Iterator[PyTree]:
@@ -43,7 +77,7 @@ def _regrouped(
     [[0, 1, 2], [3, 4, 5], [6, 7]]
     """
     left: list[PyTree] = []
-    for batch in batches():
+    for batch in map(convert_tensors, batches()):
         joined = jax.tree.map(lambda *x: np.concatenate(x, axis), *left, batch)
         *full, last = batched(joined, size, axis=axis)()
         yield from full

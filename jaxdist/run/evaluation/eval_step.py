@@ -1,21 +1,21 @@
 """Compiles the evaluation step, `Evaluation.measure`, for one model or for each worker's model."""
 
 from collections.abc import Callable
-from functools import cache
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 from jax import lax
-from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_sharding
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import worker
 from jaxdist.execution import frozen, worker_map
 from jaxdist.execution.loss.model_calls import on_split_model
-from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.placement import local_workers, put_batch, rows_in
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.run.evaluation.batch_placement import batch_shardings, split_uneven_examples
+from jaxdist.run.evaluation.round_programs import RoundProgram, Schedule, Scheduler, compile_single
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 
@@ -55,19 +55,6 @@ def traced_measure(
     return jax.make_jaxpr(on_split_model(measure, axes))(params, jax.tree.map(shape, batch), key)
 
 
-def batch_shardings(batch: PyTree, mesh: Mesh, *, per_worker: bool = False) -> PyTree:
-    """The shardings of an evaluation's batch. As in a step, the devices along "fsdp" share its examples."""
-
-    def of_leaf(x: Any) -> NamedSharding:
-        count = (*np.shape(x)[per_worker:], 0)[0]
-        is_shared = "fsdp" in mesh.shape and count > 0 and count % mesh.shape["fsdp"] == 0
-        return NamedSharding(
-            mesh, PartitionSpec(*[worker.AXIS] * per_worker, *["fsdp"] * is_shared)
-        )
-
-    return jax.tree.map(of_leaf, batch)
-
-
 class Measure(NamedTuple):
     """The jitted forms of an evaluation step on a mesh.
 
@@ -75,22 +62,32 @@ class Measure(NamedTuple):
     at different batches. They wait only if the parameters of one worker are spread over several processes.
 
     Attributes:
+      mesh: the mesh of the trainer.
+      worker_count: the number of workers.
       put: `put(batch)` returns the batch on the devices, for `readout` and `workers`. With `per_worker` it
         may have the rows of this process's workers only.
       readout: `readout(params, batch, index)` returns the measure of one model. With `per_worker`, one
         measure for the examples of each worker: leaves `[workers, ...]`.
       workers: `workers(points, batch, index)` returns the measure of each worker's model, leaves `[workers,
         ...]`. The frozen arrays of `points` have no worker axis.
-      sharding: the sharding of leaves `[workers, ...]`.
-      alone: `alone(params, batch, index)` computes `readout` on one device of this process, from a batch on
-        the host.
+      scheduler: has the programs that measure one model on several batches at once.
     """
 
+    mesh: Mesh
+    worker_count: int
     put: Callable[[PyTree], PyTree]
     readout: Callable[[Params, PyTree, np.int32], PyTree]
     workers: Callable[[Params, PyTree, np.int32], PyTree]
-    sharding: NamedSharding
-    alone: Callable[[Params, PyTree, np.int32], PyTree]
+    scheduler: Scheduler
+
+    @property
+    def sharding(self) -> NamedSharding:
+        """The sharding of leaves `[workers, ...]`."""
+        return NamedSharding(self.mesh, PartitionSpec(worker.AXIS))
+
+    def plan(self, params: Params, batch: PyTree) -> Schedule:
+        """How a model is measured on batches that all workers share, of which this is the first."""
+        return self.scheduler.plan(params, batch, RoundProgram(self.mesh, 1, self.readout))
 
 
 def measure_on(
@@ -123,12 +120,11 @@ def measure_on(
       >>> error.workers(jnp.float32([0, 1, 2, 3]), batch, np.int32(0)).tolist()
       [6.0, 3.0, 0.0, -3.0]
     """
-    replicated = NamedSharding(mesh, PartitionSpec())
     of_workers = NamedSharding(mesh, PartitionSpec(worker.AXIS))
 
     def keyed(params: Params, batch: PyTree, index: jax.Array) -> PyTree:
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), MEASURE), index)
-        return on_split_model(measure, axes)(params, batch, key)
+        return on_split_model(measure, axes)(params, split_uneven_examples(batch), key)
 
     def over_workers(axis_of_params: int | None) -> Callable[..., PyTree]:
         mapped = worker_map.over_workers(
@@ -139,10 +135,12 @@ def measure_on(
             mesh=mesh,
             layouts=lambda: mirrors.by_shape(axes.layouts),
         )
-        return lambda params, *more: mapped(*frozen.split_frozen(params), *more)
 
-    def jitted(function: Callable[..., PyTree], result: NamedSharding) -> Callable[..., PyTree]:
-        return jax.jit(lambda *args: lax.with_sharding_constraint(function(*args), result))
+        def run(params: Params, *more: Any) -> PyTree:
+            results = mapped(*frozen.split_frozen(params), *more)
+            return lax.with_sharding_constraint(results, of_workers)
+
+        return jax.jit(run)
 
     held = local_workers(mesh, workers)
 
@@ -150,21 +148,11 @@ def measure_on(
         rows = rows_in(batch, held, workers=workers, axis=0) if per_worker else None
         return put_batch(batch, batch_shardings(batch, mesh, per_worker=per_worker), rows)
 
-    @cache
-    def on_one_device() -> Callable[..., PyTree]:
-        return jax.jit(wrap_in_mesh(keyed, Mesh(mesh.local_devices[:1], (worker.AXIS,))))
-
-    def alone(params: Params, batch: PyTree, index: np.int32) -> PyTree:
-        device = make_single_device_sharding(mesh.local_devices[0])
-        return on_one_device()(
-            params, put_batch(batch, jax.tree.map(lambda _: device, batch)), index
-        )
-
-    of_one_model = jitted(wrap_in_mesh(keyed, mesh, axes), replicated)
     return Measure(
+        mesh=mesh,
+        worker_count=workers,
         put=put,
-        readout=jitted(over_workers(None), of_workers) if per_worker else of_one_model,
-        workers=jitted(over_workers(0), of_workers),
-        sharding=of_workers,
-        alone=alone,
+        readout=over_workers(None) if per_worker else compile_single(keyed, mesh, axes).run,
+        workers=over_workers(0),
+        scheduler=Scheduler(keyed, mesh, axes),
     )

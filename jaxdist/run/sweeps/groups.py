@@ -13,7 +13,7 @@ from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.evaluation.evaluate import evaluator, measures_of
+from jaxdist.run.evaluation.evaluate import Evaluator, measures_of
 from jaxdist.run.experiment import Experiment, initializer, intervals, model_shapes, trainer_of
 from jaxdist.run.loop.preparing import Compiled
 from jaxdist.run.sweeps import hoisted_constants, node_classes, run_axis
@@ -181,12 +181,13 @@ def _compiled(members: Sequence[Member]) -> tuple[Compiled, ...]:
             **{name: functions[place] for name, functions in shared.items()}
         )
         trainer = dataclasses.replace(trainer, programs=mine)
-        evaluations = evaluator(
+        evaluations = Evaluator(
             experiment.task.evaluations,
             trainer,
             seed=experiment.seed,
             every=experiment.evaluate_every,
             measures=measures[place],
+            evaluate_workers=experiment.evaluate_workers,
         )
         compiled.append(Compiled(trainer, evaluations, partial(_started, starts[place])))
     return tuple(compiled)

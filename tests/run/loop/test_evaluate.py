@@ -48,7 +48,7 @@ def measured(evaluations, *, devices=1, fsdp=1, seed=0):
     )
     trainer, state = apart(mesh)
     check_first_batches(evaluations, jnp.zeros(3), workers=WORKERS)
-    made = evaluate.evaluator(evaluations, trainer, seed=seed, every=1)
+    made = evaluate.Evaluator(evaluations, trainer, seed=seed, every=1)
     return made.measure(state, [*evaluations])
 
 
@@ -202,7 +202,7 @@ def test_a_measure_is_compiled_once_for_each_size_of_a_batch():
     calls = []
     made = {"text": perplexity(calls)}
     trainer, state = apart()
-    run = evaluate.evaluator(made, trainer, seed=0, every=1)
+    run = evaluate.Evaluator(made, trainer, seed=0, every=1)
     first = run.measure(state, ["text"])
     seen = collections.Counter(calls)
     assert seen.keys() == {(4, 6), (3, 6)}
@@ -375,10 +375,10 @@ def test_the_evaluations_of_a_run_are_validated_at_construction():
 def test_each_evaluation_has_its_own_cadence_and_all_come_after_the_last_step():
     trainer, _ = apart()
     made = {"often": plain(every=2), "seldom": plain(every=6), "usual": plain()}
-    due = evaluate.evaluator(made, trainer, seed=0, every=4).due
+    due = evaluate.Evaluator(made, trainer, seed=0, every=4).due
     assert {step: due(step, step == 13) for step in range(1, 14) if due(step, step == 13)} == {
         2: ["often"], 4: ["often", "usual"], 6: ["often", "seldom"], 8: ["often", "usual"],
         10: ["often"], 12: ["often", "seldom", "usual"], 13: ["often", "seldom", "usual"],
     }  # fmt: skip
-    none = evaluate.evaluator({}, trainer, seed=0, every=4).due
+    none = evaluate.Evaluator({}, trainer, seed=0, every=4).due
     assert [none(step, False) for step in (3, 4)] == [None, []]
