@@ -1,6 +1,7 @@
 """Gradient accumulation: averages a function over the microbatches of a batch, one after the other."""
 
 from collections.abc import Callable
+from itertools import compress
 
 import jax
 import jax.numpy as jnp
@@ -35,10 +36,14 @@ def average_over_microbatches(
       count: number of microbatches.
       axis: 0 for one worker, 1 for leaves `[workers, examples, ...]`.
     """
-    if count == 1:
-        return function(batch, key)
-
     leaves, structure = jax.tree.flatten(batch)
+    if count == 1:
+        if layout.EXAMPLES in layout.axes():
+            # A batch that these devices cannot share evenly arrives whole on each of them.
+            for i in compress(range(len(leaves)), has_examples):
+                leaves[i] = layout.split_examples(leaves[i], axis)
+        return function(jax.tree.unflatten(structure, leaves), key)
+
     split_leaves = {i: _split(x, count, axis) for i, x in enumerate(leaves) if has_examples[i]}
     microbatches = (split_leaves, jnp.arange(count))
     fold_in = jax.random.fold_in if axis == 0 else jax.vmap(jax.random.fold_in, (0, None))
@@ -77,9 +82,5 @@ def _split(x: jax.Array, count: int, axis: int) -> jax.Array:
     x = x.reshape(*x.shape[:axis], count, size, *x.shape[axis + 1 :])
     x = jnp.moveaxis(x, axis, 0)
 
-    axes = layout.example_axes(layout.axes(), size)
-    if not axes:
-        return x
     # Without this constraint, each microbatch stays on the few devices that hold its rows.
-    unsplit = [None] * (axis + 1)
-    return lax.with_sharding_constraint(x, jax.P(*unsplit, axes))
+    return layout.split_examples(x, axis + 1)

@@ -152,7 +152,7 @@ def _sum_over_sample(
         if layout.axes().keys().isdisjoint(layout.EXAMPLE_AXES):
             return x
         return lax.with_sharding_constraint(
-            x, jax.P(None, layout.example_axes(layout.axes(), size))
+            x, jax.P(None, layout.padded_example_axes(layout.axes(), size))
         )
 
     examples = jax.tree.map(split, batch.examples)

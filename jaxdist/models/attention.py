@@ -4,6 +4,7 @@ Dao et al., FlashAttention: Fast and Memory-Efficient Exact Attention with IO-Aw
 arXiv:2205.14135
 """
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
@@ -225,8 +226,17 @@ def _on_shards(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
     sizes = {axis: mesh.shape[axis] for axis in _spread()}
     count, _, heads, _ = given[1].shape
     head_axis = "model" if "model" in sizes and heads % sizes["model"] == 0 else None
-    names = [layout.example_axes(sizes, count), None, head_axis, None]
+    example_axes = layout.padded_example_axes(sizes, count)
+    names = [example_axes, None, head_axis, None]
     specs = tuple(PartitionSpec(*names[: x.ndim]) for x in given)
-    return jax.shard_map(
+    sharded = jax.shard_map(
         kernel, in_specs=specs, out_specs=specs[0], axis_names={*mesh.auto_axes}, check_vma=False
     )
+    missing = -count % math.prod(sizes[axis] for axis in example_axes)
+    if not missing:
+        return sharded
+
+    def pad_examples(x: jax.Array) -> jax.Array:
+        return jnp.pad(x, [(0, missing)] + [(0, 0)] * (x.ndim - 1))
+
+    return lambda *arrays: sharded(*map(pad_examples, arrays))[:count]

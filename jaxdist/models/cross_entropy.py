@@ -17,6 +17,7 @@ from jax.custom_derivatives import SymbolicZero
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
 from jaxdist.models.cpu_attention import is_on_one_cpu
+from jaxdist.worker.shapes import ceil_div
 
 TILE = 1 << 25  # logits on one device: 134 MB in float32
 LANES = 128  # of a TPU; the words of a tile are a multiple of it
@@ -73,7 +74,8 @@ def tiled_cross_entropy(
     # Each device along "model" has its own words, and every tile takes some words from each.
     groups = decoder.devices_along("model", vocabulary)
     words = vocabulary // groups
-    tokens = labels.size // math.prod(decoder.split_examples(len(labels)).values())
+    devices = math.prod(decoder.find_example_axes(len(labels)).values())
+    tokens = ceil_div(len(labels), devices) * labels.shape[1]
     fits, for_cache = tokens * words <= tile_size, words > CPU_SMALL_VOCABULARY and is_on_one_cpu()
     if (fits and not for_cache) or words <= LANES:
         logits = decoder.logits(states, embedding.astype(states.dtype))

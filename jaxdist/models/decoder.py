@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import linen as nn
+from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
@@ -18,6 +19,7 @@ RematPolicy = Literal["nothing", "dots"] | Callable[..., Any]
 # The products with batch dimensions are those of the attention, whose scores grow with the length squared.
 POLICIES = {"nothing": None, "dots": jax.checkpoint_policies.dots_with_no_batch_dims_saveable}
 CHEAP = {
+    "name",
     *("convert_element_type", "reshape", "transpose", "broadcast_in_dim", "select_n"),
     *("mul", "div", "sub", "logistic", "tanh", "integer_pow"),
     *(
@@ -37,16 +39,22 @@ CHEAP = {
 }
 
 
-def scanned(block: type[nn.Module], model: Any) -> Any:
-    """A module that applies a block for each layer of a model; all layers get the same second argument."""
-    policy = model.remat_policy
-    if not callable(policy) and policy not in POLICIES:
+def resolve_policy(policy: RematPolicy) -> Any:
+    """The policy for `jax.checkpoint` that a model's `remat_policy` stands for; None saves nothing."""
+    if callable(policy):
+        return policy
+    if policy not in POLICIES:
         raise Refused(
             f'remat_policy={policy!r}: expected "nothing", "dots" or one of jax.checkpoint_policies; write '
             'remat_policy="dots"'
         )
+    return POLICIES[policy]
+
+
+def scanned(block: type[nn.Module], model: Any) -> Any:
+    """A module that applies a block for each layer of a model; all layers get the same second argument."""
     same: Any = nn.broadcast
-    saves: Any = policy if callable(policy) else POLICIES[policy]
+    saves = resolve_policy(model.remat_policy)
     if not (model.remat or saves):
         saves = _is_costly
     # The body of a scan is not merged with its backward pass anyway: `prevent_cse` would only cost time.
@@ -66,6 +74,12 @@ def _is_costly(primitive: Any, *_: Any, **__: Any) -> bool:
     second copy of the weights in the dtype of the computation. Fingerprints know this function by its name.
     """
     return primitive.name not in CHEAP
+
+
+def project(layer: nn.Module, x: jax.Array) -> jax.Array:
+    """Applies a dense layer, and gives the result its name for the policies of `jax.checkpoint`."""
+    assert layer.name is not None
+    return checkpoint_name(layer(x), layer.name)
 
 
 def continues(module: nn.Module) -> bool:
@@ -147,20 +161,22 @@ def devices_along(axis: str, length: int) -> int:
     return mesh.shape[axis] if axis in mesh.auto_axes and length % mesh.shape[axis] == 0 else 1
 
 
-def split_examples(count: int) -> dict[str, int]:
+def find_example_axes(count: int) -> dict[str, int]:
     """The automatic mesh axes that share a number of examples, with their sizes."""
     mesh = jax.sharding.get_abstract_mesh()
     sizes = {name: mesh.shape[name] for name in mesh.auto_axes}
-    return {name: sizes[name] for name in layout.example_axes(sizes, count)}
+    return {name: sizes[name] for name in layout.padded_example_axes(sizes, count)}
 
 
 def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
-    """`table[tokens]`. Under FSDP with tensor parallelism, each device looks into its own shard.
+    """`table[tokens]`. With split examples and tensor parallelism, each device looks into its own shard.
 
     XLA's partitioner would abort the process at a lookup of one worker in a table that both axes split.
     """
-    table, sizes = jnp.asarray(table), {a: layout.axes().get(a, 1) for a in ("fsdp", "model")}
-    if 1 in sizes.values():
+    table = jnp.asarray(table)
+    sizes = {a: layout.axes()[a] for a in ("fsdp", layout.EXAMPLES, "model") if a in layout.axes()}
+    example_axes = tuple(a for a in layout.EXAMPLE_AXES if a in sizes)
+    if not example_axes or "model" not in sizes:
         return table[tokens]
     (words, width), groups = table.shape, devices_along("model", len(table))
     rows = ("model",) * (groups > 1)
@@ -179,7 +195,7 @@ def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
     look_up = layout.on_shards(of_shard, given, PartitionSpec(rows, None, None, columns))
     vectors = look_up(table, tokens[None] - first[:, None, None]).sum(0)
     # XLA gets from this layout to that of `by_examples` by one all-to-all.
-    return jax.lax.with_sharding_constraint(vectors, PartitionSpec(None, None, "fsdp"))
+    return jax.lax.with_sharding_constraint(vectors, PartitionSpec(None, None, example_axes))
 
 
 def by_examples(x: jax.Array) -> jax.Array:
@@ -203,7 +219,7 @@ _shard_mapped_rows.defjvps(lambda tangent, result, x: tangent)
 
 
 def _shard_rows(x: jax.Array) -> jax.Array:
-    axes = split_examples(x.shape[0])
+    axes = find_example_axes(x.shape[0])
     if not axes:
         return x
     rest = (PartitionSpec.UNCONSTRAINED,) * (x.ndim - 1)

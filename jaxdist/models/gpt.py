@@ -16,11 +16,13 @@ import jax.numpy as jnp
 from flax import linen as nn
 from flax.core import FrozenDict
 from flax.typing import Dtype
+from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
 from jaxdist.models.attention import Attention, attend
+from jaxdist.models.decoder import project
 from jaxdist.models.source import Source
 from jaxdist.worker import layout
 
@@ -86,7 +88,9 @@ class Block(nn.Module):
 
         normed = norm(name="attention_norm")(x)
         qkv = dense((3, self.heads, width // self.heads), name="qkv")(normed)
-        query, key, value = (qkv[:, :, i] for i in range(3))
+        query, key, value = (
+            checkpoint_name(qkv[:, :, i], name) for i, name in enumerate(("query", "key", "value"))
+        )
         if self.context and decoder.continues(self):
             attended = decoder.attend_with_cache(
                 self, query, key, value, context=self.context, implementation=self.attention
@@ -100,11 +104,12 @@ class Block(nn.Module):
                 implementation=self.attention,
                 segments=segments,
             )
-        x = x + residual(width, axis=(-2, -1), name="attention_out")(attended).astype(x.dtype)
+        out = residual(width, axis=(-2, -1), name="attention_out")
+        x = x + project(out, attended).astype(x.dtype)
 
-        hidden = dense(4 * width, name="mlp_up")(norm(name="mlp_norm")(x))
+        hidden = project(dense(4 * width, name="mlp_up"), norm(name="mlp_norm")(x))
         hidden = nn.gelu(hidden, approximate=not self.exact_gelu)
-        return x + residual(width, name="mlp_down")(hidden).astype(x.dtype), None
+        return x + project(residual(width, name="mlp_down"), hidden).astype(x.dtype), None
 
 
 class GPT(nn.Module):
@@ -138,7 +143,9 @@ class GPT(nn.Module):
         begin, end and pad a text. They change no logits, but `jd.models.save_pretrained` writes them.
       remat_policy: what activation checkpointing keeps besides the input of each block. `"dots"` keeps the
         products with the weights, so that they are not computed twice; any of `jax.checkpoint_policies` works
-        too. Every policy but `"nothing"` implies `remat`.
+        too. `save_only_these_names` finds the projections `"query"`, `"key"`, `"value"`, `"attention_out"`,
+        `"mlp_up"` and `"mlp_down"`, and in a Llama also `"mlp_gate"`. Every policy but `"nothing"` implies
+        `remat`.
       generation_config: the defaults with which transformers generates; `save_pretrained` writes them.
       name_or_path: the model whose weights `load_pretrained` has read, for `save_adapter`.
       source: the config and the side files that `load_pretrained` has read, for `save_pretrained`.

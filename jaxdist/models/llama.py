@@ -20,6 +20,7 @@ from flax.typing import Dtype
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
 from jaxdist.models.attention import Attention, attend
+from jaxdist.models.decoder import project
 from jaxdist.models.source import Source
 
 # The cosines and sines of RoPE, [length, head size / 2], and the documents of the tokens.
@@ -179,7 +180,7 @@ class Block(nn.Module):
 
         normed = norm(name="attention_norm")(x)
         query, key, value = (
-            dense((heads, of.head_size), use_bias=of.qkv_bias, name=name)(normed)
+            project(dense((heads, of.head_size), use_bias=of.qkv_bias, name=name), normed)
             for name, heads in (("query", of.heads), ("key", of.kv_heads), ("value", of.kv_heads))
         )
         if of.qk_norm:
@@ -196,12 +197,12 @@ class Block(nn.Module):
         out = dense(
             of.width, (-2, -1), use_bias=of.out_bias, kernel_init=small, name="attention_out"
         )
-        x = x + out(attended).astype(x.dtype)
+        x = x + project(out, attended).astype(x.dtype)
 
         normed, dense = norm(name="mlp_norm")(x), partial(dense, use_bias=of.mlp_bias)
-        gate, up = (dense(of.hidden, name=name)(normed) for name in ("mlp_gate", "mlp_up"))
+        gate, up = (project(dense(of.hidden, name=name), normed) for name in ("mlp_gate", "mlp_up"))
         down = dense(of.width, kernel_init=small, name="mlp_down")
-        return x + down(nn.silu(gate) * up).astype(x.dtype), None
+        return x + project(down, nn.silu(gate) * up).astype(x.dtype), None
 
 
 def size_of_head(model: Llama) -> int:

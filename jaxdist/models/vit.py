@@ -16,6 +16,7 @@ from flax import linen as nn
 from flax.typing import Dtype
 
 from jaxdist.errors import Refused
+from jaxdist.models.decoder import RematPolicy, resolve_policy
 from jaxdist.models.gpt import Block
 from jaxdist.models.image_checks import check_images
 
@@ -43,6 +44,7 @@ class ViT(nn.Module):
       class_token: whether the logits come from a learned token in addition to the patches, and the GELU is
         exact, as in the first paper and in pretrained models.
       epsilon: the epsilon of the norms. None means 1e-5 in the blocks and 1e-6 after them.
+      remat_policy: what activation checkpointing keeps, see `GPT`.
 
     Example:
       ViT-S/16 has 22 million parameters (Touvron et al., table 1). `jax.eval_shape` does not allocate them.
@@ -65,6 +67,7 @@ class ViT(nn.Module):
     remat: bool = False
     class_token: bool = field(default=False, kw_only=True)  # after those that Flax adds
     epsilon: float | None = field(default=None, kw_only=True)
+    remat_policy: RematPolicy = field(default="nothing", kw_only=True)
 
     @nn.compact
     def __call__(self, x: jax.Array) -> jax.Array:
@@ -84,8 +87,9 @@ class ViT(nn.Module):
         x = x + self.param("position_embedding", nn.initializers.normal(0.02), shape).astype(
             x.dtype
         )
+        policy = resolve_policy(self.remat_policy)
         # The body of a scan is not merged with its backward pass anyway: `prevent_cse` would only cost time.
-        block = nn.remat(Block, prevent_cse=False) if self.remat else Block
+        block = nn.remat(Block, prevent_cse=False, policy=policy) if self.remat or policy else Block
         blocks = nn.scan(
             block,
             variable_axes={"params": 0, "lora": 0},

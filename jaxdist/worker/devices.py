@@ -16,7 +16,7 @@ from jax import lax
 
 from jaxdist.jaxprs import jaxpr_as_fun
 from jaxdist.jaxprs.traversal import call_traced
-from jaxdist.worker.layout import shard_by_shard
+from jaxdist.worker.layout import send_in_shares, shard_by_shard
 from jaxdist.worker.scope import current, in_scope
 
 # Larger arrays are summed in a ring, if there are more than two devices.
@@ -110,7 +110,7 @@ def permute(x: jax.Array, senders: Sequence[int]) -> jax.Array:
     if current().link == "network" and x.nbytes > HANDSHAKE_BYTES:
         ready = lax.ppermute(vary(jnp.ones((), bool)), current().axis, pairs)
         x = jnp.where(ready, x, jnp.zeros_like(x))  # always `x`, which XLA does not know
-    return lax.ppermute(x, current().axis, pairs)
+    return send_in_shares(partial(lax.ppermute, axis_name=current().axis, perm=pairs), x)
 
 
 def all_gather(block: jax.Array, axis: int = 0) -> jax.Array:
@@ -150,7 +150,7 @@ def sum(x: jax.Array) -> jax.Array:
     if x.dtype.itemsize < 4:
         # XLA on CPU aborts at a sum in half precision that it has to partition itself.
         return shard_by_shard(psum, x)
-    return psum(x)
+    return send_in_shares(psum, x)
 
 
 def _sum_by_recursive_doubling(x: jax.Array, count: int) -> jax.Array:
@@ -166,7 +166,7 @@ def sum_among(x: jax.Array, count: int) -> jax.Array:
     if count == 1:
         return x
     groups = [[*range(first, first + count)] for first in range(0, size(), count)]
-    return lax.psum(x, current().axis, axis_index_groups=groups)
+    return send_in_shares(partial(lax.psum, axis_name=current().axis, axis_index_groups=groups), x)
 
 
 def reduce_scatter(x: jax.Array, axis: int) -> jax.Array:

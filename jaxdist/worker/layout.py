@@ -11,6 +11,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 from jax.core import Tracer
 from jax.sharding import PartitionSpec, get_abstract_mesh
@@ -58,6 +59,25 @@ def example_axes(sizes: Mapping[str, int], count: int) -> tuple[str, ...]:
 
     dividing = [x for x in candidates if count > 0 and count % count_devices(x) == 0]
     return max(dividing, key=count_devices, default=())
+
+
+def padded_example_axes(sizes: Mapping[str, int], count: int) -> tuple[str, ...]:
+    """`example_axes` inside a program, where XLA pads examples that the axis "examples" does not divide.
+
+    >>> padded_example_axes({"examples": 4}, 6), padded_example_axes({"fsdp": 4}, 6)
+    (('examples',), ())
+    """
+    if sizes.get(EXAMPLES, 1) > 1 and count > 1:
+        return tuple(name for name in EXAMPLE_AXES if sizes.get(name, 1) > 1)
+    return example_axes(sizes, count)
+
+
+def split_examples(x: jax.Array, axis: int) -> jax.Array:
+    """Splits the examples along a dimension over the devices of this worker."""
+    if np.ndim(x) <= axis:
+        return x
+    names = padded_example_axes(axes(), x.shape[axis])
+    return lax.with_sharding_constraint(x, PartitionSpec(*[None] * axis, names)) if names else x
 
 
 def device_count() -> int:
@@ -248,6 +268,16 @@ def shard_by_shard(
     longest = splittable_shape.index(max(splittable_shape))
     result = on_shards(function, along(longest), along(longest))(pad_to_devices(x, longest))
     return with_length(result, x.shape[longest], longest)
+
+
+def send_in_shares(collective: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+    """Applies an elementwise collective between workers, of which each device sends only its share.
+
+    The devices along the axis "examples" hold the same array, and would otherwise each send all of it.
+    """
+    if EXAMPLES not in axes() or not is_split(x.size):
+        return collective(x)
+    return shard_like_param(shard_by_shard(collective, x))
 
 
 def warn_if_replicated(what: str, size_bytes: int, instead: str) -> None:

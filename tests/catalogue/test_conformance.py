@@ -23,6 +23,7 @@ from trajectories import (
 import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
 from jaxdist.testing import laws
+from jaxdist.worker import layout
 
 # By default one case a method at most, and where a check compiles more, of some families one method; the
 # others are in the slow lane.
@@ -68,6 +69,17 @@ def check_reference(name, label, trainer, *, steps):
 @by_default(COMPILED, cases.ALL)
 def test_a_method_equals_its_dense_matrix_recursion(x64, name, label):
     check_reference(name, label, shared_trainer(name, label, workers=6, devices=3), steps=13)
+
+
+@by_default(FIRST_OF_FAMILIES[1:3], FIRST)
+@pytest.mark.medium
+def test_a_method_equals_its_recursion_with_spread_examples(x64, monkeypatch, name, label):
+    monkeypatch.setattr(
+        layout, "SMALL_SIZE", 2
+    )  # The devices of a worker share even these messages.
+    mesh = jd.make_mesh((3, 2), ("worker", "examples"))
+    trainer = jd.execute(cases.case(name, label).make(6), cases.loss, workers=6, mesh=mesh)
+    check_reference(name, label, trainer, steps=13)
 
 
 @THREE_THEN_FIRST

@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import linen as nn
+from jax.ad_checkpoint import checkpoint_name
 
 from jaxdist.errors import Refused
 
@@ -41,8 +42,9 @@ class Attention(nn.Module):
         """Attends from `x` to the keys and values in `pair`. `mask` is bool [batch or 1, 1, length, keys]."""
         width = x.shape[-1]
         query = nn.DenseGeneral((self.heads, width // self.heads), name="query")(x)
-        attended = jax.nn.dot_product_attention(query, *pair, mask=mask)
-        return nn.DenseGeneral(width, axis=(-2, -1), name="out")(attended)
+        attended = jax.nn.dot_product_attention(checkpoint_name(query, "query"), *pair, mask=mask)
+        out = nn.DenseGeneral(width, axis=(-2, -1), name="out")(attended)
+        return checkpoint_name(out, "attention_out")
 
 
 class KeysAndValues(nn.Module):
@@ -54,7 +56,7 @@ class KeysAndValues(nn.Module):
     def __call__(self, x: jax.Array) -> Pair:
         """Projects states [batch, length, width] to keys and values."""
         both = nn.DenseGeneral((2, self.heads, x.shape[-1] // self.heads), name="both")(x)
-        return both[:, :, 0], both[:, :, 1]
+        return checkpoint_name(both[:, :, 0], "key"), checkpoint_name(both[:, :, 1], "value")
 
 
 class Layer(nn.Module):
@@ -93,8 +95,9 @@ class Layer(nn.Module):
         if memory is not None:
             normed = nn.LayerNorm(name="memory_norm")(x)
             x = x + drop(Attention(self.heads, name="to_memory")(normed, *memory))
-        hidden = nn.gelu(nn.Dense(2 * x.shape[-1], name="up")(nn.LayerNorm(name="mlp_norm")(x)))
-        return x + drop(nn.Dense(x.shape[-1], name="down")(hidden)), pair
+        up = nn.Dense(2 * x.shape[-1], name="up")(nn.LayerNorm(name="mlp_norm")(x))
+        down = nn.Dense(x.shape[-1], name="down")(nn.gelu(checkpoint_name(up, "mlp_up")))
+        return x + drop(checkpoint_name(down, "mlp_down")), pair
 
 
 class EncoderDecoder(nn.Module):
