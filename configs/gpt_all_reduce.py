@@ -54,4 +54,5 @@ def experiment(
         seed=seed,
         evaluate_every=evaluate_every,
         schedules={"learning_rate": schedule},
+        execution=jd.Execution(spread_examples="auto"),
     )

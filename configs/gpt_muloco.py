@@ -81,4 +81,5 @@ def experiment(
         seed=seed,
         evaluate_every=300,
         schedules={"learning_rate": schedule},
+        execution=jd.Execution(spread_examples="auto"),
     )

@@ -45,4 +45,5 @@ def experiment(
         seed=seed,
         evaluate_every=200,
         schedules={"learning_rate": schedule},
+        execution=jd.Execution(spread_examples="auto"),
     )

@@ -94,5 +94,6 @@ def experiment(
         execution=jd.Execution(
             model_axes=(("fsdp", fsdp), ("model", model)),
             sharding=jd.models.gpt_sharding(fsdp=fsdp, model=model),
+            spread_examples="auto",
         ),
     )

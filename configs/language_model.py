@@ -98,6 +98,8 @@ def experiment(
     site: Site,
     privacy: jd.options.Privacy,
     recipe: Literal["fine_tuning", "pre_training"] | None = None,
+    spread_examples: bool | Literal["auto"] = "auto",
+    evaluate_workers: bool = True,
 ) -> jd.Experiment:
     """Pre-trains or fine-tunes a language model on texts, chats or token shards.
 
@@ -118,6 +120,7 @@ def experiment(
       skip_spikes: skip the steps at which the loss or the gradient spikes
       seed: of the parameters and the order of the data
       evaluate_every: the steps between two evaluations
+      evaluate_workers: also evaluate the workers' own models, where they differ from the global one
       save_every: the steps between two checkpoints
       keep_every: also keep the checkpoints of the multiples of this step, to go back to
       peak_flops: the FLOP/s of one device, for the MFU (default: known for TPUs and common GPUs)
@@ -126,6 +129,8 @@ def experiment(
       recipe: defaults for a slow link, also of --learning-rate, which your own flags override
       method: the algorithm; zero is ZeRO-1 (default: diloco to pre-train or with --sites, else all_reduce)
       workers: the workers of all sites; each has a copy of the model
+      spread_examples: spread each worker's examples over the devices that are left; auto does so on
+        accelerators and with several processes
 
     Memory options:
       fsdp: the devices over which each worker is spread
@@ -172,6 +177,15 @@ def experiment(
     if model is not None and (layers, width, vocabulary) != (None, None, None):
         raise jd.Refused("--model has its own sizes: leave out --layers, --width and --vocabulary")
 
+    # With `overlap`, a delayed exchange travels while the next gradient is computed. Sites use a thread.
+    is_delayed = method == "streaming_diloco" and bool(diloco.delay) and joint is None
+    execution = jd.Execution(
+        accumulate=accumulate, overlap=is_delayed, spread_examples=spread_examples
+    )
+    if fsdp != 1:
+        sharding = jd.models.gpt_sharding(fsdp=fsdp)
+        execution = execution._replace(model_axes=(("fsdp", fsdp),), sharding=sharding)
+
     if model is None:
         if vocabulary is None:
             vocabulary = 50304 if text.tokens else 256
@@ -179,7 +193,14 @@ def experiment(
         pretrained = {}
     else:
         site_workers = max(1, workers // site.jobs)
-        network, pretrained = load_model(model, lora, site_workers, fsdp, from_scratch)
+        needs_weights = jd.models.needs_weights() and not from_scratch
+        mesh = None
+        if needs_weights and 1 < fsdp <= jax.device_count():
+            # On the mesh that the run will have, each device reads only its part of the weights.
+            mesh = execution.make_mesh(site_workers, batch_size=batch_size)
+        network, pretrained = load_model(
+            model, lora, mesh=mesh, needs_weights=needs_weights, from_scratch=from_scratch
+        )
     dtype = jnp.bfloat16 if bfloat16 else None
     task = jd.tasks.text(
         workers,
@@ -227,10 +248,6 @@ def experiment(
                 optimizer, at_site=joint is not None, scanned_layers=blocks
             )
 
-    execution = jd.Execution(accumulate=accumulate)
-    if fsdp != 1:
-        sharding = jd.models.gpt_sharding(fsdp=fsdp)
-        execution = execution._replace(model_axes=(("fsdp", fsdp),), sharding=sharding)
     return jd.Experiment(
         algorithm=algorithm,
         task=task,
@@ -245,6 +262,7 @@ def experiment(
         joint=joint,
         peak_flops=peak_flops,
         privacy=dpsgd,
+        evaluate_workers=evaluate_workers,
     )
 
 
@@ -270,16 +288,14 @@ def make_llama(
 
 
 def load_model(
-    name: str, lora: jd.options.LoRA, workers: int, fsdp: int, from_scratch: bool
+    name: str,
+    lora: jd.options.LoRA,
+    *,
+    mesh: jax.sharding.Mesh | None,
+    needs_weights: bool,
+    from_scratch: bool,
 ) -> tuple[jd.models.Llama | jd.models.GPT, dict[str, Any]]:
     """A model from Hugging Face or a folder, and the keywords of `jd.tasks.text` that come with it."""
-    needs_weights = jd.models.needs_weights() and not from_scratch
-    mesh = None
-    if needs_weights and 1 < fsdp <= jax.device_count():
-        # On the mesh that the run will have, each device reads only its part of the weights.
-        rows = max(n for n in range(1, jax.device_count() // fsdp + 1) if workers % n == 0)
-        mesh = jd.make_mesh((rows, fsdp), ("worker", "fsdp"))
-
     dtype = "bfloat16" if lora.frozen_bfloat16 else "float32"
     network, params, tokenizer, *_ = jd.models.load_pretrained(
         name, mesh=mesh, dtype=dtype, adapter=lora.adapter, weights=needs_weights

@@ -38,4 +38,5 @@ def experiment(
         steps=steps,
         workers=workers,
         seed=seed,
+        execution=jd.Execution(spread_examples="auto"),
     )

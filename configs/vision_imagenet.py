@@ -74,5 +74,5 @@ def experiment(
         evaluate_every=epoch,
         save_every=epoch,
         schedules={"learning_rate": schedule},
-        execution=jd.Execution(compute_dtype=jnp.bfloat16),
+        execution=jd.Execution(compute_dtype=jnp.bfloat16, spread_examples="auto"),
     )

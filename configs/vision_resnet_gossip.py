@@ -100,4 +100,5 @@ def experiment(
         evaluate_every=epoch,
         save_every=epoch,
         schedules={"learning_rate": schedule},
+        execution=jd.Execution(spread_examples="auto"),
     )

@@ -93,6 +93,8 @@ def run(
     (sent,) = sent_bytes(trainer, params, is_site=planned.joint is not None)([0])
     printing.row("bytes sent at step 0", "unknown" if sent is None else f"{sent:,} per worker")
     printing.row("devices", state_sharding.describe_devices(trainer.mesh))
+    if idle := experiment.describe_unused_devices(planned, trainer.mesh):
+        printing.row("devices", flag_names.as_flags(idle, made.keywords))
     for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
         name = jax.tree_util.keystr(path, simple=True, separator="/")
         printing.row(f"batch {name}".rstrip(), f"{leaf.dtype}{list(leaf.shape)}")

@@ -100,6 +100,7 @@ def _train_joined(
 ) -> int:
     import jax
 
+    from jaxdist.data import ProcessLocal
     from jaxdist.execution.sharding import state_sharding
     from jaxdist.processes import barriers, coordinator
     from jaxdist.run.config import config_file
@@ -116,11 +117,19 @@ def _train_joined(
     data_version = config_file.read_data_version(folder, resume)
     config = config_file.read(path, arguments, data_version=data_version)
     handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
-    spread = state_sharding.devices_per_worker(config.experiment.execution.model_axes)
     if first:
-        world_sizes.report(
-            world_sizes.Layout(config.experiment.workers, spread, jax.local_device_count())
+        experiment = config.experiment
+        execution = experiment.execution
+        can_spread = not (
+            execution.reproducible or isinstance(experiment.task.stream, ProcessLocal)
         )
+        layout = world_sizes.Layout(
+            workers=experiment.workers,
+            devices_per_worker=state_sharding.devices_per_worker(execution.model_axes),
+            devices_per_process=jax.local_device_count(),
+            spreads_examples=int(can_spread and bool(execution.spread_examples)),
+        )
+        world_sizes.report(layout)
     with printing.memory_explained(), config_file.naming_flags(config):
         outcome = train(
             config,

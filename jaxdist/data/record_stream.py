@@ -38,6 +38,11 @@ class RecordStream:
         """The number of workers."""
         return self.order.workers
 
+    @property
+    def batch_size(self) -> int:
+        """The records of a worker in a step."""
+        return self.order.batch_size
+
     def batch(self, step: int, *, workers: Sequence[int] | None = None) -> PyTree:
         """The batch of one step, leaves `[workers, batch_size, ...]`; see `jd.data.Stream.batch`."""
         chosen = range(self.workers) if workers is None else workers

@@ -1,6 +1,7 @@
 """`jd.execute`: builds a `Trainer` from an algorithm, a loss and a mesh."""
 
-from collections.abc import Callable, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Literal
 
@@ -16,6 +17,7 @@ from jaxdist.execution import program
 from jaxdist.execution.cache_guard import guard_compilation_cache
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
+from jaxdist.execution.idle_devices import describe_idle_devices
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss.after_update import find_teachers
 from jaxdist.execution.loss.mixed_precision import MixedPrecision
@@ -23,16 +25,16 @@ from jaxdist.execution.loss.step_argument import at_step, warn_of_default
 from jaxdist.execution.loss.traced_loss import TracedLoss
 from jaxdist.execution.private_gradient import private_gradient
 from jaxdist.execution.sharding import state_sharding
-from jaxdist.execution.sharding.spreading import SpreadExamples, should_spread
+from jaxdist.execution.sharding.spreading import SpreadExamples
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution, StepSpec
 from jaxdist.execution.trainer import Trainer
-from jaxdist.processes import script, threads
+from jaxdist.processes import script
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.utils import any_mesh, keys
-from jaxdist.utils.arguments import check_count, check_function, is_count
-from jaxdist.worker.shapes import ceil_div
+from jaxdist.utils.arguments import check_count, check_function
+from jaxdist.worker import layout
 
 
 def execute(
@@ -154,6 +156,12 @@ def execute(
       >>> sorted(trainer.readout(state))
       ['batch_stats', 'params']
     """
+    if mesh is not None and spread_examples is True and layout.EXAMPLES not in mesh.axis_names:
+        warnings.warn(
+            "spread_examples=True does not change the mesh that you have given; leave out mesh=, or give "
+            f"it an axis named {layout.EXAMPLES!r}",
+            stacklevel=2,
+        )
     return build_trainer(
         algorithm,
         loss_fn,
@@ -209,11 +217,14 @@ def build_trainer(
     checks.check_clock(execution.clock, execution.network, workers)
 
     algorithm = compose(algorithm, untrained, clock=execution.clock, network=execution.network)
+    is_default_mesh = mesh is None
     if mesh is None:
-        mesh = make_default_mesh(workers, execution)
+        mesh = execution.make_mesh(workers)
     script.warn_if_alone()
     state_sharding.check_mesh(mesh, workers)
     workers = int(workers)
+    if is_default_mesh:
+        _warn_of_idle_accelerators(mesh, workers, execution)
 
     execution = execution._replace(accumulate=check_count("accumulate", execution.accumulate))
     checks.warn_of_numbers(
@@ -258,34 +269,11 @@ def build_trainer(
     return Trainer(loss_fn, spec, mesh, program.build(spec, mesh))
 
 
-def make_default_mesh(
-    workers: int,
-    execution: Execution,
-    devices: Sequence[Any] | None = None,
-    *,
-    by_process: bool = False,
-    batch_size: int | None = None,
-) -> Mesh:
-    """The mesh of a trainer with these options; see `state_sharding.default_mesh`.
-
-    `batch_size` is the number of a worker's examples in a step, if it is known.
-    """
-    threads.size_pool()  # This has to happen before JAX initializes its devices.
-    platform = (jax.devices() if devices is None else devices)[0].platform
-    is_spread = should_spread(
-        execution.spread_examples, platform=platform, reproducible=execution.reproducible
-    )
-    examples = None
-    if batch_size is not None:
-        examples = ceil_div(batch_size, check_count("accumulate", execution.accumulate))
-    return state_sharding.default_mesh(
-        int(workers) if is_count(workers) else 1,  # `check_mesh` rejects an invalid number later.
-        devices,
-        model_axes=execution.model_axes,
-        by_process=by_process,
-        spread_examples=is_spread,
-        examples=examples,
-    )
+def _warn_of_idle_accelerators(mesh: Mesh, workers: int, execution: Execution) -> None:
+    if mesh.devices.flat[0].platform != "cpu":
+        message = describe_idle_devices(mesh, workers, execution)
+        if message:
+            warnings.warn(message, stacklevel=4)
 
 
 def make_local_loss(

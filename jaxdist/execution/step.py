@@ -1,12 +1,13 @@
 """One training step of one worker, as pure functions."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.sharding import Mesh
 
 from jaxdist import worker
 from jaxdist.adapter.roles import NOTHING, Untrained
@@ -21,14 +22,17 @@ from jaxdist.execution.loss import after_update, batch_axes, counters, legacy_ke
 from jaxdist.execution.loss.microbatch_state import loss_scales
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.loss.traced_loss import TracedLoss
-from jaxdist.execution.sharding import mirrors
-from jaxdist.execution.sharding.spreading import SpreadExamples
+from jaxdist.execution.sharding import mirrors, state_sharding
+from jaxdist.execution.sharding.spreading import SpreadExamples, should_spread
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
+from jaxdist.processes import threads
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
+from jaxdist.utils.arguments import check_count, is_count
 from jaxdist.worker import layout
+from jaxdist.worker.shapes import ceil_div
 
 
 class Execution(NamedTuple):
@@ -74,7 +78,7 @@ class Execution(NamedTuple):
       spread_examples: spread the examples of each worker over the devices that the workers leave idle, also
         across hosts. They form the mesh axis "examples", along which the parameters are replicated. The loss
         still sees the worker's whole batch, so results change only by rounding. `"auto"` spreads them on
-        accelerators, and not on CPUs or with `reproducible`.
+        accelerators and over several processes, unless `reproducible` is set.
       compiler_options: options of XLA for the training step, as for `jax.jit`. They take precedence over
         jaxdist's own defaults for GPUs.
     """
@@ -95,6 +99,39 @@ class Execution(NamedTuple):
     metrics: Literal["mean", "workers"] = "mean"
     spread_examples: SpreadExamples = False
     compiler_options: Mapping[str, Any] | None = None
+
+    def make_mesh(
+        self,
+        workers: int,
+        *,
+        batch_size: int | None = None,
+        devices: Sequence[Any] | None = None,
+        by_process: bool = False,
+    ) -> Mesh:
+        """The mesh of a run with these options, for example to load pretrained weights onto it.
+
+        Args:
+          workers: the number of workers.
+          batch_size: the examples of a worker in a step. If it is known, `spread_examples` takes no more
+            devices than get examples.
+          devices: the devices to choose from. None means all.
+          by_process: whether each worker has to stay in the process that has its data, as with
+            `jd.data.ProcessLocal`.
+        """
+        threads.size_pool()  # This has to happen before JAX initializes its devices.
+        available = jax.devices() if devices is None else devices
+        is_spread = should_spread(self.spread_examples, available, reproducible=self.reproducible)
+        microbatch_size = None
+        if batch_size is not None:
+            microbatch_size = ceil_div(batch_size, check_count("accumulate", self.accumulate))
+        return state_sharding.default_mesh(
+            int(workers) if is_count(workers) else 1,  # `check_mesh` rejects an invalid number.
+            devices,
+            model_axes=self.model_axes,
+            by_process=by_process,
+            spread_examples=is_spread,
+            examples=microbatch_size,
+        )
 
 
 class StateSpec(Protocol):

@@ -17,7 +17,8 @@ from jaxdist.deprecated import keep_arguments
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import warn_of_numbers
-from jaxdist.execution.execute import build_trainer, make_default_mesh
+from jaxdist.execution.execute import build_trainer
+from jaxdist.execution.idle_devices import describe_idle_devices
 from jaxdist.execution.sharding.placement import check_integers
 from jaxdist.execution.sharding.sharded_init import param_shapes, trace_params
 from jaxdist.execution.sharding.state_sharding import devices_per_worker
@@ -240,12 +241,19 @@ def trainer_of(
 def make_experiment_mesh(experiment: Experiment, devices: Sequence[Any] | None = None) -> Mesh:
     """The mesh on which an experiment runs with some devices; None means all."""
     stream = experiment.task.stream
-    return make_default_mesh(
+    return experiment.execution.make_mesh(
         experiment.workers,
-        experiment.execution,
-        devices,
+        devices=devices,
         by_process=isinstance(stream, ProcessLocal),
         batch_size=get_batch_size(stream),
+    )
+
+
+def describe_unused_devices(experiment: Experiment, mesh: Mesh) -> str:
+    """`describe_idle_devices` for the mesh of an experiment."""
+    batch_size = get_batch_size(experiment.task.stream)
+    return describe_idle_devices(
+        mesh, experiment.workers, experiment.execution, batch_size=batch_size
     )
 
 

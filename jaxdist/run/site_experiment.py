@@ -27,6 +27,7 @@ class SiteStream(NamedTuple):
       batch: see `jd.tasks.Stream`; it takes the keywords that the whole stream takes.
       name: the name of the whole stream.
       reads_all: whether the whole stream always reads the rows of all workers.
+      batch_size: the examples of a worker in a step, if the whole stream tells them.
       has_state: whether the whole stream has a state for checkpoints.
       get_state: returns that state.
       set_state: restores that state.
@@ -36,6 +37,7 @@ class SiteStream(NamedTuple):
     batch: Callable[..., PyTree]
     name: str
     reads_all: bool
+    batch_size: int | None
     has_state: bool = False
     get_state: Any = None
     set_state: Any = None
@@ -106,7 +108,9 @@ def stream_of(stream: Any, mine: range) -> Any:
     state = (
         (True, stream.get_state, stream.set_state) if getattr(stream, "has_state", False) else ()
     )
-    return SiteStream(len(mine), reads, name, reads_all, *state)
+    return SiteStream(
+        len(mine), reads, name, reads_all, getattr(stream, "batch_size", None), *state
+    )
 
 
 def _of_workers(evaluation: Evaluation, mine: range) -> Evaluation:

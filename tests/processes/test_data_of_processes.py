@@ -64,7 +64,7 @@ def hospital(workers):
 
 def experiment(*, kind: str = "arrays") -> jd.Experiment:
     """Trains on arrays, on a data set of Grain, or on files that each process has for itself."""
-    workers = 1 if kind == "spread" else 4
+    workers = 1 if kind in ("spread", "examples") else 4
     shards = [np.arange(24 // workers) + 24 // workers * i for i in range(workers)]
     if kind == "hospitals":
         first = 2 * jax.process_index()
@@ -91,10 +91,12 @@ def experiment(*, kind: str = "arrays") -> jd.Experiment:
         steps_per_call=5,
         workers=workers,
         save_every=20,
-        execution=jd.Execution(model_axes=(("fsdp", 2),) if kind == "spread" else ()),
+        execution=jd.Execution(
+            model_axes=(("fsdp", 2),) if kind == "spread" else (), spread_examples="auto"
+        ),
     )
 '''
-KINDS = ("arrays", "grain", "spread")
+KINDS = ("arrays", "grain", "spread", "examples")
 
 
 @pytest.fixture(scope="module")
@@ -123,9 +125,10 @@ def test_a_process_reads_the_examples_of_its_own_workers(folder, kind, process):
     assert {index // 12 for index in read[6:]} == {process}
 
 
-def test_of_a_worker_that_spans_processes_each_reads_its_share(folder):
+@pytest.mark.parametrize("kind", ["spread", "examples"])
+def test_of_a_worker_that_spans_processes_each_reads_its_share(folder, kind):
     reads = [
-        [*map(json.loads, (folder / f"spread_{process}").read_text().splitlines())]
+        [*map(json.loads, (folder / f"{kind}_{process}").read_text().splitlines())]
         for process in (0, 1)
     ]
     # The first batches are whole: they are checked, and tell which part each process needs.

@@ -377,9 +377,7 @@ def test_a_run_behind_a_url_resumes_and_equals_a_local_run(url, tmp_path, capsys
         assert train(url)[0] == 130
     code, out, err = train(url)
     assert code == 0, err
-    assert (
-        f"resuming: step 21 of 40, 4 workers on 4 x cpu (4 of 8 devices are idle), in {url}" in out
-    )
+    assert f"resuming: step 21 of 40, 4 workers on 4 x cpu, in {url}" in out
     assert train(tmp_path / "disk")[0] == 0
     folder = paths.folder(url)
     remote = metric_records.read_metrics(folder)

@@ -55,4 +55,5 @@ def experiment(
         workers=workers,
         seed=seed,
         evaluate_every=50,
+        execution=jd.Execution(spread_examples="auto"),
     )

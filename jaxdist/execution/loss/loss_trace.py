@@ -162,7 +162,7 @@ def _without_communication(name: str) -> Iterator[None]:
             f"{name} communicates over the axis {unbound[1]!r}: expected the loss of one worker. For a loss "
             "over the examples of all devices (CLIP, synchronized BatchNorm), keep your pmap loop with "
             f"jd.as_optax(algorithm, axis_name={unbound[1]!r}), or leave out the collectives and spread one "
-            f'worker over the devices: workers=1, mesh=jd.make_mesh((1, n), ("{worker.AXIS}", "fsdp"))'
+            "worker over the devices: workers=1, spread_examples=True"
         ) from error
 
 

@@ -1,7 +1,7 @@
 """Decides over how many devices `spread_examples` spreads the examples of each worker."""
 
-from collections.abc import Iterator
-from typing import Literal, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any, Literal, NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.worker.shapes import ceil_div
@@ -16,17 +16,18 @@ class Grid(NamedTuple):
     columns: int
 
 
-def should_spread(spread_examples: SpreadExamples, *, platform: str, reproducible: bool) -> bool:
-    """Resolves the value of `Execution.spread_examples` for the devices of a platform.
+def should_spread(
+    spread_examples: SpreadExamples, devices: Sequence[Any], *, reproducible: bool
+) -> bool:
+    """Resolves the value of `Execution.spread_examples` for some devices.
 
     Raises:
       Refused: the value is invalid, or contradicts `reproducible`.
-
-    >>> [should_spread("auto", platform=x, reproducible=False) for x in ("cpu", "gpu", "tpu")]
-    [False, True, True]
     """
     if spread_examples == "auto":
-        return platform != "cpu" and not reproducible
+        # The CPU devices of one process share their cores, so spreading gains nothing there.
+        has_own_cores = devices[0].platform != "cpu" or count_processes(devices) > 1
+        return has_own_cores and not reproducible
     if spread_examples not in (True, False):
         raise Refused(
             f'spread_examples={spread_examples!r}: expected True, False or "auto"; write '
@@ -38,6 +39,11 @@ def should_spread(spread_examples: SpreadExamples, *, platform: str, reproducibl
             "which reproducible=True rules out; leave out one of the two"
         )
     return bool(spread_examples)
+
+
+def count_processes(devices: Sequence[Any]) -> int:
+    """The number of processes that own some devices."""
+    return len({device.process_index for device in devices})
 
 
 def rank_grids(workers: int, capacity: int, examples: int | None) -> list[Grid]:

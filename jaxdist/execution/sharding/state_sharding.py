@@ -2,9 +2,9 @@
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import repeat
-from typing import Any
+from typing import Any, cast
 
 import jax
 import numpy as np
@@ -18,7 +18,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.annotations import SPARE, Annotation, Annotations, check_axes
 from jaxdist.execution.sharding.device_order import ordered_mesh
-from jaxdist.execution.sharding.spreading import Grid, rank_grids
+from jaxdist.execution.sharding.spreading import Grid, count_processes, rank_grids
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import is_count
@@ -93,10 +93,10 @@ def _fits_processes(
     devices: Sequence[Any], per_worker: int, grid: Grid, *, by_process: bool
 ) -> bool:
     """Whether a grid gives every process devices, and with `by_process` workers of its own."""
-    processes = len({device.process_index for device in devices})
-    if processes == 1 or grid.rows % processes == 0:
-        return True
-    return not by_process and grid.rows * grid.columns * per_worker == len(devices)
+    processes = count_processes(devices)
+    if by_process:
+        return grid.rows % processes == 0
+    return grid.rows >= processes or grid.rows * grid.columns * per_worker == len(devices)
 
 
 def devices_per_worker(model_axes: Sequence[tuple[str, int]]) -> int:
@@ -129,14 +129,12 @@ def _parse_axes(axes: Sequence[tuple[str, int]]) -> tuple[list[str], list[int]]:
 
 
 def describe_devices(mesh: Mesh) -> str:
-    """Describes the devices of a mesh, and counts the devices that it leaves idle.
+    """The number and the kind of the devices of a mesh.
 
     >>> describe_devices(default_mesh(4, jax.devices()[:3]))
-    '2 x cpu (6 of 8 devices are idle)'
+    '2 x cpu'
     """
-    total = jax.device_count(mesh.devices.flat[0].platform)
-    idle = f" ({total - mesh.size} of {total} devices are idle)" if total > mesh.size else ""
-    return f"{mesh.size} x {mesh.devices.flat[0].device_kind}{idle}"
+    return f"{mesh.size} x {mesh.devices.flat[0].device_kind}"
 
 
 def check_mesh(mesh: Mesh, workers: Any) -> None:
@@ -171,7 +169,7 @@ def check_mesh(mesh: Mesh, workers: Any) -> None:
             )
         raise Refused(
             f"workers={workers} leaves process {min(lost)} of {count} without a worker; "
-            f"write workers={suggested}, or start fewer processes"
+            f"write spread_examples=True or workers={suggested}, or start fewer processes"
         )
 
 
@@ -373,21 +371,29 @@ def get_leaf_shardings(
         runs at every step.
       mesh: the mesh.
     """
+    leaves = jax.tree.leaves(state)
+    own = tuple(None if isinstance(x, Tracer) else getattr(x, "sharding", None) for x in leaves)
+    normalized = _normalize_shardings(own, mesh)
+    if all(normalized):
+        return cast(tuple[NamedSharding, ...], normalized)
 
-    def on_mesh(x: Any) -> NamedSharding | None:
-        sharding = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
-        return sharding if isinstance(sharding, NamedSharding) and sharding.mesh == mesh else None
+    defaults = _normalize_shardings(tuple(jax.tree.leaves(otherwise())), mesh)
+    chosen = (first or second for first, second in zip(normalized, defaults, strict=True))
+    return tuple(filter(None, chosen))
 
-    def trim(sharding: NamedSharding) -> NamedSharding:
+
+@lru_cache(maxsize=16)
+def _normalize_shardings(
+    shardings: tuple[Any, ...], mesh: Mesh
+) -> tuple[NamedSharding | None, ...]:
+    """Drops the trailing None of each spec. A sharding that is not on the mesh becomes None."""
+
+    def normalize(sharding: Any) -> NamedSharding | None:
+        if not isinstance(sharding, NamedSharding) or sharding.mesh != mesh:
+            return None
         spec = [*sharding.spec]
         while spec and spec[-1] is None:
             spec.pop()
         return NamedSharding(mesh, PartitionSpec(*spec))
 
-    leaf_shardings = [on_mesh(x) for x in jax.tree.leaves(state)]
-    if None in leaf_shardings:
-        defaults = jax.tree.leaves(otherwise())
-        leaf_shardings = [
-            own or default for own, default in zip(leaf_shardings, defaults, strict=True)
-        ]
-    return tuple(trim(sharding) for sharding in leaf_shardings if sharding)
+    return tuple(map(normalize, shardings))

@@ -34,6 +34,8 @@ from jaxdist.utils.policies import LONGER, UNSEEDED, UPGRADED, allows, differenc
 from jaxdist.utils.result_warnings import ignore_warnings
 
 REPEATED_STEPS, MOST_REPEATED_STEPS = 20, 500
+# These fields of `Execution` are not part of the digest of a step.
+UNTRACED_FIELDS = "fsdp", "sharding", "spread_examples", "compiler_options"
 
 
 class Comparison(NamedTuple):
@@ -189,7 +191,7 @@ def _trace_with_old_execution(
     for change in changes:
         owner, _, name = change.field.partition(".")
         is_scalar = isinstance(change.old, int | None)
-        is_traced = owner == "execution" and name not in ("fsdp", "sharding")
+        is_traced = owner == "execution" and name not in UNTRACED_FIELDS
         if change.field_class is EXECUTION and is_traced and is_scalar:
             old_values[name] = change.old
     if not old_values:

@@ -15,6 +15,7 @@ from typing import Any
 import jax
 import numpy as np
 from jax import lax
+from jax.sharding import Mesh
 
 from jaxdist.adapter.split_model import entries_of, split
 from jaxdist.adapter.structure import Role
@@ -26,6 +27,7 @@ from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import TracedParams
+from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import ClosedJaxpr, digests
 from jaxdist.jaxprs.digests import versions
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
@@ -41,6 +43,7 @@ from jaxdist.utils import compat
 from jaxdist.utils.keys import is_key
 from jaxdist.utils.policies import policy_of
 from jaxdist.utils.result_warnings import ignore_warnings
+from jaxdist.worker.layout import EXAMPLES
 
 Fingerprint = dict[str, Any]
 
@@ -204,7 +207,7 @@ def _of_step(
 ) -> Fingerprint:
     """Computes the digests of the step and the readout, reusing the run's own trace of the loss."""
     trainer, rows = checked.trainer, worker_traces.without_axes(checked.batch, 1)
-    given = trainer.spec, trainer.mesh, checked.params, rows
+    given = trainer.spec, _make_mesh_without_spreading(trainer), checked.params, rows
     loss = worker_traces.loss_trace(*given)
     programs = [loss.program]
     if has_custom_derivative(loss.program) is Answer.YES:
@@ -236,6 +239,18 @@ def _of_step(
         "remat": _describe_remat(loss.program),
         DEFAULT_REMAT: any(map(_is_default_policy, _list_policies(loss.program))),
     }
+
+
+def _make_mesh_without_spreading(trainer: Trainer) -> Mesh:
+    """The mesh of a trainer without `spread_examples`, so that a run may resume on other devices.
+
+    A loss may choose its tiles and kernels by the share of a device.
+    """
+    model_axes = trainer.spec.execution.model_axes
+    if EXAMPLES not in trainer.mesh.shape or EXAMPLES in dict(model_axes):
+        return trainer.mesh
+    with ignore_warnings():
+        return state_sharding.default_mesh(trainer.workers, jax.devices(), model_axes=model_axes)
 
 
 def _split_off_metrics(result: Any) -> tuple[Any, list[int]]:

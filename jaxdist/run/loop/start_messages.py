@@ -19,6 +19,7 @@ from jaxdist.run import memory
 from jaxdist.run.batch_loading import redundant_reads
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import data_summary, flag_names
+from jaxdist.run.experiment import describe_unused_devices
 from jaxdist.run.loop.history import describe_unsaved_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
@@ -66,6 +67,8 @@ def _describe_task(run: PreparedRun, checked: Checked) -> Iterator[str]:
         return
 
     yield parameter_counts(checked.params, task.metadata.get("padding_parameters", 0))
+    idle = describe_unused_devices(run.experiment, run.trainer.mesh)
+    yield flag_names.as_flags(idle, _get_flags(run))
     kernel = attention_of(run.trainer, checked.params, checked.batch)
     if kernel:
         yield f"attention: {kernel}"

@@ -65,11 +65,13 @@ class Layout(NamedTuple):
       workers: number of workers.
       devices_per_worker: the devices over which one worker is spread.
       devices_per_process: the devices of each process.
+      spreads_examples: 1 if the examples of a worker are spread over the devices that are left, else 0.
     """
 
     workers: int
     devices_per_worker: int
     devices_per_process: int
+    spreads_examples: int = 0
 
 
 def report(layout: Layout) -> None:
@@ -86,7 +88,7 @@ def reported(errors: Path) -> Layout | None:
     if len(numbers) != len(Layout._fields) or not all(map(str.isdecimal, numbers)):
         return None
     layout = Layout(*map(int, numbers))
-    return layout if all(layout) else None
+    return layout if all(layout[:3]) else None
 
 
 def fits(processes: int, layout: Layout | None) -> bool:
@@ -96,10 +98,14 @@ def fits(processes: int, layout: Layout | None) -> bool:
     [1, 2, 3, 4, 6]
     >>> [n for n in range(1, 9) if fits(n, Layout(4, 2, 4))]
     [1, 2]
+    >>> [n for n in range(1, 9) if fits(n, Layout(2, 2, 1, spreads_examples=1))]
+    [2, 4, 6, 8]
     """
     if layout is None:
         return True
     devices = processes * layout.devices_per_process
+    if layout.spreads_examples and devices % layout.devices_per_worker == 0:
+        return True
     most = devices // layout.devices_per_worker
     used = max((n for n in range(1, most + 1) if layout.workers % n == 0), default=0)
     return used * layout.devices_per_worker > devices - layout.devices_per_process
