@@ -179,13 +179,24 @@ def _check_worker_weights(experiment: Experiment) -> None:
 def _check_watched(experiment: Experiment) -> None:
     """Checks the fields `keep`, `stop`, `writers`, `schedules`, `peak_flops` and `profile`."""
     keep, writers = experiment.keep, experiment.writers
-    if keep.best is not None and not better_of(experiment, keep.best):
+
+    def find_direction(metric: str) -> str:
+        direction = better_of(experiment, metric)
+        of_readout = metric_records.best_of(metric)
+        if direction and of_readout and not experiment.evaluate_workers:
+            raise Refused(
+                f"{metric!r} is not recorded with evaluate_workers=False; write {of_readout!r}, or "
+                "evaluate_workers=True"
+            )
+        return direction
+
+    if keep.best is not None and not find_direction(keep.best):
         raise Refused(
             f"keep.best={keep.best!r}: expected NAME/METRIC of an evaluation that sets `better` for this "
             'metric; write Keep(best="test/accuracy")'
         )
     if experiment.stop is not None:
-        experiment.stop([], partial(better_of, experiment))
+        experiment.stop([], find_direction)
     if not isinstance(writers, tuple | list) or not all(map(callable, writers)):
         raise Refused(
             f"writers={writers!r}: expected a tuple of writers; write writers=(jd.writers.tensorboard(),)"
