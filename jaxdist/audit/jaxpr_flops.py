@@ -27,10 +27,11 @@ def flops(traced: Any) -> int:
       >>> flops(jax.make_jaxpr(function)(jnp.ones((4, 8)), jnp.ones((3, 8, 8)))) == 3 * 2 * 4 * 8 * 8
       True
     """
-    return sum(map(_equation, equations(traced, None)))
+    return sum(map(of_equation, equations(traced, None)))
 
 
-def _equation(equation: Any) -> int:
+def of_equation(equation: Any) -> int:
+    """The `flops` of one equation, with all that it calls."""
     name, params = equation.primitive.name, equation.params
     if REPEATED in str(equation.source_info.name_stack):
         return 0

@@ -110,19 +110,23 @@ def _sample(x: Any, like: jax.Array) -> np.ndarray:
 
 
 def jit_without_donating_frozen(
-    update: Callable[..., tuple[State, Any]], get_shardings: Callable[[State], Any]
+    update: Callable[..., tuple[State, Any]],
+    get_shardings: Callable[[State], Any],
+    *,
+    jit: Callable[..., Any] = jax.jit,
 ) -> Callable[..., tuple[State, Any]]:
     """Jits a function that updates a state, and donates all of the state but its frozen arrays.
 
     Args:
       update: `update(shardings, state, *args)` returns the new state and another result.
       get_shardings: returns the static `shardings` of a state.
+      jit: `jax.jit`, or a function like it.
 
     Returns:
       A function of the state and `args`.
     """
 
-    @partial(jax.jit, static_argnums=0, donate_argnums=1)
+    @partial(jit, static_argnums=0, donate_argnums=1)
     def stepped(shardings: Any, rest: State, frozen: PyTree, *args: Any) -> tuple[State, Any]:
         new_state, result = update(shardings, with_frozen(rest, frozen), *args)
         return with_frozen(new_state, {}), result

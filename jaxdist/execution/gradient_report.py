@@ -13,6 +13,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.skipped_steps import skips_non_finite
 from jaxdist.algorithms.optax_tools.spikes import find_skip_counts
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker import scope
 from jaxdist.worker.precision import upcast
 
 RATE = "learning_rate"
@@ -63,6 +64,11 @@ def _find_learning_rate(tree: PyTree) -> dict[str, jax.Array]:
 
 def finite(value: jax.Array, grads: PyTree) -> jax.Array:
     """Whether this worker's loss and each leaf of its gradient are finite, bool `[1 + leaves]`."""
+    if scope.current().sums_by_layer:
+        # `rewrites/overlap_gradients.py` moves this form into the backward pass, together with the sum over
+        # workers. The conditional below would keep a second copy of the gradient in memory.
+        leaves = (value, *jax.tree.leaves(grads))
+        return jnp.stack([lax.reduce_and(lax.is_finite(x), range(x.ndim)) for x in leaves])
 
     # A sum of squares is cheaper than testing every element, and the gradient norm needs it anyway. If it
     # only overflows, `_flag_elementwise` gives the answer. The workers of a device decide together, because

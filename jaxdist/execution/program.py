@@ -11,7 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
-from jaxdist.execution import frozen, worker_map
+from jaxdist.execution import compiler_options, frozen, worker_map
 from jaxdist.execution.checks.shared_state import check_state_by_tracing
 from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.sharding import annotations as annotations_of
@@ -26,10 +26,11 @@ from jaxdist.execution.step import (
     initial_state,
     step_metrics,
 )
+from jaxdist.execution.variants import dispatch_in_place
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.result_warnings import ignore_warnings
-from jaxdist.worker.scope import Link
+from jaxdist.worker.scope import AXIS, Link
 from jaxdist.worker.sequential_vmap import isolate
 
 STATE_AXES = worker_map.STATE_AXES
@@ -240,7 +241,8 @@ def constrain_shardings(state: State, shardings: tuple[NamedSharding, ...]) -> S
 def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
     """Builds the jitted functions of a trainer.
 
-    `tuned=False` omits the rewrites that only gain speed, so that they do not change a run's fingerprint.
+    `tuned=False` omits the compiler options and the rewrites that only gain speed, so that they do not change
+    a run's fingerprint.
     """
     over_workers = make_worker_map(spec, mesh)
     init_workers = over_workers(partial(initial_state, spec), (None,), STATE_AXES)
@@ -266,9 +268,8 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
             )
         )
 
-    over_tuned_workers = partial(over_workers, tuned=tuned)
-    step, sharing_step = _jit_step(spec, mesh, over_tuned_workers, scan=False)
-    steps, sharing_steps = _jit_step(spec, mesh, over_tuned_workers, scan=True)
+    step, sharing_step = _jit_step(spec, mesh, tuned=tuned, scan=False)
+    steps, sharing_steps = _jit_step(spec, mesh, tuned=tuned, scan=True)
     return Programs(
         start=jax.jit(start, static_argnums=0),
         step=step,
@@ -286,11 +287,33 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
     )
 
 
-def _jit_step(
-    spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, scan: bool
-) -> tuple[Any, Any]:
+def _choose_rewrites(spec: StepSpec, mesh: Mesh) -> dict[str, bool]:
+    """The arguments of `worker_map.over_workers` for the rewrites that only gain speed."""
+    platform = compiler_options.get_platform(mesh)
+    has_peers = mesh.shape[AXIS] > 1
+    overlap = spec.execution.overlap
+    # An all-reduce is asynchronous on GPUs, on TPUs only with options of the user, and on CPUs never.
+    is_asynchronous = platform == "gpu" or (platform == "tpu" and overlap)
+    return {
+        "tuned": True,
+        "sums_by_layer": has_peers and is_asynchronous,
+        "pairs_exchange": has_peers and overlap and platform == "gpu",
+    }
+
+
+def _jit_step(spec: StepSpec, mesh: Mesh, *, tuned: bool, scan: bool) -> tuple[Any, Any]:
     """A step of all workers, or a scan over many; once with the frozen arrays donated, and once shared."""
-    one_worker = partial(dispatch_step, spec)
+    over_workers = make_worker_map(spec, mesh)
+    jit = jax.jit
+    dispatch = dispatch_step
+    if tuned:
+        over_workers = partial(over_workers, **_choose_rewrites(spec, mesh))
+        jit = compiler_options.make_jit(spec.execution, mesh)
+        # The compiler for TPUs is known to overlap inside a conditional, and is untested with loops.
+        if compiler_options.get_platform(mesh) != "tpu":
+            dispatch = dispatch_in_place
+
+    one_worker = partial(dispatch, spec)
     mapped = over_workers(one_worker, (STATE_AXES, 0), (STATE_AXES, (0, None)), scan=scan)
     leading = 1 if scan else 0
 
@@ -302,8 +325,8 @@ def _jit_step(
         return constrain_shardings(state, shardings), metrics
 
     if not state_sharding.model_axes(mesh):
-        donating = jax.jit(partial(stepped, ()), donate_argnums=0)
-        return donating, frozen.jit_without_donating_frozen(stepped, lambda state: ())
+        donating = jit(partial(stepped, ()), donate_argnums=0)
+        return donating, frozen.jit_without_donating_frozen(stepped, lambda state: (), jit=jit)
 
     def layout(state: State) -> tuple[NamedSharding, ...]:
         # Leaves that are not on this mesh get the default shardings.
@@ -311,5 +334,5 @@ def _jit_step(
             state, lambda: state_shardings(spec, mesh, state, ()), mesh
         )
 
-    donating = SpreadStep(jax.jit(stepped, static_argnums=0, donate_argnums=1), layout)
-    return donating, frozen.jit_without_donating_frozen(stepped, layout)
+    donating = SpreadStep(jit(stepped, static_argnums=0, donate_argnums=1), layout)
+    return donating, frozen.jit_without_donating_frozen(stepped, layout, jit=jit)

@@ -18,7 +18,7 @@ from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite
-from jaxdist.execution.rewrites import cpu_products, xla_rewrites
+from jaxdist.execution.rewrites import cpu_products, overlap_exchange, xla_rewrites
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.any_mesh import tracing_without_mesh
 from jaxdist.worker import scope
@@ -42,6 +42,8 @@ def over_workers(
     first: int = 0,
     layouts: Callable[[], scope.Layouts] = tuple,
     tuned: bool = False,
+    sums_by_layer: bool = False,
+    pairs_exchange: bool = False,
 ) -> Callable[..., Any]:
     """Maps a function of one worker over all workers.
 
@@ -61,6 +63,8 @@ def over_workers(
       first: the index of worker 0 among the workers of all sites.
       layouts: returns the layouts of the parameters, which are known only when a program is traced.
       tuned: whether to apply the rewrites that only make a training step on CPUs faster.
+      sums_by_layer: whether the all-reduce of a scan over layers moves into the backward pass.
+      pairs_exchange: whether messages that do not depend on the gradient are tied to its scans.
 
     Returns:
       A function of the stacked arguments, ready for `jax.jit`.
@@ -81,6 +85,7 @@ def over_workers(
             axis=axis,
             first=first,
             layouts=layouts(),
+            sums_by_layer=sums_by_layer,
         ):
             return one_worker(*args)
 
@@ -104,11 +109,15 @@ def over_workers(
             reproducible=reproducible,
             layouts=layouts,
         )
-        passes = []
+        passes: list[xla_rewrites.Pass] = []
         # The form of a product depends on its shape, and so on the number of lanes.
         if tuned and cpu_products.IS_NEEDED and on_cpu and not spread and not reproducible:
-            passes = [cpu_products.arrange_products]
-        one_device = xla_rewrites.rewritten(one_device, rules, passes=passes)
+            passes.append(cpu_products.arrange_products)
+        if pairs_exchange:
+            passes.append(overlap_exchange.pair_with_loops)
+        one_device = xla_rewrites.rewritten(
+            one_device, rules, passes=passes, sums_by_layer=sums_by_layer
+        )
 
     in_specs = tuple(_to_partition_specs(axes, axis) for axes in in_axes)
     out_specs = _to_partition_specs(out_axes, axis)

@@ -16,6 +16,7 @@ CLOSURE_CONVERSION = "Closure-converted function"
 # JAX and XLA while they load or run a program.
 NO_BACKEND = "Unable to initialize backend"
 EXPIRED_PROGRAM = "older than"
+UNKNOWN_OPTION = "No such compile option"
 OUT_OF_MEMORY = "RESOURCE_EXHAUSTED"
 ANY_OUT_OF_MEMORY = f"{OUT_OF_MEMORY}|Out of memory"
 TIMEOUT = "DEADLINE_EXCEEDED"

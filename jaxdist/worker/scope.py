@@ -58,6 +58,7 @@ class Scope(NamedTuple):
       mapped: whether the workers of a device are mapped by `jax.vmap`, and not one alone on its device.
       forbidden: the error that a collective raises here; empty if they are allowed.
       layouts: the shape of each parameter, and how it is split over the devices of a worker.
+      sums_by_layer: whether the gradients of a scan over layers are summed inside the backward pass.
     """
 
     me: jax.Array | None = None
@@ -75,6 +76,7 @@ class Scope(NamedTuple):
     mapped: bool = False
     forbidden: str = ""
     layouts: Layouts = ()
+    sums_by_layer: bool = False
 
 
 _DEFAULT_SCOPE = Scope()
@@ -111,6 +113,7 @@ def enter(
     axis: str = AXIS,
     first: int = 0,
     layouts: Layouts = (),
+    sums_by_layer: bool = False,
 ) -> Iterator[None]:
     """Sets how workers are placed on devices, while one step is traced."""
     placement = _override(
@@ -124,6 +127,7 @@ def enter(
         reproducible=reproducible,
         bucket_bytes=bucket_bytes,
         link=link,
+        sums_by_layer=sums_by_layer,
     )
     with placement, _TRACE(object()):
         yield

@@ -71,7 +71,7 @@ def collectives(path: str, source: str) -> list[str]:
         elif name == "shard_map" and module_of(path)[1:] not in (
             ["execution", "worker_map"],
             ["models", "attention"],
-            ["execution", "rewrites", "overlap_reduce_scatter"],
+            ["execution", "rewrites", "overlap_gradients"],
             ["worker", "layout"],
             ["worker", "move_shards"],
             ["worker", "whole_matrices"],

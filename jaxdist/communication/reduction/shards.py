@@ -132,7 +132,7 @@ def choose_shard_axis(shape: tuple[int, ...], workers: int) -> int | None:
     """The longest axis that is divisible by `workers`; of three or more, the leading one is the last choice.
 
     A scan computes the gradient of `[layers, inputs, outputs]` layer by layer. If every worker has a part of
-    each layer, it can be sent while the next is computed (`execution/rewrites/overlap_reduce_scatter.py`).
+    each layer, it can be sent while the next is computed (`execution/rewrites/overlap_gradients.py`).
 
     >>> tuple(choose_shard_axis(shape, 4) for shape in [(8, 4), (16, 4, 8), (8, 3, 3), (3,)])
     (0, 2, 0, None)

@@ -20,7 +20,8 @@
 - cuDNN's attention is called shard by shard; see `sharded_cudnn`.
 - A `jax.pure_callback`, as in the error checks of diffrax, runs on each device of a worker with whole
   arrays. JAX cannot partition it inside the `shard_map` over the workers.
-- The gradients of a scan over layers are sent layer by layer; see `overlap_reduce_scatter`.
+- The gradients of a scan over layers are sent layer by layer; see `overlap_gradients`.
+- An exchange that does not need the gradient is tied to its scans; see `overlap_exchange`.
 - Each device of a worker orthogonalizes other matrices for Muon; see `newton_schulz`.
 
 The rewrites depend on the form of JAX's jaxprs. `JAXDIST_REWRITES=0` switches them all off, in case a new
@@ -42,7 +43,7 @@ from jax.custom_batching import custom_vmap
 from jaxdist import worker
 from jaxdist.errors import Refused
 from jaxdist.execution.rewrites import bfloat16_slices, newton_schulz, sharded_cudnn, sharded_lookup
-from jaxdist.execution.rewrites.overlap_reduce_scatter import hoist_reduce_scatters
+from jaxdist.execution.rewrites.overlap_gradients import hoist_reductions
 from jaxdist.jaxprs import Primitive, jaxpr_as_fun, primitives
 from jaxdist.jaxprs.editing import equation_of, shapes_of, with_equations
 from jaxdist.jaxprs.table import CALLS, CONTROL_FLOW, hidden_body, name_of
@@ -125,9 +126,15 @@ def rules(
 
 
 def rewritten(
-    function: Callable[..., PyTree], by: Rules, *, passes: Sequence[Pass] = ()
+    function: Callable[..., PyTree],
+    by: Rules,
+    *,
+    passes: Sequence[Pass] = (),
+    sums_by_layer: bool = False,
 ) -> Callable[..., PyTree]:
     """Applies passes and then rules to the jaxpr of a function, also inside its loops, branches and calls.
+
+    With `sums_by_layer`, all-reduces move into the scans that compute their operands.
 
     >>> wide = rules(lanes=1, on_cpu=True, spread=False, reproducible=False)
     >>> ones = jnp.ones((64, 64), jnp.bfloat16)
@@ -144,12 +151,12 @@ def rewritten(
 
         with newton_schulz.marking():
             program, result = jax.make_jaxpr(workers, return_shape=True)(*args)
-        return call_traced(_rewriter(by, passes)(program), result, args)
+        return call_traced(_rewriter(by, passes, sums_by_layer)(program), result, args)
 
     return call
 
 
-def _rewriter(by: Rules, passes: Sequence[Pass]) -> Callable[[Any], Any]:
+def _rewriter(by: Rules, passes: Sequence[Pass], sums_by_layer: bool) -> Callable[[Any], Any]:
     """Returns a function that rewrites a jaxpr, or the jaxprs in a parameter of an equation."""
     known: dict[int, Any] = {}
 
@@ -164,7 +171,8 @@ def _rewriter(by: Rules, passes: Sequence[Pass]) -> Callable[[Any], Any]:
         for apply_pass in passes:
             equations = apply_pass(equations)
         inside = partial(rewritten, by=by)
-        return hoist_reduce_scatters(newton_schulz.distribute(equations, each, inside))
+        equations = newton_schulz.distribute(equations, each, inside)
+        return hoist_reductions(equations, all_reduce=sums_by_layer)
 
     def each(equation: Any) -> Any:
         # Kernels and a user's `shard_map` stay as they are.
