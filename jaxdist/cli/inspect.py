@@ -30,7 +30,7 @@ def run(
       arguments: the options of the config
     """
     from jaxdist import audit
-    from jaxdist.execution.sharding import state_sharding
+    from jaxdist.execution import compiler_options
     from jaxdist.models import planning
     from jaxdist.plan import targets
     from jaxdist.run import experiment
@@ -42,9 +42,8 @@ def run(
     with planning.shapes_only():
         loaded = config_file.read(config, arguments)
     made = loaded.experiment
-    axes = made.execution.model_axes
     with config_file.naming_flags(loaded):
-        mesh = state_sharding.default_mesh(made.workers, devices, model_axes=axes)
+        mesh = experiment.make_experiment_mesh(made, devices)
         trainer = experiment.trainer_of(made, mesh=mesh)
         params = experiment.model_shapes(made)
         mean_step = None
@@ -56,6 +55,9 @@ def run(
     print(f"{config}: {made.workers} workers on {mesh.size} x {kind}, one step\n")
     print(audit.table(inspection))
     fields = inspection.as_json()
+    if options := compiler_options.choose_options(made.execution, mesh):
+        print("\ncompiler options:")
+        print("\n".join(f"  {name}={value}" for name, value in options.items()))
     if mean_step is not None:
         print(f"\n{mean_step.describe()}")
         fields["mean_private_step"] = mean_step._asdict()

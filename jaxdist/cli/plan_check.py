@@ -1,5 +1,6 @@
 """jaxdist plan --check: reports where a config does not fit a target, before any hardware is rented."""
 
+import contextlib
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -7,19 +8,20 @@ from functools import partial
 from jaxdist import audit
 from jaxdist.audit import jaxpr_flops
 from jaxdist.cli.plan_job import RunShapes, contents_of, devices_per_worker, run_shapes
-from jaxdist.data import Stream
+from jaxdist.data import ProcessLocal, Stream
 from jaxdist.errors import Refused
 from jaxdist.execution.loss import batch_axes
-from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding.spreading import Grid, rank_grids
 from jaxdist.plan import fit, targets
 from jaxdist.plan.costs import Layout, lay_out, planned_target
 from jaxdist.plan.job import CompiledStep, Job, job, table
 from jaxdist.plan.predict import predict
 from jaxdist.processes.lifecycle import protocol
 from jaxdist.run.config import flag_names
-from jaxdist.run.experiment import Experiment, trainer_of
+from jaxdist.run.experiment import Experiment, get_batch_size, make_experiment_mesh, trainer_of
 from jaxdist.run.metrics.throughput import traced_gradient
 from jaxdist.utils import terminal
+from jaxdist.worker.shapes import ceil_div
 
 
 def run(
@@ -48,7 +50,7 @@ def run(
     for count in workers:
         try:
             made = experiment(workers=count)
-            layout = lay_out(target, count, chips=devices_per_worker(made))
+            layout = lay_out_run(made, target)
             needed, lines = check(
                 made, target, layout, utilisation=utilisation, store_bandwidth=store_bandwidth
             )
@@ -65,6 +67,42 @@ def run(
         return protocol.REFUSAL
     print(f"{config} fits {target}")
     return 0
+
+
+def lay_out_run(experiment: Experiment, target: str) -> Layout:
+    """The layout of the workers, each with the chips over which a run would spread its examples."""
+    model_chips = devices_per_worker(experiment)
+    for grid in _rank_spread_grids(experiment, target):
+        # A layout cannot describe workers that share chips, or that cover parts of several slices.
+        if grid.rows == experiment.workers:
+            with contextlib.suppress(Refused):
+                return lay_out(target, grid.rows, chips=grid.columns * model_chips)
+    return lay_out(target, experiment.workers, chips=model_chips)
+
+
+def _rank_spread_grids(experiment: Experiment, target: str) -> list[Grid]:
+    """The grids among which a run on the whole target chooses; none if it does not spread examples."""
+    execution = experiment.execution
+    planned = planned_target(target)
+    # Every target is an accelerator, on which "auto" spreads them.
+    is_spread = execution.spread_examples and not execution.reproducible
+    capacity = (planned.slices or 1) * planned.slice_chips // devices_per_worker(experiment)
+    if not is_spread or capacity <= experiment.workers:
+        return []
+
+    examples = get_batch_size(experiment.task.stream)
+    if examples is not None:
+        shares = execution.accumulate * dict(execution.model_axes).get("fsdp", 1)
+        examples = ceil_div(examples, shares)
+    return rank_grids(experiment.workers, capacity, examples)
+
+
+def _find_idle_hosts(experiment: Experiment, target: str, layout: Layout) -> list[str]:
+    """See `fit.idle_hosts`. Spread examples reach every host, unless each host has data of its own."""
+    has_local_data = isinstance(experiment.task.stream, ProcessLocal)
+    if _rank_spread_grids(experiment, target) and not has_local_data:
+        return []
+    return [*fit.idle_hosts(target, layout)]
 
 
 def check(
@@ -92,6 +130,7 @@ def check(
         layout,
         step_seconds=seconds,
         store_bandwidth=store_bandwidth,
+        replicas=layout.chips // devices_per_worker(experiment),
     )
     misfits = partial(
         fit.misfits,
@@ -101,7 +140,11 @@ def check(
         save_every_seconds=experiment.save_every * seconds,
     )
     needed = needs()
-    lines = [*fit.idle_hosts(target, layout), *_uneven(experiment, shapes), *misfits(needed)]
+    lines = [
+        *_find_idle_hosts(experiment, target, layout),
+        *_uneven(experiment, shapes),
+        *misfits(needed),
+    ]
     if not lines:
         needed = needs(step=compiled_step(experiment, shapes, target, layout))
         lines = [*misfits(needed)]
@@ -148,8 +191,6 @@ def compiled_step(
         raise Refused(
             f"everything fits, except that the memory of a step was not checked: {error}"
         ) from None
-    axes = experiment.execution.model_axes
-    mesh = state_sharding.default_mesh(experiment.workers, devices, model_axes=axes)
-    trainer = trainer_of(experiment, mesh=mesh)
+    trainer = trainer_of(experiment, mesh=make_experiment_mesh(experiment, devices))
     step = audit.inspect(trainer.lower(shapes.params, shapes.batch))
     return CompiledStep(step.alias_bytes, step.peak_bytes)

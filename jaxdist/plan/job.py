@@ -120,6 +120,7 @@ def job(
     step_seconds: float,
     store_bandwidth: float,
     step: CompiledStep | None = None,
+    replicas: int = 1,
 ) -> Job:
     """Predicts the resources that a job needs.
 
@@ -129,6 +130,7 @@ def job(
       step_seconds: the time of a step.
       store_bandwidth: the bandwidth of the storage for all hosts together, in bytes per second.
       step: the compiled step; None: its memory is estimated from that of the gradient.
+      replicas: the copies of the parameters among a worker's chips, which share its examples.
     """
     workers, chips = layout.workers_in_slice * layout.slices, layout.chips
     on_host = min(layout.chip.host.chips, workers * chips)
@@ -138,10 +140,12 @@ def job(
     if step is None:
         peak = state.device + (contents.gradient_bytes + batch) / chips
         step = CompiledStep(state.device, peak)
-    # If a worker has one device, the parameters are created on the first device of a host, and then put on
-    # the mesh. The devices of a larger worker create only their own shards.
-    whole, copied = chips == 1, params - contents.frozen_bytes
-    with_model = max(step.state_bytes, contents.frozen_bytes / chips) + copied / chips
+    # Parameters that are not split are created on the first device of a host, and then put on the mesh.
+    # Otherwise each device creates only its own shards.
+    shards = chips // replicas
+    whole = shards == 1
+    copied = params - contents.frozen_bytes
+    with_model = max(step.state_bytes, contents.frozen_bytes / shards) + copied / shards
     start = with_model + (copied if whole else 0.0)
     resident = contents.examples_bytes if contents.resident else 0.0
     in_step = step.peak_bytes + resident + WAITING_BATCHES * batch / chips

@@ -10,10 +10,12 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist.cli import main, plan_job
+from jaxdist.cli import main, plan_check, plan_job
+from jaxdist.execution import step
 from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.trainer import Trainer
 from jaxdist.plan import costs, fit, predict, targets
-from jaxdist.plan.job import PROCESS_BYTES, Job, job, state_share
+from jaxdist.plan.job import PROCESS_BYTES, CompiledStep, Job, job, state_share
 from jaxdist.run.config import config_file
 
 # A table of which each example uses one row; each process notes what it has needed at its end.
@@ -34,7 +36,7 @@ import jaxdist as jd
 
 def experiment(
     *, rows: int = 1 << 16, workers: int = 2, batch_size: int = 8, method: str = "all_reduce", fsdp: int = 1,
-    accumulate: int = 1,
+    accumulate: int = 1, spread: bool = False,
 ) -> jd.Experiment:
     """Fits a table."""
     examples = {"row": np.arange(64, dtype=np.int32), "y": np.ones(64, np.float32)}
@@ -69,7 +71,9 @@ def experiment(
         workers=workers,
         save_every=2,
         writers=(),
-        execution=jd.Execution(model_axes=(("fsdp", fsdp),), accumulate=accumulate),
+        execution=jd.Execution(
+            model_axes=(("fsdp", fsdp),), accumulate=accumulate, spread_examples=spread and "auto"
+        ),
     )
 '''
 NEEDS = Job(8, 2, *[1e6] * 7, 1.0, 1e6, 1e6)
@@ -301,6 +305,41 @@ def test_train_warns_of_the_microbatches_that_check_rejects(
     assert main.main(["train", table, *words, "--workdir", str(tmp_path / "run")]) == 0
     lines = "".join(capsys.readouterr()).splitlines()
     assert [x.split("; write ")[1] for x in lines if "cannot be shared" in x] == fixes
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("command", [["inspect"], ["plan", "--check"]], ids=["inspect", "plan"])
+def test_a_step_is_compiled_for_the_mesh_of_the_run(monkeypatch, table, command):
+    meshes = []
+
+    def lower(trainer, params, batch):
+        meshes.append(dict(trainer.mesh.shape))
+        return jax.jit(abs).lower(1.0)
+
+    monkeypatch.setattr(Trainer, "lower", lower)
+    monkeypatch.setattr(targets, "devices", lambda target: jax.devices())
+    monkeypatch.setattr(step, "should_spread", lambda value, *_, **__: value == "auto")
+    name, *flags = command
+    assert main.main([name, table, *flags, "--target", "h100:8", "--spread", "--fsdp", "2"]) == 0
+    assert meshes == [{"worker": 2, "examples": 2, "fsdp": 2}]
+
+
+@pytest.mark.medium
+def test_spread_examples_leave_no_host_idle_and_replicate_the_parameters(monkeypatch, table):
+    compiled = CompiledStep(state_bytes=1e6, peak_bytes=2e6)
+    monkeypatch.setattr(plan_check, "compiled_step", lambda *_: compiled)
+    jobs = {}
+    for words in ([], ["--spread"]):
+        made = config_file.read(table, words).experiment
+        layout = plan_check.lay_out_run(made, "h100:8*2")
+        jobs[layout.chips] = plan_check.check(
+            made, "h100:8*2", layout, utilisation=0.4, store_bandwidth=1e9
+        )
+
+    (_, [line]), (spread, lines) = jobs[1], jobs[8]
+    assert "1 of 2 have no worker" in line
+    assert (spread.hosts, lines) == (2, [])
+    assert spread.start_bytes >= 2 * (1 << 16) * 256 * 4
 
 
 @pytest.mark.tpu
