@@ -1,6 +1,7 @@
 """Checks of a state before it is saved, and of a checkpoint before its arrays are read."""
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,6 @@ from jaxdist.storage import manifest
 
 def check_values(leaves: list[tuple[str, Any]]) -> None:
     """Rejects leaves that are not JAX arrays or contain NaN."""
-    checks: list[tuple[str, jax.Array, jax.Array]] = []
     for name, x in leaves:
         if not isinstance(x, jax.Array):
             raise Refused(
@@ -26,17 +26,27 @@ def check_values(leaves: list[tuple[str, Any]]) -> None:
                 f"{name} is deleted: trainer.step donates the state that it is given; save the state that "
                 "trainer.step returned"
             )
-        if jnp.issubdtype(x.dtype, jnp.inexact):
-            # Infinity is allowed, because some optax optimizers start their best loss so far with it.
-            checks.append((name, x, _has_nan(x)))
-    if bad := [f"{name}{_whose(name, x)}" for name, x, nan in checks if bool(nan)]:
-        raise NotFinite(f"the state contains NaN and is not saved: {', '.join(bad)}")
+
+    # Infinity is allowed, because some optax optimizers start their best loss so far with it.
+    floats = [(name, x) for name, x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
+    results = [_has_nan(arrays) for arrays in _group_by_devices(x for _, x in floats)]
+    if any(map(bool, results)):
+        names = [f"{name}{_whose(name, x)}" for name, x in floats if _has_nan([x])]
+        raise NotFinite(f"the state contains NaN and is not saved: {', '.join(names)}")
+
+
+def _group_by_devices(arrays: Iterable[jax.Array]) -> list[list[jax.Array]]:
+    """Groups the arrays that one program can take. The state of a trainer is a single group."""
+    groups: dict[Any, list[jax.Array]] = {}
+    for x in arrays:
+        groups.setdefault(getattr(x.sharding, "mesh", x.sharding), []).append(x)
+    return [*groups.values()]
 
 
 @jax.jit
-def _has_nan(x: jax.Array) -> jax.Array:
-    """Checks for NaN in one fused program per shape, which allocates no mask of the array's size."""
-    return jnp.isnan(x).any()
+def _has_nan(arrays: list[jax.Array]) -> jax.Array:
+    """Checks arrays for NaN in one fused program, which allocates no mask of an array's size."""
+    return jnp.stack([jnp.isnan(x).any() for x in arrays]).any()
 
 
 def _whose(name: str, x: jax.Array) -> str:

@@ -4,7 +4,7 @@ import contextlib
 import json
 import os
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -46,7 +46,7 @@ def ready(state: PyTree, *, extra: dict[str, Any] | None = None, method: str = "
     checks.check_values(leaves)
     about = {
         "format": manifest.FORMAT,
-        "jaxdist": metadata.version("jaxdist"),
+        "jaxdist": _read_version(),
         "method": method,
         "extra": checks.checked_extra(extra),
         "leaves": orbax_arrays.signature(leaves),
@@ -56,6 +56,12 @@ def ready(state: PyTree, *, extra: dict[str, Any] | None = None, method: str = "
             f"extra and the names of all leaves exceed {manifest.JSON_BYTES} bytes of JSON"
         )
     return Ready(about, orbax_arrays.arrays_of(leaves))
+
+
+@cache
+def _read_version() -> str:
+    """The version of jaxdist. Finding it takes milliseconds, during which the devices would wait."""
+    return metadata.version("jaxdist")
 
 
 def write(

@@ -1,6 +1,7 @@
 """The bytes that a worker sends at each step, as the algorithm declares them or as counted in its HLO."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import jax
@@ -9,7 +10,7 @@ import numpy as np
 from jax.sharding import AbstractMesh, AxisType
 
 from jaxdist import audit, worker
-from jaxdist.algorithms.base import Algorithm, State, bytes_at_steps, has_no_peer
+from jaxdist.algorithms.base import Algorithm, BytesOfModel, State, has_no_peer
 from jaxdist.algorithms.features import compose, partition, statistics
 from jaxdist.execution import worker_map
 from jaxdist.type_aliases import Params
@@ -35,7 +36,33 @@ def sent_bytes(trainer: Any, params: Params, *, is_site: bool = False) -> Sent:
         return lambda steps: [size] * len(steps)
 
     shapes = jax.tree.map(_make_placeholder, params)
-    return lambda steps: bytes_at_steps(algorithm, shapes, steps, workers=workers)
+    with worker.with_worker_count(workers):
+        if isinstance(algorithm.bytes_per_step, BytesOfModel):
+            bytes_at = algorithm.bytes_per_step.prepare(shapes)
+        else:
+            bytes_at = partial(algorithm.bytes_per_step, shapes)
+        constant = _find_constant(bytes_at)
+
+    def sent(steps: Sequence[int]) -> list[int]:
+        if constant is not None:
+            return [constant] * len(steps)
+        with worker.with_worker_count(workers):
+            return [bytes_at(step) for step in steps]
+
+    return sent
+
+
+def _find_constant(bytes_at: Callable[[Any], int]) -> int | None:
+    """The bytes of every step, if the function returns them for a traced step, which it cannot read.
+
+    A call goes through all arrays of the model, and a run would make one for every step that it records.
+    """
+    results = []
+    try:
+        jax.eval_shape(lambda step: results.append(bytes_at(step)), np.int32(0))
+    except Exception:  # A function that needs the number of the step may fail in any way.
+        return None
+    return results[0] if isinstance(results[0], int) else None
 
 
 def _make_placeholder(x: jax.Array) -> jax.Array | np.ndarray:

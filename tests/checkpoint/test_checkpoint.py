@@ -455,3 +455,11 @@ def test_leaves_of_the_same_path_are_told_apart(tmp_path):
     checkpoint.save(tmp_path, 1, {first: jnp.ones(2), second: jnp.zeros(2)})
     state = checkpoint.restore(tmp_path, {first: jnp.zeros(2), second: jnp.zeros(2)}).state
     assert (state[first].tolist(), state[second].tolist()) == ([1, 1], [0, 0])
+
+
+def test_a_nan_is_found_among_arrays_on_different_devices(tmp_path):
+    first, second = jax.devices()[:2]
+    state = {"a": jax.device_put(jnp.ones(2), first), "b": jax.device_put(jnp.ones(2), second)}
+    jd.checkpoint.save(tmp_path, 1, state)
+    with pytest.raises(FloatingPointError, match=r"is not saved: \['b'\]$"):
+        jd.checkpoint.save(tmp_path, 2, {**state, "b": state["b"] * jnp.nan})

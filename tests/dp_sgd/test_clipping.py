@@ -8,6 +8,7 @@ import jaxdist as jd
 from benchmarks.privacy import private_risks
 from jaxdist.dp_sgd.sampling import PoissonStream
 from jaxdist.run.experiment import trainer_of
+from jaxdist.run.metrics.packed_metrics import pack
 from jaxdist.run.metrics.worker_metrics import step_records
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -48,7 +49,8 @@ def test_metrics_are_means_over_all_sampled_records():
 
     def record_step(sizes):
         _, metrics = trainer.step(trainer.init(START), batch._replace(size=np.int32(sizes)))
-        ((_, record),) = step_records({1: metrics}, trainer, START, capacity=1)
+        (packed,) = pack({1: metrics}, trainer.mesh, capacity=1)
+        ((_, record),) = step_records(packed, trainer, START)
         return record
 
     for sizes in ([2, 30], [0, 20]):

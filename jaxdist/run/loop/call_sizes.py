@@ -27,7 +27,9 @@ REPORT_STEPS = 10
 MAX_REPORT_STEPS = 100
 # The longest time between two reports, so that the log shows a loss at least every ten seconds.
 REPORT_SECONDS = 5.0
-MEASURED_STEP = 2  # The first step after a start includes compilation.
+# The first step after a start includes compilation, so the second is timed. The host knows that it has ended
+# when it has dispatched three.
+MEASURED_STEP = 3
 
 # Steps with more FLOPs take at least ten milliseconds, so the cost of a call does not matter. The value for
 # CPU was measured on two cores; the value for accelerators is an estimate.
@@ -178,7 +180,7 @@ def _communication_period(experiment: Experiment) -> int:
 def make_report_schedule(
     every: int, begin: int, *, clock: Callable[[], float] = time.monotonic
 ) -> Callable[[int], bool]:
-    """Returns `due(step)`, which tells whether to gather the metrics of the steps before this one.
+    """Returns `due(step)`, which tells whether to gather the metrics of the steps dispatched so far.
 
     All processes must gather at the same steps, so they agree once on how long a step takes.
 
@@ -190,16 +192,16 @@ def make_report_schedule(
     Example:
       >>> due = make_report_schedule(10, 0, clock=iter(range(0, 99, 2)).__next__)
       >>> [step for step in range(13) if due(step)]
-      [0, 2, 4, 6, 8, 10, 12]
+      [0, 3, 4, 6, 8, 10, 12]
     """
-    start_time = 0.0
+    start_time: float | None = None
     period = every
 
     def is_due(step: int) -> bool:
         nonlocal start_time, period
         if step - begin == MEASURED_STEP - 1:
             start_time = clock()
-        elif step - begin == MEASURED_STEP:
+        elif step - begin == MEASURED_STEP and start_time is not None:
             durations = coordinator.all_gather_json("seconds of a step", clock() - start_time)
             slowest = max(seconds or 0.0 for seconds in durations)
             steps_in_time = int(REPORT_SECONDS / max(slowest, 1e-9))

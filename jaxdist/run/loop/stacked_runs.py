@@ -11,7 +11,7 @@ from jaxdist.errors import NotFinite
 from jaxdist.run.loop import outcome
 from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.tracker import Tracker
-from jaxdist.run.metrics.worker_metrics import Metrics
+from jaxdist.run.metrics.packed_metrics import Metrics
 from jaxdist.run.record import run_folder
 from jaxdist.type_aliases import PyTree
 
@@ -32,6 +32,7 @@ class StackedTracker:
     def __init__(self, trackers: Sequence[Tracker], unstack: Callable[[State, int], State]) -> None:
         self._active = dict(enumerate(trackers))  # The key is the run's row in the stacked arrays.
         self._unstack = unstack
+        self._gathered: dict[int, Metrics] = {}
 
     def is_over(self) -> bool:
         """Whether all runs have dropped out."""
@@ -60,13 +61,19 @@ class StackedTracker:
         """Whether any run has reached its best or final state."""
         return any(tracker.must_save() for tracker in self._active.values())
 
-    def report(self, calls: dict[int, Metrics], last_step: int) -> None:
+    def gather(self, calls: dict[int, Metrics], last_step: int) -> None:
+        """Takes the metrics of some calls. A single process holds them, so they need no program."""
+        self._gathered |= calls
+        calls.clear()
+
+    def report(self, last_step: int) -> None:
         """Fetches the metrics of all runs at once, and records them in each."""
-        metrics = jax.device_get(calls)
+        metrics = jax.device_get(self._gathered)
+        self._gathered = {}
         for row, tracker in [*self._active.items()]:
             with self._drop_if_diverged(row):
-                tracker.report(jax.tree.map(lambda x, row=row: x[row], metrics), last_step)
-        calls.clear()
+                tracker.gather(jax.tree.map(lambda x, row=row: x[row], metrics), last_step)
+                tracker.report(last_step)
 
     def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
         """Evaluates one run after the other."""

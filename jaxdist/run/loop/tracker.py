@@ -25,14 +25,15 @@ from jaxdist.run.loop.history import (
 from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.memory import is_large
-from jaxdist.run.metrics import worker_metrics
+from jaxdist.run.metrics import packed_metrics, worker_metrics
+from jaxdist.run.metrics.packed_metrics import Metrics, PackedMetrics, count_steps
 from jaxdist.run.metrics.recorder import Recorder, recording
 from jaxdist.run.metrics.schedules import (
     ScheduleValues,
     describe_paused_rate,
     is_paused_by_spikes,
+    may_pause_rate,
 )
-from jaxdist.run.metrics.worker_metrics import Metrics
 from jaxdist.run.record.run_folder import IS_LAST
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
@@ -116,7 +117,7 @@ class Tracker:
         self._is_best = False
         self._is_saved = False
 
-        self._finite_check = worker_metrics.finite_check(run.trainer)
+        self._finite_check = worker_metrics.finite_check(run.trainer, run.state)
         evaluations = (f"{name}/" for name in run.experiment.task.evaluations)
         self._reserved_names = {
             *worker_metrics.RESERVED_NAMES,
@@ -125,9 +126,11 @@ class Tracker:
         }
         self._schedule_values = ScheduleValues(run.experiment.schedules, run.experiment.steps)
         self._is_rate_paused = is_paused_by_spikes(run.experiment.schedules, run.state)
-        self._has_warned_of_rate = False
+        self._may_warn_of_rate = may_pause_rate(run.experiment.schedules, run.state)
         self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
 
+        # The training metrics that are on their way to the host.
+        self._packed: list[PackedMetrics] = []
         # Evaluation results and hook metrics, by step, held until the training metrics of that step are
         # reported.
         self._pending_evaluations: dict[int, Mapping[str, float]] = {}
@@ -175,18 +178,33 @@ class Tracker:
         earlier = self._pending_hook_metrics.get(step, {})
         self._pending_hook_metrics[step] = {**earlier, **metrics}
 
-    def report(self, calls: dict[int, Metrics], last_step: int) -> None:
-        """Records every step of the calls, which are keyed by their first step, and clears them."""
+    def gather(self, calls: dict[int, Metrics], last_step: int) -> None:
+        """Dispatches all that the next report needs from the devices, and waits for nothing.
+
+        Args:
+          calls: the metrics of each call since the last report, by its first step. The dict is cleared.
+          last_step: the last step of these calls.
+        """
+        run = self.run
+        self._packed += packed_metrics.pack(
+            calls, run.trainer.mesh, capacity=run.cadence.report_every
+        )
+        self._schedule_values.prefetch(last_step)
+        calls.clear()
+
+    def report(self, last_step: int) -> None:
+        """Records every step that has been gathered, and waits for no later program."""
+        packed = self._packed
+        self._packed = []
+
         # A step to which a hook has skipped has an evaluation, but no training metrics.
-        first_step = min(calls, default=last_step + 1)
+        first_step = min(packed[0].calls) if packed else last_step + 1
         skipped: list[StepRecord] = [
             (step, {}, 0) for step in self._pending_evaluations if step < first_step
         ]
-        records = itertools.chain(skipped, self._fetch_records(calls, last_step))
+        records = itertools.chain(skipped, *map(self._fetch_records, packed))
         for step, metrics, sent_bytes in records:
             self._write_record(step, metrics, sent_bytes)
-
-        calls.clear()
         self._after_report_or_save()
 
     def _write_record(self, step: int, metrics: dict[str, float], sent_bytes: int | None) -> None:
@@ -290,24 +308,23 @@ class Tracker:
         return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned_metrics)
 
     def _warn_of_paused_rate(self, state: State) -> None:
+        if not self._may_warn_of_rate:
+            return
         message = describe_paused_rate(self.run.experiment.schedules, state)
-        if message and not self._has_warned_of_rate:
-            self._has_warned_of_rate = True
+        if message:
+            self._may_warn_of_rate = False
             warn_in_first_process(message)
 
-    def _fetch_records(self, calls: Mapping[int, Metrics], last_step: int) -> Iterator[StepRecord]:
-        """Fetches the metrics of some calls, and adds the values of the schedules and the bytes sent."""
-        if not calls:
-            return
-
+    def _fetch_records(self, packed: PackedMetrics) -> Iterator[StepRecord]:
+        """Reads the metrics of some calls, and adds the values of the schedules and the bytes sent."""
         run = self.run
-        first_step = min(calls)
-        capacity = run.cadence.report_every
-        sent = run.bytes_sent(range(first_step - 1, last_step))
+        first_step = min(packed.calls)
+        step_count = sum(map(count_steps, packed.calls.values()))
+        sent = run.bytes_sent(range(first_step - 1, first_step - 1 + step_count))
 
         with self._suggest_replay():
             records = worker_metrics.step_records(
-                calls, run.trainer, run.params, capacity=capacity, taken=self._reserved_names
+                packed, run.trainer, run.params, taken=self._reserved_names
             )
             for step, metrics in records:
                 # The optimizer's schedule pauses in a skipped step, which shifts all later learning rates.

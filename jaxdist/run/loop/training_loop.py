@@ -19,8 +19,8 @@ from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker
+from jaxdist.run.metrics.packed_metrics import Metrics
 from jaxdist.run.metrics.profiling import Profiler
-from jaxdist.run.metrics.worker_metrics import Metrics
 from jaxdist.type_aliases import PyTree, StopRequested
 
 
@@ -69,6 +69,7 @@ class TrainingLoop:
         with Profiler(self.context.folder, self.run.experiment.profile) as profiler:
             first_step = self.step
             batches = self.batches_from(first_step)
+            previous_metrics = None
             while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
                 profiler.before_step(self.step, self.state)
                 watch.enter("data", self.step)
@@ -76,6 +77,11 @@ class TrainingLoop:
                     steps, batch = next(batches)
 
                 watch.enter("step" if self.step > first_step else "compile", self.step)
+                # The metrics go before the next call, because the report would otherwise wait for its end.
+                has_report = is_report_due(self.step)
+                if has_report:
+                    tracker.gather(self._pending_metrics, self.step)
+
                 # Only this direction is forbidden, because a host callback may send to a device.
                 with jax.transfer_guard_device_to_host("disallow"):
                     if len(steps) == 1:
@@ -84,11 +90,11 @@ class TrainingLoop:
                         self.state, metrics = self.trainer.steps(self.state, batch)
 
                 # The devices work on this call while the host waits for the one before and reports it.
-                if self._pending_metrics:
-                    jax.block_until_ready(self._pending_metrics[max(self._pending_metrics)])
-                if is_report_due(self.step):
+                jax.block_until_ready(previous_metrics)
+                previous_metrics = metrics["finite"]
+                if has_report:
                     watch.enter("report", self.step)
-                    tracker.report(self._pending_metrics, self.step)
+                    tracker.report(self.step)
 
                 self.step += len(steps)
                 tracker.reach(self.step)
@@ -156,8 +162,13 @@ class TrainingLoop:
 
     def _save(self) -> None:
         self._barrier("save")
-        self.tracker.report(self._pending_metrics, self.step)
+        self._report_all()
         self.tracker.save(self.state, self.step)
+
+    def _report_all(self) -> None:
+        """Records all steps so far, including the one in flight."""
+        self.tracker.gather(self._pending_metrics, self.step)
+        self.tracker.report(self.step)
 
     def _call_hook(
         self, hook: Hook, method: Callable[[State, int, StopRequested], HookResult]
@@ -175,7 +186,7 @@ class TrainingLoop:
         self.tracker.add_metrics(self.step, result.metrics)
         has_skipped = result.step > self.step
         if has_skipped:
-            self.tracker.report(self._pending_metrics, self.step)
+            self._report_all()
             self.tracker.reach(result.step, has_skipped=True)
 
         self.state = result.state

@@ -59,10 +59,15 @@ def is_paused_by_spikes(schedules: Mapping[str, Schedule], state: PyTree) -> boo
     return RATE in schedules and len(guards) == 1 and _has_schedule(guards[0])
 
 
+def may_pause_rate(schedules: Mapping[str, Schedule], state: PyTree) -> bool:
+    """Whether a learning rate is recorded, and the optimizer can skip steps."""
+    return RATE in schedules and bool(
+        _find_states(state, optax.ApplyIfFiniteState | SkipSpikesState)
+    )
+
+
 def describe_paused_rate(schedules: Mapping[str, Schedule], state: PyTree) -> str:
     """A warning if skipped steps have paused a schedule, but not its records; otherwise empty."""
-    if RATE not in schedules:
-        return ""
     guards = _find_states(state, optax.ApplyIfFiniteState)
     counts = [x.total_notfinite for x in guards if _has_schedule(x)]
     if not is_paused_by_spikes(schedules, state):
@@ -89,8 +94,6 @@ def _find_states(state: PyTree, kind: Any) -> list[Any]:
 class ScheduleValues:
     """The values of the schedules of a run, which are computed for many steps at once.
 
-    A program for each report would wait for the step in flight, and the devices would then wait for the host.
-
     Example:
       >>> values = ScheduleValues({"learning_rate": lambda count: 1.0 / (1 + count)}, steps=9)
       >>> values.look_up(4), values.look_up(4, skipped=2)
@@ -100,8 +103,13 @@ class ScheduleValues:
     def __init__(self, schedules: Mapping[str, Schedule], steps: int) -> None:
         self._schedules = schedules
         self._last_count = steps - 1
-        # The values of each schedule, by the count of updates.
-        self._blocks: dict[str, dict[int, float]] = {name: {} for name in schedules}
+        # The values of each schedule for `BLOCK_STEPS` counts of updates, by the number of that block.
+        self._blocks: dict[tuple[str, int], jax.Array | np.ndarray] = {}
+
+    def prefetch(self, step: int) -> None:
+        """Dispatches the programs for the steps around this one, so that a report need not start any."""
+        for name in self._schedules:
+            self._start_block(name, max(step - 1, 0) // BLOCK_STEPS)
 
     def look_up(self, step: int, *, skipped: int = 0) -> dict[str, float]:
         """The value of each schedule at a step.
@@ -111,21 +119,24 @@ class ScheduleValues:
           skipped: the steps for which the schedule of the learning rate has paused.
         """
         values = {}
-        for name, schedule in self._schedules.items():
+        for name in self._schedules:
             count = step - 1
             if name == RATE:
                 count -= skipped
-            if count not in self._blocks[name]:
-                self._blocks[name] = self._compute_block(schedule, count)
-            values[name] = self._blocks[name][count]
+            number, offset = divmod(count, BLOCK_STEPS)
+            self._start_block(name, number)
+            block = np.asarray(self._blocks[name, number], np.float64)
+            self._blocks[name, number] = block
+            values[name] = float(block[offset])
         return values
 
-    def _compute_block(self, schedule: Schedule, first_count: int) -> dict[int, float]:
-        counts = range(first_count, first_count + BLOCK_STEPS)
+    def _start_block(self, name: str, number: int) -> None:
+        if (name, number) in self._blocks:
+            return
+        counts = number * BLOCK_STEPS + np.arange(BLOCK_STEPS)
         # A schedule may be undefined after the end of the run.
         valid_counts = np.minimum(counts, self._last_count).astype(np.int32)
-        values = np.asarray(_values(schedule, jnp.asarray(valid_counts)), np.float64)
-        return dict(zip(counts, values.tolist(), strict=True))
+        self._blocks[name, number] = _values(self._schedules[name], jnp.asarray(valid_counts))
 
 
 @jax.jit(static_argnums=0)

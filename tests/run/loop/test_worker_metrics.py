@@ -12,7 +12,7 @@ from support.compilations import compilations
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.metrics import worker_metrics
+from jaxdist.run.metrics import packed_metrics, worker_metrics
 
 
 def loss(params, batch, key):
@@ -31,6 +31,11 @@ def trained(algorithm, batches, **named):
     return trainer, steps
 
 
+def records(calls, trainer, params, *, capacity):
+    for packed in packed_metrics.pack(calls, trainer.mesh, capacity=capacity):
+        yield from worker_metrics.step_records(packed, trainer, params)
+
+
 def drawn(steps):
     return np.random.default_rng(0).normal(size=(steps, 8, 3)).astype(np.float32)
 
@@ -46,7 +51,7 @@ def test_records_are_the_means_that_a_step_reports(devices, capacity):
         (every_other(), {}),
     ):
         trainer, steps = trained(algorithm, drawn(5), mesh=mesh, **timed)
-        lines = dict(worker_metrics.step_records(steps, trainer, jnp.zeros(3), capacity=capacity))
+        lines = dict(records(steps, trainer, jnp.zeros(3), capacity=capacity))
         assert list(lines) == [1, 2, 3, 4, 5]
         whole = jd.execute(algorithm, loss, workers=8, mesh=mesh, seed=0, **timed)
         state = whole.init(jnp.zeros(3))
@@ -61,7 +66,7 @@ def test_the_records_before_a_value_that_is_not_finite_are_given_and_it_is_named
     batches = drawn(4)
     batches[2, 5, 1] = np.inf
     trainer, steps = trained(jd.local_sgd(optax.sgd(0.1), period=100), batches)
-    lines = worker_metrics.step_records(steps, trainer, {"w": jnp.zeros(3)}, capacity=4)
+    lines = records(steps, trainer, {"w": jnp.zeros(3)}, capacity=4)
     assert [next(lines)[0], next(lines)[0]] == [1, 2]
     with pytest.raises(FloatingPointError, match="step 3: worker 5 .* in its loss"):
         next(lines)
@@ -74,11 +79,11 @@ def test_an_unknown_metrics_option_is_rejected():
 
 def test_no_metrics_give_no_record():
     trainer, _ = trained(every_other(), drawn(1))
-    assert list(worker_metrics.step_records({}, trainer, jnp.zeros(3), capacity=4)) == []
+    assert list(records({}, trainer, jnp.zeros(3), capacity=4)) == []
 
 
-@pytest.mark.parametrize("processes", [1, 2])
-def test_integers_are_recorded_exactly(processes, monkeypatch):
+@pytest.mark.parametrize("place", [lambda x: x, jax.device_get], ids=["devices", "host"])
+def test_integers_are_recorded_exactly(place):
     """A float32 would hold 2^24 + 1 as 2^24."""
 
     def tokens(params, batch, key):
@@ -89,9 +94,10 @@ def test_integers_are_recorded_exactly(processes, monkeypatch):
     )
     count = np.int32([2**24 + 1, 2**24 + 1, 2**31 - 1, 0])
     _, metrics = trainer.step(trainer.init(jnp.zeros(3)), count)
-    monkeypatch.setattr(jax, "process_count", lambda: processes)
-    ((_, line),) = worker_metrics.step_records({1: metrics}, trainer, jnp.zeros(3), capacity=1)
+    metrics = place({**metrics, "rounds": jnp.asarray(2**24 + 1)})
+    ((_, line),) = records({1: metrics}, trainer, jnp.zeros(3), capacity=1)
     assert line["tokens"] == -line["below"] == np.float64(count).mean()
+    assert line["rounds"] == 2**24 + 1
 
 
 @pytest.mark.slow
@@ -109,13 +115,14 @@ def test_a_run_records_the_same_however_seldom_it_gathers(tmp_path):
 
 
 @pytest.mark.medium
-def test_of_several_processes_many_steps_of_any_number_compile_one_program(monkeypatch):
+@pytest.mark.parametrize("calls_per_program", [2, 32])
+def test_any_number_of_steps_is_packed_by_the_same_programs(calls_per_program, monkeypatch):
+    monkeypatch.setattr(packed_metrics, "MAX_CALLS_PER_PROGRAM", calls_per_program)
     trainer, steps = trained(jd.local_sgd(optax.sgd(0.1), period=3), drawn(5))
-    by_one_process = list(worker_metrics.step_records(steps, trainer, jnp.zeros(3), capacity=6))
-    monkeypatch.setattr(jax, "process_count", lambda: 2)
+    on_host = list(records(jax.device_get(steps), trainer, jnp.zeros(3), capacity=6))
     for count in (1, 3, 5):
         some = {step: steps[step] for step in range(1, count + 1)}
         with compilations() as compiled:
-            lines = list(worker_metrics.step_records(some, trainer, jnp.zeros(3), capacity=6))
+            lines = list(records(some, trainer, jnp.zeros(3), capacity=6))
         assert (not compiled) == (count > 1)
-        assert lines == by_one_process[:count]
+        assert lines == on_host[:count]
