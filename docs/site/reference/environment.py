@@ -53,7 +53,8 @@ VARIABLES: dict[str, dict[str, str]] = {
     },
     "Folders and services": {
         "TFDS_DATA_DIR": "The folder of TensorFlow Datasets (default: `~/tensorflow_datasets`).",
-        "XDG_CACHE_HOME": "jaxdist caches tokenized text below this folder (default: `~/.cache`).",
+        "XDG_CACHE_HOME": "jaxdist caches tokenized text, and the compiled programs of runs in object "
+        "storage, below this folder (default: `~/.cache`).",
         "XDG_STATE_HOME": "jaxdist keeps the key that signs your runs, and the status of runs in object "
         "storage, below this folder (default: `~/.local/state`).",
         "AWS_ENDPOINT_URL": "The server for `s3://` folders, if it is not Amazon's. `s3fs` reads it, along "

@@ -105,9 +105,9 @@ A file exists only if the run uses the feature that writes it.
 
 {table(["path", "contents"], files)}
 
-If the folder is in object storage (`gs://`, `s3://`), then `events/`, `compiled/`, `wandb/`, `profile/` and
-`error.json` are not written. `status/` stays on the host of the processes, `metrics.jsonl` is updated at each
-save, and the lock also shows what process 0 is doing.
+If the folder is in object storage (`gs://`, `s3://`), then `events/`, `wandb/`, `profile/` and `error.json`
+are not written. `status/` and `compiled/` stay on the host of the processes, `metrics.jsonl` is updated at
+each save, and the lock also shows what process 0 is doing.
 
 Before you publish a run, remove `status/`, `errors/`, `events/` and `compiled/`, because they may name hosts
 and files.

@@ -10,11 +10,16 @@ JAX expects that all processes of a job find the programs of the first one. On C
 describes the devices of each process differently, and this description is part of the cache key. So there
 each process keeps its own programs. From JAX 0.11 on it keeps none: in 0.12.1 a program that one process has
 loaded and another has compiled hangs in its first collective.
+
+A run in object storage keeps its programs in the user's cache folder on each host, since a signature is valid
+only where the key is.
 """
 
 import contextlib
 import copy
 import hashlib
+import os
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -26,7 +31,7 @@ from jax.experimental.compilation_cache import compilation_cache
 
 from jaxdist.processes import coordinator
 from jaxdist.run.record import provenance
-from jaxdist.storage import atomic, paths, scratch
+from jaxdist.storage import atomic, home, paths, scratch
 from jaxdist.utils import compat, patches
 
 FOLDER = "compiled"
@@ -34,6 +39,8 @@ CACHE, ENABLED = "jax_compilation_cache_dir", "jax_enable_compilation_cache"
 # JAX writes its files in place, so a younger file may be unfinished.
 COMPLETE_SECONDS = 0.2
 MAC_BYTES = 32
+# The programs of a run in object storage are removed if it has not started on this host for so long.
+UNUSED_SECONDS = 14 * 24 * 3600
 OPTIONS = {
     # By default JAX keeps only programs that took a second to compile. A run has dozens that take less.
     "jax_persistent_cache_min_compile_time_secs": 0,
@@ -66,14 +73,14 @@ def sharing_programs() -> Iterator[None]:
 def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
     """In this context, compiled programs are loaded from the run's folder where possible.
 
-    Does nothing for a folder in object storage, for a user without a key, if JAX has a compilation cache
-    already (`JAX_COMPILATION_CACHE_DIR`), or if it is switched off (`JAX_ENABLE_COMPILATION_CACHE=0`).
+    Does nothing for a user without a key, if JAX has a compilation cache already
+    (`JAX_COMPILATION_CACHE_DIR`), or if it is switched off (`JAX_ENABLE_COMPILATION_CACHE=0`).
 
     Args:
       folder: the run's folder, locked by this process.
 
     Yields:
-      `keep()`, which copies new programs into `compiled/` in the run's folder.
+      `keep()`, which copies new programs into `compiled/` in the run's folder, or into the host's cache.
     """
     options = {name: getattr(jax.config, name) for name in (CACHE, *OPTIONS)}
     several = jax.process_count() > 1 and jax.default_backend() == "cpu"
@@ -86,28 +93,52 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
         return
     shared = _SHARED_CACHE.get()
     has_users_cache = options[CACHE] and shared is None
-    if has_users_cache or not getattr(jax.config, ENABLED) or paths.is_remote(folder):
+    if has_users_cache or not getattr(jax.config, ENABLED):
         yield lambda: None
         return
     apart = several and not coordinator.is_first() and compat.compiler() is not None
-    mine = folder / FOLDER / (f"process_{coordinator.rank_and_size()[0]}" if apart else "")
+    subfolder = f"process_{coordinator.rank_and_size()[0]}" if apart else ""
+    programs = _open_host_cache(folder) if paths.is_remote(folder) else folder / FOLDER
+    mine = programs and programs / subfolder
     with (
         scratch.folder() if shared is None else contextlib.nullcontext(shared) as cache,
         _writing_in_every_process() if apart else contextlib.nullcontext(),
     ):
-        _fetch(mine, cache)
+        if mine:
+            _fetch(mine, cache)
         if not several:
             _agree(cache)
         known = {file.name for file in cache.iterdir()}
 
         def keep() -> None:
-            known.update(_store(cache, mine, known))
+            if mine:
+                known.update(_store(cache, mine, known))
 
         _switch({**OPTIONS, CACHE: str(cache)})
         try:
             yield keep
         finally:
             _switch(options)
+
+
+def _open_host_cache(folder: Path) -> Path | None:
+    """The local folder for the programs of a run in object storage; None if this user cannot have one."""
+    cache_folder = home.cache_folder()
+    if cache_folder is None:
+        return None
+
+    programs = cache_folder / FOLDER / hashlib.sha256(str(folder).encode()).hexdigest()[:32]
+    try:
+        programs.mkdir(mode=0o700, parents=True, exist_ok=True)
+        os.utime(programs)
+    except OSError:
+        return None
+
+    with contextlib.suppress(OSError):  # Another process may be removing the same folders.
+        for other in programs.parent.iterdir():
+            if other.stat().st_mtime < time.time() - UNUSED_SECONDS:
+                shutil.rmtree(other, ignore_errors=True)
+    return programs
 
 
 def _writing_in_every_process() -> contextlib.AbstractContextManager[None]:

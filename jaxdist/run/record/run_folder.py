@@ -20,8 +20,8 @@ status/           what each process is doing, and the log of the supervisor
 error.json        the error that ended the last attempt of several processes; the next attempt removes it
 errors/           the newest twenty tracebacks of unexpected errors
 
-In object storage, events/, compiled/, wandb/, profile/ and error.json are not written, status/ is on the host
-of the processes, metrics.jsonl is updated at each save, and the lock also shows what process 0 is doing.
+In object storage, events/, wandb/, profile/ and error.json are not written, status/ and compiled/ are on the
+host of the processes, metrics.jsonl is updated at each save, and the lock also shows what process 0 is doing.
 """
 
 import contextlib

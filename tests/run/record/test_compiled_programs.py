@@ -1,5 +1,7 @@
 """A restart finds the programs that its run has compiled, and only those that this user signed."""
 
+import os
+
 import jax
 import jax.numpy as jnp
 import pytest
@@ -7,6 +9,7 @@ import runs
 
 from jaxdist.cli import main
 from jaxdist.run.record import compiled_programs
+from jaxdist.storage import paths
 
 
 @pytest.fixture(autouse=True)
@@ -54,6 +57,34 @@ def test_a_program_that_this_user_did_not_sign_here_is_not_run(tmp_path, monkeyp
     again = compile_in(tmp_path)
     assert again.keys() == first.keys()
     assert all(again[name][0] != first[name][0] for name in first), "all were compiled again"
+
+
+def compile_in_bucket(name, cache_home):
+    """Like `compile_in` for a run in object storage; returns the inodes of all programs on this host."""
+    jax.clear_caches()
+    with compiled_programs.cached_in(paths.folder(f"memory://bucket/{name}")) as keep:
+        assert jax.jit(lambda x: jnp.sin(x) * 3)(jnp.float32(0)) == 0
+        keep()
+    return {file: file.stat().st_ino for file in cache_home.glob("jaxdist/compiled/*/*")}
+
+
+@pytest.mark.medium
+def test_a_run_in_a_bucket_keeps_its_programs_on_the_host_while_it_is_in_use(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    first = compile_in_bucket("a", tmp_path)
+    (folder,) = {file.parent for file in first}
+    os.utime(folder, (0, 0))
+    assert compile_in_bucket("a", tmp_path) == first, "nothing was compiled, so nothing was written"
+    assert compile_in_bucket("b", tmp_path).keys() > first.keys()
+
+    os.utime(folder, (0, 0))
+    assert compile_in_bucket("b", tmp_path).keys().isdisjoint(first)
+
+
+def test_a_run_in_a_bucket_needs_no_cache_folder(tmp_path, monkeypatch):
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
+    assert compile_in_bucket("a", tmp_path) == {}
 
 
 def test_a_cache_of_the_user_is_left_alone(tmp_path):
