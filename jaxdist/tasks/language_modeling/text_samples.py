@@ -7,7 +7,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.execution.one_model import find_trainer_mesh
 from jaxdist.models import GPT, Llama
 from jaxdist.tasks.language_modeling.generation import generate
 from jaxdist.tasks.perplexity import evaluated, on_mesh_of
@@ -80,7 +82,7 @@ def continued(
         def draw(params: Any, key: jax.Array) -> jax.Array:
             return generate(model, params, start[None], key=key, **options)[0]
 
-        drawn = on_mesh_of(params, draw)(params, key) if length else []
+        drawn = _call_once(draw, params, key) if length else []
     else:
         drawn = _drawn(
             logits, params, start, key, context=context, length=min(CONTINUATION, context)
@@ -145,4 +147,22 @@ def _drawn(
         window = jnp.asarray(np.pad(start, (0, context - len(start)), "edge"), jnp.int32)
         return jax.lax.scan(extended, (window, jnp.int32(len(start))), keys)[1]
 
-    return np.asarray(on_mesh_of(params, draw)(params, jax.random.split(key, length)))
+    return np.asarray(_call_once(draw, params, jax.random.split(key, length)))
+
+
+def _call_once(function: Callable[..., jax.Array], params: Any, keys: jax.Array) -> jax.Array:
+    """Calls a function of a model on one device if that holds the whole model, and else on all of them."""
+    mesh = find_trainer_mesh(params)
+    is_replicated = all(getattr(x, "is_fully_replicated", False) for x in jax.tree.leaves(params))
+    if mesh is not None and is_replicated:
+        # The axes stay, because a model may name them.
+        device = mesh.local_devices[0]
+        devices = np.full((1,) * len(mesh.axis_names), device)
+        alone = NamedSharding(Mesh(devices, mesh.axis_names), PartitionSpec())
+
+        def view(x: jax.Array) -> jax.Array:
+            (copy,) = (shard.data for shard in x.addressable_shards if shard.device == device)
+            return jax.make_array_from_single_device_arrays(x.shape, alone, [copy], dtype=x.dtype)
+
+        params = jax.tree.map(view, params)
+    return on_mesh_of(params, function)(params, keys)

@@ -1,7 +1,9 @@
 """A run whose examples are spread has the metrics of one whose are not, and resumes as the other."""
 
 import dataclasses
+from unittest import mock
 
+import jax
 import numpy as np
 import optax
 import pytest
@@ -9,6 +11,7 @@ from support.second_runs import killed_at_first_save, make_experiment
 
 import jaxdist as jd
 from jaxdist.storage.metric_records import read_metrics
+from jaxdist.tasks.language_modeling import text_samples
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -54,3 +57,19 @@ def test_a_language_model_resumes_on_more_devices_with_the_same_losses(tmp_path)
         values = [[x[name] for x in lines if name in x] for lines in (whole, resumed)]
         assert values[0]
         np.testing.assert_allclose(*values, rtol=1e-5)
+
+
+@pytest.mark.medium
+def test_one_device_writes_the_sample_of_a_replicated_model():
+    def model(params, tokens):
+        return params["table"][tokens]
+
+    params = {"table": np.zeros((256, 256), np.float32)}
+    task = jd.tasks.text(2, model=model, params=params, context=2)
+    trainer = jd.execute(
+        jd.all_reduce(optax.sgd(0.1)), task.loss_fn, workers=2, spread_examples=True
+    )
+    readout = trainer.readout(trainer.init(task.init(jax.random.key(0))))
+    with mock.patch.object(text_samples, "on_mesh_of", wraps=text_samples.on_mesh_of) as compiled:
+        assert task.samples(readout, jax.random.key(0))["text"]
+    assert [len(x.devices()) for x in jax.tree.leaves(compiled.call_args.args[0])] == [1]
