@@ -72,6 +72,8 @@ def why_not_grouped(experiment: Experiment) -> str:
         return "there are several processes"
     if experiment.execution.model_axes:
         return "a worker has several devices"
+    if experiment.execution.compiler_options:
+        return "the config sets compiler_options"
     if experiment.task.untrained.mutable or experiment.task.untrained.frozen:
         return "some parameters are not trained"
     if experiment.task.untrained.personal:

@@ -1,6 +1,7 @@
 """Runs that are trained in one program equal those trained one by one, also after an interruption."""
 
 import contextlib
+import dataclasses
 import os
 import shutil
 import subprocess
@@ -8,14 +9,16 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import optax
 import pytest
 import runs
 
+import jaxdist as jd
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.run.config import config_file
 from jaxdist.run.sweeps import results_table, sweep, train_together
-from jaxdist.run.sweeps.groups import group_by_program
+from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
 from jaxdist.storage.metric_records import MEASURED, Target
 
 CONFIG = '''"""Two workers fit a line."""
@@ -245,3 +248,11 @@ def test_runs_that_are_trained_one_by_one_share_equal_programs(config, tmp_path)
     )
     assert "cache hit for 'jit_start'" in done.stderr
     assert any((tmp_path / "s/rate=0.05/compiled").iterdir())
+
+
+def test_a_run_with_compiler_options_is_trained_alone_so_that_they_apply():
+    task = jd.tasks.digits(2)
+    plain = jd.Experiment(algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=2)
+    execution = jd.Execution(compiler_options={"xla_cpu_enable_fast_math": False})
+    assert why_not_grouped(plain) == ""
+    assert "compiler_options" in why_not_grouped(dataclasses.replace(plain, execution=execution))
