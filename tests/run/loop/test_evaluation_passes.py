@@ -107,6 +107,7 @@ ALGORITHMS = {
     "ZeRO": (jd.sharded_all_reduce(optax.sgd(0.1, momentum=0.9)), 1, 1),
     "DiLoCo after an outer step": (DILOCO, 2, 1),
     "DiLoCo between outer steps": (DILOCO, 3, 1 + WORKERS),
+    "FedAvg after a round": (jd.federated(SGD, local_steps=2), 2, 1),
     "gossip": (jd.gossip(SGD, jd.topology.ring(WORKERS)), 1, 1 + WORKERS),
 }
 
