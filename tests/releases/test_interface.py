@@ -1,8 +1,9 @@
 """What a release offered is still there: names, arguments in their order, defaults, commands and configs."""
 
 import functools
+import inspect
 import json
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from interface import STORED, interface, walk
@@ -44,7 +45,20 @@ def missing(path: str, then: list[Any]) -> list[str]:
     name = getattr(value, "__name__", "")
     renamed, computed = (x.get(name, {}) for x in (deprecated.ARGUMENTS, deprecated.ATTRIBUTES))
     then = [[renamed.get(x[0], x[0]), *x[1:]] for x in then if x[0] not in computed]
-    return [f"{path}{x}" for x in changed(then, now)]
+    return [f"{path}{x}" for x in changed(then, without_new_fields(value, then, now))]
+
+
+def without_new_fields(function: Any, then: list[Any], now: list[Any]) -> list[Any]:
+    """Cuts the fields off a default that is a NamedTuple, which it has got at its end since the release."""
+    old_defaults = {name: default for name, _, default in then}
+    arguments = []
+    for name, kind, default in now:
+        old = old_defaults.get(name)
+        if old and default and isinstance(old[0], list) and isinstance(default[0], list):
+            is_named = hasattr(inspect.signature(function).parameters[name].default, "_fields")
+            default = [default[0][: len(old[0])]] if is_named else default
+        arguments.append([name, kind, default])
+    return arguments
 
 
 def changed(then: list[Any], now: list[Any]) -> list[str]:
@@ -96,6 +110,21 @@ A, B = ["a", "POSITIONAL_OR_KEYWORD", None], ["b", "POSITIONAL_OR_KEYWORD", [1]]
 def test_a_changed_argument_is_noticed(then, now, complaint):
     assert any(complaint in x for x in changed(then, now))
     assert not changed(then, then)
+
+
+def test_only_a_named_tuple_may_grow_as_a_default():
+    class Options(NamedTuple):
+        old: int = 1
+        new: int = 2
+
+    then = [["a", "POSITIONAL_OR_KEYWORD", [[1]]]]
+    for default, is_kept in [(Options(), True), (Options(old=0), False), ((1, 2), False)]:
+
+        def function(a=default):
+            pass
+
+        now = without_new_fields(function, then, walk("f", function, {})["f"])
+        assert bool(changed(then, now)) != is_kept
 
 
 def test_the_arguments_of_a_classmethod_are_recorded():
