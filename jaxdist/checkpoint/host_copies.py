@@ -19,6 +19,8 @@ with orbax_errors.raised_only():  # The import would configure the root logger.
 SWITCH = "JAXDIST_ASYNC_SAVES"
 # Any host can copy a share of a state that is smaller than this, so the free memory is not checked.
 SMALL_BYTES = 100_000_000
+# While the devices wait for a background save, a smaller array keeps its host copy, since `alias` takes time.
+TINY_BYTES = 16_384
 # A copy may take this fraction of the free memory. The rest is for Orbax's buffers and for uneven shares.
 MOST_OF_FREE = 0.7
 
@@ -69,11 +71,12 @@ class PiecewiseHandler(ocp.type_handlers.ArrayHandler):
     async def serialize(self, values: Sequence[Any], infos: Sequence[Any], args: Any = None) -> Any:
         """Returns the futures of the last piece, when that is on the host."""
         sizes = [shard_bytes(x) * len(x.sharding.addressable_devices) for x in values]
+        kept_bytes = TINY_BYTES if math.isinf(self.piece_bytes) else 0
         futures: Sequence[Any] = []
         for piece in pieces(sizes, self.piece_bytes):
             for future in futures:
                 future.result()
-            arrays = [*map(alias, values[piece])]
+            arrays = [x if x.nbytes < kept_bytes else alias(x) for x in values[piece]]
             futures = await super().serialize(arrays, infos[piece], args and args[piece])
         return futures
 

@@ -1,6 +1,7 @@
 """Writes and reads the arrays of a checkpoint with Orbax."""
 
 import asyncio
+import functools
 import math
 import threading
 from collections.abc import Callable, Mapping
@@ -41,7 +42,14 @@ def data_of(x: Any) -> jax.Array:
     """Converts a leaf for storage: random keys become key data, and the dtypes in `WIDER` are widened."""
     if is_key(x):
         return jax.random.key_data(x)
-    return x.astype(WIDER[str(x.dtype)]) if str(x.dtype) in WIDER else x
+    wider_dtype = WIDER.get(_format_dtype(x.dtype))
+    return x.astype(wider_dtype) if wider_dtype else x
+
+
+@functools.cache
+def _format_dtype(dtype: Any) -> str:
+    """The name of a dtype, which NumPy is slow to compute."""
+    return str(dtype)
 
 
 def signature(leaves: list[tuple[str, Any]]) -> list[Any]:
@@ -49,7 +57,7 @@ def signature(leaves: list[tuple[str, Any]]) -> list[Any]:
     for name, x in leaves:
         if not (hasattr(x, "shape") and hasattr(x, "dtype")):
             raise Refused(f"{name} is {x!r}, not an array; write jnp.asarray({x!r})")
-    return [[name, list(x.shape), str(x.dtype)] for name, x in leaves]
+    return [[name, list(x.shape), _format_dtype(x.dtype)] for name, x in leaves]
 
 
 def arrays_of(leaves: list[tuple[str, Any]]) -> dict[str, jax.Array]:
