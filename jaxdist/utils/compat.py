@@ -8,6 +8,7 @@ gcsfs 2026.10 to 2026.12.
 
 import functools
 import inspect
+import sys
 import warnings
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -194,8 +195,7 @@ def cudnn_attention() -> Any:
 )
 def nnx_variable_slots() -> Any:
     """The descriptors of the slots in which an `nnx.Variable` has its value and its metadata."""
-    from flax import nnx
-
+    nnx = sys.modules["flax.nnx"]  # Only a caller that has a variable asks for these.
     names = "_raw_value", "_var_metadata"
     _require(nnx.Variable(0), *names)
     return [_require(getattr(nnx.Variable, name), "__get__", "__set__") for name in names]

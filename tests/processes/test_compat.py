@@ -12,6 +12,7 @@ import numpy as np
 import optax
 import pytest
 import runs
+from flax import nnx
 
 import jaxdist as jd
 from jaxdist.jaxprs.editing import pruned
@@ -103,6 +104,8 @@ def test_every_private_name_is_hidden_by_a_test_and_present_in_the_installed_ver
     finders = {n: f for n, f in vars(compat).items() if n[0] != "_" and hasattr(f, "cache_clear")}
     assert finders.keys() == {*PRIVATE, "jit_cache_size"}
     assert all(inspect.unwrap(find)() is not None for find in finders.values())
+    value_slot, _ = compat.nnx_variable_slots()
+    assert value_slot.__get__(nnx.Param(3)) == 3
 
 
 @pytest.mark.slow
