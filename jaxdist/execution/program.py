@@ -11,7 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
-from jaxdist.execution import compiler_options, frozen, worker_map
+from jaxdist.execution import compiler_options, flat_state, frozen, worker_map
 from jaxdist.execution.checks.shared_state import check_state_by_tracing
 from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.sharding import annotations as annotations_of
@@ -317,6 +317,7 @@ def _jit_step(spec: StepSpec, mesh: Mesh, *, tuned: bool, scan: bool) -> tuple[A
     mapped = over_workers(one_worker, (STATE_AXES, 0), (STATE_AXES, (0, None)), scan=scan)
     leading = 1 if scan else 0
 
+    @flat_state.accept_flat_state
     def stepped(shardings: Any, state: State, batch: PyTree) -> tuple[State, dict[str, Any]]:
         state, (outputs, report) = mapped(state, batch)
         metrics = step_metrics(
@@ -331,7 +332,7 @@ def _jit_step(spec: StepSpec, mesh: Mesh, *, tuned: bool, scan: bool) -> tuple[A
     def layout(state: State) -> tuple[NamedSharding, ...]:
         # Leaves that are not on this mesh get the default shardings.
         return state_sharding.get_leaf_shardings(
-            state, lambda: state_shardings(spec, mesh, state, ()), mesh
+            state, lambda: state_shardings(spec, mesh, flat_state.unflatten(state), ()), mesh
         )
 
     donating = SpreadStep(jit(stepped, static_argnums=0, donate_argnums=1), layout)

@@ -17,7 +17,7 @@ from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.deprecated import keep_arguments
-from jaxdist.execution import debug_nans, frozen, interrupts, program
+from jaxdist.execution import debug_nans, flat_state, frozen, interrupts, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.gradient import Loss
@@ -99,6 +99,8 @@ class Trainer:
     _warned: list[bool] = field(default_factory=list)
     # The losses of the steps that may still be running.
     _in_flight: list[jax.Array] = field(default_factory=list)
+    # This has the NNX objects of the last two states.
+    _stepper: flat_state.FlatStepper = field(default_factory=flat_state.FlatStepper)
 
     def __repr__(self) -> str:
         axes = " x ".join(f"{size} {name}" for name, size in self.mesh.shape.items())
@@ -269,9 +271,8 @@ class Trainer:
           means over the workers that took part in the step. The algorithm's own report is added. With
           `metrics="workers"`, `metrics["workers"]` holds the values of each worker instead of the means.
         """
-        step = self.programs.sharing_step if frozen.has_frozen_arrays(state) else self.programs.step
         with interrupts.DelayedInterrupt(state):
-            return self._run(step, state, batch, leading=0)
+            return self._run(state, batch, leading=0)
 
     @under_any_mesh
     def steps(self, state: State, batches: PyTree) -> tuple[State, Metrics]:
@@ -285,11 +286,8 @@ class Trainer:
           The state after k steps, and metrics `[k, ...]`. Means over workers are taken once, after the last
           step. Until then each device holds loss and aux of all k steps: keep aux or k small.
         """
-        steps = (
-            self.programs.sharing_steps if frozen.has_frozen_arrays(state) else self.programs.steps
-        )
         with interrupts.DelayedInterrupt(state):
-            return self._run(steps, state, batches, leading=1)
+            return self._run(state, batches, leading=1)
 
     @under_any_mesh
     def replay(self, state: State, batch: PyTree, *, worker: int | None = None) -> Replay:
@@ -483,12 +481,11 @@ class Trainer:
         ]
         return jax.tree.unflatten(structure, shardings)
 
-    def _run(
-        self, compiled: Any, state: State, batch: PyTree, *, leading: int
-    ) -> tuple[State, Metrics]:
+    def _run(self, state: State, batch: PyTree, *, leading: int) -> tuple[State, Metrics]:
         # Checking every array in Python is slow compared with a small step. So the checks are skipped for the
         # newest state, which cannot have been donated, and for a batch with a known layout.
-        if not self._is_newest(state):
+        is_newest = self._is_newest(state)
+        if not is_newest:
             checks.check_state(state)
             state = checks.without_derivative(state)
 
@@ -509,19 +506,25 @@ class Trainer:
                 self._in_place[layout] = on_host
 
         if debug_nans.is_requested(state):
-            return self._run_with_nan_checks(state, batch, leading=leading)
+            step = self._choose_program(state, leading=0)
+            return debug_nans.run_checked(self.spec, self.mesh, step, state, batch, leading=leading)
 
-        if on_host:
-            compiled = partial(call_from_host, compiled)
-        if self._page_advisor is None:
-            state, metrics = compiled(state, batch)
-        else:
-            state, metrics = self._page_advisor.run(compiled, state, batch)
-
+        step = partial(self._dispatch, leading=leading, on_host=on_host)
+        state, metrics = self._stepper.run(step, state, batch, is_newest=is_newest)
         self._newest[:] = map(id, state)
         if self._limits_steps_in_flight:
             self._wait_for_older_steps(metrics)
         return state, metrics
+
+    def _dispatch(
+        self, state: State, batch: PyTree, *, leading: int, on_host: bool
+    ) -> tuple[State, Metrics]:
+        compiled = self._choose_program(state, leading=leading)
+        if on_host:
+            compiled = partial(call_from_host, compiled)
+        if self._page_advisor is None:
+            return compiled(state, batch)
+        return self._page_advisor.run(compiled, state, batch)
 
     def _wait_for_older_steps(self, metrics: Metrics) -> None:
         """Records a step that was just dispatched, and waits if too many are in flight."""
@@ -533,11 +536,11 @@ class Trainer:
             jax.block_until_ready(self._in_flight[STEPS_BETWEEN_WAITS - 1])
             del self._in_flight[:STEPS_BETWEEN_WAITS]
 
-    def _run_with_nan_checks(
-        self, state: State, batch: PyTree, *, leading: int
-    ) -> tuple[State, Metrics]:
-        step = self.programs.sharing_step if frozen.has_frozen_arrays(state) else self.programs.step
-        return debug_nans.run_checked(self.spec, self.mesh, step, state, batch, leading=leading)
+    def _choose_program(self, state: State, *, leading: int) -> Any:
+        """The jitted step, or with `leading=1` the scan, which must not donate frozen arrays."""
+        if frozen.has_frozen_arrays(state):
+            return self.programs.sharing_steps if leading else self.programs.sharing_step
+        return self.programs.steps if leading else self.programs.step
 
     def _is_newest(self, state: Any) -> bool:
         """Whether this is what the last step returned, and was not donated since."""
