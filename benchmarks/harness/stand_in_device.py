@@ -95,11 +95,6 @@ class StandInDevice:
         self._end_times: dict[int, float] = {}
         self._lock = threading.Lock()
 
-    def reset(self) -> None:
-        """Forgets all steps, before another training."""
-        self._dispatch_times.clear()
-        self._end_times.clear()
-
     def note_dispatch(self, step: int) -> None:
         """Call this when the host has dispatched a step, counted from 0."""
         self._dispatch_times.setdefault(step, time.perf_counter())

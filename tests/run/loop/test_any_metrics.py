@@ -274,8 +274,8 @@ def test_a_run_without_evaluations_has_a_loss_and_a_distance(tmp_path, capsys):
     assert main.main(["train", str(config), "--workdir", str(folder)]) == 0
     out = capsys.readouterr().out
     lines = out.splitlines()
-    assert lines[2].startswith(f"{runs.lines(folder)[-1]['seconds']:.1f} s of training: ")
-    assert [line.split("  ")[0] for line in lines[3:]] == [
+    assert lines[-5].startswith(f"{runs.lines(folder)[-1]['seconds']:.1f} s of training: ")
+    assert [line.split("  ")[0] for line in lines[-4:]] == [
         "last training loss", "consensus distance", "bytes sent per worker", "run folder",
     ]  # fmt: skip
     assert at(runs.lines(folder), "consensus_distance") == [8, 16, 24, 30]
