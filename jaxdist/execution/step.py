@@ -57,8 +57,8 @@ class Execution(NamedTuple):
       overlap: compile a separate branch for each variant of a step, where the algorithm sends something
         different from step to step (a fragment in turn, a time-varying graph). An accelerator then computes
         the gradient while the message is in flight. The results are the same; compile time grows with the
-        number of variants. No effect if the message depends on the gradient, or if all steps are alike (XLA
-        then overlaps the message anyway).
+        number of variants. No effect if the message depends on the gradient. On GPUs a model that scans over
+        its layers needs it even if all steps are alike; see docs/overlap.md.
       clock: simulated compute times, reported in `metrics["simulated_seconds"]` (see `jd.timed`). Algorithms
         that take a clock themselves always report it.
       network: simulated cost of messages in seconds; needs a clock.
@@ -80,7 +80,7 @@ class Execution(NamedTuple):
         still sees the worker's whole batch, so results change only by rounding. `"auto"` spreads them on
         accelerators and over several processes, unless `reproducible` is set.
       compiler_options: options of XLA for the training step, as for `jax.jit`. They take precedence over
-        jaxdist's own defaults for GPUs.
+        jaxdist's own defaults for GPUs, and the value None leaves an option at XLA's default.
     """
 
     accumulate: int = 1
