@@ -51,6 +51,7 @@ MEETINGS = {
     "quorum_of_one": (FEATURES, {"quorum": 1}, ("first_member",)),
     "in_flight": ("031aeef/features.py", {"feature": "in_flight"}, ("sender_0", "sender_1")),
     "sealed": ("031aeef/features.py", {"feature": "sealed_slices"}, ("owner_0", "owner_1")),
+    "signed": ("4d48961/features.py", {"feature": "signed"}, ("signer_0", "signer_1")),
 }
 LOOP_STOP = 7  # within a round, and one round after a snapshot
 
