@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, SingleDeviceSharding
 
 from jaxdist.errors import Refused
+from jaxdist.execution.sharding.state_sharding import parameter_axes
 from jaxdist.execution.step import Execution
 from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.utils import error_texts
@@ -45,6 +46,11 @@ GPU_DEFAULTS: tuple[Options, ...] = (
     {"xla_gpu_all_gather_combine_threshold_bytes": 128 << 20},
     {"xla_gpu_reduce_scatter_combine_threshold_bytes": 64 << 20},
     {"xla_gpu_all_reduce_combine_threshold_bytes": 128 << 20},
+)
+# With this estimator, JAX 0.12 overlaps nothing with the last reduce-scatter of FSDP. Replicated parameters
+# need it: without it, one all-reduce of a layer takes all its products, and leaves none for the next.
+SHARDED_DEFAULTS: tuple[Options, ...] = (
+    {"xla_gpu_enable_analytical_sol_latency_estimator": False},
 )
 # By default one collective is in flight at a time, so only one array of an exchange could span a scan.
 OVERLAP_DEFAULTS: tuple[Options, ...] = (
@@ -81,7 +87,13 @@ def list_defaults(execution: Execution, mesh: Mesh) -> tuple[Options, ...]:
         return ()
     if jax.config.values["jax_optimization_level"] == "O0":
         return ()
-    return GPU_DEFAULTS + OVERLAP_DEFAULTS if execution.overlap else GPU_DEFAULTS
+
+    defaults = GPU_DEFAULTS
+    if parameter_axes(mesh):
+        defaults += SHARDED_DEFAULTS
+    if execution.overlap:
+        defaults += OVERLAP_DEFAULTS
+    return defaults
 
 
 def choose_options(execution: Execution, mesh: Mesh) -> dict[str, Any]:

@@ -68,7 +68,7 @@ def finite(value: jax.Array, grads: PyTree) -> jax.Array:
         # `rewrites/overlap_gradients.py` moves this form into the backward pass, together with the sum over
         # workers. The conditional below would keep a second copy of the gradient in memory.
         leaves = (value, *jax.tree.leaves(grads))
-        return jnp.stack([lax.reduce_and(lax.is_finite(x), range(x.ndim)) for x in leaves])
+        return jnp.stack([lax.reduce_and(jnp.isfinite(x), range(x.ndim)) for x in leaves])
 
     # A sum of squares is cheaper than testing every element, and the gradient norm needs it anyway. If it
     # only overflows, `_flag_elementwise` gives the answer. The workers of a device decide together, because

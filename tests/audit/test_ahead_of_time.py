@@ -3,6 +3,8 @@
 The extra `aot` brings the compilers: `pip install '.[test,aot]'`, then `python -m pytest -m tpu`.
 """
 
+import dataclasses
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,7 +13,9 @@ import pytest
 from jax.sharding import AxisType, Mesh
 
 import jaxdist as jd
+from benchmarks.accelerators.overlap import read_overlap
 from jaxdist.audit import hlo
+from jaxdist.execution import compiler_options, program
 
 pytestmark = [pytest.mark.slow, pytest.mark.tpu]
 TPUS = ["v4:2x2x1", "v5e:2x4", "v5p:2x2x2", "v6e:2x4", "tpu7x:2x2x1"]
@@ -101,9 +105,67 @@ def diloco(workers):
     return jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=4)
 
 
+def scanned_loss(params, batch, key):
+    def layer(x, w):
+        return jax.nn.relu(x @ w["up"]) @ w["down"], None
+
+    return jnp.mean(jax.lax.scan(layer, batch, params)[0] ** 2), {}
+
+
+def read_scanned_step(algorithm, *, tuned=True, **options):
+    """What H100s overlap in a step of a scan over 16 layers, which reports what a run does."""
+    options |= {"metrics": "workers", "finite": True, "gradient_norm": True}
+    trainer = jd.execute(algorithm, scanned_loss, workers=8, mesh=mesh_of("h100:8"), **options)
+    programs = program.build(trainer.spec, trainer.mesh, tuned=tuned)
+    stack = jax.ShapeDtypeStruct((16, 2048, 2048), jnp.float32)
+    batch = jax.ShapeDtypeStruct((8, 256, 2048), jnp.float32)
+    lowered = dataclasses.replace(trainer, programs=programs).lower(
+        {"up": stack, "down": stack}, batch
+    )
+    return read_overlap(lowered.compile())
+
+
+def test_gpus_hide_the_all_reduce_of_all_layers_but_one_without_a_second_gradient():
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+    untuned = read_scanned_step(algorithm, tuned=False)
+    tuned = read_scanned_step(algorithm)
+    assert untuned.exposed_share == 1
+    assert tuned.sent_bytes == untuned.sent_bytes
+    assert tuned.exposed_share <= 1 / 16
+    assert tuned.peak_bytes <= 1.15 * untuned.peak_bytes
+
+
+@pytest.mark.parametrize("compressor", [None, jd.compress.int4()], ids=["float32", "int4"])
+def test_gpus_hide_a_delayed_exchange_behind_the_scans_without_a_second_state(
+    compressor, standard_promotion
+):
+    algorithm = jd.streaming_diloco(
+        optax.adamw(1e-3),
+        optax.sgd(0.7, momentum=0.5),
+        period=4,
+        fragments=jd.layers("", 2),
+        delay=2,
+        merge="progress",
+        compressor=compressor,
+    )
+    plain = read_scanned_step(algorithm, tuned=False)
+    overlapped = read_scanned_step(algorithm, overlap=True)
+    assert plain.exposed_share == 1
+    assert overlapped.sent_bytes == plain.sent_bytes
+    assert overlapped.exposed_share <= 0.1
+    assert overlapped.peak_bytes <= 1.15 * plain.peak_bytes
+
+
+def test_the_compiler_for_gpus_knows_every_default():
+    execution = jd.Execution(overlap=True)
+    mesh = mesh_of("h100:8", ("worker", "fsdp"), (2, 4))
+    options = compiler_options.choose_options(execution, mesh)
+    assert len(options) == len(compiler_options.list_defaults(execution, mesh)) > 0
+
+
 def test_a_gpu_copies_no_parameters_in_a_step_without_an_exchange():
-    program = hlo.parse(lower(diloco, mesh_of("h100:8")).compile().as_text())
-    copies = [x for x in hlo.walk(program) if x.instruction.opcode.startswith("copy")]
+    step = hlo.parse(lower(diloco, mesh_of("h100:8")).compile().as_text())
+    copies = [x for x in hlo.walk(step) if x.instruction.opcode.startswith("copy")]
     assert not sum(shape.bytes for x in copies if not x.branch for shape in x.instruction.shapes)
 
 
@@ -146,14 +208,8 @@ OVERLAP_ALL_REDUCE = {
     ("target", "options"), [("v5p:2x2x2", OVERLAP_ALL_REDUCE), ("h100:8", None)]
 )
 def test_the_shards_of_a_layer_travel_while_the_next_gradient_is_computed(target, options):
-    def scanned(layers, batch, key):
-        def layer(x, w):
-            return jax.nn.relu(x @ w["up"]) @ w["down"], None
-
-        return jnp.mean(jax.lax.scan(layer, batch, layers)[0] ** 2), {}
-
     algorithm, mesh = jd.sharded_all_reduce(optax.sgd(0.1)), mesh_of(target)
-    trainer = jd.execute(algorithm, scanned, workers=8, mesh=mesh, metrics="workers")
+    trainer = jd.execute(algorithm, scanned_loss, workers=8, mesh=mesh, metrics="workers")
     stack = jax.ShapeDtypeStruct((8, WIDTH, WIDTH), jnp.float32)
     batch = jax.ShapeDtypeStruct((8, 256, WIDTH), jnp.float32)
     lowered = trainer.lower({"up": stack, "down": stack}, batch)

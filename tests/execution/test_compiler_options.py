@@ -13,6 +13,7 @@ from jaxdist.execution import compiler_options, program
 SCHEDULER = "xla_gpu_enable_latency_hiding_scheduler"
 PIPELINE_NAMES = ("xla_gpu_pipeline_all_gather", "xla_gpu_enable_pipelined_all_gather")
 LIMIT = "xla_gpu_experimental_parallel_collective_overlap_limit"
+ESTIMATOR = "xla_gpu_enable_analytical_sol_latency_estimator"
 PARAMS = {"w": np.ones(3, np.float32), "b": np.ones(3, np.float32)}
 BATCH = np.arange(6, dtype=np.float32).reshape(2, 3)
 
@@ -47,10 +48,19 @@ def test_only_gpus_have_defaults(monkeypatch, platform):
 
 
 def test_the_installed_compiler_knows_one_name_of_each_default(on_gpus):
-    options = choose(overlap=True)
-    for spellings in compiler_options.GPU_DEFAULTS + compiler_options.OVERLAP_DEFAULTS:
+    options = choose()
+    for spellings in compiler_options.GPU_DEFAULTS:
         assert len(options.keys() & spellings) == 1
-    assert options.keys() - choose() == {LIMIT}
+
+
+def test_overlap_and_sharded_parameters_each_add_a_default(on_gpus):
+    def choose_for_axis(name):
+        mesh = jd.make_mesh((2, 4), ("worker", name))
+        return compiler_options.choose_options(jd.Execution(), mesh)
+
+    assert choose(overlap=True).keys() - choose() == {LIMIT}
+    assert choose_for_axis("fsdp").keys() - choose() == {ESTIMATOR}
+    assert choose_for_axis("examples") == choose()
 
 
 def test_a_default_that_the_compiler_rejects_drops_out(on_gpus, monkeypatch):

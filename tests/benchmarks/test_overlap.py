@@ -1,0 +1,33 @@
+"""Compiled for H100s, the Llama of docs/overlap.md hides its messages."""
+
+import pytest
+
+import jaxdist as jd
+from benchmarks.accelerators import overlap
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.tpu,
+    pytest.mark.timeout(1800),
+    pytest.mark.usefixtures("standard_promotion"),
+]
+
+
+def read(case, *, tuned=True):
+    try:
+        jd.targets.devices("h100:8")
+    except jd.Refused as error:
+        pytest.skip(str(error))
+    return overlap.read_overlap(overlap.lower_case(case, tuned=tuned).compile())
+
+
+def test_fsdp_hides_nine_tenths_of_its_bytes_with_little_more_memory():
+    untuned = read("fsdp", tuned=False)
+    tuned = read("fsdp")
+    assert tuned.exposed_share <= 0.1
+    assert tuned.sent_bytes <= untuned.sent_bytes
+    assert tuned.peak_bytes <= 1.15 * untuned.peak_bytes
+
+
+def test_all_reduce_overlaps_as_much_as_plain_jit():
+    assert read("all_reduce").exposed_share <= read("plain_jit", tuned=False).exposed_share
