@@ -43,6 +43,7 @@ HEADINGS = {
     },
     "Scale": {
         "docs/sharding": "",
+        "docs/overlap": "",
         "docs/plan": "Predicting step times",
         "docs/multi_host": "Multi-GPU and multi-host",
     },
