@@ -13,7 +13,8 @@ from support.second_runs import killed_at_first_save
 
 import jaxdist as jd
 from jaxdist.execution.rewrites import cpu_products
-from jaxdist.run.identity.fingerprint import DEFAULT_REMAT
+from jaxdist.models import decoder
+from jaxdist.run.identity.fingerprint import DEFAULT_REMAT, NAMED_ARRAYS
 from jaxdist.run.record import run_folder
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -80,3 +81,18 @@ def test_a_run_from_before_the_policy_and_the_rewrite_of_products_is_the_same_ru
     file.write_text(json.dumps(record))
     with pytest.raises(jd.Refused, match="another experiment"):
         jd.train(make_experiment(rate=0.02), tmp_path)
+
+
+@pytest.mark.slow
+def test_a_run_from_before_the_names_of_the_projections_is_the_same_run(tmp_path):
+    with mock.patch.object(decoder, "checkpoint_name", lambda x, name: x), killed_at_first_save():
+        jd.train(make_experiment(), tmp_path)
+    file = tmp_path / run_folder.RECORD
+    record = json.loads(file.read_text())
+    del record["fingerprint"][NAMED_ARRAYS]
+    file.write_text(json.dumps(record))
+
+    jd.train(make_experiment(), tmp_path)
+    resumed = json.loads(file.read_text())
+    assert not {"changes", "adjustments"} & resumed.keys()
+    assert resumed["fingerprint"]["step"] != record["fingerprint"]["step"]

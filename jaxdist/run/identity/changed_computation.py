@@ -25,6 +25,7 @@ from jaxdist.run.identity.field_classes import EXECUTION, LENGTH
 from jaxdist.run.identity.fingerprint import (
     DEFAULT_REMAT,
     HYPERPARAMETERS,
+    NAMED_ARRAYS,
     WITHOUT_METRICS,
     Fingerprint,
 )
@@ -92,7 +93,13 @@ def compare_fingerprints(
     has_other_remat = "forward" in old and old.get("remat") != new.get("remat")
     has_new_default = bool(new.get(DEFAULT_REMAT)) and DEFAULT_REMAT not in old
     is_same_forward = "forward" in old and old["forward"] == new.get("forward")
-    if (has_other_remat or has_new_default) and is_same_forward and "step" in parts:
+    # Names change only the order in which a gradient keeps its arrays.
+    has_new_names = bool(new.get(NAMED_ARRAYS)) and NAMED_ARRAYS not in old
+    if (
+        (has_other_remat or has_new_default or has_new_names)
+        and is_same_forward
+        and "step" in parts
+    ):
         parts.remove("step")
     if has_new_default and not old.get("remat"):  # The user has changed nothing.
         has_other_remat = False

@@ -54,6 +54,8 @@ BATCH_SIZE, ALL_EXAMPLES = "examples_per_batch", "all_examples"
 WITHOUT_METRICS = "step_without_metrics"
 # Whether a GPT or a Llama recomputes its cheap operations. In a run without this field, it may not have.
 DEFAULT_REMAT = "default_remat"
+# Whether the loss names arrays for `jax.checkpoint`, which the models of release 0.5.0 did not.
+NAMED_ARRAYS = "named_arrays"
 EVALUATION_ROWS = "evaluation_rows"  # The size of the first batch of each evaluation.
 # It stands for the checksum of examples that are too large to be read whole.
 SAMPLED_ONLY = "sampled"
@@ -238,6 +240,7 @@ def _of_step(
         "is_random": "random_bits" in map(name_of, equations(loss.program)),
         "remat": _describe_remat(loss.program),
         DEFAULT_REMAT: any(map(_is_default_policy, _list_policies(loss.program))),
+        NAMED_ARRAYS: "name" in map(name_of, equations(loss.program)),
     }
 
 
