@@ -25,6 +25,9 @@ from stored_runs import (
 
 import jaxdist as jd
 
+# Since release 0.5.0 a checkpoint tells that its run is unfinished, which these runs are.
+pytestmark = pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")
+
 JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}
 STOPPED = [
     (release, name)
