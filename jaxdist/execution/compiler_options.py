@@ -36,6 +36,8 @@ def _pipeline(collective: str) -> Options:
 # Each entry is one setting, with the names that versions of XLA have for it, the newest first.
 GPU_DEFAULTS: tuple[Options, ...] = (
     {"xla_gpu_enable_latency_hiding_scheduler": True},
+    # With this estimator, JAX 0.12 schedules no matrix product during the all-reduce of a layer.
+    {"xla_gpu_enable_analytical_sol_latency_estimator": False},
     # A loop gathers the weights of the next layer, and sums the gradients of the previous one.
     _pipeline("all_gather"),
     _pipeline("reduce_scatter"),
@@ -47,15 +49,8 @@ GPU_DEFAULTS: tuple[Options, ...] = (
     {"xla_gpu_reduce_scatter_combine_threshold_bytes": 64 << 20},
     {"xla_gpu_all_reduce_combine_threshold_bytes": 128 << 20},
 )
-# With this estimator, JAX 0.12 overlaps nothing with the last reduce-scatter of FSDP. Replicated parameters
-# need it: without it, one all-reduce of a layer takes all its products, and leaves none for the next.
-SHARDED_DEFAULTS: tuple[Options, ...] = (
-    {"xla_gpu_enable_analytical_sol_latency_estimator": False},
-)
-# By default one collective is in flight at a time, so only one array of an exchange could span a scan.
-OVERLAP_DEFAULTS: tuple[Options, ...] = (
-    {"xla_gpu_experimental_parallel_collective_overlap_limit": 64},
-)
+# By default one collective is in flight at a time, so only one of several could span a layer or a scan.
+SEVERAL_IN_FLIGHT: Options = {"xla_gpu_experimental_parallel_collective_overlap_limit": 64}
 
 
 def check_options(options: Any) -> None:
@@ -87,13 +82,9 @@ def list_defaults(execution: Execution, mesh: Mesh) -> tuple[Options, ...]:
         return ()
     if jax.config.values["jax_optimization_level"] == "O0":
         return ()
-
-    defaults = GPU_DEFAULTS
-    if parameter_axes(mesh):
-        defaults += SHARDED_DEFAULTS
-    if execution.overlap:
-        defaults += OVERLAP_DEFAULTS
-    return defaults
+    if parameter_axes(mesh) and not execution.overlap:
+        return GPU_DEFAULTS  # Each gather in flight would take memory.
+    return (*GPU_DEFAULTS, SEVERAL_IN_FLIGHT)
 
 
 def choose_options(execution: Execution, mesh: Mesh) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from jaxdist.execution import compiler_options, program
 SCHEDULER = "xla_gpu_enable_latency_hiding_scheduler"
 PIPELINE_NAMES = ("xla_gpu_pipeline_all_gather", "xla_gpu_enable_pipelined_all_gather")
 LIMIT = "xla_gpu_experimental_parallel_collective_overlap_limit"
-ESTIMATOR = "xla_gpu_enable_analytical_sol_latency_estimator"
+THRESHOLD = "xla_gpu_all_gather_combine_threshold_bytes"
 PARAMS = {"w": np.ones(3, np.float32), "b": np.ones(3, np.float32)}
 BATCH = np.arange(6, dtype=np.float32).reshape(2, 3)
 
@@ -53,20 +53,26 @@ def test_the_installed_compiler_knows_one_name_of_each_default(on_gpus):
         assert len(options.keys() & spellings) == 1
 
 
-def test_overlap_and_sharded_parameters_each_add_a_default(on_gpus):
-    def choose_for_axis(name):
-        mesh = jd.make_mesh((2, 4), ("worker", name))
-        return compiler_options.choose_options(jd.Execution(), mesh)
-
-    assert choose(overlap=True).keys() - choose() == {LIMIT}
-    assert choose_for_axis("fsdp").keys() - choose() == {ESTIMATOR}
-    assert choose_for_axis("examples") == choose()
+@pytest.mark.parametrize(
+    ("axis", "overlap", "expected"),
+    [("examples", False, True), ("fsdp", False, False), ("fsdp", True, True)],
+)
+def test_sharded_parameters_have_one_collective_in_flight_unless_asked(
+    on_gpus, axis, overlap, expected
+):
+    mesh = jd.make_mesh((2, 4), ("worker", axis))
+    options = compiler_options.choose_options(jd.Execution(overlap=overlap), mesh)
+    assert (LIMIT in options) == expected
 
 
 def test_a_default_that_the_compiler_rejects_drops_out(on_gpus, monkeypatch):
-    defaults = ({"xla_gpu_gone": True}, {"xla_gpu_newer": True, SCHEDULER: True}, {LIMIT: "many"})
+    defaults = (
+        {"xla_gpu_gone": True},
+        {"xla_gpu_newer": True, SCHEDULER: True},
+        {THRESHOLD: "many"},
+    )
     monkeypatch.setattr(compiler_options, "GPU_DEFAULTS", defaults)
-    assert choose() == {SCHEDULER: True}
+    assert choose().keys() == {SCHEDULER, LIMIT}
 
 
 def test_one_gpu_reproducible_steps_and_the_level_o0_have_no_defaults(on_gpus):

@@ -197,3 +197,18 @@ def test_a_gradient_that_is_not_finite_in_one_layer_is_blamed_on_its_worker(on_g
     trainer = trainer_of(with_root, algorithm=jd.all_reduce, finite=True)
     _, metrics = trainer.step(trainer.init(params), batch)
     assert np.argwhere(~np.asarray(metrics["finite"])).tolist() == [[2, 2]]  # the loss, shift, w
+
+
+@pytest.mark.medium
+def test_the_shares_of_spread_examples_are_gathered_inside_the_backward_pass(x64, on_gpus):
+    width = 256  # Smaller arrays are not sent in shares.
+    start = {"w": DRAW.normal(size=(3, width, width)) / 16, "shift": DRAW.normal(size=width)}
+    batch = DRAW.normal(size=(W, 2, width))
+    mesh = Mesh(np.reshape(jax.devices(), (W, 2)), ("worker", "examples"))
+    trainer = trainer_of(algorithm=jd.all_reduce, mesh=mesh)
+    transfers = jd.audit.inspect(trainer.lower(start, batch)).transfers
+    assert [x.times for x in transfers if x.kind == "all_gather" and x.bytes > 10_000] == [3]
+
+    plain = trainer_of(algorithm=jd.all_reduce, reproducible=True)
+    results = [x.readout(x.step(x.init(start), batch)[0])["w"] for x in (trainer, plain)]
+    np.testing.assert_allclose(*results, atol=1e-10)

@@ -34,11 +34,13 @@ class Reduction(NamedTuple):
       result: the index of that result.
       steps: the elementwise equations that it passes before it is reduced.
       equation: the reduction; for a worker of several devices, it may be a `shard_map` of a collective.
+      constraint: the sharding constraint on its result, if any. XLA may have to gather shards for it.
     """
 
     result: int
     steps: tuple[Any, ...]
     equation: Any
+    constraint: Any = None
 
     @property
     def kind(self) -> str:
@@ -75,7 +77,10 @@ class Reduction(NamedTuple):
         send_shards = jax.shard_map(
             send, axis_names=axes, in_specs=spec, out_specs=spec, check_vma=False
         )
-        return send_shards(x)
+        x = send_shards(x)
+        if self.constraint is None:
+            return x
+        return lax.with_sharding_constraint(x, get_spec(self.constraint))
 
 
 def hoist_reductions(equations: Sequence[Any], *, all_reduce: bool) -> list[Any]:
@@ -121,10 +126,18 @@ def _choose_reductions(
         movable = [x for x in uses if _can_move(producer, x)]
         is_sent = any(x.kind != "reduce_and" for x in movable)
         if all_reduce and is_sent and len(movable) == len(uses):
-            chosen += movable
+            chosen += [_add_constraint(x, readers) for x in movable]
         else:
             chosen += [x for x in movable if x.kind == "reduce_scatter"]
     return chosen
+
+
+def _add_constraint(reduction: Reduction, readers: dict[Any, list[Any]]) -> Reduction:
+    """Notes the constraint by which `layout.send_in_shares` gathers a sum, so that this overlaps too."""
+    for reader in readers.get(reduction.equation.outvars[0], ()):
+        if reader.primitive is lax.sharding_constraint_p and not _splits_stack(reader):
+            return reduction._replace(constraint=reader)
+    return reduction
 
 
 def _follow(
@@ -157,6 +170,10 @@ def _get_layout(equation: Any) -> tuple[Any, ...]:
     return (*equation.params.get("in_specs", [()])[0],)
 
 
+def _splits_stack(equation: Any) -> bool:
+    return any(_get_layout(equation)[:1])
+
+
 def _can_move(producer: Any, reduction: Reduction) -> bool:
     """Whether an equation is a reduction that can move into a jitted call, or into a scan."""
     params = _unwrap(reduction.equation).params
@@ -170,7 +187,7 @@ def _can_move(producer: Any, reduction: Reduction) -> bool:
         return is_supported
 
     _, carried = scan_sizes(producer.params)
-    is_stack_split = any(any(_get_layout(x)[:1]) for x in (*reduction.steps, reduction.equation))
+    is_stack_split = any(map(_splits_stack, (*reduction.steps, reduction.equation)))
     scatters_stack = params.get("scatter_dimension") == 0
     return reduction.result >= carried and not is_stack_split and not scatters_stack
 
