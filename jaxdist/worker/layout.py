@@ -277,7 +277,8 @@ def send_in_shares(collective: Callable[[jax.Array], jax.Array], x: jax.Array) -
     """
     if EXAMPLES not in axes() or not is_split(x.size):
         return collective(x)
-    return shard_like_param(shard_by_shard(collective, x))
+    # Without the inner constraint XLA splits whatever `x` is computed from, and gathers that at every step.
+    return shard_like_param(shard_by_shard(collective, shard_like_param(x)))
 
 
 def warn_if_replicated(what: str, size_bytes: int, instead: str) -> None:
