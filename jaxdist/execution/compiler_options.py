@@ -106,7 +106,7 @@ def choose_options(execution: Execution, mesh: Mesh) -> dict[str, Any]:
 
     for name, value in user_options.items():
         if value is not None:
-            _check_is_known(name, value, device)
+            _check_is_accepted(name, value, device)
             options[name] = value
     return options
 
@@ -134,9 +134,16 @@ def _choose_spelling(spellings: Options, device: Any) -> dict[str, Any]:
     return {}
 
 
-def _check_is_known(name: str, value: Any, device: Any) -> None:
+def _check_is_accepted(name: str, value: Any, device: Any) -> None:
     # Any other error may be due to the trivial program, as for a profile that belongs to the step.
-    if error_texts.search(error_texts.UNKNOWN_OPTION, _try_option(name, value, device)):
+    error = _try_option(name, value, device)
+    invalid = error_texts.search(error_texts.INVALID_OPTION, error)
+    if invalid:
+        raise Refused(
+            f"compiler_options has {name}={value!r}: {invalid[1].rstrip('.')}; write a Python value of "
+            "that type, such as False or 64"
+        )
+    if error_texts.search(error_texts.UNKNOWN_OPTION, error):
         raise Refused(
             f"compiler_options has {name!r}, which the compiler of JAX {jax.__version__} for "
             f"{device.platform} does not know; correct the name, or leave it out on these devices"

@@ -185,4 +185,4 @@ def _unsqueeze(tree: PyTree, axis: Any) -> PyTree:
         return State(tree.step, tree.shared, _unsqueeze(tree.local, 0))
     if isinstance(axis, tuple):
         return tuple(_unsqueeze(part, a) for part, a in zip(tree, axis, strict=True))
-    return jax.tree.map(lambda x: x[None], tree) if axis == 0 else tree
+    return jax.tree.map(lambda x: jnp.asarray(x)[None], tree) if axis == 0 else tree

@@ -174,6 +174,12 @@ def test_options_that_are_no_dict_of_names_are_rejected(options):
         make_trainer(compiler_options=options)
 
 
+def test_a_value_of_the_wrong_type_is_rejected():
+    trainer = make_trainer(compiler_options={"xla_gpu_enable_triton_gemm": "false"})
+    with pytest.raises(jd.Refused, match="'false' is not a valid bool value; write"):
+        trainer.step(trainer.init(PARAMS), BATCH)
+
+
 def test_an_unknown_option_is_rejected_only_when_a_step_needs_it():
     trainer = make_trainer(compiler_options={"xla_tpu_enable_async_collective_fusion": True})
     state = trainer.init(PARAMS)

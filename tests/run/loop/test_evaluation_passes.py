@@ -390,3 +390,14 @@ def test_a_run_can_leave_out_the_workers_own_models(tmp_path):
 @pytest.mark.parametrize(("axis", "is_large"), [("examples", False), ("fsdp", True)])
 def test_only_an_axis_that_splits_parameters_makes_a_small_model_large(axis, is_large):
     assert memory.is_large(*train(sizes={"worker": 1, axis: 2})) == is_large
+
+
+def test_a_measure_may_return_a_python_number_for_workers_that_differ():
+    evaluation = jd.tasks.Evaluation(
+        batches=jd.tasks.evaluation.batched(X[:64], 32),
+        measure=lambda model, x, key: {"sum": errors(model, x).sum(), "count": len(x)},
+        compute=lambda totals: {"error": totals["sum"] / totals["count"]},
+        better="lower",
+    )
+    trainer, state = train(DILOCO, steps=1, sizes={"worker": WORKERS})
+    expect_metrics(measure(evaluation, trainer, state), trainer, state, 64)
