@@ -214,6 +214,13 @@ def fsdp(setup):
     assert_same(setup, made, run(setup.without("fsdp")))
 
 
+def spreading(setup):
+    """Twice the devices give the same results."""
+    made, alone = run(setup), run(setup.without("spreading"))
+    assert len(made.state.step.devices()) == 2 * len(alone.state.step.devices())
+    assert_same(setup, made, alone)
+
+
 def resize(setup):
     """A resize keeps the readout, and training continues."""
     made = run(setup)

@@ -28,6 +28,7 @@ FEATURES = {
     "joint": "`jd.Joint`",
     "after_update": "`after_update=`",
     "skipping": "skipped steps",
+    "spreading": "`spread_examples=`",
 }
 
 # The features for which an algorithm has no argument.

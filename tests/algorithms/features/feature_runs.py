@@ -221,9 +221,11 @@ def programs_of(setup, workers):
     """The trainer of a site, and its outer steps if it is one of `jd.Joint`."""
     site = share_of_site(experiment_of(setup, workers))
     mesh = mesh_of(2 - site.workers % 2)
-    if "fsdp" in setup:
-        devices = np.array(jax.devices()[: 2 * mesh.size]).reshape(-1, 2)
-        mesh = jax.sharding.Mesh(devices, ("worker", "fsdp"))
+    axes = ["examples"] * ("spreading" in setup) + ["fsdp"] * ("fsdp" in setup)
+    if axes:
+        shape = (mesh.size, *[2] * len(axes))
+        devices = np.array(jax.devices()[: np.prod(shape)]).reshape(shape)
+        mesh = jax.sharding.Mesh(devices, ("worker", *axes))
     trainer = trainer_of(site, mesh=mesh)
     return trainer, OuterPrograms(SiteWorkers.from_trainer(trainer)) if "joint" in setup else None
 

@@ -120,13 +120,14 @@ ROWS = {
     "accumulate batch_axes": "accumulation",
     "compute_dtype": "compute_dtype",
     "mesh model_axes sharding": "fsdp",
+    "spread_examples": "spreading",
     "resize": "resize",
     "joint not_joint": "joint",
     "algorithm inner others loss_fn task workers seed steps execution execute as_optax rebuild": "",
     "readout_period waits_for_server": "",
-    "reproducible overlap bucket_bytes steps_per_call resident": "",
+    "reproducible overlap compiler_options bucket_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
-    "peak_flops callbacks": "",
+    "peak_flops callbacks evaluate_workers": "",
     "save_every keep stop": "",
 }
 

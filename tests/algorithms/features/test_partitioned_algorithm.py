@@ -318,9 +318,9 @@ def test_statistics_of_a_frozen_layer_stay_although_the_model_updates_them():
 def test_a_model_is_split_once_for_the_bytes_of_many_steps():
     algorithm = jd.local_sgd(optax.sgd(0.1), period=2)
     trainer = jd.execute(algorithm, lambda params, batch, key: (params.sum(), {}), workers=2)
-    sent = sent_bytes(trainer, np.zeros(3, np.float32))
     with mock.patch.object(
         partitioned_algorithm, "split", wraps=partitioned_algorithm.split
     ) as spy:
+        sent = sent_bytes(trainer, np.zeros(3, np.float32))
         assert sent(range(4)) == [0, 12, 0, 12]
     assert spy.call_count == 1
