@@ -23,8 +23,8 @@ def describe_idle_devices(
       batch_size: the examples of a worker in a step, if they are known.
 
     >>> mesh = Execution().make_mesh(2)
-    >>> describe_idle_devices(mesh, 2, Execution(), batch_size=4)
-    '6 of 8 devices are idle; to use them, write spread_examples=True, which keeps the results, or workers=8'
+    >>> print(describe_idle_devices(mesh, 2, Execution(), batch_size=4))
+    6 of 8 devices are idle; to use them, write spread_examples=True, which keeps the results, or ...
     """
     total = jax.device_count(mesh.devices.flat[0].platform)
     fsdp = mesh.shape.get("fsdp", 1)
@@ -40,7 +40,7 @@ def describe_idle_devices(
     if total % per_worker:
         return f"{idle} model axes whose sizes divide {total}"
     capacity = total // per_worker
-    more_workers = f"workers={round_up(workers, capacity)}"
+    more_workers = f"workers={round_up(workers, capacity)} for a larger global batch"
     if execution.reproducible:
         return f"{idle} {more_workers}"
 

@@ -106,6 +106,25 @@ def test_a_device_computes_only_its_share(examples, accumulate, share):
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
+    ("axis", "spec", "workers"),
+    [("fsdp", jax.P("fsdp"), 1), ("fsdp", jax.P("fsdp"), 3), ("model", jax.P(None, "model"), 1)],
+)
+def test_a_constraint_of_the_model_leaves_the_examples_spread(axis, spec, workers):
+    def loss_fn(w, batch, key):
+        hidden = jax.lax.with_sharding_constraint(jnp.tanh(batch["x"] @ w), spec)
+        return jnp.mean(jax.lax.with_sharding_constraint(hidden @ w, spec) ** 2), {}
+
+    flops = []
+    for columns in (1, 4):
+        mesh = jd.make_mesh((1, columns, 2), ("worker", "examples", axis))
+        trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss_fn, workers=workers, mesh=mesh)
+        compiled = trainer.lower(START, make_batch(workers, 512)).compile()
+        flops.append(compiled.cost_analysis()["flops"])
+    assert flops[1] / flops[0] < 1.1 / 4
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
     "algorithm",
     [jd.local_sgd(optax.sgd(0.1), period=2), jd.gossip(optax.sgd(0.1), jd.topology.ring(2))],
     ids=["sum", "permute"],
@@ -125,6 +144,14 @@ def test_a_device_sends_only_its_share_to_other_workers(algorithm):
     )
 
 
+@pytest.mark.medium
+def test_a_step_without_an_exchange_gathers_nothing():
+    algorithm = jd.diloco(optax.sgd(0.1, momentum=0.9), optax.sgd(0.7, momentum=0.9), period=4)
+    trainer = jd.execute(algorithm, masked_loss, workers=2, metrics="workers", spread_examples=True)
+    transfers = jd.audit.inspect(trainer.lower(START, make_batch(2, 8))).transfers
+    assert {x.kind for x in transfers if not x.branch} == {"all_reduce"}
+
+
 @pytest.mark.parametrize(
     ("workers", "options", "batch_size", "expected"),
     [
@@ -136,6 +163,7 @@ def test_a_device_sends_only_its_share_to_other_workers(algorithm):
         (2, {"accumulate": 2}, 4, {"worker": 2, "examples": 2}),
         (1, {"model_axes": (("fsdp", 2),)}, 8, {"worker": 1, "examples": 4, "fsdp": 2}),
         (2, {"model_axes": (("examples", 2),)}, 8, {"worker": 2, "examples": 2}),
+        (2, {"model_axes": (("examples", 1),)}, 8, {"worker": 2, "examples": 4}),
         (2, {"spread_examples": "auto"}, 8, {"worker": 2}),
     ],
 )
@@ -190,7 +218,7 @@ def test_the_advice_on_idle_devices_puts_all_to_work(workers, options, batch_siz
     assert " with ".join(f"{name}={value}" for name, value in advice.items()) in line
     if advice:
         assert describe(workers, **{"batch_size": batch_size} | options | advice) == ""
-    assert describe(int(line.rpartition("workers=")[2]), batch_size, **options) == ""
+    assert describe(int(line.rpartition("workers=")[2].split()[0]), batch_size, **options) == ""
 
 
 def test_idle_accelerators_get_a_warning(monkeypatch):

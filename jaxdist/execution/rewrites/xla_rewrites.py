@@ -16,6 +16,7 @@
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
   share a device.
 - Embeddings are looked up shard by shard where XLA would abort; see `sharded_lookup`.
+- A model's constraints on its activations leave the examples spread; see `spread_constraints`.
 - Slices of large bfloat16 arrays on CPU need no float32 copy; see `bfloat16_slices`.
 - cuDNN's attention is called shard by shard; see `sharded_cudnn`.
 - A `jax.pure_callback`, as in the error checks of diffrax, runs on each device of a worker with whole
@@ -42,7 +43,13 @@ from jax.custom_batching import custom_vmap
 
 from jaxdist import worker
 from jaxdist.errors import Refused
-from jaxdist.execution.rewrites import bfloat16_slices, newton_schulz, sharded_cudnn, sharded_lookup
+from jaxdist.execution.rewrites import (
+    bfloat16_slices,
+    newton_schulz,
+    sharded_cudnn,
+    sharded_lookup,
+    spread_constraints,
+)
 from jaxdist.execution.rewrites.overlap_gradients import hoist_reductions
 from jaxdist.jaxprs import Primitive, jaxpr_as_fun, primitives
 from jaxdist.jaxprs.editing import equation_of, shapes_of, with_equations
@@ -114,6 +121,8 @@ def rules(
     if spread:
         chosen[primitives.reshape_p] = lambda *given: _warn_of_ravel(layouts(), *given)
         chosen[primitives.gather_p] = lambda *given: sharded_lookup.gather(layouts(), *given)
+        constraint = spread_constraints.find_primitive()
+        chosen[constraint] = lambda *given: spread_constraints.constrain(layouts(), *given)
         wide = chosen[primitives.scatter_add_p]
         chosen[primitives.scatter_add_p] = lambda *given: (
             sharded_lookup.scatter_add(layouts(), *given) or wide(*given)

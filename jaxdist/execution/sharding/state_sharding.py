@@ -67,6 +67,8 @@ def default_mesh(
     """
     available = jax.devices() if devices is None else devices
     names, sizes = _parse_axes(model_axes)
+    # A model that names the axis "examples" declares it with the size 1, which may then grow.
+    is_declared = dict(model_axes).get(layout.EXAMPLES) == 1
     per_worker = math.prod(sizes)
     max_rows = len(available) // per_worker
     if not max_rows:
@@ -76,14 +78,16 @@ def default_mesh(
         )
     used = max(d for d in range(1, max_rows + 1) if workers % d == 0)
     grid = Grid(used, 1)
-    if spread_examples and layout.EXAMPLES not in names:
+    if spread_examples and (is_declared or layout.EXAMPLES not in names):
         if examples is not None:
             examples = ceil_div(examples, dict(model_axes).get("fsdp", 1))
         grids = rank_grids(workers, max_rows, examples)
         fits = partial(_fits_processes, available, per_worker, by_process=by_process)
         grid = next(filter(fits, grids), grid)
 
-    if grid.columns > 1:
+    if is_declared:
+        sizes[names.index(layout.EXAMPLES)] = grid.columns
+    elif grid.columns > 1:
         names = [layout.EXAMPLES, *names]
         sizes = [grid.columns, *sizes]
     return ordered_mesh((grid.rows, *sizes), (AXIS, *names), devices, by_process=by_process)

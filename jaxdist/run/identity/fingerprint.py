@@ -250,7 +250,7 @@ def _make_mesh_without_spreading(trainer: Trainer) -> Mesh:
     A loss may choose its tiles and kernels by the share of a device.
     """
     model_axes = trainer.spec.execution.model_axes
-    if EXAMPLES not in trainer.mesh.shape or EXAMPLES in dict(model_axes):
+    if trainer.mesh.shape.get(EXAMPLES, 1) == dict(model_axes).get(EXAMPLES, 1):
         return trainer.mesh
     with ignore_warnings():
         return state_sharding.default_mesh(trainer.workers, jax.devices(), model_axes=model_axes)

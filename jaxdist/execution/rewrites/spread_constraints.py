@@ -1,0 +1,56 @@
+"""Keeps the examples spread where a model constrains its activations and does not name the axis "examples".
+
+`with_sharding_constraint(x, P("fsdp"))` also says that `x` is replicated along every other axis. The devices
+of `spread_examples` would then gather their examples, and all compute the same.
+"""
+
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import jax
+from jax import lax
+from jax.sharding import AbstractMesh, AxisType, PartitionSpec
+
+from jaxdist.jaxprs import Primitive
+from jaxdist.worker import layout
+from jaxdist.worker.scope import Layouts
+
+
+@cache
+def find_primitive() -> Primitive:
+    """The primitive of `with_sharding_constraint`, which JAX does not export."""
+    with jax.sharding.use_abstract_mesh(AbstractMesh((1,), ("x",), (AxisType.Auto,))):
+        program = jax.make_jaxpr(lambda x: lax.with_sharding_constraint(x, PartitionSpec()))(0.0)
+    return program.eqns[-1].primitive
+
+
+def constrain(layouts: Layouts, options: dict[str, Any], x: Any) -> Callable[..., Any] | None:
+    """The rewrite of a constraint that splits activations; None for any other."""
+    if layout.EXAMPLES not in layout.axes() or _has_shape_of_parameter(x.shape, layouts):
+        return None
+
+    spec = [*getattr(options["sharding"], "spec", ())]
+    spec += [None] * (x.ndim - len(spec))
+    for dimension in options["unconstrained_dims"]:
+        spec[dimension] = PartitionSpec.UNCONSTRAINED
+    names = {name for name in jax.tree.leaves(spec) if isinstance(name, str)}
+    if not names or layout.EXAMPLES in names:
+        return None
+
+    # The examples come first, after the dimension that `vmap` adds for the workers of a device.
+    first = next(i for i, part in enumerate(spec) if part is not PartitionSpec.UNCONSTRAINED)
+    first_names = jax.tree.leaves(spec[first])
+    if "fsdp" in first_names:
+        spec[first] = (layout.EXAMPLES, *first_names)
+    elif not first_names:
+        spec[first] = PartitionSpec.UNCONSTRAINED
+    else:
+        return None
+    return partial(lax.with_sharding_constraint, shardings=PartitionSpec(*spec))
+
+
+def _has_shape_of_parameter(shape: tuple[int, ...], layouts: Layouts) -> bool:
+    """Whether this is the shape of a parameter or of one of its layers, possibly for several workers."""
+    shapes = {param_shape[start:] for param_shape, _ in layouts for start in (0, 1)}
+    return shape in shapes or (len(shape) > 2 and shape[1:] in shapes)
