@@ -19,6 +19,7 @@ from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite
 from jaxdist.execution.rewrites import cpu_products, overlap_exchange, xla_rewrites
+from jaxdist.execution.sharding.worker_axes import advise_on_other_mesh
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.any_mesh import tracing_without_mesh
 from jaxdist.worker import scope
@@ -139,8 +140,12 @@ def over_workers(
     def call(*args: Any) -> Any:
         if jax.config.values["jax_debug_nans"]:
             _check_no_nan(args)
-        with tracing_without_mesh():
-            return mapped(jnp.arange(workers, dtype=jnp.int32), *args)
+        try:
+            with tracing_without_mesh():
+                return mapped(jnp.arange(workers, dtype=jnp.int32), *args)
+        except ValueError as error:
+            advise_on_other_mesh(error)
+            raise
 
     return call
 

@@ -214,8 +214,28 @@ def test_an_explicit_axis_that_the_mesh_lacks_is_rejected_with_a_suggested_fix()
         return jnp.dot(x, w, out_sharding=P(None, "tp")).sum(), {}
 
     trainer = jd.execute(SGD, loss, workers=W)
-    with pytest.raises(jd.Refused, match=r"names a mesh axis.*tp.*if need be with size 1"):
+    with pytest.raises(
+        jd.Refused, match=r"names a mesh axis.*tp.*if need be with size 1.*\"tp\", 1"
+    ):
         trainer.check(trainer.abstract_state(jnp.ones((8, 8))), X)
+
+
+@pytest.mark.parametrize("uses_shard_map", [False, True])
+def test_a_model_that_brings_its_mesh_is_told_to_leave_it_out(uses_shard_map):
+    mesh = jd.make_mesh((W, 2), ("worker", "model"))
+
+    def loss(w, x, key):
+        if uses_shard_map:
+            hidden = jax.shard_map(jnp.tanh, mesh=mesh, in_specs=P(), out_specs=P())(x @ w)
+        else:
+            hidden = jax.lax.with_sharding_constraint(
+                jax.nn.relu(x @ w), jax.NamedSharding(mesh, P())
+            )
+        return jax.nn.logsumexp(hidden @ w, axis=-1).mean(), {}
+
+    trainer = jd.execute(SGD, loss, workers=W, mesh=mesh)
+    with pytest.raises(ValueError, match="finds its mesh by itself"):
+        trainer.lower(jnp.ones((8, 8)), X)
 
 
 @pytest.mark.medium

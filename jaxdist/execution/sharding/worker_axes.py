@@ -27,6 +27,18 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.utils import any_mesh, error_texts
 from jaxdist.worker import AXIS
 
+WITHOUT_MESH = (
+    "The model of a worker finds its mesh by itself: write P(...) in place of NamedSharding(mesh, P(...)), "
+    "and call jax.shard_map without mesh=."
+)
+
+
+def advise_on_other_mesh(error: Exception) -> None:
+    """Adds a suggested fix to JAX's error for a model that names a mesh with an automatic worker axis."""
+    is_advised = WITHOUT_MESH in getattr(error, "__notes__", ())
+    if error_texts.search(error_texts.OTHER_MESH, error) and not is_advised:
+        error.add_note(WITHOUT_MESH)
+
 
 class WorkerAxes:
     """The mesh axes over which one worker is spread.
@@ -74,15 +86,18 @@ class WorkerAxes:
             lacks_mesh = not has_mesh and error_texts.search(error_texts.NO_MESH, error)
             lacks_axis = error_texts.search(error_texts.NO_AXIS, error)
             needs_explicit = error_texts.search(error_texts.NOT_EXPLICIT, error)
+            advise_on_other_mesh(error)
             if isinstance(error, Refused) or not (lacks_mesh or lacks_axis or needs_explicit):
                 raise
             if lacks_axis or not self.names:
                 first_sentence = str(error).splitlines()[0].split(". ")[0].rstrip(".")
+                named = error_texts.search(error_texts.AXIS_NAME, error)
+                axis = named[1] if named else "fsdp"
                 raise Refused(
                     f"the model names a mesh axis, but a worker is spread over {[*self.names]} "
                     f"({first_sentence}); add each axis that it names, if "
-                    f'need be with size 1: jd.make_mesh((4, 1), ("{AXIS}", "fsdp")), or in a run '
-                    'jd.Execution(model_axes=(("fsdp", 1),))'
+                    f'need be with size 1: jd.make_mesh((4, 1), ("{AXIS}", "{axis}")), or in a run '
+                    f'jd.Execution(model_axes=(("{axis}", 1),))'
                 ) from error
 
         leaves = jax.tree.leaves((params, args))
