@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextlib
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -13,6 +14,11 @@ import jax
 from jaxdist.checkpoint import checkpoint, host_copies, step_folders
 from jaxdist.errors import NotFinite
 from jaxdist.type_aliases import PyTree
+
+# A state of at most this size on each device is copied there, so that no step has to wait for Orbax.
+DEVICE_COPY_BYTES = 64 << 20
+# While a save runs in the background, the training loop waits at most this long for Python's global lock.
+SWITCH_SECONDS = 0.0005
 
 
 class Saver:
@@ -44,14 +50,21 @@ class Saver:
             ready = checkpoint.ready(state, extra=extra, method=self._method)
         except NotFinite as error:
             raise NotFinite(f"step {step}: {error}") from error
-        write = partial(checkpoint.write, self._directory, step, ready, **self._write_options)
+        write = partial(checkpoint.write, self._directory, step, **self._write_options)
         # This is called even if the user has chosen, because all processes take part in it.
         has_room = host_copies.has_room(sum(x.nbytes for x in ready.arrays.values()))
         if not (has_room if self._asynchronously is None else self._asynchronously):
-            write()
+            write(ready)
             return
+
         copied = threading.Event()
-        self._running.append(self._pool.submit(write, copied=copied.set))
+        device_bytes = sum(map(host_copies.shard_bytes, ready.arrays.values()))
+        # `device_put` cannot copy an array of several processes.
+        if device_bytes <= DEVICE_COPY_BYTES and jax.process_count() == 1:
+            ready = ready._replace(arrays=jax.device_put(ready.arrays, may_alias=False))
+            copied.set()
+        write_in_background = _short_switch_interval()(write)
+        self._running.append(self._pool.submit(write_in_background, ready, copied=copied.set))
         self._running[0].add_done_callback(lambda _: copied.set())
         copied.wait()
 
@@ -59,6 +72,20 @@ class Saver:
         """Returns when all saves are on disk and can be verified."""
         while self._running:
             self._running.pop().result()
+
+
+@contextlib.contextmanager
+def _short_switch_interval() -> Iterator[None]:
+    """Lets other threads run sooner. A step takes the lock several times, and by default waits 5 ms each."""
+    interval = sys.getswitchinterval()
+    if interval <= SWITCH_SECONDS:
+        yield
+        return
+    sys.setswitchinterval(SWITCH_SECONDS)
+    try:
+        yield
+    finally:
+        sys.setswitchinterval(interval)
 
 
 @contextlib.contextmanager
@@ -76,10 +103,11 @@ def saving(
 
     A save that is killed leaves a step without a manifest, which is never restored.
 
-    Each process copies the shards that it stores to its host, and needs no more memory on its devices. If the
-    host has no room for that, or with `JAXDIST_ASYNC_SAVES=0`, a save is synchronous and copies a few arrays
-    at a time. The threads of several processes synchronize through the coordinator, because a thread must not
-    start programs that all processes share.
+    Each process copies the shards that it stores to its host. A single process first copies a state of up to
+    64 MiB a device on its devices; any other save needs no more memory there. If the host has no room for its
+    copy, or with `JAXDIST_ASYNC_SAVES=0`, a save is synchronous and copies a few arrays at a time. The
+    threads of several processes synchronize through the coordinator, because a thread must not start programs
+    that all processes share.
 
     Args:
       directory: see `checkpoint.save`.

@@ -18,7 +18,7 @@ import pytest
 from orbax.checkpoint._src.serialization import serialization
 
 import jaxdist as jd
-from jaxdist.checkpoint import checkpoint, step_folders
+from jaxdist.checkpoint import async_save, checkpoint, step_folders
 from jaxdist.checkpoint.async_save import saving
 from jaxdist.run.metrics import recorder as recorders
 from jaxdist.run.writers import Run
@@ -36,9 +36,13 @@ def bits(state):
 
 @pytest.mark.essential
 @pytest.mark.slow
+@pytest.mark.parametrize("is_small", [True, False])
 def test_a_save_holds_the_state_at_the_call_although_the_loop_continues(
-    tmp_path, monkeypatch, standard_promotion
+    tmp_path, monkeypatch, standard_promotion, is_small
 ):
+    if not is_small:
+        monkeypatch.setattr(async_save, "DEVICE_COPY_BYTES", 0)
+
     def loss(params, batch, key):
         return jnp.mean((batch @ params - 1.0) ** 2), {}
 
@@ -66,6 +70,26 @@ def test_a_save_holds_the_state_at_the_call_although_the_loop_continues(
         restored = checkpoint.restore(tmp_path, trainer.init(jnp.zeros(3)), step=step)
         assert bits(restored.state) == expected[step]
     assert expected[6] != expected[9]
+
+
+def test_a_small_state_may_be_deleted_before_its_save_begins(tmp_path, monkeypatch):
+    goes_on = threading.Event()
+    write = checkpoint.write
+    intervals = [sys.getswitchinterval()]
+
+    def held(*args, **options):
+        assert goes_on.wait(30)
+        intervals.append(sys.getswitchinterval())
+        write(*args, **options)
+
+    monkeypatch.setattr(checkpoint, "write", held)
+    state = {"w": jnp.arange(3.0)}
+    with saving(tmp_path) as saver:
+        saver.save(1, state)
+        state["w"].delete()
+        goes_on.set()
+    assert checkpoint.restore(tmp_path, {"w": jnp.zeros(3)}).state["w"].tolist() == [0, 1, 2]
+    assert intervals[1] < intervals[0] == sys.getswitchinterval()
 
 
 def test_the_loop_waits_only_for_the_save_before(tmp_path, monkeypatch):

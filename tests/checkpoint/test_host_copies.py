@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import jaxdist as jd
-from jaxdist.checkpoint import checkpoint, host_copies, orbax_arrays, step_folders
+from jaxdist.checkpoint import async_save, checkpoint, host_copies, orbax_arrays, step_folders
 from jaxdist.checkpoint.async_save import saving
 from jaxdist.processes import host_memory
 
@@ -24,7 +24,8 @@ def buffers():
     return {s.data.unsafe_buffer_pointer() for x in jax.live_arrays() for s in x.addressable_shards}
 
 
-def test_an_asynchronous_save_makes_no_array_on_the_devices(tmp_path, monkeypatch):
+def test_an_asynchronous_save_of_a_large_state_makes_no_array_on_the_devices(tmp_path, monkeypatch):
+    monkeypatch.setattr(async_save, "DEVICE_COPY_BYTES", 6 * 500 * 4 - 1)
     arrays, real, during = state(), orbax_arrays.write, []
 
     def write(folder, given, *, copied):
