@@ -98,4 +98,5 @@ def test_every_feature_has_a_case():
     ]
     covered = {name.split(":")[0] for name in scaling_cases.CASES}
     # Compressors are named after themselves, every case is resized, and sites have programs of their own.
-    assert features.keys() - covered == {"compressor", "resize", "joint"}
+    # Spread examples replicate the model, so its memory does not fall.
+    assert features.keys() - covered == {"compressor", "resize", "joint", "spreading"}

@@ -9,10 +9,12 @@ from functools import cache, partial
 from typing import Any
 
 import jax
+import numpy as np
 from jax import lax
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
 from jaxdist.jaxprs import Primitive
+from jaxdist.jaxprs.editing import equation_of
 from jaxdist.worker import layout
 from jaxdist.worker.scope import Layouts
 
@@ -21,8 +23,8 @@ from jaxdist.worker.scope import Layouts
 def find_primitive() -> Primitive:
     """The primitive of `with_sharding_constraint`, which JAX does not export."""
     with jax.sharding.use_abstract_mesh(AbstractMesh((1,), ("x",), (AxisType.Auto,))):
-        program = jax.make_jaxpr(lambda x: lax.with_sharding_constraint(x, PartitionSpec()))(0.0)
-    return program.eqns[-1].primitive
+        constrain_array = partial(lax.with_sharding_constraint, shardings=PartitionSpec())
+        return equation_of(constrain_array, np.zeros(1, np.float32)).primitive
 
 
 def constrain(layouts: Layouts, options: dict[str, Any], x: Any) -> Callable[..., Any] | None:
