@@ -80,8 +80,8 @@ and which workers wait for each other.
 - The model leaves out the optimizer, embedding lookups, stragglers, input, failed links and the fixed
   overhead of an operation. Do not trust predictions below about 1 ms.
 - Communication overlaps with computation only
-  [where the compiled program allows it](studies.md#overlap-of-communication-and-computation-on-tpus). The
-  all-reduce of a gradient is assumed never to overlap, which makes synchronous algorithms look slower.
+  [where the compiled program allows it](overlap.md), and for at most one step. The all-reduce of a gradient
+  is assumed never to overlap, which makes synchronous algorithms look slower, above all on GPUs.
 - `sharded_all_reduce` is charged for a reduce-scatter. The all-reduce that v5e and v5p use in its place makes
   a step send 1.5 times as much.
 - A gossip ring leaves each slice through a single chip, whose share of the data-center network becomes the
@@ -102,6 +102,11 @@ jaxdist plan configs/gpt_sharded.py --target v5e:4x4 --workers 16 --size 1B --ch
 `--check` prints an error with a suggested fix for everything that does not fit the target, and exits with 2.
 If everything fits, it compiles a step for the target and checks its memory. That takes minutes, and needs the
 extra `aot`.
+
+`--check` and `inspect` compile the step as a run on the whole target would: with its
+[compiler options](overlap.md#the-default-options), and with each worker's examples spread over the remaining
+chips if the config sets `spread_examples`. A prediction without `--check` gives each worker only the chips of
+its `model_axes`, or those of `--chips-per-worker`.
 
 Without `--check`, `plan` only warns if a chip has too little memory. The memory of a step is then that of a
 gradient compiled for the CPU, and an accelerator can differ widely.

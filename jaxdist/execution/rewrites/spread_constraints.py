@@ -34,7 +34,7 @@ def constrain(layouts: Layouts, options: dict[str, Any], x: Any) -> Callable[...
 
     spec = [*getattr(options["sharding"], "spec", ())]
     spec += [None] * (x.ndim - len(spec))
-    for dimension in options["unconstrained_dims"]:
+    for dimension in options.get("unconstrained_dims", ()):  # JAX 0.12 has them in the spec.
         spec[dimension] = PartitionSpec.UNCONSTRAINED
     names = {name for name in jax.tree.leaves(spec) if isinstance(name, str)}
     if not names or layout.EXAMPLES in names:
