@@ -111,7 +111,11 @@ class ReusableTree:
 
     def _list_attributes(self) -> list[Any]:
         # These are the values of all the dicts, listed in a third of the time that `dict.values` takes.
-        values = gc.get_referents(*map(vars, self._objects.modules))
+        namespaces = [*map(vars, self._objects.modules)]
+        values = gc.get_referents(*namespaces)
+        # From Python 3.13 on, an object may hold the values itself, and its dict then refers to none.
+        if len(values) != sum(map(len, namespaces)):
+            values = [*itertools.chain.from_iterable(map(dict.values, namespaces))]
         values += map(self._value_slot.__get__, self._objects.empty_variables)
         return values
 
