@@ -115,7 +115,7 @@ class ReusableTree:
         values = gc.get_referents(*namespaces)
         # From Python 3.13 on, an object may hold the values itself, and its dict then refers to none.
         if len(values) != sum(map(len, namespaces)):
-            values = [*itertools.chain.from_iterable(map(dict.values, namespaces))]
+            values = [value for namespace in namespaces for value in namespace.values()]
         values += map(self._value_slot.__get__, self._objects.empty_variables)
         return values
 
