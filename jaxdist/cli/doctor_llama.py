@@ -119,10 +119,12 @@ def llama(*, workers: int, fsdp: int = 1) -> Comparison:
 def _test_loss(measure: Measure, readout: Any, batch: Any, kernel: str) -> float:
     """The loss as the evaluation of a run computes it, which must be with this kernel."""
     program = measure.plan(readout, batch).full
-    given = view_on(readout, program.mesh, source=measure.mesh), *program.put({0: batch})
-    if (other := kernels(jax.make_jaxpr(program.run)(*given), jax.default_backend())) != kernel:
+    model = view_on(readout, program.mesh, source=measure.mesh)
+    arguments = (model, *program.put({0: batch}))
+    other = kernels(jax.make_jaxpr(program.run)(*arguments), jax.default_backend())
+    if other != kernel:
         raise RuntimeError(f"the step has {kernel}, but the evaluation has {other}")
-    sums = program.select(jax.device_get(program.run(*given)), 0)
+    sums = program.select(jax.device_get(program.run(*arguments)), 0)
     return float(sums["loss"] / sums["windows"])
 
 

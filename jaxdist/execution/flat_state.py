@@ -46,13 +46,13 @@ class FlatStepper:
         if is_newest and not self._had_nnx_objects:
             return step(state, batch)
 
-        given = self._newest
+        old_objects = self._newest
         self._newest = {}
         flat_parts = {}
         for name, part in _list_parts(state).items():
-            flat = given[name].read(part) if name in given else None
+            flat = old_objects[name].read(part) if name in old_objects else None
             if flat is None:
-                given.pop(name, None)
+                old_objects.pop(name, None)
                 flat = flatten_if_nnx(part)
             flat_parts[name] = flat
 
@@ -63,10 +63,10 @@ class FlatStepper:
         new_state, metrics = step(_with_parts(state, flat_parts), batch)
         if isinstance(new_state.step, Tracer):
             return unflatten(new_state), metrics
-        return self._rebuild(new_state, given, flat_parts), metrics
+        return self._rebuild(new_state, old_objects, flat_parts), metrics
 
     def _rebuild(
-        self, state: State, given: dict[str, ReusableTree], given_parts: dict[str, PyTree]
+        self, state: State, old_objects: dict[str, ReusableTree], old_parts: dict[str, PyTree]
     ) -> State:
         """Unflattens the result of a step that was called with these objects and flat parts."""
         newest = {}
@@ -75,8 +75,8 @@ class FlatStepper:
             if not isinstance(flat, FlatTree):
                 continue
             # Frozen arrays pass around the step, so the old and the new state can share their objects.
-            if flat is given_parts.get(name) and name in given:
-                objects = given.pop(name)
+            if flat is old_parts.get(name) and name in old_objects:
+                objects = old_objects.pop(name)
             else:
                 objects = self._find_objects(name, flat)
 
@@ -86,7 +86,7 @@ class FlatStepper:
                 parts[name] = objects.fill(flat.leaves)
                 newest[name] = objects
 
-        self._donated = given
+        self._donated = old_objects
         self._newest = newest
         # The objects hold the new arrays, whose memory must be freed when the user drops the state.
         self._watcher = weakref.ref(state.step, lambda _: newest.clear())

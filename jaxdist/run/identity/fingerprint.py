@@ -207,13 +207,17 @@ def _divides_by_total(loss: ClosedJaxpr) -> bool:
 def _of_step(
     checked: Checked, constants: Counter[float | str], *, compares_keys: bool
 ) -> Fingerprint:
-    """Computes the digests of the step and the readout, reusing the run's own trace of the loss."""
-    trainer, rows = checked.trainer, worker_traces.without_axes(checked.batch, 1)
-    given = trainer.spec, _make_mesh_without_spreading(trainer), checked.params, rows
-    loss = worker_traces.loss_trace(*given)
+    """Computes the digests of the step and the readout.
+
+    The run's own trace of the loss is reused, unless its examples are spread.
+    """
+    trainer = checked.trainer
+    rows = worker_traces.without_axes(checked.batch, 1)
+    mesh = _make_mesh_without_spreading(trainer)
+    loss = worker_traces.loss_trace(trainer.spec, mesh, checked.params, rows)
     programs = [loss.program]
     if has_custom_derivative(loss.program) is Answer.YES:
-        programs.append(worker_traces.gradient_trace(*given))
+        programs.append(worker_traces.gradient_trace(trainer.spec, mesh, checked.params, rows))
     made: Fingerprint = {}
     trace = partial(_trace_with_stand_in, checked=checked, compares_keys=compares_keys, devices=1)
     try:
