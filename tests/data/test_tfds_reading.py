@@ -99,6 +99,24 @@ def test_every_feature_and_split_equals_that_of_tfds(sets, file_format):
         assert jax.tree.map(convert_to_lists, list(in_loader_process)) == expected
 
 
+@pytest.mark.parametrize("file_format", FORMATS)
+def test_a_selection_of_rows_is_read_elsewhere_and_names_its_records(sets, tmp_path, file_format):
+    shutil.copytree(sets / file_format, tmp_path / "sets")
+    records = jd.data.tfds.data_source(NAME, "train[5:]", data_dir=tmp_path / "sets").data_source
+    selection = pickle.loads(pickle.dumps(records.take(np.array([20, 5, 7]))))
+    for record, number in zip(selection, [25, 10, 12], strict=True):
+        assert f"number {number} ".encode() in record
+    (file,) = (tmp_path / "sets").rglob("*-train.*-00001-of-00003")
+    assert selection.describe(2) == f"record 3 of {file}"
+
+    (file,) = (tmp_path / "sets").rglob("*-train.*-00000-of-00003")
+    for copy in tmp_path.rglob(file.name):
+        if copy.is_file():
+            copy.write_bytes(b"")
+    with pytest.raises(jd.Refused, match=f"{file} is damaged at record 9"):
+        records.take(np.array([3]))[0]
+
+
 def test_features_that_tfds_decodes_only_with_tensorflow_are_read(tmp_path, monkeypatch):
     features = {
         "frames": tfds.features.Sequence(tfds.features.Image(shape=(2, 2, 3))),

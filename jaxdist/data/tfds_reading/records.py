@@ -1,58 +1,63 @@
 """Reads the serialized examples of a split by index, from TFRecord, ArrayRecord or Parquet files."""
 
-import bisect
-import dataclasses
-import itertools
 import os
 from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import google_crc32c
 import numpy as np
 
 from jaxdist.data.tfds_reading.folder import Folder
 from jaxdist.data.tfds_reading.progress import track
+from jaxdist.data.tfds_reading.selection import (
+    CHECKSUM_BYTES,
+    HEADER_BYTES,
+    Selection,
+    compute_checksum,
+)
 from jaxdist.errors import Refused
 from jaxdist.storage import atomic, paths
 from jaxdist.storage.array_cache import Arrays, cached
 
-# In a TFRecord file, a record follows its length and a checksum of that, and precedes its own checksum.
-HEADER_BYTES = 12
-CHECKSUM_BYTES = 4
-CHECKSUM_MASK = 0xA282EAD8
-
 
 class Shard(NamedTuple):
-    """A file, and the byte offsets at which its records start and end, int64 [records, 2]."""
+    """The records that a split has of one file.
 
-    file: Path
-    spans: np.ndarray
+    Attributes:
+      file: the fields of its `RecordFile`.
+      records: for each record its index in the file, and the byte offsets of its start and end.
+    """
+
+    file: tuple[str, str, str, str]
+    records: np.ndarray
 
 
 class IndexedRecords:
-    """The records of several shards. No file stays open, so threads and forked processes can share it."""
+    """The records of several local shards. It holds no open file, so processes can share it."""
 
     def __init__(self, shards: Sequence[Shard]) -> None:
-        self._shards = shards
-        self._first_rows = [0, *itertools.accumulate(len(shard.spans) for shard in shards)]
+        self._files = [shard.file for shard in shards]
+        self._ends = np.cumsum([len(shard.records) for shard in shards])
+        self._records = np.concatenate([shard.records for shard in shards])
 
     def __len__(self) -> int:
-        return self._first_rows[-1]
+        return len(self._records)
 
     def __getitem__(self, row: int) -> bytes:
-        if not 0 <= row < len(self):
-            raise IndexError(f"example {row}: expected 0 to {len(self) - 1}")
-        number = bisect.bisect_right(self._first_rows, row) - 1
-        shard = self._shards[number]
-        start, end = shard.spans[row - self._first_rows[number]]
-        with shard.file.open("rb") as handle:
-            handle.seek(start)
-            return handle.read(end - start)
+        return self.take(np.array([row]))[0]
 
     def __getitems__(self, rows: Iterable[int]) -> list[bytes]:
-        return [self[row] for row in rows]
+        return list(self.take(np.fromiter(rows, np.int64)))
+
+    def take(self, rows: np.ndarray) -> Selection:
+        """Locates some rows, so that any process of this host can read them."""
+        outside = rows[(rows < 0) | (rows >= len(self))]
+        if len(outside):
+            raise IndexError(f"example {outside[0]}: expected 0 to {len(self) - 1}")
+        numbers = np.searchsorted(self._ends, rows, side="right").tolist()
+        files = [self._files[number] for number in numbers]
+        return Selection(list(zip(files, *self._records[rows].T.tolist(), strict=True)))
 
 
 def open_records(folder: Folder, instructions: Sequence[Any], *, file_format: str) -> Any:
@@ -66,36 +71,31 @@ def open_records(folder: Folder, instructions: Sequence[Any], *, file_format: st
     shards = []
     for instruction in track(instructions, f"reading the files of {folder.name}"):
         file = folder.fetch_file(Path(instruction.filename).name)
-        if file_format == "array_record":
-            shards.append(dataclasses.replace(instruction, filename=str(file)))
-        else:
-            shards.append(_open_shard(file, instruction, folder.cache, file_format=file_format))
-
-    if file_format == "array_record":
-        from array_record.python.array_record_data_source import ArrayRecordDataSource
-
-        return ArrayRecordDataSource(shards)
+        shards.append(_open_shard(file, instruction, folder, file_format=file_format))
     return IndexedRecords(shards)
 
 
-def _open_shard(file: Path, instruction: Any, cache: Path, *, file_format: str) -> Shard:
+def _open_shard(file: Path, instruction: Any, folder: Folder, *, file_format: str) -> Shard:
     """Indexes a file once, and selects the records of an instruction."""
-    if file_format == "parquet":
-        records_file = cache / "records" / file.name
-        make_index = partial(_unpack_parquet, file, records_file)
+    records_file = file
+    index_folder = folder.cache / "indices" / file.name
+    if file_format == "array_record":
+        spans = np.zeros((instruction.examples_in_shard, 2), np.int64)
+    elif file_format == "parquet":
+        records_file = folder.cache / "records" / file.name
+        spans = cached(index_folder, partial(_unpack_parquet, file, records_file))["spans"]
     else:
-        records_file = file
-        make_index = partial(_index_tfrecord, file)
+        spans = cached(index_folder, partial(_index_tfrecord, file))["spans"]
 
-    spans = cached(cache / "indices" / file.name, make_index)["spans"]
     if len(spans) != instruction.examples_in_shard:
         raise Refused(
             f"{file} has {len(spans):,} examples: expected {instruction.examples_in_shard:,}, as "
             "dataset_info.json says; copy the file again, or, if TFDS has written too few rows of Parquet, "
             "prepare the data set in another folder as ArrayRecord"
         )
-    # A memory map would hold a file descriptor for each of a thousand shards.
-    return Shard(records_file, spans[instruction.skip : instruction.skip + instruction.take].copy())
+    indices = np.arange(instruction.skip, instruction.skip + instruction.take)
+    fields = (str(records_file), str(folder.path / file.name), file_format, folder.cache.name)
+    return Shard(fields, np.column_stack([indices, spans[indices]]))
 
 
 def _index_tfrecord(file: Path) -> Arrays:
@@ -108,7 +108,7 @@ def _index_tfrecord(file: Path) -> Arrays:
         try:
             for record in TFRecordIterDataset(str(file)):
                 end = start + len(record)
-                if os.pread(handle.fileno(), CHECKSUM_BYTES, end) != _compute_checksum(record):
+                if os.pread(handle.fileno(), CHECKSUM_BYTES, end) != compute_checksum(record):
                     raise Refused("wrong checksum")
                 spans.append((start, end))
                 start = end + CHECKSUM_BYTES + HEADER_BYTES
@@ -117,13 +117,6 @@ def _index_tfrecord(file: Path) -> Arrays:
                 f"{file} is damaged at record {len(spans) + 1:,}: copy the file again"
             ) from None
     return {"spans": np.array(spans, np.int64).reshape(-1, 2)}
-
-
-def _compute_checksum(record: bytes) -> bytes:
-    """Computes the masked CRC-32C of the TFRecord format."""
-    crc = google_crc32c.value(record)
-    rotated = (crc >> 15) | (crc << 17)
-    return ((rotated + CHECKSUM_MASK) % 2**32).to_bytes(CHECKSUM_BYTES, "little")
 
 
 def _unpack_parquet(file: Path, target: Path) -> Arrays:
