@@ -14,6 +14,9 @@ VARIABLES: dict[str, dict[str, str]] = {
         "ended for being stuck only if this variable is set.",
         "JAXDIST_START_SECONDS": "How long processes wait for each other at the start (default: "
         f"{START_SECONDS}).",
+        "JAXDIST_DATA_PROCESSES": "The number of processes that decode images, tokenize or run your "
+        "preprocessing, for each training process. The default is one for each core, and at most 96. With "
+        "`0` the training process does this work itself. The batches are the same.",
         "JAXDIST_NO_LIMITS": "`1` lifts the [limits](../limits.md) on the size of files and options.",
         "JAXDIST_KEY": "The text of the key that [seals the messages](../site_security.md) of "
         "`jd.Joint`, unless it has a `key_file`.",

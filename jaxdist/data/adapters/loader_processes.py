@@ -1,8 +1,4 @@
-"""Starts the worker processes of a PyTorch DataLoader so that they end with their parent, and only then.
-
-Ctrl-C and schedulers signal every process of a job. A run then finishes its step and saves, which PyTorch
-would interrupt with an error if a worker process had died.
-"""
+"""Starts the worker processes of a PyTorch DataLoader so that they end with their parent, and only then."""
 
 import copy
 import multiprocessing
@@ -15,14 +11,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-JOB_SIGNALS = (
-    signal.SIGINT,
-    signal.SIGTERM,
-    signal.SIGHUP,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGXCPU,
-)
+from jaxdist.utils.job_signals import JOB_SIGNALS, block_job_signals
+
 POLL_SECONDS = 0.05
 
 
@@ -51,15 +41,10 @@ def iterate(loader: Any) -> Iterator[Any]:
     if not has_processes(loader):
         return iter(loader)
 
-    # New processes inherit the mask, which protects them while they start.
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
-    try:
-        with warnings.catch_warnings():
-            # JAX and Python warn of every fork, but these processes do not use JAX's threads.
-            warnings.filterwarnings("ignore", r".*\bfork\(\)")
-            return iter(loader)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+    with block_job_signals(), warnings.catch_warnings():
+        # JAX and Python warn of every fork, but these processes do not use JAX's threads.
+        warnings.filterwarnings("ignore", r".*\bfork\(\)")
+        return iter(loader)
 
 
 def _initialize_process(worker_init_fn: Callable[[int], None] | None, number: int) -> None:

@@ -1,0 +1,147 @@
+"""Calls one function in fresh processes, for work on data that would hold the interpreter's lock.
+
+The processes are loky's. They are not forked, which is unsafe once an accelerator is open, and they do not
+run the main script again, so that scripts without a guard and notebooks work.
+"""
+
+import contextlib
+import os
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from multiprocessing import resource_tracker
+from typing import Any, Self
+
+from jaxdist.errors import Refused
+from jaxdist.utils.job_signals import block_job_signals
+from jaxdist.utils.result_warnings import ResultWarning, warn
+
+VARIABLE = "JAXDIST_DATA_PROCESSES"
+MOST_PROCESSES = 96
+POLL_SECONDS = 0.2
+CHILD_ENVIRONMENT = {
+    "JAX_PLATFORMS": "cpu",
+    "CUDA_VISIBLE_DEVICES": "",
+    # There is a process for each core already.
+    "OMP_NUM_THREADS": "1",
+    "OPENBLAS_NUM_THREADS": "1",
+    "MKL_NUM_THREADS": "1",
+    VARIABLE: "0",
+    # Otherwise loky replaces a process that has imported a large library, and warns of a leak.
+    "LOKY_MAX_MEMORY_LEAK_SIZE": str(2**60),
+}
+
+# In a process of a pool, this holds its function.
+_functions: list[Callable[..., Any]] = []
+_start_lock = threading.Lock()
+
+
+def count_cores() -> int:
+    """The number of processes that a pool should have; with fewer than two, a pool gains nothing."""
+    text = os.environ.get(VARIABLE, "")
+    if not text:
+        import loky
+
+        # It respects the affinity, and the CPU quota of a container.
+        return min(loky.cpu_count(), MOST_PROCESSES)
+    if not text.isdecimal():
+        raise Refused(f"{VARIABLE}={text!r}: expected a number of processes, or 0 for none")
+    return max(int(text), 1)
+
+
+class Call:
+    """A call of the function of a pool, which may still be running."""
+
+    def __init__(self, future: Any) -> None:
+        self.future = future
+
+    def result(self) -> Any:
+        """Waits for the result, and issues the warnings of the function in this process.
+
+        Raises:
+          concurrent.futures.BrokenExecutor: a process of the pool has died.
+        """
+        result, caught = self.future.result()
+        while caught:
+            message, category = caught.pop(0)
+            if category is ResultWarning:
+                warn(message)
+            else:
+                warnings.warn(message, category, stacklevel=2)
+        return result
+
+
+class ProcessPool:
+    """Processes that call one function. They start with the first call, and end with this object or process.
+
+    Args:
+      function: any callable, also a closure or a function of a notebook. Each process gets it once.
+      processes: their number.
+
+    Example:
+      >>> with ProcessPool(pow, processes=2) as pool:
+      ...     calls = [pool.submit(2, exponent) for exponent in range(4)]
+      ...     [call.result() for call in calls]
+      [1, 2, 4, 8]
+    """
+
+    def __init__(self, function: Callable[..., Any], *, processes: int) -> None:
+        import loky
+
+        # A process imports these first, which lets it find the functions of configs.
+        finders = [type(x) for x in sys.meta_path if type(x).__module__.startswith("jaxdist.")]
+        with _silence_trackers(), block_job_signals():
+            self._executor = loky.ProcessPoolExecutor(
+                processes,
+                initializer=_initialize,
+                initargs=(os.getpid(), finders, function),
+                env=CHILD_ENVIRONMENT,
+            )
+            # This unblocks two of the signals, so it may not happen when the processes start.
+            resource_tracker.ensure_running()
+
+    def submit(self, *args: Any) -> Call:
+        """Starts `function(*args)` in the next free process."""
+        with block_job_signals():
+            return Call(self._executor.submit(_call, args))
+
+    def close(self) -> None:
+        """Ends the processes at once."""
+        self._executor.shutdown(kill_workers=True)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+@contextlib.contextmanager
+def _silence_trackers() -> Iterator[None]:
+    """Lets the helpers that start in this block remove the semaphores of a killed run without a warning."""
+    option = "ignore:resource_tracker"
+    with _start_lock:
+        sys.warnoptions.append(option)
+        try:
+            yield
+        finally:
+            sys.warnoptions.remove(option)
+
+
+def _initialize(parent_id: int, finders: list[type], function: Callable[..., Any]) -> None:
+    _functions.append(function)
+    threading.Thread(target=_exit_with_parent, args=(parent_id,), daemon=True).start()
+
+
+def _exit_with_parent(parent_id: int) -> None:
+    while os.getppid() == parent_id:
+        time.sleep(POLL_SECONDS)
+    os._exit(0)
+
+
+def _call(args: tuple[Any, ...]) -> tuple[Any, list[tuple[str, type[Warning]]]]:
+    with warnings.catch_warnings(record=True) as caught:
+        result = _functions[0](*args)
+    return result, [(str(warning.message), warning.category) for warning in caught]
