@@ -19,8 +19,8 @@ from jaxdist.run.record import provenance, run_folder
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import paths
+from jaxdist.tasks.stored_runs import restore_task
 from jaxdist.type_aliases import Log
-from jaxdist.utils import data_versions
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_count
 from jaxdist.utils.result_warnings import warn
@@ -166,10 +166,8 @@ def _read_experiment(
             f"experiment={spelling}"
         )
 
-    task = experiment.task
-    if config_file.read_data_version(folder) == data_versions.FIRST and task.for_stored_run:
-        return dataclasses.replace(experiment, task=task.for_stored_run(task))
-    return experiment
+    task = restore_task(experiment.task, config_file.read_data_version(folder))
+    return experiment if task is experiment.task else dataclasses.replace(experiment, task=task)
 
 
 def _read_config(folder: Path, record: dict[str, Any], config: str | None, log: Log) -> Experiment:

@@ -1,5 +1,6 @@
-"""Lets `jd.train` resume a run of the first data version, although its task was made with the newest."""
+"""Lets `jd.train` resume a run of an earlier data version, although its task was made with the newest."""
 
+import dataclasses
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec
@@ -23,23 +24,50 @@ def support_stored_runs(make_task: Callable[Arguments, Task]) -> Callable[Argume
             task = build()
         if not corrections:
             return task
-        return task._replace(for_stored_run=functools.partial(_rebuild_task, build, task))
+        return task._replace(for_stored_run=_Rebuilder(build, task, max(corrections)))
 
     return make
+
+
+def restore_task(task: Task, version: int | None) -> Task:
+    """The task with the data of a stored run's version. None stands for a new run."""
+    rebuild = task.for_stored_run
+    if rebuild is None or version is None:
+        return task
+    if isinstance(rebuild, _Rebuilder):
+        return rebuild(task, version)
+    return rebuild(task) if version == data_versions.FIRST else task
 
 
 def _make_repeatable(argument: Any) -> Any:
     return list(argument) if isinstance(argument, Iterator) else argument
 
 
-def _rebuild_task(build: Callable[[], Task], original: Task, task: Task) -> Task:
-    """Builds a task with the first version, and keeps the fields that the user has replaced since."""
-    fields = task._replace(for_stored_run=None)._asdict()
-    replaced = {name: x for name, x in fields.items() if x is not getattr(original, name)}
-    if replaced.keys() & {"stream", "evaluations"}:
-        raise Refused(
-            "this run began with jaxdist 0.4 or earlier, which read other data from these files: to resume "
-            f"it, set {data_versions.VARIABLE}={data_versions.FIRST}; or choose another folder"
-        )
-    with data_versions.use_version(data_versions.FIRST):
-        return build()._replace(**replaced)
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class _Rebuilder:
+    """Builds a task with an earlier version, and keeps the fields that the user has replaced since.
+
+    Attributes:
+      build: makes the task again.
+      original: the task that it has made with the newest version.
+      same_since: the first version that gives the same data as the newest.
+    """
+
+    build: Callable[[], Task]
+    original: Task
+    same_since: int
+
+    def __call__(self, task: Task, version: int = data_versions.FIRST) -> Task:
+        if version >= self.same_since:
+            return task
+
+        fields = task._replace(for_stored_run=None)._asdict()
+        replaced = {name: x for name, x in fields.items() if x is not getattr(self.original, name)}
+        if replaced.keys() & {"stream", "evaluations"}:
+            raise Refused(
+                f"this run began with jaxdist {data_versions.RELEASES[version]} or earlier, which read other "
+                f"data from these files: to resume it, set {data_versions.VARIABLE}={version}; or choose "
+                "another folder"
+            )
+        with data_versions.use_version(version):
+            return self.build()._replace(**replaced)

@@ -1,6 +1,6 @@
 """The version of the rules that choose a task's files and held-out examples, which a run keeps for life.
 
-Version 1 is that of the releases up to 0.4. Wherever it gives other data, a reader asks `keeps_fault`.
+Wherever an earlier version gives other data, a reader asks `keeps_fault`.
 """
 
 import contextlib
@@ -12,18 +12,21 @@ from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
 
 FIRST = 1
-NEWEST = 2
+NEWEST = 3
+# The last release that began its runs with each earlier version.
+RELEASES = {1: "0.4", 2: "0.5"}
+VERSIONS = (*RELEASES, NEWEST)
 VARIABLE = "JAXDIST_DATA_VERSION"
 
 _version = contextvars.ContextVar[int | None]("data_version", default=None)
-_corrections = contextvars.ContextVar[list[str]]("corrections")
+_corrections = contextvars.ContextVar[list[int]]("corrections")
 
 
 def get_version() -> int:
     """The version with which data are read now."""
     version = _version.get() or os.environ.get(VARIABLE) or NEWEST
-    if str(version) not in (str(FIRST), str(NEWEST)):
-        raise Refused(f"{VARIABLE}={version}: expected {FIRST} or {NEWEST}; unset it")
+    if str(version) not in map(str, VERSIONS):
+        raise Refused(f"{VARIABLE}={version}: expected {FIRST} to {NEWEST}; unset it")
     return int(version)
 
 
@@ -37,19 +40,23 @@ def use_version(version: int | None) -> Iterator[int]:
         _version.reset(token)
 
 
-def keeps_fault(fault: str) -> bool:
-    """Whether to repeat a fault of the first version, with a warning. Ask only if it affects these data."""
-    if get_version() == FIRST:
-        warn(f"this run keeps its data as jaxdist 0.4 read them: {fault}; a new run corrects that")
+def keeps_fault(fault: str, *, corrected_in: int = 2) -> bool:
+    """Whether to repeat a fault of an earlier version, with a warning. Ask only if it affects these data."""
+    version = get_version()
+    if version < corrected_in:
+        warn(
+            f"this run keeps its data as jaxdist {RELEASES[version]} read them: {fault}; a new run corrects "
+            "that"
+        )
         return True
-    _corrections.get([]).append(fault)
+    _corrections.get([]).append(corrected_in)
     return False
 
 
 @contextlib.contextmanager
-def record_corrections() -> Iterator[list[str]]:
-    """Yields a list that collects the faults of the first version that the block has avoided."""
-    corrections: list[str] = []
+def record_corrections() -> Iterator[list[int]]:
+    """Yields a list that collects `corrected_in` of each fault that the block has avoided."""
+    corrections: list[int] = []
     token = _corrections.set(corrections)
     try:
         yield corrections

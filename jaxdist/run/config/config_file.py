@@ -88,7 +88,7 @@ def read_data_version(folder: Path, resume: Resume = "auto") -> int | None:
     if record.get(run_folder.OVERWRITTEN):
         return None
     version = record.get("data_version", data_versions.FIRST)
-    if version not in (data_versions.FIRST, data_versions.NEWEST):
+    if version not in data_versions.VERSIONS:
         raise Refused(f"{folder} has the unknown data version {version!r:.20}: upgrade jaxdist")
     return version
 

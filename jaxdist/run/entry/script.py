@@ -20,6 +20,7 @@ from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.overwrite import choose_resume
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.storage import home, paths
+from jaxdist.tasks.stored_runs import restore_task
 from jaxdist.type_aliases import Resume
 from jaxdist.utils import data_versions, terminal
 from jaxdist.utils.any_mesh import under_any_mesh
@@ -102,9 +103,9 @@ def train(
     data_version = read_data_version(folder, resume) or data_versions.get_version()
     # Restores the working directory: a function of the task that changes it must not move the run's folder.
     with contextlib.chdir("."):
-        task = experiment.task
-        if data_version == data_versions.FIRST and task.for_stored_run is not None:
-            experiment = dataclasses.replace(experiment, task=task.for_stored_run(task))
+        task = restore_task(experiment.task, data_version)
+        if task is not experiment.task:
+            experiment = dataclasses.replace(experiment, task=task)
         config = as_config(share_of_site(experiment))._replace(data_version=data_version)
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
 
