@@ -24,6 +24,10 @@ ORDINARY_NAME = re.compile(
     r"(?i:[ _-]the[ _-](train|test)(?=\.(txt|md)$))|\bVal[ _-](d[eiu][ _-]|d['’_-])[A-Z][^\W\d_]{3}"
 )
 Split = Literal["train", "validation", "test", "other"]
+# A folder with one of these words holds training data. In the name of a file they are often a topic.
+TRAINING_FOLDER = re.compile(r"(?<![A-Za-z])(?i:training|train(ing)?set)(?![a-z])")
+# Of several folders of one split, the first of these is taken. Data version 2 knew no other names.
+PLAIN_FOLDERS = ("train", "training", "test", "testing", "validation", "valid", "val", "dev")
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
@@ -45,6 +49,39 @@ def name_split_by_words(name: str) -> Split:
     if words & VALIDATION:
         return "validation"
     return "test" if words & TEST else "other"
+
+
+def name_folder_split(name: str) -> Split:
+    """The split that the name of a folder names.
+
+    >>> name_folder_split("TrainingSet"), name_folder_split("seg_test"), name_folder_split("trains")
+    ('train', 'test', 'other')
+    """
+    return "train" if TRAINING_FOLDER.search(name) else name_split(name)
+
+
+def find_split_folders(names: Sequence[str]) -> dict[str, str]:
+    """The folder of each split, among the names of the subfolders of a data set.
+
+    The result is empty without a training split. A name such as freight_train needs a held-out split next to
+    it. A split with several folders takes the one with the plainest name, or none.
+
+    >>> find_split_folders(["seg_pred", "seg_test", "seg_train"])
+    {'train': 'seg_train', 'test': 'seg_test'}
+    >>> find_split_folders(["bus", "freight_train"])
+    {}
+    """
+    plain = [name for word in PLAIN_FOLDERS for name in names if name.casefold() == word]
+    folders = {}
+    for split in ("train", "test", "validation"):
+        candidates = [name for name in names if name_folder_split(name) == split]
+        preferred = [name for name in plain if name in candidates]
+        if preferred or len(candidates) == 1:
+            folders[split] = (preferred or candidates)[0]
+
+    if "train" in folders and (len(folders) > 1 or folders["train"] in plain):
+        return folders
+    return {}
 
 
 def parse_partition(name: str) -> dict[str, str]:

@@ -10,17 +10,12 @@ from typing import Any
 import numpy as np
 
 from jaxdist.data import split
-from jaxdist.data.readers.file_search import find_files, list_folder
+from jaxdist.data.readers import data_folders
+from jaxdist.data.readers.file_search import find_files, list_folder, list_names
 from jaxdist.errors import Refused
 from jaxdist.storage import home
+from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
-
-# The usual names of the folders of each split.
-PARTS = {
-    "train": ("train", "training"),
-    "test": ("test", "testing"),
-    "validation": ("validation", "valid", "val", "dev"),
-}
 
 
 @dataclass(frozen=True, eq=False)
@@ -60,7 +55,8 @@ def load(
 
     Args:
       folder: a folder with a subfolder for each class; or with the subfolders `train` and optionally `test`
-        and `validation`, each of which has a subfolder for each class.
+        and `validation`, each of which has a subfolder for each class. Names such as `training_set`,
+        `seg_test` and `eval` count too.
       classes: the class names in the order of the labels. None means those of the training images, sorted.
         Needed where several computers have folders of their own, in which a class may be missing.
       hold_out: whether a folder without test images gets a test set from its training images.
@@ -78,7 +74,7 @@ def load(
         raise Refused(
             f"{root} is not a folder; pass the folder that has a subfolder for each class"
         )
-    parts = _parts(root)
+    parts = _find_splits(root, classes)
     train = _listed(parts.pop("train", root), classes)
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
     if not others and not hold_out:
@@ -102,7 +98,8 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     """Lists all images of a folder and its subfolders; every label is 0. No image is opened.
 
     Returns:
-      `train`, and `test` with a fifth of the images, always the same.
+      `train` and `test`. If the folder has only subfolders that are named like splits, these are the two.
+      Otherwise `test` has a fifth of the images, always the same.
 
     Raises:
       Refused: there is no such folder, or it has fewer than five images.
@@ -115,6 +112,10 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     files = [path[len(str(root)) + 1 :] for path in files_below(root) if decoding.is_image(path)]
     _check_decoders(root, files)
     listed = ImageFiles(root, files, np.zeros(len(files), np.int32), ["picture"])
+    splits = _select_named_splits(listed)
+    if splits and not keeps_fault(f"it mixes the splits of {root}", corrected_in=3):
+        return splits
+
     held_out = split.held_out(listed.labels, one_in=5, seed=0)
     if not held_out.any():
         raise Refused(f"{root} has {len(files)} images: expected five or more")
@@ -124,20 +125,87 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     }
 
 
-def _parts(root: Path) -> dict[str, Path]:
-    """The folders `train`, `test` and `validation`; none unless `train` has subfolders of its own."""
-    inside = {path.name.casefold(): path for path in _subfolders(root)}
-    named = {
-        part: next((inside[name] for name in names if name in inside), None)
-        for part, names in PARTS.items()
-    }
-    parts = {part: path for part, path in named.items() if path and _subfolders(path)}
-    if "train" not in parts:
+def _select_named_splits(images: ImageFiles) -> dict[str, ImageFiles]:
+    """The training and the test images, if every image is in the folder of a split; else empty."""
+    owners = np.array([file.partition("/")[0] for file in images.files])
+    names = np.unique(owners).tolist()
+    folders = data_folders.find_split_folders(names)
+    is_nested = all("/" in file for file in images.files)
+    if len(names) < 2 or len(folders) < len(names) or not is_nested:
         return {}
-    for path in named.values():
-        if path and path not in parts.values():
+
+    if len(folders) > 2:
+        _warn(
+            f"{images.folder / folders['validation']} is not used: {folders['test']} is the test set"
+        )
+    chosen = {"train": folders["train"], "test": folders.get("test") or folders["validation"]}
+    return {part: images.take(np.flatnonzero(owners == name)) for part, name in chosen.items()}
+
+
+def _find_splits(root: Path, classes: Sequence[str] | None) -> dict[str, Path]:
+    """The folder with the classes of each split; empty if the subfolders of `root` are classes."""
+    inside = _subfolders(root)
+    given = [_text(name) for name in classes or ()]
+    plain_names = [x.name for x in inside if x.name.casefold() in data_folders.PLAIN_FOLDERS]
+    others = [x.name for x in inside if x.name not in plain_names and _text(x.name) not in given]
+
+    plain = _select_splits(root, plain_names, given)
+    if plain:  # A folder such as test_images/unknown has no labels.
+        known = given or _list_classes(plain["train"])
+        others = [x for x in others if {*_list_classes(_unwrap(root / x, known))} <= {*known}]
+    splits = _select_splits(root, plain_names + others, given)
+
+    added = list_names([path.name for path in splits.values() if path not in plain.values()], 3)
+    if added and keeps_fault(f"it does not take {added} for a split", corrected_in=3):
+        return plain
+    if splits:
+        _warn_of_unused(root, splits)
+    elif not given:
+        _warn_of_splits_as_classes(root)
+    return splits
+
+
+def _select_splits(root: Path, names: list[str], classes: Sequence[str]) -> dict[str, Path]:
+    """The splits among some subfolders; empty unless the training split has subfolders of its own."""
+    named = data_folders.find_split_folders(names)
+    folders = {part: root / name for part, name in named.items() if _subfolders(root / name)}
+    if "train" not in folders:
+        return {}
+    known = classes or _list_classes(_unwrap(folders["train"], classes))
+    return {part: _unwrap(folder, known) for part, folder in folders.items()}
+
+
+def _list_classes(folder: Path) -> list[str]:
+    return [_text(path.name) for path in _subfolders(folder)]
+
+
+def _unwrap(folder: Path, classes: Sequence[str]) -> Path:
+    """Descends into a single subfolder that is no class, such as seg_train/seg_train of an archive."""
+    inside = _subfolders(folder)
+    is_wrapper = len(inside) == 1 and _text(inside[0].name) not in classes
+    return inside[0] if is_wrapper and _subfolders(inside[0]) else folder
+
+
+def _warn_of_unused(root: Path, splits: Mapping[str, Path]) -> None:
+    used = [path.relative_to(root).parts[0] for path in splits.values()]
+    for path in _subfolders(root):
+        if not _subfolders(path):
             _warn(f"{path} is not used: it has no subfolder for each class")
-    return parts
+        elif path.name not in used:
+            _warn(f"{path} is not used: the splits are {', '.join(used)}")
+
+
+def _warn_of_splits_as_classes(root: Path) -> None:
+    """Warns of classes that are named like splits, and have subfolders or are a pair like train and test."""
+    names = [path.name for path in _subfolders(root)]
+    suspects = [name for name in names if data_folders.name_folder_split(name) != "other"]
+    if len(data_folders.find_split_folders(names)) < 2:
+        suspects = [name for name in suspects if _subfolders(root / name)]
+    if suspects and len(names) > 1:
+        _warn(
+            f"{root}: folders that are named like splits are taken for classes: {list_names(suspects, 3)}; "
+            "arrange splits as train/cats/1.jpg and test/cats/2.jpg, or name all classes in classes=(...)"
+        )
 
 
 def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:

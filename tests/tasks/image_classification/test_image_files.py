@@ -9,6 +9,8 @@ from PIL import Image
 
 import jaxdist as jd
 from jaxdist.tasks.image_classification import image_files
+from jaxdist.tasks.stored_runs import restore_task
+from jaxdist.utils import data_versions
 
 
 def write(folder, **pictures):
@@ -98,10 +100,65 @@ def test_a_folder_that_cannot_be_learned_is_rejected(tmp_path, monkeypatch):
     refused("1 images like cats/IMG_1.HEIC: pip install pillow-heif")
     monkeypatch.setitem(Image.EXTENSION, ".heic", "HEIF")  # as that package does
     (tmp_path / "test" / "dog").rename(tmp_path / "test" / "dogs")
-    assert len(image_files.load(tmp_path)["train"]) == 5
+    with pytest.warns(jd.ResultWarning, match="zip is not used: the splits are train, test"):
+        assert len(image_files.load(tmp_path)["train"]) == 5
 
 
 def test_classes_that_a_site_lacks_keep_their_place(tmp_path):
     write(tmp_path, dogs=5)
     parts = image_files.load(tmp_path, classes=["cats", "dogs"])
     assert parts["train"].labels.tolist() == [1, 1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("train", "test"),
+    [
+        ("training_set", "test_set"),
+        ("seg_train/seg_train", "seg_test/seg_test"),
+        ("train", "eval"),
+        ("TrainSet/images", "Holdout/images"),
+    ],
+)
+def test_splits_are_never_taken_for_classes(train, test, tmp_path):
+    write(tmp_path / train, cats=3, dogs=3)
+    write(tmp_path / test, dogs=2)
+    parts = image_files.load(tmp_path)
+    assert parts["train"].classes == ["cats", "dogs"]
+    assert names(parts["test"]) == ["dogs dogs/0.png", "dogs dogs/1.png"]
+    assert [len(part) for part in image_files.load_unlabelled(tmp_path).values()] == [6, 2]
+
+
+@pytest.mark.parametrize("other", ["test_images/unknown", "train_extra/cats", "pred/pred"])
+def test_another_folder_next_to_the_splits_is_named_and_not_used(other, tmp_path):
+    write(tmp_path / "train", cats=5, dogs=5)
+    write(tmp_path, **{other: 3})
+    with pytest.warns(jd.ResultWarning, match=f"{other.split('/')[0]} is not used"):
+        assert [len(part) for part in image_files.load(tmp_path).values()] == [8, 2]
+
+
+@pytest.mark.parametrize("classes", [("train", "test1"), ("bus/day", "freight_train/day")])
+def test_classes_that_look_like_splits_get_a_warning_unless_they_are_named(classes, tmp_path):
+    write(tmp_path, **dict.fromkeys(classes, 5))
+    with pytest.warns(jd.ResultWarning, match="named like splits are taken for classes"):
+        found = image_files.load(tmp_path)["train"].classes
+    assert found == sorted(name.split("/")[0] for name in classes)
+    assert image_files.load(tmp_path, classes=found)["train"].classes == found
+
+
+def test_a_misspelled_class_of_a_split_is_rejected_whatever_the_split_is_called(tmp_path):
+    write(tmp_path / "training_set", cats=3, dogs=3)
+    write(tmp_path / "test_set", dog=1)
+    with pytest.raises(jd.Refused, match="test_set has images of 'dog'"):
+        image_files.load(tmp_path)
+
+
+@pytest.mark.filterwarnings("ignore:at least . test images")
+def test_a_run_of_an_earlier_release_keeps_its_split(tmp_path):
+    write(tmp_path / "train", cats=5, dogs=5)
+    (tmp_path / "eval" / "cats").mkdir(parents=True)
+    Image.new("L", (9, 8), 255).save(tmp_path / "eval" / "cats" / "white.png")
+    task = jd.tasks.image_folder(tmp_path, model=jd.models.MLP(), side=4, batch_size=2)
+    assert len(restore_task(task, data_versions.NEWEST).stream.source) == 10
+    for version in data_versions.RELEASES:
+        with pytest.warns(jd.ResultWarning, match="it does not take eval for a split"):
+            assert len(restore_task(task, version).stream.source) == 8
