@@ -41,22 +41,22 @@ def abstract_model(model: Any) -> Any:
     structures = []
 
     def arrays() -> list[Any]:
-        flat = flatten(build_model(partial(_call_with_key_if_needed, model)))
+        flat = flatten(build_model(partial(call_with_key_if_needed, model)))
         structures.append(flat.structure)
         return [jnp.asarray(leaf.value) for leaf in flat.leaves]
 
     try:
         shapes = jax.eval_shape(arrays)
     except Exception:  # A library that gets a tracer may raise any exception.
-        return build_model(partial(_call_with_key_if_needed, model))
+        return build_model(partial(call_with_key_if_needed, model))
     return structures[-1].merge(shapes)
 
 
-def _call_with_key_if_needed(function: Callable[..., Any]) -> Any:
+def call_with_key_if_needed(function: Callable[..., Any], key: jax.Array | None = None) -> Any:
     """Calls a function with a key if it needs an argument; the signature of a wrapper would hide that."""
     try:
         return function()
     except TypeError as error:
         if not error_texts.search(error_texts.MISSING_POSITIONAL, error):
             raise
-    return function(jax.random.key(0))
+    return function(jax.random.key(0) if key is None else key)

@@ -7,8 +7,8 @@ from typing import Any
 
 import jax
 
-from jaxdist.adapter import roles, views
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter import nnx_modules, roles, views
+from jaxdist.adapter.leaves import is_module, text_of
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.selectors import PARAMS
 from jaxdist.adapter.structure import Entry, Flat, Role, Structure, flatten
@@ -187,6 +187,23 @@ def merge(params: Any) -> Any:
     if not isinstance(params, SplitModel):
         return params
     return params.layout.structure.merge(params.arrays)
+
+
+def to_evaluate(params: Any) -> Any:
+    """A new model from a split one, without dropout, and with the running statistics of its norms."""
+    if isinstance(params, SplitModel):
+        structure = params.layout.structure
+        slots = [  # as `eqx.nn.inference_mode`
+            x._replace(value=True) if x.kind == "static" and x.path[-1:] == ("inference",) else x
+            for x in structure.slots
+        ]
+        model = structure._replace(slots=(*slots,)).merge(params.arrays)
+    else:
+        model = jax.tree.map(lambda x: x, params)
+
+    for module in filter(is_module, jax.tree.leaves(model, is_module)):
+        nnx_modules.set_evaluation_mode(module)
+    return model
 
 
 def trained_part(params: Any) -> PyTree:

@@ -7,9 +7,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter import annotations, manual_axes, nnx_modules, selectors
-from jaxdist.adapter.leaves import is_module
-from jaxdist.adapter.split_model import Layout, SplitModel, merge
+from jaxdist.adapter import annotations, manual_axes, selectors
+from jaxdist.adapter.split_model import Layout, SplitModel, merge, to_evaluate
 from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.features.partition import fold_in_all
 from jaxdist.execution.loss import state_updates
@@ -226,23 +225,6 @@ def on_split_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> 
         return axes.call(call_with_model, params, *args)
 
     return call
-
-
-def to_evaluate(params: Params) -> Any:
-    """A new model from a split one, without dropout, and with the running statistics of its norms."""
-    if isinstance(params, SplitModel):
-        structure = params.layout.structure
-        slots = [  # as `eqx.nn.inference_mode`
-            x._replace(value=True) if x.kind == "static" and x.path[-1:] == ("inference",) else x
-            for x in structure.slots
-        ]
-        model = structure._replace(slots=(*slots,)).merge(params.arrays)
-    else:
-        model = jax.tree.map(lambda x: x, params)
-
-    for module in filter(is_module, jax.tree.leaves(model, is_module)):
-        nnx_modules.set_evaluation_mode(module)
-    return model
 
 
 def _call(function: Callable[..., Any], model: Any, *args: Any) -> Any:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import jax
 
 from jaxdist.adapter.leaves import is_module
-from jaxdist.adapter.split_model import SplitModel
+from jaxdist.adapter.split_model import SplitModel, to_evaluate
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
-from jaxdist.execution.loss.model_calls import on_split_model, to_evaluate
+from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process

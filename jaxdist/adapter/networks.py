@@ -1,0 +1,297 @@
+"""Initializes and calls a model of any library on a batch of inputs, for the built-in tasks.
+
+Only Flax is a dependency: if a model of another library exists, that library is imported already.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.core import Tracer
+
+from jaxdist.adapter.abstract import abstract_model, call_with_key_if_needed, is_function
+from jaxdist.adapter.leaves import is_instance, is_module
+from jaxdist.adapter.split_model import entries_of, split, to_evaluate
+from jaxdist.adapter.structure import Role, flatten
+from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params
+from jaxdist.utils.result_warnings import warn
+
+# The arguments by which a model is told its mode, with their values in training.
+MODES = {"train": True, "training": True, "is_training": True, "deterministic": False}
+BATCH_AXIS = "batch"  # The `axis_name` of an `eqx.nn.BatchNorm`.
+
+Inputs = Sequence[jax.ShapeDtypeStruct]
+Updates = dict[Any, Any]
+
+
+class Network(NamedTuple):
+    """A model as functions of its parameters.
+
+    Attributes:
+      init: `init(key)` returns the initial parameters, as `Task.init`.
+      predict: `predict(params, *inputs)` returns the output without dropout, and with running statistics.
+      train: `train(params, key, *inputs)` returns the output in training, and the new state as the aux of a
+        loss. None means that the model has one mode, and no state.
+      mutable: the state that `train` returns, as `Task.mutable`.
+    """
+
+    init: Callable[[jax.Array], Params]
+    predict: Callable[..., Any]
+    train: Callable[..., tuple[Any, Updates]] | None = None
+    mutable: tuple[str, ...] = ()
+
+
+def make_network(model: Any, inputs: Inputs, *, uses_train: bool = True) -> Network:
+    """Makes the functions of a model; docs/tasks.md says what it may be.
+
+    Args:
+      model: the model.
+      inputs: the shapes of its arguments for a batch of one example.
+      uses_train: whether a Linen module's argument `train` is set, if it has a default.
+
+    Raises:
+      Refused: it is no model.
+    """
+    if any(is_instance(model, "haiku", name) for name in ("Transformed", "TransformedWithState")):
+        return _from_haiku(model, inputs)
+    if is_instance(model, "keras", "Layer"):
+        return _from_keras(model, inputs)
+    if _is_like_linen(model):
+        return _from_linen(model, inputs, uses_train=uses_train)
+    return _from_pytree(model)
+
+
+def get_weight_dtype(params: Params) -> Any:
+    """The dtype of the first weight, which in a loss is the `compute_dtype`."""
+    weights = [x for entry, x in entries_of(_get_weights(params)) if entry.role == Role.TRAINED]
+    return weights[0].dtype
+
+
+def takes_train(model: Any) -> bool:
+    """Whether this is a Linen module with the argument `train`."""
+    return _is_like_linen(model) and "train" in _list_arguments(model)
+
+
+def _is_like_linen(model: Any) -> bool:
+    holds_arrays = is_module(model) or is_instance(model, "equinox", "Module")
+    return hasattr(model, "init") and hasattr(model, "apply") and not holds_arrays
+
+
+def _get_weights(params: Params) -> Params:
+    return params.get("params", params) if isinstance(params, Mapping) else params
+
+
+def _list_arguments(model: Any) -> Mapping[str, inspect.Parameter]:
+    return inspect.signature(type(model).__call__).parameters
+
+
+def _is_required(argument: inspect.Parameter) -> bool:
+    return argument.default is inspect.Parameter.empty
+
+
+def _set_modes(names: Sequence[str], *, is_training: bool) -> dict[str, bool]:
+    return {name: MODES[name] == is_training for name in names}
+
+
+def _make_zeros(inputs: Inputs) -> list[jax.Array]:
+    return [jnp.zeros(x.shape, x.dtype) for x in inputs]
+
+
+def _from_linen(model: Any, inputs: Inputs, *, uses_train: bool) -> Network:
+    """The parameters are all variables of a module that has modes, and else the collection `params`."""
+    arguments = _list_arguments(model)
+    modes = []
+    for name in filter(arguments.__contains__, MODES):
+        # Stored runs have left the other arguments at their defaults, and have no place for state.
+        if _is_required(arguments[name]) or (name == "train" and uses_train):
+            modes.append(name)
+        elif name != "train":
+            warn(
+                f"{name}={arguments[name].default!r} of {type(model).__name__} is the same in training and "
+                "in tests; remove its default, so that the task sets it"
+            )
+
+    init_variables = partial(_init_model, model, tuple(inputs), tuple(modes))
+
+    def init(key: jax.Array) -> Params:
+        if isinstance(key, Tracer):
+            return init_variables(key)
+        if _is_built_in(model):  # The runs of a sweep then share one program.
+            return _jit_quickly(_init_model, static_argnums=(0, 1, 2))(*init_variables.args, key)
+        return _jit_quickly(init_variables)(key)
+
+    if not modes:
+        return Network(init, lambda params, *inputs: model.apply({"params": params}, *inputs))
+
+    mutable = sorted({*jax.eval_shape(init_variables, jax.random.key(0))} - {"params"})
+
+    def train(variables: Params, key: jax.Array, *inputs: Any) -> tuple[Any, Updates]:
+        options = _set_modes(modes, is_training=True)
+        output, updates = model.apply(
+            variables, *inputs, **options, mutable=mutable, rngs={"dropout": key}
+        )
+        return output, dict(updates)
+
+    predict = partial(model.apply, **_set_modes(modes, is_training=False))
+    return Network(init, predict, train, tuple(mutable))
+
+
+def _init_model(model: Any, inputs: Inputs, modes: Sequence[str], key: jax.Array) -> Params:
+    variables = model.init(key, *_make_zeros(inputs), **_set_modes(modes, is_training=False))
+    return variables if modes else variables["params"]
+
+
+def _is_built_in(model: Any) -> bool:
+    """Whether a model is described by its fields alone. A user's own may read variables that change."""
+    try:
+        hash(model)
+    except TypeError:
+        return False
+    return type(model).__module__.startswith("jaxdist.")
+
+
+def _jit_quickly(function: Callable[..., Params], **options: Any) -> Callable[..., Params]:
+    # LLVM would optimize a program that runs once: 18 s of CPU time for a small ResNet, 3 s without.
+    if jax.default_backend() == "cpu":
+        options["compiler_options"] = {"xla_backend_optimization_level": 0}
+    return jax.jit(function, **options)
+
+
+def _from_pytree(model: Any) -> Network:
+    """A model that holds its arrays and can be called, or a function that makes one."""
+    if isinstance(model, type):
+        raise Refused(f"model is the class {model.__name__}: write model={model.__name__}(...)")
+    if is_function(model):
+        init = partial(call_with_key_if_needed, model)
+    else:
+        flat = flatten(model)
+
+        def init(key: jax.Array) -> Params:
+            return flat.structure.merge([leaf.value for leaf in flat.leaves])
+
+    expected = (
+        "expected a module of Flax or Equinox, a function of a key that makes one, a transformed function "
+        "of Haiku or a model of Keras"
+    )
+    try:
+        example = abstract_model(model)
+    except TypeError as error:
+        raise Refused(f"calling model with a key failed ({error}): {expected}") from error
+    if not callable(example[0] if _has_equinox_state(example) else example):
+        raise Refused(f"model gives a {type(example).__name__}, which cannot be called: {expected}")
+
+    def predict(params: Params, *inputs: Any) -> Any:
+        return _call_pytree(to_evaluate(split(params)), None, *inputs)[0]
+
+    return Network(init, predict, _call_pytree)
+
+
+def _has_equinox_state(model: Any) -> bool:
+    """Whether this is a result of `eqx.nn.make_with_state`."""
+    is_pair = isinstance(model, tuple) and len(model) == 2
+    return is_pair and is_instance(model[1], "equinox.nn", "State")
+
+
+def _call_pytree(model: Any, key: jax.Array | None, *inputs: Any) -> tuple[Any, Updates]:
+    """Calls a model in training, or without a key in evaluation. An NNX module updates itself."""
+    module, *state = model if _has_equinox_state(model) else (model,)
+    arguments = _list_arguments(module)
+    options: dict[str, Any] = _set_modes(
+        [name for name in MODES if name in arguments], is_training=key is not None
+    )
+
+    random_name = "rngs" if is_module(module) else "key"
+    if random_name not in arguments:
+        key = None
+    elif key is None and _is_required(arguments[random_name]):
+        key = jax.random.key(0)
+
+    def call(key: jax.Array | None, *inputs: Any) -> Any:
+        randomness = {} if key is None else {random_name: _wrap_key(module, key)}
+        return module(*inputs, *state, **options, **randomness)
+
+    if not is_instance(module, "equinox", "Module"):
+        return call(key, *inputs), {}
+
+    # A module of Equinox takes one example.
+    keys = None if key is None else jax.random.split(key, len(inputs[0]))
+    if not state:
+        return jax.vmap(call, axis_name=BATCH_AXIS)(keys, *inputs), {}
+    output, new_state = jax.vmap(call, out_axes=(0, None), axis_name=BATCH_AXIS)(keys, *inputs)
+    return output, {1: new_state}
+
+
+def _wrap_key(module: Any, key: jax.Array) -> Any:
+    if not is_module(module):
+        return key
+    from flax import nnx
+
+    return nnx.Rngs(key)
+
+
+def _from_haiku(model: Any, inputs: Inputs) -> Network:
+    """The parameters are a dict of `params` and `state`."""
+    has_state = is_instance(model, "haiku", "TransformedWithState")
+    takes_key = "rng" in inspect.signature(model.apply).parameters
+    modes = [name for name in MODES if _haiku_takes(model, inputs, name)]
+
+    def init(key: jax.Array) -> Params:
+        # The batch norm of Haiku creates its state only in training.
+        arrays = model.init(key, *_make_zeros(inputs), **_set_modes(modes, is_training=True))
+        params, state = arrays if has_state else (arrays, {})
+        return {"params": params, "state": state}
+
+    def call(variables: Params, key: jax.Array | None, *inputs: Any) -> tuple[Any, Updates]:
+        arguments = [variables["params"]]
+        if has_state:
+            arguments.append(variables["state"])
+        if takes_key:
+            arguments.append(key)
+        result = model.apply(*arguments, *inputs, **_set_modes(modes, is_training=key is not None))
+        output, state = result if has_state else (result, {})
+        return output, {"state": state} if state else {}
+
+    return _with_state(init, call)
+
+
+def _haiku_takes(model: Any, inputs: Inputs, name: str) -> bool:
+    """Whether a transformed function, which hides its signature, has an argument."""
+    try:
+        jax.eval_shape(partial(model.init, **{name: MODES[name]}), jax.random.key(0), *inputs)
+    except TypeError:
+        return False
+    return True
+
+
+def _from_keras(model: Any, inputs: Inputs) -> Network:
+    """The parameters are a dict of `params` and `state`, the lists of `stateless_call`."""
+    if not model.built:
+        model(*_make_zeros(inputs))
+    initial = {
+        "params": [variable.value for variable in model.trainable_variables],
+        "state": [variable.value for variable in model.non_trainable_variables],
+    }
+    if not all(isinstance(x, jax.Array) for x in initial["params"]):
+        raise Refused("the model of Keras has another backend: set KERAS_BACKEND=jax")
+
+    def call(variables: Params, key: jax.Array | None, *inputs: Any) -> tuple[Any, Updates]:
+        output, state = model.stateless_call(
+            variables["params"], variables["state"], *inputs, training=key is not None
+        )
+        return output, {"state": state} if state else {}
+
+    return _with_state(lambda key: jax.tree.map(jnp.copy, initial), call)
+
+
+def _with_state(init: Callable[[jax.Array], Params], call: Callable[..., Any]) -> Network:
+    """A network from `call(variables, key, *inputs)`, which evaluates if the key is None."""
+
+    def predict(variables: Params, *inputs: Any) -> Any:
+        return call(variables, None, *inputs)[0]
+
+    has_state = bool(jax.eval_shape(init, jax.random.key(0))["state"])
+    return Network(init, predict, call, ("state",) if has_state else ())
