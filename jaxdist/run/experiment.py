@@ -26,7 +26,7 @@ from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.callback import Callback, check_callbacks
-from jaxdist.run.checks.privacy import check_privacy, get_clip_norm, records_of
+from jaxdist.run.checks.privacy import check_privacy, get_clip_norm, hide_private_lines, records_of
 from jaxdist.run.checks.task import check_task
 from jaxdist.run.early_stopping import Stop
 from jaxdist.run.evaluation.metric_checks import check_evaluations, directions
@@ -161,6 +161,7 @@ class Experiment:
         _check_watched(self)
         if self.privacy is not None:
             check_privacy(self)
+            self._set("task", hide_private_lines(self.task))
 
     def _set(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)  # the dataclass is frozen

@@ -178,7 +178,8 @@ class Task(NamedTuple):
       meaning: what gives inputs and outputs their meaning, by name: `{"classes": names, "vocabulary": tokens,
         "normalization": (mean, std)}`. Values are strings, numbers, arrays, or lists and dicts of them. The
         sites of `jd.Joint` compare them, and a difference is an error that names it. None means the entries
-        of `metadata` with such names as `classes`, `labels`, `vocabulary`, `tokenizer`, `mean` and `std`.
+        of `metadata` with such names as `classes`, `labels`, `vocabulary`, `tokenizer`, `mean` and `std`,
+        unless `metadata` names a public `data_set`.
       tokens_per_example: if positive, a run also records `tokens_per_second`.
       for_site: `for_site(task, site)` -> the task of a site of `jd.Joint`, with a stream for its workers
         only. It is called before training if the stream is a `jd.data.ProcessLocal`, to fit one encoding to
@@ -200,6 +201,8 @@ class Task(NamedTuple):
       clip_norm: the default of that option of `jd.DPSGD`. It must not be computed from the data.
       intercept: the path of the bias of the last layer, such as `"Dense_1/bias"`. At its end, a private run
         tells from its gradients whether clipping has biased the predictions, and warns.
+      private_lines: those lines of `read` that `jd.DPSGD` would not protect, such as the counts of the
+        classes. A private run neither prints nor stores them.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -245,6 +248,7 @@ class Task(NamedTuple):
     privacy_unit: str = "example"
     clip_norm: float | None = None
     intercept: str = ""
+    private_lines: Sequence[str] = ()
 
     @property
     def untrained(self) -> Untrained:

@@ -52,6 +52,24 @@ def load_objects(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
     return columns.decode_objects(source, leaves, folder=folder)
 
 
+def load_class_names(folder: Folder, feature: str) -> list[str]:
+    """Loads the result of `list_class_names` for a feature, which the data set must have."""
+
+    def read() -> Arrays:
+        from jaxdist.data.tfds_reading import description, features
+
+        leaves = features.list_leaves(description.read_info(folder).features)
+        connector = next(leaf.connector for leaf in leaves if leaf.name == feature)
+        return {"names": np.array(list_class_names(connector), str)}
+
+    return array_cache.cached(folder.cache / "classes" / make_key(feature), read)["names"].tolist()
+
+
+def list_class_names(connector: Any) -> list[str]:
+    """The names of the classes of a feature; empty for a plain number, or if TFDS does not know them."""
+    return list(connector.names) if getattr(connector, "num_classes", None) else []
+
+
 def _decode(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
     from jaxdist.data.tfds_reading import columns, description
 

@@ -12,7 +12,7 @@ from jaxdist.errors import Refused
 from jaxdist.storage.array_cache import Arrays, cached
 from jaxdist.utils import result_warnings
 
-SAMPLED_EXAMPLES = 64
+SAMPLED_EXAMPLES = 256
 USE_LABELED_SPLIT = 'use a split with labels, such as "validation" or a part of "train"'
 
 
@@ -37,8 +37,8 @@ def check_labels(labels: Any, *, name: str, split: Any) -> None:
         )
 
 
-def check_sampled_labels(source: Any, *, name: str, classes: int | None = None) -> None:
-    """Does `check_labels` for evenly spread examples of a data source, which may be too large to read."""
+def check_sampled_labels(source: Any, *, name: str, classes: int | None = None) -> np.ndarray:
+    """Checks and returns the labels of evenly spread examples of a source, which may be too large to read."""
     rows = np.unique(np.linspace(0, len(source) - 1, SAMPLED_EXAMPLES, dtype=int))
     examples = source.__getitems__(rows.tolist())
     if "label" not in examples[0]:
@@ -53,6 +53,7 @@ def check_sampled_labels(source: Any, *, name: str, classes: int | None = None) 
             f"classes={classes}, but {name} has the label {largest}: write classes={count}, with a model "
             "that has as many outputs"
         )
+    return np.array(labels)
 
 
 def _count_overlap(folder: Folder, train: Any, test: Any) -> Arrays:

@@ -11,6 +11,7 @@ from jaxdist.data.record_stream import RecordStream, as_records
 from jaxdist.dp_sgd import sampling
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
+from jaxdist.tasks.base import Task
 
 AT_SITES = "diloco", "streaming_diloco", "federated"
 ALGORITHMS = "all_reduce", "sharded_all_reduce", "local_sgd", *AT_SITES
@@ -121,3 +122,9 @@ def check_finite(stream: data.Stream) -> None:
                     f"examples{jax.tree_util.keystr(path)}[{rows[is_nan.argmax()]}] holds NaN: expected "
                     "numbers; replace it by a constant, or leave the record out"
                 )
+
+
+def hide_private_lines(task: Task) -> Task:
+    """The task without the lines of `Task.read` that tell of its records."""
+    lines = [line for line in task.read if line not in task.private_lines]
+    return task if len(lines) == len(task.read) else task._replace(read=lines)

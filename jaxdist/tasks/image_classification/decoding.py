@@ -137,6 +137,19 @@ def _white(image: Image.Image) -> int:
     return 2 ** (tags.get(BITS_PER_SAMPLE, (32,))[0] - 1) - 1
 
 
+def resize_whole(picture: Path, *, height: int, width: int, channels: int) -> np.ndarray:
+    """Decodes an image as `square` does, but all of it, to uint8 [height, width, channels].
+
+    With two or four channels, the last one is the opacity.
+    """
+    image = _interpolable(_loaded(picture, 2 * max(height, width), None))
+    image = image.resize((width, height), Image.Resampling.BILINEAR)
+    mode = ("L", "LA", "RGB", "RGBA")[channels - 1]
+    if image.has_transparency_data and not mode.endswith("A"):
+        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    return np.atleast_3d(np.asarray(image.convert(mode)))
+
+
 def lacks_decoder(path: str) -> bool:
     """Whether a file is named like an iPhone photo, and no package that decodes it is registered."""
     heic = path.lower().endswith((".heic", ".heif"))

@@ -6,7 +6,7 @@ from jaxdist import data, models
 from jaxdist.algorithms.local_updates.client_sampling import Cohort
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
-from jaxdist.tasks.image_classification.images_task import Split, images
+from jaxdist.tasks.image_classification.images_task import Split, images, name_data_set
 
 Model = Literal["mlp", "resnet", "vit", "inception"]
 
@@ -64,7 +64,7 @@ def digits(
     if model not in networks:
         raise Refused(f"model={model!r} is unknown; write one of {', '.join(get_args(Model))}")
     loaded = data.digits.load()
-    return images(
+    task = images(
         {"image": loaded.train_images, "label": loaded.train_labels},
         {"image": loaded.test_images, "label": loaded.test_labels},
         workers=workers,
@@ -76,4 +76,6 @@ def digits(
         model=networks[model],
         shares=None if cohort is None else cohort.clients,
         visit=None if cohort is None else lambda step: cohort(step // local_steps),
+        class_names=[*"0123456789"],
     )
+    return name_data_set(task, "digits")

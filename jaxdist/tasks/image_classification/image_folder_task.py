@@ -10,10 +10,12 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from jaxdist import data, models
+from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.record_stream import RecordStream, count_site_workers, shard_records
 from jaxdist.errors import Refused
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
+from jaxdist.tasks.class_counts import LISTED_CLASSES, describe_classes
 from jaxdist.tasks.image_classification import private_images
 from jaxdist.tasks.image_classification.augment import Augmentation, flip
 from jaxdist.tasks.image_classification.classifier import classifier
@@ -64,8 +66,8 @@ def image_folder(
       workers: the number of workers, which share the training images.
       pretrained: the name of a model on Hugging Face, or its folder, see `jd.models.load_pretrained`:
         `"timm/resnet18.a1_in1k"`. It gets a new last layer.
-      model: instead of `pretrained`, a Flax module from images [examples, side, side, 3] to logits. It may
-        have batch norms if it takes `train`. If both are None, a `jd.models.ResNet` is trained from scratch.
+      model: instead of `pretrained`, a model from images [examples, side, side, 3] to logits, of any kind
+        that `jd.tasks.images` takes. If both are None, a `jd.models.ResNet` is trained from scratch.
       classes: the names of the classes in the order of the logits. None means those of the folders, sorted.
       side: the side in pixels to which images are resized.
       batch_size: images per worker and step.
@@ -121,12 +123,18 @@ def image_folder(
     train = parts.pop("train")
     for part in parts.values():
         warn_of_copies(train.folder, train.files, part.folder, part.files)
-    read = []
+    if private:
+        read = [f"{len(train.classes):,} classes: {list_names(train.classes, LISTED_CLASSES)}"]
+    else:
+        read = [
+            describe_classes(f"{name} of this process" if local else name, x.labels, x.classes)
+            for name, x in {"train": train, **parts}.items()
+        ]
     if not parts:
         parts = {"train": private_images.select_evaluated(train)}
-        read = [
+        read.append(
             "all images are trained on, so the metrics are optimistic; add a folder test next to train"
-        ]
+        )
     params, (mean, std), body = None, IMAGENET, ()
     if pretrained is not None:
         model, params, mean, std, body = pretrained_classifier(

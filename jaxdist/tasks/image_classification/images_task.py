@@ -1,6 +1,6 @@
 """Classification of examples that fit in memory: shared by the tasks of images and signals."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, get_args
 
@@ -10,6 +10,7 @@ from jaxdist import data, models
 from jaxdist.errors import Refused
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
+from jaxdist.tasks.class_counts import describe_classes
 from jaxdist.tasks.image_classification.augment import Augmentation
 from jaxdist.tasks.image_classification.classifier import classifier
 
@@ -37,6 +38,7 @@ def images(
     test_batch_size: int | None = None,
     shares: int | None = None,
     visit: Callable[[int], Any] | None = None,
+    class_names: Sequence[str] = (),
 ) -> Task:
     """Classifies images, by default with an MLP of one hidden layer.
 
@@ -50,7 +52,9 @@ def images(
         different.
       seed: the seed of the split and of the order of the images.
       white: the largest pixel value; images are divided by it on the device.
-      model: a Flax module from images to logits. None means `models.MLP()`, 64 hidden units, 10 classes.
+      model: from images to logits: a module of Flax Linen, Flax NNX or Equinox, a function of a key that
+        makes one of the last two, a transformed function of Haiku, or a model of Keras. It may have batch
+        norms and dropout. None means `models.MLP()`, 64 hidden units, 10 classes.
       field: the key of the images, or of other inputs of the model, in `train` and `test`.
       classes: the number of classes; the labels of the first batch are checked.
       mean: the mean of each channel, from 0 to 1: subtracted on the device after the division by `white`.
@@ -60,10 +64,11 @@ def images(
       test_batch_size: test images per batch. None means all at once.
       shares: the number of shards of the training images. None means one per worker.
       visit: see `jd.data.Stream`.
+      class_names: the names of the classes, in the order of the labels. Empty means their numbers.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, ...], and `label`, int32. Its evaluation
-      `test` has the metric `accuracy`.
+      `test` has the metric `accuracy`. If the images are uint8, `jaxdist predict` takes image files.
 
     Raises:
       Refused: the split is unknown, or `workers` or `batch_size` is not positive.
@@ -80,6 +85,15 @@ def images(
         augment=augment,
     )
     test_accuracy = evaluation.accuracy(functions.logits, test, top=top, batch_size=test_batch_size)
+    metadata = _describe_pixels(train[field], white) if field == "image" else {}
+    names = [str(name) for name in class_names]
+    if names:
+        metadata["classes"] = names
+    counts = [
+        describe_classes(part, examples["label"], names, unit=f"{field}s")
+        for part, examples in (("train", train), ("test", test))
+        if _has_classes(examples, max(classes, len(names)))
+    ]
     return Task(
         init=functions.init,
         loss_fn=functions.loss_fn,
@@ -88,8 +102,31 @@ def images(
         check=partial(data.check_batch, classes=classes),
         predict=functions.predict,
         example=train[field][:1],
+        metadata=metadata,
         mutable=functions.mutable,
+        read=counts,
+        private_lines=counts,
     )
+
+
+def name_data_set(task: Task, name: str) -> Task:
+    """Records in the metadata of a task that its data are a public set."""
+    return task._replace(metadata={"data_set": name, **task.metadata})
+
+
+def _has_classes(examples: Any, classes: int) -> bool:
+    """Whether the labels can be counted. Others are rejected later, unless the user replaces the loss."""
+    labels = np.asarray(examples.get("label") if isinstance(examples, Mapping) else None)
+    is_integer = labels.ndim == 1 and labels.dtype.kind in "iu"
+    return is_integer and bool(np.all((labels >= 0) & (labels < classes)))
+
+
+def _describe_pixels(images: np.ndarray, white: int) -> dict[str, Any]:
+    """The metadata by which a file becomes such an image; empty if no file can."""
+    has_channels = images.ndim == 4 and images.shape[-1] <= 4
+    if images.dtype != np.uint8 or not (has_channels or images.ndim == 3):
+        return {}
+    return {"image_shape": [*images.shape[1:]], "white": int(white)}
 
 
 def shards_of(

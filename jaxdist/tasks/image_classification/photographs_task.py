@@ -9,8 +9,10 @@ import numpy as np
 
 from jaxdist import data
 from jaxdist.data.tfds_reading import split_checks
+from jaxdist.data.tfds_reading.arrays import list_class_names
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
+from jaxdist.tasks.class_counts import describe_classes
 from jaxdist.tasks.image_classification.augment import Augmentation, flip
 from jaxdist.tasks.image_classification.classifier import classifier
 
@@ -42,8 +44,7 @@ def photographs(
       workers: the number of workers.
       name: the name of a data set that TFDS has prepared, with features `image` and `label`:
         `"tfds:imagenet2012"`.
-      model: a Flax module from images [examples, side, side, 3] to logits. If it takes `train`, it
-        may have batch norms.
+      model: a model from images [examples, side, side, 3] to logits, as in `jd.tasks.images`.
       classes: the number of classes.
       side: the side in pixels to which crops are resized.
       batch_size: photographs per worker and step.
@@ -58,15 +59,21 @@ def photographs(
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Returns:
-      A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32.
+      A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32. Its
+      `metadata` are those of `jd.tasks.image_folder`. A run counts the classes in a sample of each split.
 
     Raises:
       Refused: the data set is not prepared (the message shows the command), or a number is not positive.
     """
     train_source = data.photographs.load(name, train, data_dir=data_dir)
     test_source = data.photographs.load(name, test, data_dir=data_dir)
-    for source in (train_source, test_source):
-        split_checks.check_sampled_labels(source, name=name, classes=classes)
+    sources: dict[str, Any] = {"train": train_source, "test": test_source}
+    samples = {
+        part: split_checks.check_sampled_labels(source, name=name, classes=classes)
+        for part, source in sources.items()
+    }
+    names = list_class_names(sources["train"].dataset_info.features["label"])
+    counts = [describe_classes(x, samples[x], names, total=len(sources[x])) for x in sources]
     data.tfds.warn_of_overlap(name, train=train, test=test, data_dir=data_dir)
 
     functions = classifier(
@@ -84,5 +91,14 @@ def photographs(
         check=partial(data.check_batch, classes=classes),
         predict=functions.predict,
         example=np.zeros((1, side, side, 3), np.uint8),
+        metadata={
+            "data_set": name,
+            "classes": names,
+            "side": int(side),
+            "mean": [*map(float, mean)],
+            "std": [*map(float, std)],
+        },
         mutable=functions.mutable,
+        read=counts,
+        private_lines=counts,
     )

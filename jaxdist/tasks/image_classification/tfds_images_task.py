@@ -10,9 +10,11 @@ from jaxdist.data.tfds_reading.folder import Folder
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.image_classification.augment import Augmentation
-from jaxdist.tasks.image_classification.images_task import Split, images
+from jaxdist.tasks.image_classification.images_task import Split, images, name_data_set
+from jaxdist.tasks.stored_runs import support_stored_runs
 
 
+@support_stored_runs
 def tfds_images(
     workers: int,
     *,
@@ -41,8 +43,8 @@ def tfds_images(
     Args:
       workers: the number of workers that share the training images.
       name: the name of the data set, see `jd.data.tfds.load`.
-      model: a Flax module from images [examples, height, width, channels] to logits, for example
-        `jd.models.ResNet(classes=10, small_images=True)`. If it takes `train`, it may have batch norms.
+      model: a model from images [examples, height, width, channels] to logits, as in `jd.tasks.images`, for
+        example `jd.models.ResNet(classes=10, small_images=True)`.
       classes: the number of classes.
       batch_size: images per worker and step.
       split: `"iid"`: at random; `"by_label"`: sorted by label and cut into shards; `"dirichlet"`: in between.
@@ -61,7 +63,7 @@ def tfds_images(
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, height, width, channels], and `label`, int32.
-      Its evaluation `test` has the metric `accuracy`.
+      Its evaluation `test` has the metric `accuracy`, and its `metadata` have the names of the `classes`.
 
     Raises:
       Refused: the data set is not prepared (the message shows the command), its images differ in size, the
@@ -70,7 +72,7 @@ def tfds_images(
     folder = Folder(data.tfds.find(name, data_dir=data_dir), name)
     examples = [_load_images(folder, part, label=label) for part in (train, test)]
     split_checks.warn_of_overlap(folder, train, test)
-    return images(
+    task = images(
         *examples,
         workers=workers,
         batch_size=batch_size,
@@ -85,7 +87,9 @@ def tfds_images(
         augment=augment,
         top=top,
         test_batch_size=test_batch_size,
+        class_names=arrays.load_class_names(folder, label),
     )
+    return name_data_set(task, name)
 
 
 def _load_images(folder: Folder, split: Any, *, label: str) -> dict[str, Any]:

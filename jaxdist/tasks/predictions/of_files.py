@@ -1,7 +1,7 @@
 """Predictions for image and audio files."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -10,6 +10,7 @@ import numpy as np
 
 from jaxdist.data.readers.cells import spelling
 from jaxdist.errors import Refused
+from jaxdist.tasks.class_counts import complete_names
 from jaxdist.tasks.predictions.results import Results, spread
 from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.predicting import outputs_of
@@ -20,16 +21,19 @@ Progress = Callable[[int, int], None]
 
 def predict_images(model: Any, path: Path, progress: Progress) -> Results:
     """Classifies an image, or each one below a folder. Its true class is the name of a parent folder."""
-    from jaxdist.tasks.image_classification import decoding, photographs
+    from jaxdist.tasks.image_classification import decoding
 
     files = _files(path, decoding.is_image, "images")
-    label, side = Label("class", tuple(model.metadata["classes"])), model.metadata["side"]
     outputs, problems = _each(
         files,
-        lambda file: photographs.read([file], side=side)[0],
+        lambda file: _read_image(file, model.metadata),
         lambda pictures: outputs_of(model, np.stack(pictures)),
         progress,
     )
+    # A model may have more or fewer outputs than its data set has names.
+    names = model.metadata.get("classes", ())
+    count = next((len(output) for output in outputs if output is not None), len(names))
+    label = Label("class", tuple(complete_names(names, count)))
     classes = {spelling(name): i for i, name in enumerate(label.classes)}
     above = (
         [spelling(x) for x in file.absolute().parts[len(path.absolute().parts) - 2 : -1]]
@@ -43,6 +47,23 @@ def predict_images(model: Any, path: Path, progress: Progress) -> Results:
         if known is None and path in x.parent.parents
     ]
     return Results(_ids(files, path), problems, outputs, label, truth, unknown)
+
+
+def _read_image(file: Path, metadata: Mapping[str, Any]) -> np.ndarray:
+    """An image as the tests of a model saw theirs: the central square of a photograph, or else all of it."""
+    from jaxdist.tasks.image_classification import decoding, photographs
+
+    if "image_shape" not in metadata:
+        return photographs.read([file], side=metadata["side"])[0]
+
+    shape = metadata["image_shape"]
+    channels = shape[2] if len(shape) > 2 else 1
+    try:
+        pixels = decoding.resize_whole(file, height=shape[0], width=shape[1], channels=channels)
+    except decoding.Unreadable as error:
+        raise Refused(f"{file} cannot be decoded: {error}") from None
+    scaled = np.round(pixels * (min(metadata["white"], 255) / 255))
+    return scaled.astype(np.uint8).reshape(shape)
 
 
 def predict_audio(

@@ -26,7 +26,7 @@ def predict_file(
 
     Args:
       model: a model from `jd.load_model`, trained on `jd.tasks.table`, `sentiment`, `translation`,
-        `image_folder` or `speech`.
+        `speech`, or a task that classifies images.
       file: a table, a text file with one text per line, an image, an audio file, or a folder of images or
         audio files.
       judged: whether the true labels are read too, for `judged()` of the result.
@@ -48,11 +48,11 @@ def predict_file(
         return of_rows.of_table(model, path, given, head_of=head_of, judged=judged)
     if "inputs" in known or "subwords" in known:
         return of_rows.of_texts(model, path, given, judged=judged)
-    if {"classes", "side", "mean"} <= {*known}:
+    if {"classes", "side", "mean"} <= {*known} or {"image_shape", "white"} <= {*known}:
         return of_files.predict_images(model, path, progress)
     if "letters" in known:
         return of_files.predict_audio(model, path, progress, encoding=given.encoding, judged=judged)
     raise Refused(
-        "the model does not say how files become its inputs, unlike the models of the configs table, "
-        "sentiment, translation, image_folder and speech; write jd.load_model(RUN).predict(inputs)"
+        "the model does not say how files become its inputs, unlike the classifiers of images and the models "
+        "of table, sentiment, translation and speech; write jd.load_model(RUN).predict(inputs)"
     )

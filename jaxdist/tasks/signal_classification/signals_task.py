@@ -5,7 +5,7 @@ from typing import Any, Literal, get_args
 from jaxdist import data, models
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
-from jaxdist.tasks.image_classification.images_task import Split, images
+from jaxdist.tasks.image_classification.images_task import Split, images, name_data_set
 
 Model = Literal["linear", "mlp", "cnn", "gru"]
 
@@ -57,7 +57,7 @@ def signals(
     if model not in networks:
         raise Refused(f"model={model!r} is unknown; write one of {', '.join(get_args(Model))}")
     loaded = data.mnist1d.load(shuffled=shuffled)
-    return images(
+    task = images(
         {"signal": loaded.train_signals, "label": loaded.train_labels},
         {"signal": loaded.test_signals, "label": loaded.test_labels},
         workers=workers,
@@ -68,4 +68,6 @@ def signals(
         white=1,
         model=networks[model],
         field="signal",
+        class_names=[*"0123456789"],
     )
+    return name_data_set(task, "mnist1d")
