@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from jaxdist.data.batches import shard_batch as shard_batch
     from jaxdist.data.checks import check_batch as check_batch
     from jaxdist.data.full_batch import FullBatch as FullBatch
+    from jaxdist.data.parallel.mapping import map_examples as map_examples
+    from jaxdist.data.parallel.mapping import map_test_examples as map_test_examples
     from jaxdist.data.prefetching import prefetch as prefetch
     from jaxdist.data.preparing import prepare as prepare
     from jaxdist.data.process_local import ProcessLocal as ProcessLocal

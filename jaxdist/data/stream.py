@@ -60,6 +60,8 @@ class Stream:
     # permutation costs as much as gathering an epoch.
     _orders: list[dict[int, np.ndarray]] = field(init=False, repr=False)
 
+    _returns_new_arrays = True
+
     def __post_init__(self) -> None:
         arrays = jax.tree.map(np.asarray, self.examples)
         count = _count(arrays)

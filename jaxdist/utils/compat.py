@@ -203,7 +203,8 @@ def nnx_variable_slots() -> Any:
 
 @_optional(
     "threading._register_atexit",
-    consequence="A script that does not close its jd.Site may wait for the other sites at its end.",
+    consequence="A script that does not close its jd.Site may wait for the other sites at its end, "
+    "and any script for its data loading processes.",
 )
 def register_before_threads_end() -> Any:
     """Like `atexit.register`, for a function that runs before Python waits for other threads."""

@@ -5,16 +5,20 @@ run the main script again, so that scripts without a guard and notebooks work.
 """
 
 import contextlib
+import functools
 import os
 import sys
 import threading
 import time
 import warnings
+import weakref
 from collections.abc import Callable, Iterator
+from concurrent.futures import BrokenExecutor, Future
 from multiprocessing import resource_tracker
 from typing import Any, Self
 
 from jaxdist.errors import Refused
+from jaxdist.utils import compat
 from jaxdist.utils.job_signals import block_job_signals
 from jaxdist.utils.result_warnings import ResultWarning, warn
 
@@ -28,6 +32,7 @@ CHILD_ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
     "MKL_NUM_THREADS": "1",
+    "OPENCV_FOR_THREADS_NUM": "1",
     VARIABLE: "0",
     # Otherwise loky replaces a process that has imported a large library, and warns of a leak.
     "LOKY_MAX_MEMORY_LEAK_SIZE": str(2**60),
@@ -35,6 +40,7 @@ CHILD_ENVIRONMENT = {
 
 # In a process of a pool, this holds its function.
 _functions: list[Callable[..., Any]] = []
+_pools: weakref.WeakSet["ProcessPool"] = weakref.WeakSet()
 _start_lock = threading.Lock()
 
 
@@ -54,16 +60,21 @@ def count_cores() -> int:
 class Call:
     """A call of the function of a pool, which may still be running."""
 
-    def __init__(self, future: Any) -> None:
+    def __init__(self, future: Any, has_died: threading.Event) -> None:
         self.future = future
+        self._has_died = has_died
 
     def result(self) -> Any:
         """Waits for the result, and issues the warnings of the function in this process.
 
         Raises:
-          concurrent.futures.BrokenExecutor: a process of the pool has died.
+          BrokenExecutor: a process of the pool has died.
         """
-        result, caught = self.future.result()
+        try:
+            result, caught = self.future.result()
+        except BrokenExecutor:
+            self._has_died.set()
+            raise
         while caught:
             message, category = caught.pop(0)
             if category is ResultWarning:
@@ -90,6 +101,8 @@ class ProcessPool:
     def __init__(self, function: Callable[..., Any], *, processes: int) -> None:
         import loky
 
+        self._has_died = threading.Event()
+        self._parent_id = os.getpid()
         # A process imports these first, which lets it find the functions of configs.
         finders = [type(x) for x in sys.meta_path if type(x).__module__.startswith("jaxdist.")]
         with _silence_trackers(), block_job_signals():
@@ -101,21 +114,50 @@ class ProcessPool:
             )
             # This unblocks two of the signals, so it may not happen when the processes start.
             resource_tracker.ensure_running()
+        _pools.add(self)
 
     def submit(self, *args: Any) -> Call:
         """Starts `function(*args)` in the next free process."""
-        with block_job_signals():
-            return Call(self._executor.submit(_call, args))
+        try:
+            with block_job_signals():
+                future = self._executor.submit(_call, args)
+        except BrokenExecutor as error:
+            future = Future()
+            future.set_exception(error)
+        _close_pools_at_exit()
+        return Call(future, self._has_died)
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether calls would fail: a result has shown that a process has died, or this one was forked."""
+        return self._has_died.is_set() or self._parent_id != os.getpid()
 
     def close(self) -> None:
         """Ends the processes at once."""
-        self._executor.shutdown(kill_workers=True)
+        if self._parent_id == os.getpid():
+            self._executor.shutdown(kill_workers=True)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
         self.close()
+
+
+@functools.cache
+def _close_pools_at_exit() -> None:
+    """Lets the pools end before loky's own exit function, which would wait for all calls.
+
+    The last such function runs first, and loky registers its own with the first call.
+    """
+
+    def close_pools() -> None:
+        for pool in list(_pools):
+            pool.close()
+
+    register = compat.register_before_threads_end()
+    if register is not None:
+        register(close_pools)
 
 
 @contextlib.contextmanager

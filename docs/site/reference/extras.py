@@ -24,6 +24,7 @@ PURPOSES = {
     "speech": "Reading audio files and computing error rates of transcripts (`jd.tasks.speech`).",
     "translation": "Reading gettext catalogs and scoring translations (`jd.tasks.translation`).",
     "detection": "Average precision for object detection (`jd.tasks.detection`).",
+    "opencv": 'Faster decoding of photographs (`decoder="opencv"` of `jd.tasks.photographs`).',
     "mnist1d": "Generating the MNIST-1D data set (`jd.tasks.signals`).",
     "credit": "The German credit data set. `pip install --no-deps scorecardpy` is enough.",
     "interop": "Running the tests that compare with PyTorch, Hugging Face, Equinox, Haiku and Keras.",

@@ -143,7 +143,8 @@ class LocalLoader:
         """Reads the batches of one call, and puts them on the devices."""
         parts = batch_loading.batches_of(self._stream, steps, **self._selection)
         self._observe(parts)
-        if type(self._stream) is data.Stream:
+        # A subclass does not inherit the promise, because it may keep its batches.
+        if vars(type(self._stream)).get("_returns_new_arrays"):
             # Nothing else refers to its arrays, so XLA on CPU may use them without a copy.
             jax.tree.map(aligned_arrays.freeze, [batch for _, batch in parts])
         return [(part_steps, self._put(part_steps, batch)) for part_steps, batch in parts]

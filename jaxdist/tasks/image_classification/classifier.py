@@ -10,11 +10,8 @@ import optax
 
 from jaxdist.adapter.networks import get_weight_dtype, make_network
 from jaxdist.tasks.image_classification.augment import Augmentation
+from jaxdist.tasks.image_classification.decoding_jobs import IS_DECODED
 from jaxdist.type_aliases import Params
-
-IS_DECODED = (
-    "is_decoded"  # If a batch has this key, the examples for which it is false have no loss.
-)
 
 
 class Classifier(NamedTuple):

@@ -19,6 +19,7 @@ from jaxdist.tasks.class_counts import LISTED_CLASSES, describe_classes
 from jaxdist.tasks.image_classification import private_images
 from jaxdist.tasks.image_classification.augment import Augmentation, flip
 from jaxdist.tasks.image_classification.classifier import classifier
+from jaxdist.tasks.image_classification.decoding_jobs import Preprocess
 from jaxdist.tasks.image_classification.images_task import Split, shards_of
 from jaxdist.tasks.image_classification.pretrained_classifier import (
     HEADS,
@@ -52,6 +53,7 @@ def image_folder(
     layers: Layers = "all",
     sites: int = 1,
     private: bool = False,
+    preprocess: Preprocess | None = None,
 ) -> Task:
     """Classifies images by the folder that they are in: `cats/1.jpg`, `dogs/2.jpg`.
 
@@ -91,6 +93,8 @@ def image_folder(
         sites, and each site has the weight of its number of training images.
       private: prepares the images for `jd.DPSGD`. It needs `classes`, because the names of the folders are
         data. No image is held out, so without `test` the only evaluation is `train`.
+      preprocess: `preprocess(image, rng)` changes each training crop in the process that has decoded it; see
+        `jd.data.photographs.PhotographStream`.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32. Its
@@ -161,6 +165,7 @@ def image_folder(
         seed=seed,
         shards=shards,
         smallest_crop=smallest_crop,
+        preprocess=preprocess,
     )
 
     def accuracy(part: data.image_files.ImageFiles) -> Evaluation:
@@ -196,7 +201,9 @@ def image_folder(
     order = shard_records(
         len(train), workers=workers, sites=sites, batch_size=batch_size, seed=seed
     )
-    read_crops = partial(private_images.read_crops, train, side=side, smallest_crop=smallest_crop)
+    read_crops = private_images.make_crop_reader(
+        train, side=side, smallest_crop=smallest_crop, preprocess=preprocess
+    )
     return task._replace(
         stream=RecordStream(order, read_crops),
         data_digest=partial(private_images.digest_files, train),

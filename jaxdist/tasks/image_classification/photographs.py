@@ -1,8 +1,4 @@
-"""Photographs of any size, decoded and cropped when a batch needs them.
-
-Szegedy et al., Going Deeper with Convolutions, CVPR 2015. arXiv:1409.4842
-Krizhevsky et al., ImageNet Classification with Deep Convolutional Neural Networks, NeurIPS 2012.
-"""
+"""Photographs of any size, decoded and cropped when a batch needs them."""
 
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -15,17 +11,20 @@ from typing import Any
 import numpy as np
 
 from jaxdist.data import split, tfds
-from jaxdist.data.randomness import generator
+from jaxdist.data.parallel.batch_pool import Arrays, Plan
+from jaxdist.data.parallel.read_ahead import ReadAhead
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
+from jaxdist.tasks.image_classification import decoding, decoding_jobs
+from jaxdist.tasks.image_classification.crops import AREA
+from jaxdist.tasks.image_classification.crops import central_box as central_box
+from jaxdist.tasks.image_classification.crops import random_box as random_box
+from jaxdist.tasks.image_classification.crops import whole_box as whole_box
 from jaxdist.tasks.image_classification.decoding import Box
+from jaxdist.tasks.image_classification.decoding_jobs import IS_DECODED, Decoder, Preprocess
 from jaxdist.utils.arguments import is_count, is_share
-from jaxdist.utils.result_warnings import warn
+from jaxdist.utils.process_pool import count_cores
 
-# From Szegedy et al., section 6: the fraction of the area that a crop has, and its aspect ratio.
-AREA, RATIO = (0.08, 1.0), (3 / 4, 4 / 3)
-# Tests use the central 224 of 256 pixels.
-CENTRAL = 224 / 256
 # How many photographs are tried in place of one that cannot be decoded.
 TRIES = 50
 
@@ -62,6 +61,8 @@ class PhotographStream:
     on the seed and the step, so a run resumes from its step number. Where a photograph cannot be decoded, a
     warning names it, and another one of the same worker takes its place.
 
+    Unless the job is small, a process on each core decodes the photographs, a few steps ahead.
+
     Args:
       source: the photographs, from `load`, `jd.data.image_files.load` or `jd.data.coco.load`.
       workers: the number of workers.
@@ -71,6 +72,11 @@ class PhotographStream:
       shards: for each worker the indices of its photographs, see `jd.data.split`. None means evenly at
         random.
       smallest_crop: the smallest fraction of the area that a crop may have.
+      preprocess: `preprocess(image, rng)` changes each crop, uint8 [side, side, 3], in the process that has
+        decoded it, and returns one of the same shape. It must take all random numbers from the NumPy
+        generator `rng`, so that a run resumes exactly.
+      decoder: `"opencv"` takes less CPU time for ordinary JPEG files, and needs the extra `opencv`. Like
+        tf.data it resizes without antialiasing, so the pixels differ from those of `"pillow"`.
 
     Raises:
       Refused: a number is not positive, or there are fewer photographs than workers.
@@ -83,7 +89,12 @@ class PhotographStream:
     seed: int = field(kw_only=True)
     shards: Sequence[np.ndarray] | None = field(default=None, kw_only=True)
     smallest_crop: float = field(default=AREA[0], kw_only=True)
+    preprocess: Preprocess | None = field(default=None, kw_only=True)
+    decoder: Decoder = field(default="pillow", kw_only=True)
     _rows: Stream = field(init=False, repr=False)
+    _loader: ReadAhead = field(init=False, repr=False)
+
+    _returns_new_arrays = True
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "side", check_side(self.side))  # the dataclass is frozen
@@ -95,6 +106,9 @@ class PhotographStream:
         shards = self.shards or split.iid(len(rows), self.workers, seed=self.seed)
         stream = Stream(rows, shards, batch_size=self.batch_size, seed=self.seed)
         object.__setattr__(self, "_rows", stream)
+        object.__setattr__(
+            self, "_loader", decoding_jobs.make_loader(self.preprocess, self.decoder)
+        )
 
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
@@ -109,27 +123,43 @@ class PhotographStream:
         Raises:
           Refused: many photographs of a worker were tried, and none can be decoded.
         """
-        chosen = range(self.workers) if workers is None else workers
+        chosen = tuple(range(self.workers) if workers is None else workers)
         places = range(self.batch_size)[examples or slice(None)]
-        rows = self._rows.batch(step, workers=chosen, examples=examples)
-        owners = np.repeat(chosen, len(places))
+        make_plan = partial(self._plan_batch, workers=chosen, places=places)
+        batch = self._loader.load(step, make_plan, selection=(chosen, places))
+
+        for row in np.flatnonzero(~batch.pop(IS_DECODED)):
+            worker, place = divmod(int(row), len(places))
+            substitute = self._decode_substitute(step, chosen[worker], places[place])
+            for name, leaf in batch.items():
+                leaf[row] = substitute[name][0]
+        shape = (len(chosen), len(places))
+        return {name: leaf.reshape(*shape, *leaf.shape[1:]) for name, leaf in batch.items()}
+
+    def _plan_batch(self, step: int, *, workers: Sequence[int], places: range) -> Plan:
+        rows = self._rows.batch(step, workers=workers)[:, places].ravel()
+        seeds = [self._make_seed(step, worker, place) for worker in workers for place in places]
+        return decoding_jobs.plan_random_crops(
+            self.source, rows, seeds, side=self.side, smallest_crop=self.smallest_crop
+        )
+
+    def _make_seed(self, step: int, worker: int, place: int) -> tuple[int, ...]:
         # Crops are seeded with three counters and the data order with two, so the two are independent.
-        draws = [
-            generator(self.seed, step, w * self.batch_size + i, 0) for w in chosen for i in places
-        ]
-        boxes = [partial(random_box, draw=draw, smallest=self.smallest_crop) for draw in draws]
-        batch, missing = decode_or_warn(self.source, rows.ravel(), boxes, self.side)
+        return int(self.seed), int(step), int(worker) * self._rows.batch_size + place, 0
+
+    def _decode_substitute(self, step: int, worker: int, place: int) -> Arrays:
+        """Decodes another photograph of a worker in place of a damaged one."""
+        seed = self._make_seed(step, worker, place)
+        draw = np.random.default_rng(seed)
+        box = partial(random_box, draw=draw, smallest=self.smallest_crop)
         for _ in range(TRIES):
-            if not len(missing):
-                return {k: x.reshape(*rows.shape, *x.shape[1:]) for k, x in batch.items()}
-            others = [draws[i].choice(self._rows.shards[int(owners[i])]) for i in missing]
-            again = [boxes[i] for i in missing]
-            more, still = decode_or_warn(self.source, np.array(others), again, self.side)
-            for name, leaf in more.items():
-                batch[name][missing] = leaf
-            missing = missing[still]
+            rows = np.array([draw.choice(self._rows.shards[worker])])
+            job = decoding_jobs.make_job(self.source, rows, [box], side=self.side, seeds=[seed])
+            substitute = decoding_jobs.decode(job, preprocess=self.preprocess, decoder=self.decoder)
+            if substitute[IS_DECODED].all():
+                return substitute
         raise Refused(
-            f"{TRIES} photographs of worker {owners[missing[0]]} cannot be decoded (see the warnings): "
+            f"{TRIES} photographs of worker {worker} cannot be decoded (see the warnings): "
             "expected JPEG, PNG or another format that Pillow reads"
         )
 
@@ -157,11 +187,18 @@ def central_batches(
         raise Refused(f"batch_size={batch_size!r}: expected one or more; write batch_size=256")
     batch_size = int(batch_size)
 
+    steps = -(-len(source) // batch_size)
+    loader = decoding_jobs.make_loader()
+
+    def make_plan(step: int) -> Plan:
+        rows = np.arange(step * batch_size, min((step + 1) * batch_size, len(source)))
+        return decoding_jobs.plan_crops(source, rows, [cut] * len(rows), side=side)
+
     def batches() -> Iterator[dict[str, np.ndarray]]:
         rest: dict[str, np.ndarray] = {}
-        for start in range(0, len(source), batch_size):
-            rows = np.arange(start, min(start + batch_size, len(source)))
-            batch, missing = decode_or_warn(source, rows, [cut] * len(rows), side)
+        for step in range(steps):
+            batch = loader.load(step, make_plan, end=steps)
+            missing = np.flatnonzero(~batch.pop(IS_DECODED))
             if rest or len(missing):  # batches of another size would be compiled again
                 batch = {k: np.delete(x, missing, 0) for k, x in batch.items()}
                 batch = {k: np.concatenate([rest.get(k, x[:0]), x]) for k, x in batch.items()}
@@ -198,7 +235,6 @@ def read(
       ...     read([file.name], side=8).shape
       (1, 8, 8, 3)
     """
-    from jaxdist.tasks.image_classification import decoding
 
     def square(file: str | os.PathLike[str]) -> np.ndarray:
         try:
@@ -206,14 +242,14 @@ def read(
         except decoding.Unreadable as error:
             raise Refused(f"{os.fspath(file)} cannot be decoded: {error}") from None
 
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    with ThreadPoolExecutor(count_cores()) as pool:
         return np.stack([*pool.map(square, files)])
 
 
 def decoded(
     source: Any, rows: np.ndarray, boxes: Sequence[Callable[[int, int], Box]], *, side: int
 ) -> dict[str, np.ndarray]:
-    """Reads some photographs, and decodes them in parallel threads.
+    """Reads and decodes some photographs; many of them in parallel processes.
 
     Args:
       source: the photographs, from `load` or `jd.data.image_files.load`.
@@ -237,77 +273,10 @@ def decode_or_warn(
     source: Any, rows: np.ndarray, boxes: Sequence[Callable[[int, int], Box]], side: int
 ) -> tuple[dict[str, np.ndarray], np.ndarray]:
     """Returns a batch as in `decoded`, and the indices of the undecodable images, of which it warns."""
-    from jaxdist.tasks.image_classification import decoding
-
-    images = np.zeros((len(rows), side, side, 3), np.uint8)
-    regions = np.tile(np.array([0, 0, 1, 1], np.float32), (len(rows), 1))
-    examples = source.__getitems__(rows.tolist())
-
-    def decode(place: int) -> str:
-        def region(width: int, height: int) -> Box:
-            box = boxes[place](width, height)
-            regions[place] = np.divide(box, (width, height, width, height))
-            return box
-
-        picture, size = examples[place]["image"], examples[place].get("size")
-        try:
-            images[place] = decoding.square(picture, region, side=side, size=size)
-        except decoding.Unreadable as error:
-            return str(error)
-        return ""
-
-    # Pillow releases the GIL while it decodes.
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        reasons = [*pool.map(decode, range(len(rows)))]
-    missing = np.flatnonzero([*map(bool, reasons)])
-    for place in missing:
-        image = examples[place]["image"]
-        name = f"photograph {rows[place]}" if isinstance(image, bytes) else image
-        warn(f"{name} is left out: {reasons[place]}", stacklevel=3)
-    targets = getattr(source, "targets", _labels)
-    return {"image": images, **targets(examples, regions)}, missing
-
-
-def _labels(examples: Sequence[dict[str, Any]], regions: np.ndarray) -> dict[str, np.ndarray]:
-    """The labels of some photographs. A source with boxes has a method `targets` instead."""
-    return {"label": np.array([example.get("label", 0) for example in examples], np.int32)}
-
-
-def random_box(
-    width: int, height: int, draw: np.random.Generator, *, smallest: float = AREA[0]
-) -> Box:
-    """A random crop with at least a given fraction of the area: its left, top, right and bottom edge.
-
-    Example:
-      >>> left, upper, right, lower = random_box(400, 300, np.random.default_rng(0))
-      >>> bool(0.08 <= (right - left) * (lower - upper) / (400 * 300) <= 1)
-      True
-    """
-    for _ in range(10):
-        area = draw.uniform(smallest, AREA[1]) * width * height
-        ratio = np.exp(draw.uniform(*np.log(RATIO)))
-        across, down = (area * ratio) ** 0.5, (area / ratio) ** 0.5
-        if across <= width and down <= height:
-            left, upper = draw.uniform(0, width - across), draw.uniform(0, height - down)
-            return left, upper, left + across, upper + down
-    return central_box(width, height)
-
-
-def central_box(width: int, height: int) -> Box:
-    """The central square of a photograph, with 7/8 of its shorter side.
-
-    Example:
-      >>> central_box(400, 320)
-      (60.0, 20.0, 340.0, 300.0)
-    """
-    square = CENTRAL * min(width, height)
-    left, upper = (width - square) / 2, (height - square) / 2
-    return left, upper, left + square, upper + square
-
-
-def whole_box(width: int, height: int) -> Box:
-    """The whole photograph, which is resized to a square regardless of its aspect ratio."""
-    return 0, 0, width, height
+    plan = decoding_jobs.plan_crops(source, rows, boxes, side=side)
+    batch = decoding_jobs.make_loader().load_alone(plan)
+    is_decoded = batch.pop(IS_DECODED)
+    return batch, np.flatnonzero(~is_decoded)
 
 
 def check_side(side: int) -> int:

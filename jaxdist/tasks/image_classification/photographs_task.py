@@ -15,6 +15,7 @@ from jaxdist.tasks.base import Task
 from jaxdist.tasks.class_counts import describe_classes
 from jaxdist.tasks.image_classification.augment import Augmentation, flip
 from jaxdist.tasks.image_classification.classifier import classifier
+from jaxdist.tasks.image_classification.decoding_jobs import Decoder, Preprocess
 
 
 def photographs(
@@ -34,8 +35,10 @@ def photographs(
     train: str = "train",
     test: str = "validation",
     data_dir: str | os.PathLike[str] | None = None,
+    preprocess: Preprocess | None = None,
+    decoder: Decoder = "pillow",
 ) -> Task:
-    """Classifies photographs, with any model. Each process decodes them in as many threads as it has cores.
+    """Classifies photographs, with any model. A process on each core decodes them.
 
     Training uses random crops, see `jd.data.photographs`, and mirrors half of them. Tests use the central
     square. The photographs are split evenly at random over the workers.
@@ -57,6 +60,9 @@ def photographs(
       train: the training split in TFDS syntax, for example `"train[:99%]"`.
       test: the test split.
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      preprocess: `preprocess(image, rng)` changes each training crop in the process that has decoded it; see
+        `jd.data.photographs.PhotographStream`.
+      decoder: `"opencv"` decodes the training images faster, and with slightly other pixels.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32. Its
@@ -81,7 +87,13 @@ def photographs(
     )
     central = data.photographs.central_batches(test_source, side=side, batch_size=test_batch_size)
     stream = data.photographs.PhotographStream(
-        train_source, workers=workers, batch_size=batch_size, side=side, seed=seed
+        train_source,
+        workers=workers,
+        batch_size=batch_size,
+        side=side,
+        seed=seed,
+        preprocess=preprocess,
+        decoder=decoder,
     )
     return Task(
         init=functions.init,

@@ -2,34 +2,35 @@
 
 import hashlib
 import os
-from functools import partial
+from collections.abc import Callable
 
 import numpy as np
 
-from jaxdist.tasks.image_classification.classifier import IS_DECODED
+from jaxdist.tasks.image_classification import decoding_jobs
 from jaxdist.tasks.image_classification.image_files import ImageFiles
-from jaxdist.tasks.image_classification.photographs import decode_or_warn, random_box
 
 EVALUATED_IMAGES = 1000
 
 
-def read_crops(
+def make_crop_reader(
     images: ImageFiles,
-    indices: np.ndarray,
-    generator: np.random.Generator,
     *,
     side: int,
     smallest_crop: float,
-) -> dict[str, np.ndarray]:
-    """Random crops of some images. A damaged one has no loss, because a substitute would count twice."""
-    # Each image has a generator of its own, because threads decode them in any order.
-    seeds = generator.integers(2**63, size=(len(indices), 2))
-    boxes = [
-        partial(random_box, draw=np.random.default_rng(seed), smallest=smallest_crop)
-        for seed in seeds
-    ]
-    batch, damaged = decode_or_warn(images, indices, boxes, side)
-    return batch | {IS_DECODED: ~np.isin(np.arange(len(indices)), damaged)}
+    preprocess: decoding_jobs.Preprocess | None = None,
+) -> Callable[[np.ndarray, np.random.Generator], dict[str, np.ndarray]]:
+    """Reads random crops by index. A damaged image has no loss, because a substitute would count twice."""
+    loader = decoding_jobs.make_loader(preprocess)
+
+    def read_crops(indices: np.ndarray, generator: np.random.Generator) -> dict[str, np.ndarray]:
+        # Each image has a generator of its own, because processes decode them in any order.
+        seeds = generator.integers(2**63, size=(len(indices), 2)).tolist()
+        plan = decoding_jobs.plan_random_crops(
+            images, indices, seeds, side=side, smallest_crop=smallest_crop
+        )
+        return loader.load_alone(plan)
+
+    return read_crops
 
 
 def select_evaluated(images: ImageFiles) -> ImageFiles:

@@ -7,6 +7,20 @@ import numpy as np
 
 # An object of which a crop shows a smaller fraction of the area is no longer recognizable.
 VISIBLE = 0.3
+# Objects that a detector may ignore: crowds, and those that VOC marks as difficult.
+NOT_COUNTED = ("is_crowd", "is_difficult")
+
+
+def read_boxes(fields: Mapping[str, Any]) -> dict[str, np.ndarray]:
+    """Reads the boxes of an image, as `crop_boxes` takes them, from the fields of a record of TFDS."""
+    edges = np.array(fields["objects/bbox"].float_list.value, np.float32).reshape(-1, 4)
+    label = np.array(fields["objects/label"].int64_list.value, np.int32)
+    crowd = np.zeros(len(label), bool)
+    for name in NOT_COUNTED:
+        if f"objects/{name}" in fields:
+            crowd |= np.array(fields[f"objects/{name}"].int64_list.value, bool)
+    # TFDS has the upper side first.
+    return {"box": edges[:, [1, 0, 3, 2]], "label": label, "crowd": crowd}
 
 
 def crop_boxes(

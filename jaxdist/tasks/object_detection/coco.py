@@ -6,6 +6,7 @@ Lin et al., Microsoft COCO: Common Objects in Context, ECCV 2014. arXiv:1405.031
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from jaxdist import limits
 from jaxdist.data.readers.byte_streams import read_content
 from jaxdist.errors import Refused
 from jaxdist.storage import home
+from jaxdist.tasks.image_classification.photograph_sources import LoadedExamples
 from jaxdist.tasks.object_detection import boxes
 from jaxdist.utils.result_warnings import warn
 
@@ -74,8 +76,16 @@ class BoxedFiles:
         self, examples: Sequence[Mapping[str, Any]], regions: np.ndarray
     ) -> dict[str, np.ndarray]:
         """The boxes of a batch, see `jaxdist.tasks.object_detection.boxes.crop_boxes`."""
-        most = int(np.diff(self.ends, prepend=0).max())
-        return boxes.crop_boxes(examples, regions, most=max(most, 1))
+        return boxes.crop_boxes(examples, regions, most=self._most_boxes)
+
+    def select_examples(self, pictures: np.ndarray) -> LoadedExamples:
+        """The files and boxes of some images, for the process that decodes them."""
+        targets = partial(boxes.crop_boxes, most=self._most_boxes)
+        return LoadedExamples(self.__getitems__(pictures.tolist()), targets)
+
+    @cached_property
+    def _most_boxes(self) -> int:
+        return max(int(np.diff(self.ends, prepend=0).max()), 1)
 
     def kinds(self) -> np.ndarray:
         """For each image, the class of most of its boxes; the number of classes if it has no box."""

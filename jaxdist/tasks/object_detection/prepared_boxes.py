@@ -6,18 +6,18 @@ Everingham et al., The Pascal Visual Object Classes (VOC) Challenge, IJCV 2010. 
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.tasks.image_classification import photographs
+from jaxdist.tasks.image_classification.photograph_sources import RecordExamples
 from jaxdist.tasks.object_detection import boxes
 
 # COCO has at most 93 boxes in an image, and VOC 42.
 MOST = 100
-# Objects that a detector may ignore: crowds, and those that VOC marks as difficult.
-NOT_COUNTED = ("is_crowd", "is_difficult")
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,17 +38,12 @@ class PreparedBoxes:
         return len(self.rows)
 
     def __getitems__(self, pictures: Sequence[int]) -> list[dict[str, Any]]:
-        examples = []
-        for example in self.source.__getitems__(self.rows[pictures].tolist()):
-            marked = example["objects"]
-            # TFDS has the upper side first.
-            box = np.reshape(marked["bbox"], (-1, 4))[:, [1, 0, 3, 2]]
-            label = np.asarray(marked["label"], np.int32)
-            crowd = np.zeros(len(label), bool)
-            for name in NOT_COUNTED:
-                crowd |= np.asarray(marked.get(name, crowd), bool)
-            examples.append({"image": example["image"], "box": box, "label": label, "crowd": crowd})
-        return examples
+        return self.select_examples(np.asarray(pictures, int)).__getitems__(range(len(pictures)))
+
+    def select_examples(self, pictures: np.ndarray) -> RecordExamples:
+        """The records of some images, for the process that decodes them."""
+        records = self.source.data_source.take(self.rows[pictures])
+        return RecordExamples(records, boxes.read_boxes, partial(boxes.crop_boxes, most=MOST))
 
     def targets(
         self, examples: Sequence[Mapping[str, Any]], regions: np.ndarray

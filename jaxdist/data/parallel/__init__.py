@@ -1,0 +1,1 @@
+"""Computes batches in other processes, which write them into shared memory."""
