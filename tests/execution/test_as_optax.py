@@ -232,14 +232,15 @@ def test_both_ways_to_a_loss_over_all_devices_equal_pmap(standard_promotion):
 
     start, algorithm = jax.jit(network(None).init)(jax.random.key(0), x[0]), jd.all_reduce(SGD)
     trainer = jd.execute(algorithm, contrastive, workers=4, mutable="batch_stats")
-    with pytest.raises(Refused, match=r"as_optax\(algorithm, axis_name='batch'\).*workers=1.*fsdp"):
+    with pytest.raises(
+        Refused, match=r"as_optax\(algorithm, axis_name='batch'\).*workers=1, spread_examples=True"
+    ):
         trainer.check(trainer.abstract_state(start), x)
-    mesh = jax.make_mesh((1, 4), ("worker", "fsdp"))
     trainer = jd.execute(
         algorithm,
         lambda *given: contrastive(*given, None),
         workers=1,
-        mesh=mesh,
+        spread_examples=True,
         mutable="batch_stats",
     )
     spread = trainer.readout(trainer.step(trainer.init(start), x.reshape(1, 8, 3))[0])
