@@ -13,10 +13,13 @@ import numpy as np
 from jaxdist.data.tfds_reading.folder import Folder, make_key
 from jaxdist.storage import array_cache, paths
 from jaxdist.storage.array_cache import Arrays
+from jaxdist.utils import data_versions
+from jaxdist.utils.result_warnings import ignore_warnings
 
 RELEASED_CACHE = "jaxdist_arrays"  # where releases up to 0.4 wrote, in the folder of the data set
 SUMMARY = "/summary"  # no feature has this name
 HIDDEN_LABEL = -1
+INDEXED_FAULT = "one-bit and palette images have indices in place of their colors"
 
 
 class DenseFeatures(NamedTuple):
@@ -37,9 +40,17 @@ class DenseFeatures(NamedTuple):
 
 def load_dense(folder: Folder, split: Any, names: Sequence[str]) -> DenseFeatures:
     """Loads the named features, or all; they are decoded once, by one of several processes."""
-    cache = folder.cache / "arrays" / make_key(split, names)
-    arrays = array_cache.cached(cache, partial(_decode, folder, split, names))
+    cache = folder.cache / "arrays" / make_key(split, names, "colors")
+    with data_versions.use_version(data_versions.NEWEST):
+        arrays = array_cache.cached(cache, partial(_decode, folder, split, names))
     summary = json.loads(arrays.pop(SUMMARY).tobytes())
+
+    is_corrected = summary.pop("is_corrected", False)
+    if is_corrected and data_versions.keeps_fault(INDEXED_FAULT, corrected_in=3):
+        cache = folder.cache / "arrays" / make_key(split, names)  # as in release 0.5.0
+        with ignore_warnings():  # Every image would repeat the warning.
+            arrays = array_cache.cached(cache, partial(_decode, folder, split, names))
+        summary = json.loads(arrays.pop(SUMMARY).tobytes())
     return DenseFeatures(arrays, **summary)
 
 
@@ -77,18 +88,27 @@ def _decode(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
     leaves = columns.select_leaves(source, names, folder=folder)
     # Those releases loaded no nested features, and their runs resume only with the same batches.
     arrays = {} if names else _read_released_cache(folder.path, split)
-    if arrays:
-        reason = "not loaded by the earlier release that cached this split"
-        left_out = {leaf.name: reason for leaf in leaves if leaf.name not in arrays}
-    else:
-        arrays, left_out = columns.decode_dense(source, leaves, folder=folder)
+    with data_versions.record_corrections() as corrections:
+        if arrays:
+            columns.decode_first_images(source, leaves)
+        if arrays and not corrections:
+            reason = "not loaded by the earlier release that cached this split"
+            left_out = {leaf.name: reason for leaf in leaves if leaf.name not in arrays}
+        else:
+            arrays, left_out = columns.decode_dense(source, leaves, folder=folder)
 
     labels = [leaf.name for leaf in leaves if leaf.is_label and leaf.name in arrays]
     hidden_labels = {name: int(np.sum(arrays[name] == HIDDEN_LABEL)) for name in labels}
     nesting = {leaf.name: leaf.keys for leaf in leaves}
     nesting |= {name: [name] for name in arrays if name not in nesting}
-    summary = json.dumps({"left_out": left_out, "hidden_labels": hidden_labels, "nesting": nesting})
-    return {**arrays, SUMMARY: np.frombuffer(summary.encode(), np.uint8)}
+    summary: dict[str, Any] = {
+        "left_out": left_out,
+        "hidden_labels": hidden_labels,
+        "nesting": nesting,
+    }
+    if corrections:
+        summary["is_corrected"] = True
+    return {**arrays, SUMMARY: np.frombuffer(json.dumps(summary).encode(), np.uint8)}
 
 
 def _read_released_cache(path: Path, split: Any) -> Arrays:

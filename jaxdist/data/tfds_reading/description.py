@@ -12,6 +12,7 @@ from tensorflow_datasets.core.data_sources.array_record import ArrayRecordDataSo
 
 from jaxdist import limits
 from jaxdist.data.tfds_reading import records
+from jaxdist.data.tfds_reading.features import decode_colors_in_sources
 from jaxdist.data.tfds_reading.folder import Folder
 from jaxdist.errors import Refused
 
@@ -40,7 +41,9 @@ def read_info(folder: Folder) -> Any:
     try:
         proto = dataset_info.read_proto_from_builder_dir(local_folder)
         proto.features.CopyFrom(tfds.features.FeatureConnector.from_json(features).to_proto())
-        return read_only_builder.ReadOnlyBuilder(local_folder, info_proto=proto).info
+        info = read_only_builder.ReadOnlyBuilder(local_folder, info_proto=proto).info
+        decode_colors_in_sources(info.features)
+        return info
     except ImportError as error:
         raise Refused(
             f"the features of {folder.name} need a missing package ({_join_lines(error)}): run pip install "

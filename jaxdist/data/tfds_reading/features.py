@@ -9,6 +9,7 @@ import io
 import itertools
 import logging
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,10 +17,15 @@ import tensorflow_datasets as tfds
 from PIL import Image
 from tensorflow_datasets.proto import tf_example_pb2
 
-from jaxdist.utils import patches
+from jaxdist.data.tfds_reading.arrays import INDEXED_FAULT
+from jaxdist.utils import data_versions, patches
+from jaxdist.utils.data_versions import keeps_fault
 
 Fields = Mapping[str, Any]  # the lists of values in a `tf.train.Example`, by name
 COLOR_MODES = {1: "L", 2: "LA", 3: "RGB", 4: "RGBA"}
+INDEXED_MODES = ("1", "P")  # Pillow's arrays of these hold bits and indices in place of colors.
+# The weights of red, green and blue in the gray of TensorFlow's PNG decoder, in units of 2**-15.
+GRAY_WEIGHTS = (9797, 19234, 3737)
 
 
 class Leaf(NamedTuple):
@@ -45,6 +51,11 @@ class Leaf(NamedTuple):
         """Whether it holds texts or bytes."""
         is_tensor = isinstance(self.connector, tfds.features.Tensor)
         return is_tensor and np.dtype(self.connector.np_dtype).kind in "OSU"
+
+    @property
+    def is_image(self) -> bool:
+        """Whether it holds encoded images."""
+        return isinstance(self.connector, tfds.features.Image)
 
     @property
     def is_label(self) -> bool:
@@ -98,6 +109,16 @@ def decode(leaf: Leaf, fields: Fields) -> Any:
     return items
 
 
+def decode_colors_in_sources(connector: Any) -> None:
+    """Lets TFDS's data sources with these features decode one-bit and palette images as TensorFlow does."""
+    if data_versions.get_version() < 3:
+        return
+    for leaf in list_leaves(connector):
+        feature = leaf.connector
+        if leaf.is_image and feature.np_dtype in (np.uint8, np.uint16):
+            feature.decode_example_np = partial(_decode_in_source, feature)
+
+
 def silence_advice() -> contextlib.AbstractContextManager[None]:
     """Silences a recommendation to install OpenCV, which TFDS logs when it decodes an image."""
     return patches.log_filter("absl", lambda record: record.levelno >= logging.ERROR)
@@ -139,11 +160,36 @@ def _decode_image(connector: Any, encoded: bytes) -> np.ndarray:
     """Decodes an image to the channels and the depth of its description, as TensorFlow does."""
     channels = connector.shape[-1]
     with Image.open(io.BytesIO(encoded)) as image:
+        if image.mode in INDEXED_MODES and connector.np_dtype in (np.uint8, np.uint16):
+            was_right = connector.np_dtype == np.uint8 and channels in (3, 4)
+            if was_right or not keeps_fault(INDEXED_FAULT, corrected_in=3):
+                return _look_up_colors(image, connector)
         if connector.np_dtype == np.uint16 and channels == 1:
             return np.asarray(image, np.uint16)[..., None]
         if connector.np_dtype == np.uint8 and channels not in (None, len(image.getbands())):
             return np.atleast_3d(np.asarray(image.convert(COLOR_MODES[channels])))
     return connector.decode_example_np(encoded)
+
+
+def _look_up_colors(image: Image.Image, connector: Any) -> np.ndarray:
+    """The pixels of a one-bit or palette image."""
+    channels = connector.shape[-1]
+    if channels is None:
+        channels = 1 if image.mode == "1" else 3 + image.has_transparency_data
+
+    pixels = np.asarray(image.convert("RGBA"))
+    if channels <= 2:
+        gray = (pixels[..., :3] @ np.array(GRAY_WEIGHTS)) >> 15
+        pixels = np.dstack([gray, pixels[..., 3]])
+    scale = np.iinfo(connector.np_dtype).max // 255
+    return pixels[..., :channels].astype(connector.np_dtype) * scale
+
+
+def _decode_in_source(connector: Any, encoded: bytes) -> np.ndarray:
+    with Image.open(io.BytesIO(encoded)) as image:
+        if image.mode in INDEXED_MODES:
+            return _look_up_colors(image, connector)
+    return type(connector).decode_example_np(connector, encoded)
 
 
 def _stack_items(connector: Any, items: list[Any]) -> Any:
