@@ -4,7 +4,7 @@ Only Flax is a dependency: if a model of another library exists, that library is
 """
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ from jax.core import Tracer
 
 from jaxdist.adapter.abstract import abstract_model, call_with_key_if_needed, is_function
 from jaxdist.adapter.leaves import is_instance, is_module
-from jaxdist.adapter.split_model import entries_of, split, to_evaluate
+from jaxdist.adapter.split_model import entries_of, merge, split, to_evaluate
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
@@ -22,6 +22,7 @@ from jaxdist.utils.result_warnings import warn
 
 # The arguments by which a model is told its mode, with their values in training.
 MODES = {"train": True, "training": True, "is_training": True, "deterministic": False}
+MODEL_STREAM = 2**20  # It is folded into the key of a loss, which may split that key for itself.
 BATCH_AXIS = "batch"  # The `axis_name` of an `eqx.nn.BatchNorm`.
 
 Inputs = Sequence[jax.ShapeDtypeStruct]
@@ -37,21 +38,30 @@ class Network(NamedTuple):
       train: `train(params, key, *inputs)` returns the output in training, and the new state as the aux of a
         loss. None means that the model has one mode, and no state.
       mutable: the state that `train` returns, as `Task.mutable`.
+      compiled_init: a faster `init`, whose last bits may differ, or None.
     """
 
     init: Callable[[jax.Array], Params]
     predict: Callable[..., Any]
     train: Callable[..., tuple[Any, Updates]] | None = None
     mutable: tuple[str, ...] = ()
+    compiled_init: Callable[[jax.Array], Params] | None = None
+
+    def call_in_loss(self, params: Params, key: jax.Array, *inputs: Any) -> tuple[Any, Updates]:
+        """Calls `train` with a key of its own, or else `predict`."""
+        if self.train is None:
+            return self.predict(params, *inputs), {}
+        return self.train(params, jax.random.fold_in(key, MODEL_STREAM), *inputs)
 
 
-def make_network(model: Any, inputs: Inputs, *, uses_train: bool = True) -> Network:
+def make_network(model: Any, inputs: Inputs, *, overrides: Collection[str] = ()) -> Network:
     """Makes the functions of a model; docs/tasks.md says what it may be.
 
     Args:
       model: the model.
       inputs: the shapes of its arguments for a batch of one example.
-      uses_train: whether a Linen module's argument `train` is set, if it has a default.
+      overrides: those of `MODES` that a Linen module gets although they have a default. With any mode its
+        parameters are all of its variables, which stored runs of the other modules do not have.
 
     Raises:
       Refused: it is no model.
@@ -61,8 +71,24 @@ def make_network(model: Any, inputs: Inputs, *, uses_train: bool = True) -> Netw
     if is_instance(model, "keras", "Layer"):
         return _from_keras(model, inputs)
     if _is_like_linen(model):
-        return _from_linen(model, inputs, uses_train=uses_train)
+        return _from_linen(model, inputs, overrides)
     return _from_pytree(model)
+
+
+def describe_floats(*shape: int) -> jax.ShapeDtypeStruct:
+    """The shape of an input of the default float type, for a batch of one example."""
+    return jax.ShapeDtypeStruct((1, *shape), jnp.result_type(float))
+
+
+def call_compiled(function: Callable[..., Any], model: Params, *args: Any) -> Any:
+    """`jax.jit(function)(model, *args)`, also for a model whose leaves are not all arrays."""
+    return jax.jit(lambda arrays, *args: function(merge(arrays), *args))(split(model), *args)
+
+
+def copy_model(model: Params) -> Params:
+    """A model with the same arrays in new modules and variables."""
+    flat = flatten(model)
+    return flat.structure.merge([leaf.value for leaf in flat.leaves])
 
 
 def get_weight_dtype(params: Params) -> Any:
@@ -97,37 +123,40 @@ def _set_modes(names: Sequence[str], *, is_training: bool) -> dict[str, bool]:
     return {name: MODES[name] == is_training for name in names}
 
 
-def _make_zeros(inputs: Inputs) -> list[jax.Array]:
-    return [jnp.zeros(x.shape, x.dtype) for x in inputs]
+def _make_inputs(inputs: Inputs) -> list[jax.Array]:
+    """Zeros, but ones for integers, among which a zero often marks padding."""
+    return [(jnp.ones if x.dtype.kind == "i" else jnp.zeros)(x.shape, x.dtype) for x in inputs]
 
 
-def _from_linen(model: Any, inputs: Inputs, *, uses_train: bool) -> Network:
+def _from_linen(model: Any, inputs: Inputs, overrides: Collection[str]) -> Network:
     """The parameters are all variables of a module that has modes, and else the collection `params`."""
     arguments = _list_arguments(model)
     modes = []
     for name in filter(arguments.__contains__, MODES):
-        # Stored runs have left the other arguments at their defaults, and have no place for state.
-        if _is_required(arguments[name]) or (name == "train" and uses_train):
+        if _is_required(arguments[name]) or name in overrides:
             modes.append(name)
-        elif name != "train":
+        else:
             warn(
                 f"{name}={arguments[name].default!r} of {type(model).__name__} is the same in training and "
                 "in tests; remove its default, so that the task sets it"
             )
 
-    init_variables = partial(_init_model, model, tuple(inputs), tuple(modes))
+    init = partial(_init_model, model, tuple(inputs), tuple(modes))
 
-    def init(key: jax.Array) -> Params:
+    def compiled_init(key: jax.Array) -> Params:
         if isinstance(key, Tracer):
-            return init_variables(key)
+            return init(key)
         if _is_built_in(model):  # The runs of a sweep then share one program.
-            return _jit_quickly(_init_model, static_argnums=(0, 1, 2))(*init_variables.args, key)
-        return _jit_quickly(init_variables)(key)
+            return _jit_quickly(_init_model, static_argnums=(0, 1, 2))(*init.args, key)
+        return _jit_quickly(init)(key)
+
+    def apply(params: Params, *inputs: Any) -> Any:
+        return model.apply({"params": params}, *inputs)
 
     if not modes:
-        return Network(init, lambda params, *inputs: model.apply({"params": params}, *inputs))
+        return Network(init, apply, compiled_init=compiled_init)
 
-    mutable = sorted({*jax.eval_shape(init_variables, jax.random.key(0))} - {"params"})
+    mutable = sorted({*jax.eval_shape(init, jax.random.key(0))} - {"params"})
 
     def train(variables: Params, key: jax.Array, *inputs: Any) -> tuple[Any, Updates]:
         options = _set_modes(modes, is_training=True)
@@ -137,11 +166,11 @@ def _from_linen(model: Any, inputs: Inputs, *, uses_train: bool) -> Network:
         return output, dict(updates)
 
     predict = partial(model.apply, **_set_modes(modes, is_training=False))
-    return Network(init, predict, train, tuple(mutable))
+    return Network(init, predict, train, tuple(mutable), compiled_init)
 
 
 def _init_model(model: Any, inputs: Inputs, modes: Sequence[str], key: jax.Array) -> Params:
-    variables = model.init(key, *_make_zeros(inputs), **_set_modes(modes, is_training=False))
+    variables = model.init(key, *_make_inputs(inputs), **_set_modes(modes, is_training=False))
     return variables if modes else variables["params"]
 
 
@@ -165,13 +194,9 @@ def _from_pytree(model: Any) -> Network:
     """A model that holds its arrays and can be called, or a function that makes one."""
     if isinstance(model, type):
         raise Refused(f"model is the class {model.__name__}: write model={model.__name__}(...)")
-    if is_function(model):
-        init = partial(call_with_key_if_needed, model)
-    else:
-        flat = flatten(model)
 
-        def init(key: jax.Array) -> Params:
-            return flat.structure.merge([leaf.value for leaf in flat.leaves])
+    def init(key: jax.Array) -> Params:
+        return call_with_key_if_needed(model, key) if is_function(model) else copy_model(model)
 
     expected = (
         "expected a module of Flax or Equinox, a function of a key that makes one, a transformed function "
@@ -210,19 +235,18 @@ def _call_pytree(model: Any, key: jax.Array | None, *inputs: Any) -> tuple[Any, 
     elif key is None and _is_required(arguments[random_name]):
         key = jax.random.key(0)
 
-    def call(key: jax.Array | None, *inputs: Any) -> Any:
+    def call(key: jax.Array | None, inputs: Sequence[Any], state: Sequence[Any]) -> Any:
         randomness = {} if key is None else {random_name: _wrap_key(module, key)}
         return module(*inputs, *state, **options, **randomness)
 
     if not is_instance(module, "equinox", "Module"):
-        return call(key, *inputs), {}
+        return call(key, inputs, state), {}
 
-    # A module of Equinox takes one example.
-    keys = None if key is None else jax.random.split(key, len(inputs[0]))
-    if not state:
-        return jax.vmap(call, axis_name=BATCH_AXIS)(keys, *inputs), {}
-    output, new_state = jax.vmap(call, out_axes=(0, None), axis_name=BATCH_AXIS)(keys, *inputs)
-    return output, {1: new_state}
+    # A module of Equinox takes one example. It uses up its state, of which `vmap` gives it a copy.
+    keys = None if key is None else jax.random.split(key, inputs[0].shape[0])
+    out_axes = (0, None) if state else 0
+    result = jax.vmap(call, (0, 0, None), out_axes, axis_name=BATCH_AXIS)(keys, inputs, state)
+    return (result[0], {1: result[1]}) if state else (result, {})
 
 
 def _wrap_key(module: Any, key: jax.Array) -> Any:
@@ -241,7 +265,7 @@ def _from_haiku(model: Any, inputs: Inputs) -> Network:
 
     def init(key: jax.Array) -> Params:
         # The batch norm of Haiku creates its state only in training.
-        arrays = model.init(key, *_make_zeros(inputs), **_set_modes(modes, is_training=True))
+        arrays = model.init(key, *_make_inputs(inputs), **_set_modes(modes, is_training=True))
         params, state = arrays if has_state else (arrays, {})
         return {"params": params, "state": state}
 
@@ -270,7 +294,7 @@ def _haiku_takes(model: Any, inputs: Inputs, name: str) -> bool:
 def _from_keras(model: Any, inputs: Inputs) -> Network:
     """The parameters are a dict of `params` and `state`, the lists of `stateless_call`."""
     if not model.built:
-        model(*_make_zeros(inputs))
+        model(*_make_inputs(inputs))
     initial = {
         "params": [variable.value for variable in model.trainable_variables],
         "state": [variable.value for variable in model.non_trainable_variables],

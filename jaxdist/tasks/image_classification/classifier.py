@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist.adapter.networks import get_weight_dtype, make_network
+from jaxdist.adapter.networks import describe_floats, get_weight_dtype, make_network
 from jaxdist.tasks.image_classification.augment import Augmentation
 from jaxdist.tasks.image_classification.decoding_jobs import IS_DECODED
 from jaxdist.type_aliases import Params
@@ -58,7 +58,7 @@ def classifier(
       params: the initial parameters of a pretrained model. None initializes the module.
     """
 
-    network = make_network(model, [jax.ShapeDtypeStruct((1, *shape), jnp.result_type(float))])
+    network = make_network(model, [describe_floats(*shape)], overrides=["train"])
 
     def normalize(params: Params, inputs: Any) -> jax.Array:
         x = inputs.astype(jnp.float32) / white
@@ -89,5 +89,5 @@ def classifier(
             losses = jnp.where(batch[IS_DECODED], losses, 0)
         return losses.mean(), updates
 
-    init = network.init if params is None else lambda key: params
+    init = (network.compiled_init or network.init) if params is None else lambda key: params
     return Classifier(init, predict, logits, train, loss_fn, network.mutable)

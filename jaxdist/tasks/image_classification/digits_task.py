@@ -14,7 +14,7 @@ Model = Literal["mlp", "resnet", "vit", "inception"]
 def digits(
     workers: int,
     *,
-    model: Model = "mlp",
+    model: Model | Any = "mlp",
     batch_size: int = 32,
     split: Split = "iid",
     concentration: float = 0.1,
@@ -28,6 +28,7 @@ def digits(
       workers: the number of workers that share the training images.
       model: `"mlp"`: one hidden layer of 64 units, 4,810 parameters; `"resnet"`: three residual blocks,
         77,754; `"vit"`: two transformer blocks on 16 patches, 58,138; `"inception"`: two modules, 19,210.
+        Or a model of your own, as in `jd.tasks.images`.
       batch_size: images per worker and step.
       split: `"iid"`: at random; `"by_label"`: sorted by digit and cut into shards; `"dirichlet"`: in between.
       concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
@@ -61,7 +62,7 @@ def digits(
             small_images=True,
         ),
     }
-    if model not in networks:
+    if isinstance(model, str) and model not in networks:
         raise Refused(f"model={model!r} is unknown; write one of {', '.join(get_args(Model))}")
     loaded = data.digits.load()
     task = images(
@@ -73,7 +74,7 @@ def digits(
         concentration=concentration,
         seed=seed,
         white=16,
-        model=networks[model],
+        model=networks[model] if isinstance(model, str) else model,
         shares=None if cohort is None else cohort.clients,
         visit=None if cohort is None else lambda step: cohort(step // local_steps),
         class_names=[*"0123456789"],

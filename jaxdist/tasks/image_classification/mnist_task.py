@@ -1,8 +1,8 @@
 """MNIST from TFDS: 60,000 handwritten digits, which must be prepared once."""
 
 import os
+from typing import Any
 
-from jaxdist import models
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.image_classification.images_task import Split
 from jaxdist.tasks.image_classification.tfds_images_task import tfds_images
@@ -18,6 +18,7 @@ def mnist(
     train: str = "train",
     test: str = "test",
     data_dir: str | os.PathLike[str] | None = None,
+    model: Any = None,
 ) -> Task:
     """Classifies handwritten digits: 60,000 training and 10,000 test images of 28x28, 50,890 parameters.
 
@@ -33,6 +34,7 @@ def mnist(
       train: the training split in TFDS syntax, for example `"train[:90%]"`.
       test: the test split, for example `"train[90%:]"` while choosing a learning rate.
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      model: see `jd.tasks.images`. None means an MLP with 64 hidden units.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, 28, 28, 1], and `label`, int32.
@@ -43,7 +45,7 @@ def mnist(
     return tfds_images(
         workers,
         name="tfds:mnist",
-        model=models.MLP(),
+        model=model,
         batch_size=batch_size,
         split=split,
         concentration=concentration,

@@ -11,11 +11,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import data, models
+from jaxdist.adapter.networks import call_compiled, copy_model
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.image_classification.images_task import Split, shards_of
 from jaxdist.tasks.image_generation.frechet import frechet_distance
-from jaxdist.tasks.image_generation.generative_models import Generator, diffusion, gan
+from jaxdist.tasks.image_generation.generative_models import Generator, diffusion, gan, nest_updates
 from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params
 
@@ -87,11 +88,12 @@ def generation(
     Args:
       workers: the number of workers that share the training images.
       folder: the folder of your images, in any format and size, also in subfolders. They are read while
-        training.
+        training. A fifth of them is the test set, unless they are in subfolders such as `train` and `test`.
       name: instead of `folder`, an image data set that TFDS has prepared: `"tfds:celeb_a"`.
       side: the side in pixels to which images are resized. Digits have 8.
-      network: a Flax module like `jd.models.DiT`, which is the default, that takes images and times. For a
-        GAN, a pair like `jd.models.ImageGenerator` and `jd.models.Critic`.
+      network: a model like `jd.models.DiT`, which is the default, that takes images and times. For a GAN, a
+        pair like `jd.models.ImageGenerator` and `jd.models.Critic`. Their library may be any of those that
+        `jd.tasks.images` takes.
       batch_size: images per worker and step.
       split: how the workers share the digits: `"iid"`: at random; `"by_label"`: sorted by digit and cut into
         shards; `"dirichlet"`: in between. Images are shared at random.
@@ -184,7 +186,8 @@ def _task(made: Generator, images: Images, *, averaging: float) -> Task:
 
     def init(key: jax.Array) -> Params:
         trained = made.init(key)
-        return {"trained": trained, "averaged": trained}
+        # The adapter would tie two references to one NNX module.
+        return {"trained": trained, "averaged": copy_model(trained)}
 
     def scaled(batch: Any) -> jax.Array:
         return batch["image"].astype(jnp.float32) * np.float32(2 / images.white) - 1
@@ -193,11 +196,14 @@ def _task(made: Generator, images: Images, *, averaging: float) -> Task:
         step = batch["step"][0].astype(jnp.float32)
         kept = jnp.minimum(averaging, (1 + step) / (10 + step))
 
-        def next_average(old: jax.Array, new: jax.Array) -> jax.Array:
+        def next_average(old: Any, new: Any) -> Any:
+            if not (isinstance(old, jax.Array) and jnp.issubdtype(old.dtype, jnp.inexact)):
+                return old
             return (kept * old + (1 - kept) * new).astype(old.dtype)
 
         averaged = jax.tree.map(next_average, params["averaged"], params["trained"])
-        return made.loss(params["trained"], scaled(batch), key), {"averaged": averaged}
+        loss, updates = made.loss(params["trained"], scaled(batch), key)
+        return loss, {"averaged": averaged, **nest_updates("trained", updates)}
 
     def generate(params: Params, key: jax.Array, number: int) -> jax.Array:
         return made.generate(params["averaged"], jax.random.normal(key, (number, *shape)))
@@ -207,7 +213,7 @@ def _task(made: Generator, images: Images, *, averaging: float) -> Task:
 
     def samples(params: Params, key: jax.Array) -> dict[str, np.ndarray]:
         noise = jax.random.normal(key, (SHEET * SHEET, *shape))
-        return {"sheet": sheet(np.asarray(jax.jit(predict)(params, noise)))}
+        return {"sheet": sheet(np.asarray(call_compiled(predict, params, noise)))}
 
     return Task(
         init=init,
@@ -218,7 +224,7 @@ def _task(made: Generator, images: Images, *, averaging: float) -> Task:
         predict=predict,
         example=np.zeros((1, *shape), np.float32),
         metadata={"side": shape[0]},
-        mutable=("averaged",),
+        mutable=("averaged", *(f"trained/{path}" for path in made.mutable)),
     )
 
 

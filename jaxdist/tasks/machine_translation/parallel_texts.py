@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 from jaxdist.data import tfds
 from jaxdist.data.readers import table_files as files
 from jaxdist.data.readers.byte_streams import read_content, strip_compression
+from jaxdist.data.readers.data_folders import warn_of_mixed_splits
 from jaxdist.data.readers.encodings import as_utf8
 from jaxdist.data.readers.file_search import find_files, list_names, walk_folder
 from jaxdist.data.readers.table_folders import TABLE_SUFFIX
@@ -18,6 +19,7 @@ from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.tasks.machine_translation import catalogues
 from jaxdist.tasks.machine_translation.catalogues import Catalogue
+from jaxdist.tasks.tables.file_checks import warn_of_test_tables
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
@@ -193,7 +195,9 @@ def _tables(
     sheet: str | None,
 ) -> dict[str, dict[str, str]]:
     made: dict[str, dict[str, str]] = {language: {} for language in languages}
-    for table in files.read(paths, [source, *languages], encoding=encoding, sheet=sheet):
+    tables = files.read(paths, [source, *languages], encoding=encoding, sheet=sheet)
+    warn_of_test_tables(tables, files.resolve_paths(paths))
+    for table in tables:
         columns = {name: texts_of(table, name) for name in (source, *languages)}
         for row in zip(*columns.values(), strict=True):
             _add(made, row[0], dict(zip(columns, row, strict=True)))
@@ -205,7 +209,9 @@ def _aligned(
 ) -> dict[str, dict[str, str]]:
     """Reads parallel text files with one text per line."""
     by_language: dict[str, list[str]] = {}
-    for match in find_files(paths):
+    matches = find_files(paths)
+    warn_of_mixed_splits([match.name for match in matches if match.path not in paths])
+    for match in matches:
         by_language.setdefault(strip_compression(match.name).suffix[1:], []).append(match.path)
 
     translations: dict[str, dict[str, str]] = {language: {} for language in languages}

@@ -10,8 +10,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import data, models
+from jaxdist.adapter.networks import call_compiled, takes_train
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Evaluation, Stream, Task
+from jaxdist.tasks.class_counts import describe_classes
 from jaxdist.tasks.image_classification.classifier import classifier
 from jaxdist.tasks.image_classification.images_task import Split, shards_of
 from jaxdist.tasks.image_classification.pretrained_classifier import pretrained_classifier
@@ -22,8 +24,10 @@ from jaxdist.tasks.object_detection.detection_loss import detection_loss, mirror
 from jaxdist.tasks.object_detection.detector import found_boxes
 from jaxdist.tasks.object_detection.drawn_boxes import pairs
 from jaxdist.tasks.object_detection.prepared_boxes import PreparedBoxes
+from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import check_count
+from jaxdist.utils.data_versions import keeps_fault
 
 Path = str | os.PathLike[str]
 # The default side in pixels of composed pages and of other images; the number of test pages and of images in
@@ -37,14 +41,16 @@ PRETRAINED_WIDTH = 64
 
 
 class DetectionImages(NamedTuple):
-    """Images: a stream for training, batches for tests, names of classes, and the mean number of boxes."""
+    """A stream for training, batches for tests, classes, the mean number of boxes, and `Task.read`."""
 
     stream: Stream
     test: Callable[[], Iterable[Mapping[str, np.ndarray]]]
     classes: Sequence[str]
     boxes: float
+    read: Sequence[str]
 
 
+@support_stored_runs
 def detection(
     folder: Path | None = None,
     annotations: Path | None = None,
@@ -78,8 +84,8 @@ def detection(
       name: the name of a data set that TFDS has prepared, in place of `folder`: `"tfds:voc/2007"`,
         `"tfds:coco/2017"`.
       workers: the number of workers, which share the images or digits.
-      model: a Flax module from images to the `Maps` of `jd.models.Detector`. None means a small
-        `jd.models.Detector`.
+      model: a model from images to the `Maps` of `jd.models.Detector`, of any library, as in
+        `jd.tasks.images`. None means a small `jd.models.Detector`.
       pretrained: instead of `model`, the name of a pretrained ResNet to start from, such as
         `"timm/resnet18.a1_in1k"`; see `jd.models.load_pretrained`.
       side: the side length in pixels to which images are resized, a multiple of 32. None means 256, and 64
@@ -145,7 +151,9 @@ def detection(
     whole = data.photographs.central_batches(
         test, side=side, batch_size=test_batch_size, box=data.photographs.whole_box
     )
-    pictures = DetectionImages(stream, whole, train.classes, mean_box_count(train))
+    sample = sample_examples(train)
+    read = [_describe_boxes(train, sample)]
+    pictures = DetectionImages(stream, whole, train.classes, mean_box_count(sample), read)
     return _task(pictures, model, pretrained, (side, side, 3), mirror=mirror)
 
 
@@ -170,14 +178,32 @@ def _pages(
     test = data.scenes.held_out_pages(
         digits.test_images, digits.test_labels, side=side, count=tests[0], batch_size=tests[1]
     )
-    return DetectionImages(stream, test, [*"0123456789"], float(np.mean(data.scenes.DIGITS)))
+    classes = [*"0123456789"]
+    read = [describe_classes("train", digits.train_labels, classes, unit="digits")]
+    return DetectionImages(stream, test, classes, float(np.mean(data.scenes.DIGITS)), read)
 
 
-def mean_box_count(source: Any) -> float:
-    """The mean number of objects in an image, estimated from a fixed few hundred images."""
+def sample_examples(source: Any) -> list[dict[str, Any]]:
+    """A fixed few hundred images with their boxes."""
     count = min(len(source), COUNTED)
-    examples = source.__getitems__(np.arange(count) * len(source) // count)
+    return source.__getitems__(np.arange(count) * len(source) // count)
+
+
+def mean_box_count(examples: Sequence[Mapping[str, Any]]) -> float:
+    """The mean number of objects in an image."""
     return float(np.mean([np.sum(~example["crowd"]) for example in examples])) or 1.0
+
+
+def _describe_boxes(source: BoxedFiles | PreparedBoxes, sample: Sequence[Mapping[str, Any]]) -> str:
+    """Counts the boxes of each class: all of them if they are in memory, or else those of a sample."""
+    images = f"{len(source):,} images"
+    if isinstance(source, BoxedFiles):
+        labels = source.label
+    else:
+        labels = np.concatenate([example["label"] for example in sample])
+        if len(sample) < len(source):
+            images = f"a sample of {len(sample):,} of {images}"
+    return describe_classes(f"train, in {images}", labels, source.classes, unit="boxes")
 
 
 def own_images(
@@ -245,12 +271,19 @@ def _task(
     if model is None:
         model, learned, colors = _detector(pretrained, len(classes), shape)
     functions = classifier(model, shape, field="image", white=255, **colors)
+    skips_training_mode = takes_train(model) and keeps_fault(
+        "it calls the model with train=False", corrected_in=3
+    )
 
     def loss_fn(params: Params, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
         batch = mirrored(batch, key) if mirror else batch
-        maps: Any = functions.logits(params, batch)
+        maps: Any
+        if skips_training_mode:
+            maps, updates = functions.logits(params, batch), {}
+        else:
+            maps, updates = functions.train(params, batch["image"], key)
         centers, sides = detection_loss(maps, batch, pictures.boxes)
-        return centers + sides, {"center_loss": centers, "side_loss": sides}
+        return centers + sides, {"center_loss": centers, "side_loss": sides, **updates}
 
     def predict(params: Params, inputs: jax.Array) -> dict[str, jax.Array]:
         maps: Any = functions.predict(params, inputs)
@@ -263,7 +296,7 @@ def _task(
 
     def samples(params: Params, key: jax.Array) -> dict[str, Any]:
         batch = {name: leaf[:SAMPLES] for name, leaf in next(iter(pictures.test())).items()}
-        results = jax.device_get(jax.jit(measure)(params, batch, key))
+        results = jax.device_get(call_compiled(measure, params, batch, key))
         return {"boxes": [*pairs({**results, "image": batch["image"]}, classes)]}
 
     test = Evaluation(
@@ -274,7 +307,7 @@ def _task(
         better={"ap50": "higher", "ap": "higher"},
     )
     return Task(
-        init=lambda key: {**functions.init(key), **learned},
+        init=(lambda key: {**functions.init(key), **learned}) if learned else functions.init,
         loss_fn=loss_fn,
         stream=pictures.stream,
         evaluations={"test": test},
@@ -282,4 +315,6 @@ def _task(
         predict=predict,
         example=np.zeros((1, *shape), np.uint8),
         metadata={"classes": [*classes], "side": shape[0]},
+        mutable=() if skips_training_mode else functions.mutable,
+        read=pictures.read,
     )

@@ -17,15 +17,19 @@ from jaxdist import limits
 from jaxdist.data import tfds
 from jaxdist.data.readers import table_files as files
 from jaxdist.data.readers.cells import Cells, plain
+from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder
 from jaxdist.data.readers.type_inference import Locale, as_text, infer_types
+from jaxdist.data.tfds_reading.arrays import load_class_names
 from jaxdist.data.tfds_reading.folder import Folder
 from jaxdist.errors import Refused
+from jaxdist.tasks.class_counts import complete_names, describe_classes
 from jaxdist.tasks.language_modeling import text_hashes
 from jaxdist.tasks.tables import file_checks, label, summary
 from jaxdist.tasks.tables.joined import Joined, common_kinds, join, possible_kinds
 from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.workers import without_branches
+from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
 DOWNLOAD = "pip download --no-deps --no-binary :all: vaderSentiment"
@@ -37,6 +41,7 @@ SOURCES = {
     "products": "amazonReviewSnippets_GroundTruth.txt",
     "news": "nytEditorialSnippets_GroundTruth.txt",
 }
+POLARITIES = ("negative", "positive")
 ONE_IN = 5  # One text in this many is held out for testing.
 
 
@@ -218,21 +223,32 @@ def prepared(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Ra
                 f"the split {part!r} of {name} has hidden labels ({min(targets)}): pass the texts that have "
                 "labels as a table"
             )
-    classes = tuple(map(str, range(max(targets) + 1)))
-    classes = ("negative", "positive") if len(classes) == 2 else classes
+    classes = _name_classes(path, name, max(targets) + 1)
     test = np.arange(len(texts)) >= sizes[0]
     source = np.zeros(len(texts), np.int32)
     about, numbers = Label("label", classes), np.array(targets, np.int32)
-    read = ()
+    read = []
     if test_split != "test":
-        read = (f"{name} has no test labels, so its split {test_split!r} is the test set",)
-    disjoint = _apart(RatedTexts(texts, about, numbers, 0.0, (), source, test, read))
+        read.append(f"{name} has no test labels, so its split {test_split!r} is the test set")
+    disjoint = _apart(RatedTexts(texts, about, numbers, 0.0, (), source, test))
+    for part, rows in (("train", ~disjoint.test), ("test", disjoint.test)):
+        read.append(describe_classes(part, disjoint.targets[rows], classes, unit="texts"))
     copies = len(texts) - len(disjoint.texts)
     if copies:
         warn(
             f"{copies:,} training texts of {name} are left out, because its test split has them too"
         )
-    return disjoint
+    return disjoint._replace(read=tuple(read))
+
+
+def _name_classes(path: Path, name: str, count: int) -> tuple[str, ...]:
+    """The names that a data set gives its classes. Two without names are negative and positive."""
+    default = POLARITIES if count == len(POLARITIES) else tuple(complete_names((), count))
+    names = tuple(complete_names(load_class_names(Folder(path, name), "label"), count))
+    if names in (default, ("neg", "pos")) or all(map(str.isdecimal, names)):
+        return default
+    is_kept = keeps_fault(f"it calls the classes {list_names(default, 3)}", corrected_in=3)
+    return default if is_kept else names
 
 
 def _choose_test_split(path: Path, name: str) -> str:

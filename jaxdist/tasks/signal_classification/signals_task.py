@@ -13,7 +13,7 @@ Model = Literal["linear", "mlp", "cnn", "gru"]
 def signals(
     workers: int,
     *,
-    model: Model = "cnn",
+    model: Model | Any = "cnn",
     shuffled: bool = False,
     batch_size: int = 13,
     split: Split = "iid",
@@ -28,6 +28,7 @@ def signals(
       workers: the number of workers that share the training signals.
       model: `"linear"`: logistic regression, 410 parameters; `"mlp"`: two hidden layers of 100 units, 15,210;
         `"cnn"`: three convolutions of 25 channels, 5,210; `"gru"`: a bidirectional GRU with 6 units, 5,110.
+        Or a model of your own, as in `jd.tasks.images`.
       shuffled: whether to apply one fixed permutation to the samples of every signal.
       batch_size: signals per worker and step.
       split: `"iid"`: at random; `"by_label"`: sorted by class and cut into shards; `"dirichlet"`: in between.
@@ -54,7 +55,7 @@ def signals(
         "cnn": models.SignalConvNet(),
         "gru": models.GRU(),
     }
-    if model not in networks:
+    if isinstance(model, str) and model not in networks:
         raise Refused(f"model={model!r} is unknown; write one of {', '.join(get_args(Model))}")
     loaded = data.mnist1d.load(shuffled=shuffled)
     task = images(
@@ -66,7 +67,7 @@ def signals(
         concentration=concentration,
         seed=seed,
         white=1,
-        model=networks[model],
+        model=networks[model] if isinstance(model, str) else model,
         field="signal",
         class_names=[*"0123456789"],
     )

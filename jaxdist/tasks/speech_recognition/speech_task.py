@@ -13,6 +13,7 @@ import numpy as np
 import optax
 
 from jaxdist import data, limits, models
+from jaxdist.adapter.networks import call_compiled, describe_floats, make_network
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Evaluation, Task
 from jaxdist.tasks.speech_recognition.log_mel import BANDS, log_mel, spec_augment
@@ -47,8 +48,9 @@ def speech(
     Args:
       recordings: audio files with their transcripts, from `jd.data.sounds.load` or `jd.data.sounds.asterisk`.
       workers: how many workers share the recordings at random. None means one for each voice.
-      model: a Flax module from features [examples, frames, 160] and segments [examples, frames] to logits
-        [examples, frames, letters + 2]. None means a `jd.models.SpeechConvNet`.
+      model: a model from features [examples, frames, 160] and segments [examples, frames] to logits
+        [examples, frames, letters + 2], of any library, as in `jd.tasks.images`. None means a
+        `jd.models.SpeechConvNet`.
       rate: the sample rate to which the audio is converted: 8000 for telephones, 16000 for others.
       seconds: the length of a window. Longer recordings are left out.
       batch_size: windows per worker and step.
@@ -70,37 +72,41 @@ def speech(
     train, test = data.sounds.held_out(recordings)
     letters = recordings.letters
     shards = data.sounds.shards(train, workers, seed=seed)
-    network = models.SpeechConvNet(len(letters) + FIRST_LETTER) if model is None else model
+    if model is None:
+        model = models.SpeechConvNet(len(letters) + FIRST_LETTER)
+    feature_shape = describe_floats(window.frames, BANDS * 100 // FRAMES)
+    network = make_network(
+        model, [feature_shape, jax.ShapeDtypeStruct((1, window.frames), jnp.int32)]
+    )
 
-    def logits(params: Any, batch: Mapping[str, jax.Array], key: jax.Array | None = None) -> Any:
+    def compute_features(batch: Mapping[str, jax.Array], key: jax.Array | None) -> jax.Array:
         spectrum = log_mel(batch["sound"], rate)
         if key is not None:
             spectrum = spec_augment(spectrum, key)
+        return spectrum.reshape(*batch["segment"].shape, -1)
+
+    def logits(params: Any, batch: Mapping[str, jax.Array]) -> Any:
         segment = batch["segment"]
-        features = spectrum.reshape(*segment.shape, -1)
-        made: Any = network.apply({"params": params}, features, segment)
-        return with_ends(made, segment)
+        return with_ends(network.predict(params, compute_features(batch, None), segment), segment)
 
     def loss_fn(params: Any, batch: Mapping[str, jax.Array], key: jax.Array) -> Any:
-        made, text = logits(params, batch, key), batch["text"]
-        none = jnp.zeros(made.shape[:2], made.dtype)
-        losses = optax.ctc_loss(made, none, text, (text == BLANK).astype(made.dtype))
-        return losses.mean() / seconds, {}
-
-    def init(key: jax.Array) -> Any:
-        features = jnp.zeros((1, window.frames, BANDS * 100 // FRAMES))
-        return network.init(key, features, jnp.ones(features.shape[:2], jnp.int32))["params"]
+        segment, text = batch["segment"], batch["text"]
+        scores, updates = network.call_in_loss(params, key, compute_features(batch, key), segment)
+        scores = with_ends(scores, segment)
+        none = jnp.zeros(scores.shape[:2], scores.dtype)
+        losses = optax.ctc_loss(scores, none, text, (text == BLANK).astype(scores.dtype))
+        return losses.mean() / seconds, updates
 
     batches = data.sounds.held_out_windows(test, letters, window, batch_size=test_batch_size)
 
     def samples(params: Any, key: jax.Array) -> dict[str, Any]:
         batch = next(iter(batches()))
-        frames = np.asarray(jax.jit(logits)(params, batch)).argmax(-1)
+        frames = np.asarray(call_compiled(logits, params, batch)).argmax(-1)
         return transcript_samples(batch, frames, letters, rate)
 
     example = assembled([[]], [[]], window)
     return Task(
-        init=init,
+        init=network.init,
         loss_fn=loss_fn,
         stream=data.sounds.SoundStream(
             train, shards, letters, window, batch_size=batch_size, seed=seed
@@ -110,6 +116,7 @@ def speech(
         predict=logits,
         example={name: example[name] for name in ("sound", "segment")},
         metadata={"letters": letters, "rate": rate, "seconds": seconds},
+        mutable=network.mutable,
     )
 
 

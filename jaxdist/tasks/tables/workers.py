@@ -9,7 +9,7 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.data import split
 from jaxdist.data.readers.cells import Cells, from_texts
-from jaxdist.data.readers.data_folders import TEST, VALIDATION
+from jaxdist.data.readers.data_folders import PLAIN_FOLDERS, TEST, VALIDATION
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder, no_column
 from jaxdist.data.readers.type_inference import MANY, as_names
@@ -92,7 +92,9 @@ def _name_worker(file: str) -> str:
     ('north', 'north/loans')
     """
     path = PurePath(file)
-    folders = [x for x in path.parent.parts if x.lower() not in {"train", *TEST, *VALIDATION}]
+    folders = [
+        x for x in path.parent.parts if x.lower() not in {*PLAIN_FOLDERS, *TEST, *VALIDATION}
+    ]
     return "/".join([*folders, path.stem])
 
 

@@ -25,14 +25,14 @@ def exact(params, x, time):
 
 @pytest.mark.medium
 def test_a_diffusion_model_that_is_exact_draws_the_distribution_and_has_the_least_loss():
-    made = diffusion(SimpleNamespace(apply=exact), (4, 4, 1))
+    made = diffusion(SimpleNamespace(init=None, apply=exact), (4, 4, 1))
     noise = jax.random.normal(jax.random.key(0), (50, 4, 4, 1))
     # To 1 % of the noise: that is how exact 20 steps are.
     np.testing.assert_allclose(made.generate({}, noise), MEAN + SPREAD * noise, atol=0.01)
     images = MEAN + SPREAD * jax.random.normal(jax.random.key(1), (20_000, 4, 4, 1))
     time = 1 / (1 + np.exp(-np.random.default_rng(0).normal(size=100_000)))
     least = (SPREAD**2 / ((1 - time) ** 2 + (time * SPREAD) ** 2)).mean()
-    assert float(made.loss({}, images, jax.random.key(2))) == pytest.approx(least, rel=0.02)
+    assert float(made.loss({}, images, jax.random.key(2))[0]) == pytest.approx(least, rel=0.02)
 
 
 @pytest.mark.medium
@@ -43,11 +43,15 @@ def test_each_network_of_a_gan_follows_its_own_loss(x64):
     def judge(variables, images):
         return images.reshape(-1, 4) @ variables["params"]
 
-    made = gan(SimpleNamespace(apply=draw), SimpleNamespace(apply=judge), (2, 2, 1))
+    made = gan(
+        SimpleNamespace(init=None, apply=draw), SimpleNamespace(init=None, apply=judge), (2, 2, 1)
+    )
     draws = np.random.default_rng(0)
     scale, slope, real = draws.normal(size=4), draws.normal(size=4), draws.normal(size=(5, 4))
     params, key = {"generator": scale, "critic": slope}, jax.random.key(1)
-    loss, grads = jax.value_and_grad(made.loss)(params, real.reshape(5, 2, 2, 1), key)
+    loss, grads = jax.value_and_grad(lambda x: made.loss(x, real.reshape(5, 2, 2, 1), key)[0])(
+        params
+    )
     noise = np.asarray(jax.random.normal(key, (5, NUMBERS)))[:, :4]
     apart = real - noise * scale
     # The critic wants real images above drawn ones, and the generator the opposite.

@@ -8,6 +8,7 @@ import numpy as np
 
 from jaxdist.data import tfds
 from jaxdist.data.readers.byte_streams import strip_compression
+from jaxdist.data.readers.data_folders import warn_of_mixed_splits
 from jaxdist.data.readers.file_search import find_files
 from jaxdist.errors import Refused
 from jaxdist.storage import home
@@ -102,6 +103,8 @@ def load(
             "transcript",
             stacklevel=2,
         )
+    subfolders = {sounds[i].parent for i in spoken}
+    warn_of_mixed_splits([os.path.relpath(path, root) for path in subfolders])
     names = sorted({voices[i] for i in spoken})
     numbers = [names.index(voices[i]) for i in spoken]
     return Recordings(
@@ -147,6 +150,8 @@ def _transcripts(
         for table, made in named.items()
         if any(letter.isalpha() for each in made.values() for letter in each.text)
     ]
+    if texts is None:
+        warn_of_mixed_splits([table.name for table in worded])
     transcripts: dict[int, Transcript] = {}
     for table in worded or named:
         transcripts |= read(table, by=by, column=column) if by or column else named[table]
