@@ -60,12 +60,13 @@ def test_arrays_and_sources_have_the_pixels_of_tensorflow(folder):
 
 
 def test_a_stored_run_keeps_its_pixels_and_shares_no_cache_with_a_new_one(folder):
+    released = tfds.features.Image(shape=(1, 2, 1)).decode_example_np(encode("bits"))[0].tolist()
     for _ in range(2):
         with (
             data_versions.use_version(2),
             pytest.warns(jd.ResultWarning, match="indices") as caught,
         ):
-            assert load(folder, ["bits"]) == {"bits": [[0], [1]]}
+            assert load(folder, ["bits"]) == {"bits": released}  # 0 and 1 without OpenCV
         assert len(caught) == 1
         assert load(folder, ["bits"]) == {"bits": EXPECTED["bits"]}
     with data_versions.use_version(2):

@@ -166,7 +166,10 @@ def _decode_image(connector: Any, encoded: bytes) -> np.ndarray:
                 return _look_up_colors(image, connector)
         if connector.np_dtype == np.uint16 and channels == 1:
             return np.asarray(image, np.uint16)[..., None]
-        if connector.np_dtype == np.uint8 and channels not in (None, len(image.getbands())):
+        # TFDS prefers OpenCV, which gives four channels to any PNG with transparency.
+        is_plain_png = image.format == "PNG" and image.mode == COLOR_MODES.get(channels)
+        is_converted = channels not in (None, len(image.getbands()))
+        if connector.np_dtype == np.uint8 and (is_plain_png or is_converted):
             return np.atleast_3d(np.asarray(image.convert(COLOR_MODES[channels])))
     return connector.decode_example_np(encoded)
 
