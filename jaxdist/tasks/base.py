@@ -179,7 +179,7 @@ class Task(NamedTuple):
         "normalization": (mean, std)}`. Values are strings, numbers, arrays, or lists and dicts of them. The
         sites of `jd.Joint` compare them, and a difference is an error that names it. None means the entries
         of `metadata` with such names as `classes`, `labels`, `vocabulary`, `tokenizer`, `mean` and `std`,
-        unless `metadata` names a public `data_set`.
+        unless it names the `built_in_data` of a task such as `jd.tasks.mnist`.
       tokens_per_example: if positive, a run also records `tokens_per_second`.
       for_site: `for_site(task, site)` -> the task of a site of `jd.Joint`, with a stream for its workers
         only. It is called before training if the stream is a `jd.data.ProcessLocal`, to fit one encoding to

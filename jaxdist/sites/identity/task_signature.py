@@ -32,8 +32,8 @@ def describe_meaning(task: Task) -> dict[str, str]:
     {'mean': '[0, 0, 0, 0, 0, 0, 0, 0, 0, 0,... (100 entries, checksum ...)'}
     """
     declared = task.meaning
-    if declared is None and "data_set" in task.metadata:
-        declared = {}  # The sites of release 0.5.0 had no metadata for a public data set.
+    if declared is None and "built_in_data" in task.metadata:
+        declared = {}  # The sites of release 0.5.0 had no metadata for these data.
     elif declared is None:
         declared = {name: x for name, x in task.metadata.items() if name in MEANINGFUL}
     return abbreviate_meaning(declared)

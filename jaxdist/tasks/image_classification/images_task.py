@@ -110,8 +110,8 @@ def images(
 
 
 def name_data_set(task: Task, name: str) -> Task:
-    """Records in the metadata of a task that its data are a public set."""
-    return task._replace(metadata={"data_set": name, **task.metadata})
+    """Records in the metadata of a task the name by which it has found its data."""
+    return task._replace(metadata={"built_in_data": name, **task.metadata})
 
 
 def _has_classes(examples: Any, classes: int) -> bool:

@@ -104,7 +104,7 @@ def photographs(
         predict=functions.predict,
         example=np.zeros((1, side, side, 3), np.uint8),
         metadata={
-            "data_set": name,
+            "built_in_data": name,
             "classes": names,
             "side": int(side),
             "mean": [*map(float, mean)],
