@@ -11,6 +11,7 @@ import shutil
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import numpy as np
@@ -69,11 +70,11 @@ def read(folder: Path) -> Arrays:
         return {}
 
 
-def _is_intact(file: Path, size: int, changed: int, checksum: int) -> bool:
+def _is_intact(file: Path, size: int, changed: int, checksum: int, start: int = 0) -> bool:
     """Whether a file is as it was written. It is read only if its modification time has changed."""
     about = file.stat()
     same = about.st_size == size
-    return same and (about.st_mtime_ns == changed or _checksum(file) == checksum)
+    return same and (about.st_mtime_ns == changed or _checksum(file, start) == checksum)
 
 
 def _write(folder: Path, arrays: Arrays) -> None:
@@ -81,33 +82,65 @@ def _write(folder: Path, arrays: Arrays) -> None:
     made = folder.with_name(f"{folder.name}.{os.getpid()}.tmp")
     try:
         made.mkdir(parents=True)
-        record = {}
-        for name, array in arrays.items():
-            file = made / f"{quote(name, safe='')}.npy"
-            np.save(file, array, allow_pickle=False)
-            about = file.stat()
-            record[name] = file.name, about.st_size, about.st_mtime_ns, _checksum(file)
-        (made / RECORD).write_text(json.dumps(record), "utf-8")
+        write_record(made, save_arrays(made, arrays))
         shutil.rmtree(folder, ignore_errors=True)
         made.rename(folder)
     finally:
         shutil.rmtree(made, ignore_errors=True)
 
 
-def _checksum(file: Path) -> int:
+def save_arrays(folder: Path, arrays: Arrays) -> dict[str, Any]:
+    """Writes a file for each array, and returns their entries for `write_record`."""
+    record = {}
+    for name, array in arrays.items():
+        file = folder / f"{quote(name, safe='')}.npy"
+        file.unlink(missing_ok=True)  # Another process may have mapped it.
+        np.save(file, array, allow_pickle=False)
+        record[name] = describe_file(file, _checksum(file, 0))
+    return record
+
+
+def describe_file(file: Path, checksum: int, start: int = 0) -> list[Any]:
+    """The entry of a file, whose CRC covers the bytes from `start` on, and then those before."""
+    about = file.stat()
+    # Earlier releases share some caches, and know no start.
+    return [file.name, about.st_size, about.st_mtime_ns, checksum, *([start] if start else [])]
+
+
+def write_record(folder: Path, record: dict[str, Any]) -> None:
+    """Lists the entries of a folder's arrays by their names, after which `read` finds them."""
+    (folder / RECORD).write_text(json.dumps(record), "utf-8")
+
+
+def _checksum(file: Path, start: int) -> int:
     value = 0
     with file.open("rb") as data:
+        header = data.read(start)
         while part := data.read(1 << 20):
             value = zlib.crc32(part, value)
-    return value
+    return zlib.crc32(header, value)
 
 
 @contextlib.contextmanager
 def exclusive(folder: Path) -> Iterator[None]:
     """Excludes other processes from this block. Does nothing where files cannot be locked."""
+    with _lock(folder, fcntl.LOCK_EX):
+        yield
+
+
+def try_exclusive(folder: Path) -> contextlib.AbstractContextManager[bool]:
+    """Like `exclusive`, but yields False instead of waiting for another process."""
+    return _lock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@contextlib.contextmanager
+def _lock(folder: Path, operation: int) -> Iterator[bool]:
     with contextlib.ExitStack() as held:
-        with contextlib.suppress(OSError):
+        is_free = True
+        try:
             folder.parent.mkdir(parents=True, exist_ok=True)
             file = held.enter_context(folder.with_name(f"{folder.name}.lock").open("w"))
-            fcntl.flock(file, fcntl.LOCK_EX)  # the kernel releases it when the process ends
-        yield
+            fcntl.flock(file, operation)  # the kernel releases it when the process ends
+        except OSError as error:
+            is_free = not isinstance(error, BlockingIOError)
+        yield is_free

@@ -1,12 +1,14 @@
 """The records of a plain text, JSON, Parquet or Arrow file, which may be larger than memory."""
 
+import contextlib
 import io
 import itertools
 import json
 import os
 import re
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -26,8 +28,14 @@ OTHER_RECORDS = re.compile(
     r"""(.*\}\n)?(\{["']\w+["']:.*\}\n){2}|(---\n)?- (instruction|messages|conversations|prompt|text):"""
 )
 SPACE = re.compile(r"[\s\ufeff]*")
+# JSON has no line break inside of a string, and no two objects without a comma inside of a record. So a
+# record begins after this, even if earlier ones are invalid.
+LINE_BOUNDARY = re.compile(r"\}[ \t]*\n[ \t\n]*(?=\{)")
+NEXT_OBJECT, NEXT_ELEMENT = re.compile(r"\s*(?=\{)"), re.compile(r"\s*,\s*(?=\{)")
 SUFFIX = re.compile(r"\.(\w+?)(\.(gz|zstd?|bz2|xz))?$")
 BATCH_ROWS = 256
+PART_SIZE = 1 << 17
+LEAST_SIZE = 256  # Even an empty part takes as long as these characters.
 
 
 class Record(NamedTuple):
@@ -48,10 +56,35 @@ class Record(NamedTuple):
     problem: str = ""
 
 
+class Part(NamedTuple):
+    """Consecutive records that another process can parse, unless they are a plain text.
+
+    Attributes:
+      read: returns the records.
+      size: their approximate number of characters, which is not known for a plain text.
+    """
+
+    read: Callable[[], Iterator[Record]]
+    size: int
+
+
+def make_part(records: Sequence[Record], size: int) -> Part:
+    """A part of records that are parsed already."""
+    return Part(partial(iter, records), size + LEAST_SIZE)
+
+
 def read(
     file: Path, handle: io.BufferedReader, *, encoding: str | None, keeps_bytes: bool
 ) -> Iterator[Record]:
-    """The records of an open file; see `byte_streams.decoded` for the options.
+    """The records of an open file; see `split`."""
+    for part in split(file, handle, encoding=encoding, keeps_bytes=keeps_bytes):
+        yield from part.read()
+
+
+def split(
+    file: Path, handle: io.BufferedReader, *, encoding: str | None, keeps_bytes: bool
+) -> Iterator[Part]:
+    """Cuts an open file into parts with as little parsing as possible; see `byte_streams.decoded`.
 
     The content tells the format. The name only keeps a damaged file or a table from passing as plain text.
 
@@ -59,13 +92,13 @@ def read(
       Refused: the file has another format, or is damaged.
     """
     if byte_streams.format_of(handle.peek()) in (PARQUET, ARROW):
-        yield from _rows(file, handle)
+        yield from _split_table(file, handle)
         return
     start, chunks = _peeked(byte_streams.unpacked(file, handle), b"")
     if (kind := byte_streams.format_of(start)) in (PARQUET, ARROW):
         with tempfile.TemporaryFile() as copy:
             copy.writelines(chunks)
-            yield from _rows(file, copy)
+            yield from _split_table(file, copy)
         return
     if kind:
         raise Refused(f"{file} is not a text file but {kind}: {EXPECTED}")
@@ -74,7 +107,7 @@ def read(
     )
     suffix = match[1] if (match := SUFFIX.search(file.name.lower())) else ""
     if JSON.match(first) or suffix in ("json", "jsonl", "ndjson"):
-        yield from _JsonReader(file, texts).records()
+        yield from _JsonReader(file, texts).split()
     elif suffix in ("csv", "tsv", "parquet", "arrow"):
         what = f"a {suffix.upper()} table" if suffix.endswith("sv") else "damaged at its first byte"
         raise Refused(f"{file} is {what}: {EXPECTED}; to learn it as plain text, name it .txt")
@@ -84,7 +117,7 @@ def read(
             "name it .txt"
         )
     else:
-        yield Record(texts, str(file), PLAIN)
+        yield make_part([Record(texts, str(file), PLAIN)], 0)
 
 
 def without_nulls(value: Any) -> Any:
@@ -103,7 +136,7 @@ def _peeked(items: Iterator[Any], default: Any) -> tuple[Any, Iterator[Any]]:
     return first, itertools.chain([first], items)
 
 
-def _rows(file: Path, handle: IO[bytes]) -> Iterator[Record]:
+def _split_table(file: Path, handle: IO[bytes]) -> Iterator[Part]:
     import pyarrow as pa
 
     handle.seek(0)
@@ -113,19 +146,42 @@ def _rows(file: Path, handle: IO[bytes]) -> Iterator[Record]:
     try:
         for batch in _batches(file, handle) if kind == "Parquet" else pa.ipc.open_stream(handle):
             batch.validate(full=True)
-            size += batch.nbytes
+            batch_bytes = batch.nbytes
+            size += batch_bytes
             limits.check_unpacked(file, packed=packed, unpacked=size)
-            for first in range(0, len(batch), BATCH_ROWS):
-                for row in batch.slice(first, BATCH_ROWS).to_pylist():
-                    number += 1
-                    yield Record(without_nulls(row), f"row {number} of {file}", kind)
+            count = min(BATCH_ROWS, 1 + PART_SIZE * len(batch) // max(1, batch_bytes))
+            for first in range(0, len(batch), count):
+                rows = batch.slice(first, count)
+                # A slice would take all of its batch along to another process.
+                stream = io.BytesIO()
+                with pa.ipc.new_stream(stream, rows.schema) as writer:
+                    writer.write(rows)
+                yield Part(
+                    partial(_read_rows, file, kind, stream.getvalue(), number), stream.tell()
+                )
+                number += len(rows)
     except Refused:
         raise
     except (pa.ArrowException, OSError, ValueError, OverflowError) as error:
-        reason = " ".join(str(error).split())[:120]
-        raise Refused(
-            f"the {kind} file {file} is damaged after {number:,} rows ({reason}): copy or download it again"
-        ) from None
+        raise _damaged(file, kind, number, error) from None
+
+
+def _read_rows(file: Path, kind: str, stream: bytes, earlier_rows: int) -> Iterator[Record]:
+    import pyarrow as pa
+
+    try:
+        rows = pa.ipc.open_stream(stream).read_next_batch().to_pylist()
+    except (pa.ArrowException, ValueError, OverflowError) as error:
+        raise _damaged(file, kind, earlier_rows, error) from None
+    for number, row in enumerate(rows, earlier_rows + 1):
+        yield Record(without_nulls(row), f"row {number} of {file}", kind)
+
+
+def _damaged(file: Path, kind: str, rows: int, error: Exception) -> Refused:
+    reason = " ".join(str(error).split())[:120]
+    return Refused(
+        f"the {kind} file {file} is damaged after {rows:,} rows ({reason}): copy or download it again"
+    )
 
 
 def _batches(file: Path, handle: IO[bytes]) -> Iterator[Any]:
@@ -142,30 +198,51 @@ def _batches(file: Path, handle: IO[bytes]) -> Iterator[Any]:
         yield from table.iter_batches(rows, row_groups=[group], use_threads=False)
 
 
+def _read_json(file: Path, text: str, line: int, elements: int | None) -> Iterator[Record]:
+    """Parses JSON lines that begin in `line`, or the rest of an array after some `elements`."""
+    # The message of an error takes time in proportion to the text that is held.
+    step = byte_streams.CHUNK_BYTES
+    reader = _JsonReader(file, (text[i : i + step] for i in range(0, len(text), step)))
+    reader.line = line
+    if elements is None:
+        return reader.read_lines()
+    reader.elements = elements
+    return reader.read_elements()
+
+
 class _JsonReader:
-    """Parses JSON lines or the elements of a JSON array, and holds about one record at a time."""
+    """Parses or splits JSON lines or the elements of a JSON array, and holds about one part at a time."""
 
     def __init__(self, file: Path, chunks: Iterator[str]) -> None:
         self.file, self.chunks, self.decoder = file, chunks, json.JSONDecoder()
         self.text, self.position, self.line = "", 0, 1
+        self.elements = 0
+        self.record_size = 0
 
-    def records(self) -> Iterator[Record]:
-        if not self._takes("["):
-            while self._next_character():
-                record = self._record(f"line {self.line} of {self.file}", "JSON lines")
-                yield record
-                if record.problem:
-                    self._skip_line()
-            return
-        for number in itertools.count(1):
-            if self._takes("]"):
-                break
-            if number > 1 and not self._takes(","):
-                place = f"after record {number - 1} in line {self.line} of {self.file}"
+    def split(self) -> Iterator[Part]:
+        """Parses one record, which may be long or invalid, and then passes over as many as it can."""
+        is_array = self._takes("[")
+        for record in self.read_elements() if is_array else self.read_lines():
+            yield make_part([record], self.record_size)
+            while part := self._take_elements() if is_array else self._take_lines():
+                yield part
+
+    def read_lines(self) -> Iterator[Record]:
+        while self._next_character():
+            record = self._record(f"line {self.line} of {self.file}", "JSON lines")
+            if record.problem:
+                self._skip_line()
+            yield record
+
+    def read_elements(self) -> Iterator[Record]:
+        while not self._takes("]"):
+            if self.elements and not self._takes(","):
+                place = f"after record {self.elements} in line {self.line} of {self.file}"
                 raise _invalid(place, "Expecting ',' or ']'")
             self._next_character()
+            self.elements += 1
             record = self._record(
-                f"record {number} in line {self.line} of {self.file}", "JSON array"
+                f"record {self.elements} in line {self.line} of {self.file}", "JSON array"
             )
             if record.problem:  # Nothing tells where the next element begins.
                 raise Refused(f"{record.place}: {record.problem}")
@@ -173,7 +250,58 @@ class _JsonReader:
         if self._next_character():
             raise _invalid(f"line {self.line} of {self.file}", "Extra data after the array")
 
+    def _take_lines(self) -> Part | None:
+        if not self._fills():
+            end = len(self.text)
+        elif boundary := LINE_BOUNDARY.search(self.text, self.position + PART_SIZE):
+            end = boundary.end()
+        else:
+            end, _ = self._skim(NEXT_OBJECT)
+        line = self.line
+        text = self._take_text(end)
+        return Part(partial(_read_json, self.file, text, line, None), len(text)) if text else None
+
+    def _take_elements(self) -> Part | None:
+        self._fills()
+        end, count = self._skim(NEXT_ELEMENT)
+        if not count:
+            return None
+        line = self.line
+        text = self._take_text(end) + "]"
+        part = Part(partial(_read_json, self.file, text, line, self.elements), len(text))
+        self.elements += count
+        return part
+
+    def _skim(self, separator: re.Pattern[str]) -> tuple[int, int]:
+        """The end and the number of the next valid objects, each of which follows a separator."""
+        end = self.position
+        count = 0
+        limit = end + PART_SIZE
+        with contextlib.suppress(ValueError, RecursionError):
+            while end < limit and (gap := separator.match(self.text, end)):
+                _, end = self.decoder.raw_decode(self.text, gap.end())
+                count += 1
+        return end, count
+
+    def _fills(self) -> bool:
+        """Reads until the text holds two parts; returns False if the file ends before."""
+        parts = []
+        size = len(self.text) - self.position
+        while size < 2 * PART_SIZE and (chunk := next(self.chunks, None)) is not None:
+            parts.append(chunk)
+            size += len(chunk)
+        if parts:
+            self.text = "".join([self.text[self.position :], *parts])
+            self.position = 0
+        return size >= 2 * PART_SIZE
+
+    def _take_text(self, end: int) -> str:
+        text = self.text[self.position : end]
+        self._advance(end)
+        return text
+
     def _record(self, place: str, kind: str) -> Record:
+        self.record_size = 0
         while True:
             try:
                 value, end = self.decoder.raw_decode(self.text, self.position)
@@ -189,7 +317,8 @@ class _JsonReader:
             limits.check(limits.LINE, len(self.text) - self.position, f"the beginning of {place}")
             if not is_cut or not self._reads_more():
                 return Record(None, place, kind, problem=INVALID.format(reason))
-        limits.check(limits.LINE, end - self.position, place)
+        self.record_size = end - self.position
+        limits.check(limits.LINE, self.record_size, place)
         limits.check_nesting(value, place)
         self._advance(end)
         return Record(value, place, kind)

@@ -1,5 +1,7 @@
 """Counts the records that cannot be used, up to the number that the user allows to be skipped."""
 
+from collections.abc import Sequence
+
 from jaxdist.errors import Refused
 from jaxdist.utils.arguments import is_count
 
@@ -14,6 +16,7 @@ class BadRecords:
     Attributes:
       allowed: the argument `skip_bad_records`.
       count: how many have been found.
+      shown: the places of the first ones, each with its reason.
       has_usable: whether another record could be used. If none can, skipping is no fix.
     """
 
@@ -25,13 +28,16 @@ class BadRecords:
         self.allowed = allowed
         self.count = 0
         self.has_usable = False
-        self._places_by_reason: dict[str, list[str]] = {}
+        self.shown: list[Sequence[str]] = []
 
     def add(self, place: str, reason: str) -> None:
         """Counts a record, and gives up if there are far too many."""
-        self.count += 1
-        if self.count <= SHOWN:
-            self._places_by_reason.setdefault(reason, []).append(place)
+        self.extend(1, [(place, reason)])
+
+    def extend(self, count: int, shown: Sequence[Sequence[str]]) -> None:
+        """Like `add`, for the attributes of a later part of the source."""
+        self.count += count
+        self.shown.extend(shown[: SHOWN - len(self.shown)])
         if self.count > self.allowed + LOOKAHEAD:
             self._check_any_usable()
             raise Refused(
@@ -50,14 +56,15 @@ class BadRecords:
 
     def describe(self) -> str:
         """The places of the first records, and what is wrong with them."""
-        parts = [
-            f"{', '.join(places)}: {reason}" for reason, places in self._places_by_reason.items()
-        ]
+        places_by_reason: dict[str, list[str]] = {}
+        for place, reason in self.shown:
+            places_by_reason.setdefault(reason, []).append(place)
+        parts = [f"{', '.join(places)}: {reason}" for reason, places in places_by_reason.items()]
         if self.count > SHOWN:
             parts.append(f"and {self.count - SHOWN:,} more")
         return " | ".join(parts)
 
     def _check_any_usable(self) -> None:
         if self.count and not self.has_usable:
-            reason, places = next(iter(self._places_by_reason.items()))
-            raise Refused(f"{places[0]}: {reason}")
+            place, reason = self.shown[0]
+            raise Refused(f"{place}: {reason}")

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.tasks.language_modeling.chat_records import REASONING, Chat, Message
-from jaxdist.tasks.language_modeling.chat_templates import ChatTemplate
+from jaxdist.tasks.language_modeling.chat_rendering import ChatTemplate
 
 TAG = "73190562{}26509137"  # no escaping and no change of case affects digits
 TAGS = re.compile(TAG.format(r"(\d+?)"))

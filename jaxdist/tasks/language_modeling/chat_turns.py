@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from jaxdist.errors import Refused
 from jaxdist.tasks.language_modeling.chat_records import Chat, Message
-from jaxdist.tasks.language_modeling.chat_templates import BEGIN, END, ChatTemplate
+from jaxdist.tasks.language_modeling.chat_rendering import BEGIN, END, ChatTemplate
 
 Span = tuple[int, int]
 Indices = tuple[int, ...]

@@ -1,31 +1,31 @@
 """Chats, tokenized once and packed into rows; the loss counts the assistant's tokens."""
 
-import hashlib
+import array
+import bisect
+import itertools
 import json
 import zlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from jaxdist.data.readers.file_search import list_names
-from jaxdist.tasks.language_modeling import (
-    chat_omissions,
-    chat_templates,
-    chat_turns,
-    token_cache,
-    tokens,
-)
-from jaxdist.tasks.language_modeling.chat_records import Chat
-from jaxdist.tasks.language_modeling.examples import Reader, check_characters
-from jaxdist.tasks.language_modeling.row_stream import Arrays, Rows, digest_of
+from jaxdist.storage import array_cache
+from jaxdist.storage.array_cache import Arrays
+from jaxdist.tasks.language_modeling import chat_encoding, chat_templates, token_cache
+from jaxdist.tasks.language_modeling.chat_encoding import BEGINS, COUNTS, ChatEncoder
+from jaxdist.tasks.language_modeling.examples import Reader
+from jaxdist.tasks.language_modeling.row_stream import Rows, digest_of
 from jaxdist.tasks.language_modeling.special_tokens import plain_copy
+from jaxdist.tasks.language_modeling.token_blocks import Encoding
 from jaxdist.utils import data_versions
 
-# The flags of a token: it counts for the loss; it begins a chat or the padding.
-COUNTS, BEGINS = 1, 2
 OPEN_ROWS = 64  # a chat goes into the fullest of these open rows that it fits into
+TRAIN, TEST, COPY = range(3)  # the sides of the split
+LISTED_AT_ONCE = 1 << 16
 
 
 class Chats(NamedTuple):
@@ -55,12 +55,6 @@ class Chats(NamedTuple):
     warnings: list[str]
 
 
-class _Rendered(NamedTuple):
-    text: str
-    spans: list[chat_turns.Span]
-    file_number: int
-
-
 def load(
     reader: Reader,
     tokenizer: Any,
@@ -70,7 +64,9 @@ def load(
     holds_out: bool = False,
     trained: Chats | None = None,
 ) -> Chats:
-    """Packs the chats of a source into rows of `context + 1` tokens, which are kept on disk.
+    """Packs the chats of a source into rows of `context + 1` tokens.
+
+    The disk has the tokens of each chat once, and the numbers of the chats of each row.
 
     Args:
       reader: the source.
@@ -85,98 +81,127 @@ def load(
     """
     plain = plain_copy(tokenizer)
     plain.post_processor = None  # it would trim the offsets of tokens that are white space
-
-    def parts() -> Iterator[Arrays]:
-        renderer, dtype = _Renderer(tokenizer), token_cache.dtype_of(plain)
-        packers = {x: _Packer(x, context + 1, dtype, packs=packs) for x in ("train", "test")}
-        totals = renderer.totals
-        sides: dict[int, str] = dict.fromkeys(trained.digests.tolist(), "copies") if trained else {}
-        untrained_files = {} if trained else dict(enumerate(reader.source.files))
-        rendered = reader.chats(renderer.render)
-        for ids, flags, is_cut, file_number in _tokenized(rendered, plain, context + 1):
-            if not (flags & COUNTS).any():
-                totals["dropped" if is_cut else "unanswered"] += 1
-                continue
-            digest = np.frombuffer(hashlib.sha256(ids.tobytes()).digest()[:8], np.uint64)
-            is_test = trained or (holds_out and _is_held_out(totals["train"], totals["test"]))
-            side = sides.setdefault(digest.item(), "test" if is_test else "train")
-            totals.update({side: 1, "cut": int(is_cut)})
-            if side == "train":
-                untrained_files.pop(file_number, None)
-            if side in packers:
-                yield {f"{side}_digests": digest}
-                yield from packers[side].add(ids, flags)
-        for packer in packers.values():
-            yield from packer.finish()
-        closing = sorted(map(plain.token_to_id, renderer.closing))
-        totals["marked_bad"] = reader.bad_answers
-        warnings = reader.list_warnings()
-        if untrained_files:
-            warnings.append(
-                f"no chat of {list_names([*untrained_files.values()], 5)} is trained on, because each is "
-                "held out or left out; with held_out= no chat of these files is held out"
-            )
-        summary = [totals, renderer.omitted, closing, reader.remarks(), warnings]
-        yield {"summary": token_cache.as_array(summary)}
-
-    about = plain.to_str(), tokenizer.chat_template, tokenizer.special_tokens_map, context, packs
+    templates = (
+        chat_templates.find_source(tokenizer),
+        chat_templates.find_source(tokenizer, "tool_use"),
+    )
+    special = tokenizer.special_tokens_map
+    encoding = Encoding(
+        name="chats",
+        about=(plain.to_str(), tokenizer.chat_template, special, context),
+        dtypes={"tokens": token_cache.dtype_of(plain), **chat_encoding.DTYPES},
+        make_encoder=partial(ChatEncoder, tokenizer.to_str(), templates, special, context + 1),
+    )
     split = trained.train.digest() if trained else holds_out
-    arrays = token_cache.kept(reader, parts, about=(*about, split))
-    totals, *summary = json.loads(arrays["summary"].tobytes())
+    chats, folder = token_cache.load(reader, encoding, released_key=(*encoding.about, packs, split))
+
+    def arrange() -> Arrays:
+        sides = _choose_sides(chats["digests"], holds_out, trained)
+        return _arrange(chats, sides, context + 1, packs=packs)
+
+    layout = array_cache.cached(folder / token_cache.make_key(folder.name, packs, split), arrange)
+    totals = reader.counts["totals"] + Counter(json.loads(layout["totals"].tobytes()))
     if totals["marked_bad"]:
         data_versions.keeps_fault("it learns answers that are marked as bad")
-    train, test = (_rows(arrays, name, context) for name in ("train", "test"))
-    return Chats(train, test, arrays.get("train_digests", np.zeros(0)), Counter(totals), *summary)
 
-
-class _Renderer:
-    """Renders chats, and counts what the template does to them; see `Chats` for the attributes."""
-
-    def __init__(self, tokenizer: Any) -> None:
-        self.default = chat_templates.of_tokenizer(tokenizer)
-        self.for_tools = chat_templates.of_tokenizer(tokenizer, "tool_use")
-        added = tokenizer.get_added_tokens_decoder().values()
-        self.special = tuple(token.content for token in added if token.special)
-        self.totals: Counter[str] = Counter()
-        self.omitted: Counter[str] = Counter()
-        self.closing = {self.default.closing} - {""}
-
-    def render(self, chat: Chat, file_number: int) -> _Rendered:
-        template = self.for_tools if "tools" in chat.variables else self.default
-        chat = chat._replace(messages=[*map(template.adapted, chat.messages)])
-        omitted, emptied = chat_omissions.of(template, chat)
-        answers = {i: x for i, x in enumerate(chat.messages) if x["role"] == "assistant"}
-        skipped = emptied | {i for i, x in answers.items() if x.get("weight") == 0}
-        text, spans = chat_turns.marked(template, chat, skipped)
-        check_characters(text)
-        counted = [x for i, x in answers.items() if i not in skipped]
-        blank = sum("tool_calls" not in x and not x["content"].strip() for x in counted)
-        self.totals.update(emptied=len(emptied), blank=blank)
-        self.omitted.update(omitted)
-        # Llama 3 closes some tool calls with another token than its answers.
-        for turn in (text[begin:end].rstrip() for begin, end in spans):
-            if not turn.endswith((*self.closing,)):
-                self.closing.update(filter(turn.endswith, self.special))
-        return _Rendered(
-            text, chat_turns.without(template, chat, text, spans, skipped), file_number
+    warnings = reader.list_warnings()
+    files = reader.source.files
+    if files and not trained and len(layout["untrained_files"]):
+        names = list_names([files[number] for number in layout["untrained_files"]], 5)
+        warnings.append(
+            f"no chat of {names} is trained on, because each is held out or left out; with held_out= no "
+            "chat of these files is held out"
         )
+    return Chats(
+        train=_rows(chats, layout, "train", context + 1),
+        test=_rows(chats, layout, "test", context + 1),
+        digests=layout["train_digests"],
+        totals=totals,
+        omitted=dict(reader.counts["omitted"]),
+        closing=sorted(map(plain.token_to_id, reader.counts["closing"])),
+        remarks=reader.remarks(),
+        warnings=warnings,
+    )
 
 
-def _rows(arrays: Arrays, name: str, context: int) -> Rows:
-    counted = arrays.get(f"{name}_counted", np.zeros(0, np.int32))
+def _choose_sides(digests: np.ndarray, holds_out: bool, trained: Chats | None) -> np.ndarray:
+    if trained:
+        return np.where(np.isin(digests, trained.digests), COPY, TEST)
+    if not holds_out:
+        return np.full(len(digests), TRAIN)
+
+    _, firsts, originals = np.unique(digests, return_index=True, return_inverse=True)
+    sides = bytearray()
+    counts = [0, 0]
+    for number, first in enumerate(_iterate(firsts[originals])):
+        if first < number:
+            side = sides[first]
+        else:
+            side = TEST if _is_held_out(counts[TRAIN], counts[TEST]) else TRAIN
+        sides.append(side)
+        counts[side] += 1
+    return np.frombuffer(sides, np.uint8)
+
+
+def _arrange(chats: Arrays, sides: np.ndarray, length: int, *, packs: bool) -> Arrays:
+    """The chats of each row of both sides, and what is reported about them."""
+    sizes = np.diff(chats["ends"], prepend=0)
+    layout = {}
+    for name, side in {"train": TRAIN, "test": TEST}.items():
+        numbers = np.flatnonzero(sides == side)
+        rows = _pack(_iterate(sizes[numbers]), length, shares_rows=packs)
+        layout[f"{name}_members"] = numbers[np.argsort(rows, kind="stable")]
+        layout[f"{name}_bounds"] = np.append(0, np.cumsum(np.bincount(rows)))
+        layout[f"{name}_counted"] = np.bincount(rows, chats["counted"][numbers]).astype(np.int32)
+        layout[f"{name}_digests"] = chats["digests"][numbers]
+
+    trained_files = chats["file_ends"].searchsorted(chats["ends"][sides == TRAIN])
+    layout["untrained_files"] = np.setdiff1d(np.arange(len(chats["file_ends"])), trained_files)
+    train, test, copies = np.bincount(sides, minlength=3).tolist()
+    totals = {"train": train, "test": test, "copies": copies, "cut": int(chats["is_cut"].sum())}
+    return layout | {"totals": token_cache.as_array(totals)}
+
+
+def _rows(chats: Arrays, layout: Arrays, name: str, length: int) -> Rows:
+    members, bounds, counted, digests = (
+        layout[f"{name}_{x}"] for x in ("members", "bounds", "counted", "digests")
+    )
 
     def read(indices: np.ndarray) -> Arrays:
-        ids, flags = (
-            arrays[f"{name}_{x}"].reshape(-1, context + 1)[indices] for x in ("tokens", "flags")
-        )
+        counts = bounds[indices + 1] - bounds[indices]
+        numbers = members[_join_ranges(bounds[indices], counts)]
+        starts = np.where(numbers > 0, chats["ends"][numbers - 1], 0)
+        sizes = chats["ends"][numbers] - starts
+        positions = _join_ranges(starts, sizes)
+        filled = np.diff(np.cumsum(sizes)[np.cumsum(counts) - 1], prepend=0)[:, None]
+
+        is_filled = np.arange(length) < filled
+        ids = np.zeros((len(indices), length), np.int32)
+        ids[is_filled] = chats["tokens"][positions]
+        flags = np.where(np.arange(length) == filled, BEGINS, 0).astype(np.uint8)
+        flags[is_filled] = chats["flags"][positions]
         return {
-            "tokens": ids.astype(np.int32),
+            "tokens": ids,
             "segments": np.cumsum(flags[:, :-1] & BEGINS > 0, axis=1, dtype=np.int32),
             "weight": flags[:, 1:] & COUNTS > 0,
         }
 
-    digests = arrays.get(f"{name}_digests", np.zeros(0))
     return Rows(len(counted), read, counted, lambda: digest_of([digests, counted]))
+
+
+def _join_ranges(starts: np.ndarray, sizes: np.ndarray) -> np.ndarray:
+    """The integers of several ranges.
+
+    >>> _join_ranges(np.array([7, 2]), np.array([2, 3])).tolist()
+    [7, 8, 2, 3, 4]
+    """
+    return np.repeat(starts + sizes - np.cumsum(sizes), sizes) + np.arange(sizes.sum())
+
+
+def _iterate(values: np.ndarray) -> Iterator[int]:
+    """The elements as Python's integers, without a list of them all."""
+    starts = range(0, len(values), LISTED_AT_ONCE)
+    return itertools.chain.from_iterable(values[i : i + LISTED_AT_ONCE].tolist() for i in starts)
 
 
 def _is_held_out(train: int, test: int) -> bool:
@@ -187,62 +212,24 @@ def _is_held_out(train: int, test: int) -> bool:
     return block > 0 and place == zlib.crc32(str(block).encode()) % 10
 
 
-class _Packer:
-    """Fills rows with whole chats, and yields each row when it is closed."""
+def _pack(sizes: Iterable[int], length: int, *, shares_rows: bool) -> np.ndarray:
+    """The row of each chat. Rows are numbered in the order in which they are closed.
 
-    def __init__(self, name: str, length: int, dtype: Any, *, packs: bool) -> None:
-        self.name, self.length, self.dtype, self.packs = name, length, dtype, packs
-        self.rows: list[list[tuple[np.ndarray, np.ndarray]]] = []
-        self.free: list[int] = []
-
-    def add(self, ids: np.ndarray, flags: np.ndarray) -> Iterator[Arrays]:
-        fitting = [i for i, free in enumerate(self.free) if self.packs and free >= len(ids)]
-        if not fitting:
-            if len(self.rows) == OPEN_ROWS:
-                yield self._closed(self.free.index(min(self.free)))
-            self.rows.append([])
-            self.free.append(self.length)
-        row = min(fitting, key=self.free.__getitem__, default=-1)
-        self.rows[row].append((ids, flags))
-        self.free[row] -= len(ids)
-
-    def finish(self) -> Iterator[Arrays]:
-        while self.rows:
-            yield self._closed(0)
-
-    def _closed(self, row: int) -> Arrays:
-        ids, flags = map(np.concatenate, zip(*self.rows.pop(row), strict=True))
-        free = self.free.pop(row)
-        flags = np.pad(flags, (0, free))
-        flags[len(ids) : len(ids) + 1] = BEGINS
-        return {
-            f"{self.name}_tokens": np.pad(ids, (0, free)).astype(self.dtype),
-            f"{self.name}_flags": flags,
-            f"{self.name}_counted": np.array([(flags & COUNTS).sum()], np.int32),
-        }
-
-
-def _tokenized(
-    chats: Iterator[_Rendered], tokenizer: Any, length: int
-) -> Iterator[tuple[np.ndarray, np.ndarray, bool, int]]:
-    """The first `length` tokens of each chat, their flags, whether an answer is cut, and its file number."""
-    enough = length + tokens.MARGIN
-    for some in tokens.batches(chats):
-        starts = [chat.text[: 8 * enough] for chat in some]
-        encoded = tokenizer.encode_batch(starts, add_special_tokens=False)
-        for chat, start, made in zip(some, starts, encoded, strict=True):
-            while len(made) < enough and len(start) < len(chat.text):
-                start = chat.text[: 2 * len(start)]
-                made = tokenizer.encode(start, add_special_tokens=False)
-            begins, ends = np.array(made.offsets, np.int64).reshape(-1, 2).T.copy()
-            flags = np.zeros(len(begins), np.uint8)
-            for begin, end in chat.spans:
-                flags[ends.searchsorted(begin, side="right") : begins.searchsorted(end)] = COUNTS
-            flags[:1] = BEGINS  # nothing of its own chat comes before the first token
-            is_cut = flags[length:].any() or any(end > len(start) for _, end in chat.spans)
-            yield (
-                np.array(made.ids[:length], np.uint32),
-                flags[:length],
-                bool(is_cut),
-                chat.file_number,
-            )
+    >>> _pack([3, 4, 1, 2], 5, shares_rows=True).tolist()
+    [0, 1, 1, 0]
+    """
+    open_rows: list[tuple[int, int]] = []  # the free tokens and the number of each, sorted
+    rows = array.array("q")
+    closed = array.array("q")
+    for size in sizes:
+        place = bisect.bisect_left(open_rows, (size,))
+        if shares_rows and place < len(open_rows):
+            free, row = open_rows.pop(place)
+        else:
+            free, row = length, len(closed) + len(open_rows)
+            if len(open_rows) == OPEN_ROWS:
+                closed.append(open_rows.pop(0)[1])
+        bisect.insort(open_rows, (free - size, row))
+        rows.append(row)
+    closed.extend(sorted(row for _, row in open_rows))
+    return np.argsort(closed)[np.asarray(rows)]

@@ -12,7 +12,7 @@ from jaxdist.data.readers.file_search import list_names
 from jaxdist.errors import Refused
 from jaxdist.tasks import overlap
 from jaxdist.tasks.language_modeling import (
-    chat_templates,
+    chat_rendering,
     chats,
     examples,
     shards,
@@ -265,7 +265,7 @@ def of_chats(
         *mine.remarks,
     ]
     if "strftime_now" in str(how.tokenizer.chat_template):
-        lines.append(f"the chat template gets the date {chat_templates.DATE:%Y-%m-%d} on every day")
+        lines.append(f"the chat template gets the date {chat_rendering.DATE:%Y-%m-%d} on every day")
     return Corpus([mine.train], [1.0], [held.test], lines, closing=mine.closing)
 
 

@@ -1,14 +1,16 @@
 """Makes a document or a chat from the fields of each record, and counts the fields that are not used."""
 
 import re
-from collections import Counter
+import sys
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
 
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.records import PLAIN, Record
 from jaxdist.errors import Refused
-from jaxdist.tasks.language_modeling import chat_records, preferences, shards, sources
+from jaxdist.tasks.language_modeling import chat_records, preferences, sources
 from jaxdist.tasks.language_modeling.bad_records import BadRecords
 from jaxdist.tasks.language_modeling.chat_records import Chat
 from jaxdist.tasks.language_modeling.sources import Source
@@ -38,30 +40,57 @@ class Options(NamedTuple):
 
 
 class Document(NamedTuple):
-    """A text in chunks, whether it is a record and not a whole file, and the number of its file."""
+    """A text, whether it is a record and not a whole file, and the number of its file.
 
-    chunks: Iterable[str]
+    The text is an iterable of chunks, or the value that the caller has given to a record of plain text.
+    """
+
+    chunks: Any
     is_record: bool
     file_number: int
 
 
 class Reader:
-    """Reads the examples of a source, and remembers what it has found in their records."""
+    """Makes examples of the records of a source, and remembers what it has found in them.
+
+    Attributes:
+      counts: counters by their topic, such as the fields that are not used.
+    """
 
     def __init__(self, source: Source, options: Options) -> None:
         self.source, self.options = source, options
-        self.kinds: Counter[tuple[str, Columns]] = Counter()
-        self.unused: Counter[str] = Counter()
+        self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self.bad_records = BadRecords(options.skip_bad_records)
-        self.bad_answers = 0
-        self.unclear_labels = 0
         self.follows_marks = data_versions.get_version() != data_versions.FIRST
+
+    def make_part_reader(self) -> "Reader":
+        """A reader for a part of the source. Its bad records are judged when its summary is merged."""
+        reader = Reader(Source([]), self.options._replace(skip_bad_records=sys.maxsize))
+        reader.follows_marks = self.follows_marks
+        return reader
+
+    def summarize(self) -> dict[str, Any]:
+        """What has been found, as JSON."""
+        bad = self.bad_records
+        return {"counts": self.counts, "bad": [bad.count, bad.shown], "has_usable": bad.has_usable}
+
+    def merge(self, summary: Mapping[str, Any]) -> None:
+        """Adds the summary of the next part of the source."""
+        for topic, counts in summary["counts"].items():
+            self.counts[topic].update(counts)
+        self.bad_records.has_usable |= summary["has_usable"]
+        self.bad_records.extend(*summary["bad"])
+
+    def read_records(self, *, keeps_bytes: bool = False) -> Iterator[Record]:
+        """All records of the source; see `byte_streams.decoded` for `keeps_bytes`."""
+        check_no_shards(self.source.files)
+        return sources.read(self.source, encoding=self.options.encoding, keeps_bytes=keeps_bytes)
 
     def holds_chats(self, *, prefers_text: bool) -> bool:
         """Whether the first usable record is a chat; `prefers_text` decides if it is a document too."""
         known = (TEXT if prefers_text else MESSAGES, TEXT, *CHATS)
         bad_records = BadRecords(self.options.skip_bad_records)
-        for record in self._records():
+        for record in self.read_records():
             if record.format == PLAIN:
                 return False
             try:
@@ -71,8 +100,10 @@ class Reader:
         bad_records.check()
         return False
 
-    def documents(self, *, keeps_bytes: bool = False) -> Iterator[Document]:
-        """The documents; see `byte_streams.decoded` for `keeps_bytes`."""
+    def documents(
+        self, records: Iterable[Record], *, keeps_bytes: bool = False
+    ) -> Iterator[Document]:
+        """The documents of some records, which are for a model of bytes if `keeps_bytes`."""
 
         def make_document(record: Record) -> Document:
             if record.format == PLAIN and not self.options.columns:
@@ -94,69 +125,71 @@ class Reader:
             chunks = sources.Progress().of_text(text, record.place)
             return Document(chunks, is_record=True, file_number=record.file_number)
 
-        return self._convert_records(make_document, keeps_bytes=keeps_bytes)
+        return self._convert_records(records, make_document)
 
-    def chats(self, convert: Callable[[Chat, int], Example]) -> Iterator[Example]:
-        """The result of `convert(chat, file_number)` for each chat that is not marked as bad."""
+    def chats(
+        self, records: Iterable[Record], convert: Callable[[Chat], Example]
+    ) -> Iterator[Example]:
+        """The result of `convert(chat)` for each chat that is not marked as bad."""
+        totals = self.counts["totals"]
 
         def make_chat(record: Record) -> Example | None:
             columns = self._columns(record, (*CHATS, TEXT))
             if not self._is_chat(record, columns):
                 raise Refused(f'it has no list of "messages"; {chat_records.EXPECTED}')
             if preferences.is_marked_bad(record.value):
-                self.bad_answers += 1
+                totals["marked_bad"] += 1
                 if self.follows_marks:
                     return None
 
             chat = chat_records.chat_of(record.value, columns)
             for answer in preferences.find_bad_answers(chat):
-                self.bad_answers += 1
+                totals["marked_bad"] += 1
                 if self.follows_marks:
                     answer["weight"] = 0
-            example = convert(chat, record.file_number)
+            example = convert(chat)
 
             if "label" not in columns:
-                self.unclear_labels += preferences.has_unclear_label(record.value)
+                totals["unclear_labels"] += preferences.has_unclear_label(record.value)
             marks = [x for x in ("label", "kto_tag") if record.value.get(x) is True]
             self._count(record, columns, (*chat_records.FIELDS, *marks))
             return example
 
-        return self._convert_records(make_chat)
+        return self._convert_records(records, make_chat)
 
     def list_warnings(self) -> list[str]:
         """Warnings about the records that have been read."""
         messages = []
+        bad_answers = self.counts["totals"]["marked_bad"]
+        unclear_labels = self.counts["totals"]["unclear_labels"]
         if self.bad_records.count:
             messages.append(
                 f"{self.bad_records.count:,} bad records are skipped: {self.bad_records.describe()}"
             )
-        if self.bad_answers and self.follows_marks:
+        if bad_answers and self.follows_marks:
             messages.append(
-                f"{self.source.name}: {self.bad_answers:,} answers that are marked as bad are left out"
+                f"{self.source.name}: {bad_answers:,} answers that are marked as bad are left out"
             )
-        if self.unclear_labels:
+        if unclear_labels:
             messages.append(
-                f'{self.source.name}: {self.unclear_labels:,} chats with the "label" 0 or "false" are used, '
+                f'{self.source.name}: {unclear_labels:,} chats with the "label" 0 or "false" are used, '
                 "because that may be a class; if it marks a bad answer, save it as the boolean false"
             )
         return messages
 
     def remarks(self) -> list[str]:
         """Log messages about the records that have been read."""
-        lines = [
-            f"{count:,} records ({kind}) are read from {', '.join(map(repr, columns))}"
-            for (kind, columns), count in self.kinds.items()
-        ]
-        if unused := [f"{name!r:.40} ({count:,})" for name, count in self.unused.items()]:
+        lines = [f"{count:,} records {kind}" for kind, count in self.counts["kinds"].items()]
+        if unused := [f"{name:.40} ({count:,})" for name, count in self.counts["unused"].items()]:
             lines.append(f"these fields of the records are not used: {list_names(unused, 20)}")
         return lines
 
     def _convert_records(
-        self, convert: Callable[[Record], Example | None], *, keeps_bytes: bool = False
+        self, records: Iterable[Record], convert: Callable[[Record], Example | None]
     ) -> Iterator[Example]:
         """Converts the usable records. Once too many are bad, the rest are only checked for the error."""
         bad_records = self.bad_records
-        for record in self._records(keeps_bytes=keeps_bytes):
+        for record in records:
             try:
                 example = convert(record)
             except Refused as error:
@@ -168,14 +201,6 @@ class Reader:
             bad_records.has_usable = True
             if example is not None and bad_records.count <= bad_records.allowed:
                 yield example
-        bad_records.check()
-
-    def _records(self, *, keeps_bytes: bool = False) -> Iterator[Record]:
-        if shard := next(filter(shards.holds_tokens, self.source.files), None):
-            raise Refused(
-                f"{shard} holds tokens and no text: write tokens={str(shard)!r} instead of file="
-            )
-        return sources.read(self.source, encoding=self.options.encoding, keeps_bytes=keeps_bytes)
 
     def _columns(self, record: Record, known: Sequence[Columns]) -> Columns:
         """The fields that the user has named, or the first of the `known` ones that a record has."""
@@ -211,8 +236,22 @@ class Reader:
 
     def _count(self, record: Record, columns: Columns, others: Columns) -> None:
         present = [name for name, x in record.value.items() if x is not None]
-        self.kinds[record.format, tuple(x for x in columns if x in present)] += 1
-        self.unused.update(x for x in present if x not in columns and x not in others)
+        used = ", ".join(repr(x) for x in columns if x in present)
+        self.counts["kinds"][f"({record.format}) are read from {used}"] += 1
+        self.counts["unused"].update(
+            repr(x) for x in present if x not in columns and x not in others
+        )
+
+
+def check_no_shards(files: Iterable[Path]) -> None:
+    """Rejects files of tokens."""
+    # It imports JAX, which the processes that tokenize do not need.
+    from jaxdist.tasks.language_modeling import shards
+
+    if shard := next(filter(shards.holds_tokens, files), None):
+        raise Refused(
+            f"{shard} holds tokens and no text: write tokens={str(shard)!r} instead of file="
+        )
 
 
 def check_characters(text: str) -> None:

@@ -15,7 +15,7 @@ from tokenizers import processors
 
 import jaxdist as jd
 from jaxdist.tasks.language_modeling.chat_records import chat_of
-from jaxdist.tasks.language_modeling.chat_templates import ChatTemplate
+from jaxdist.tasks.language_modeling.chat_rendering import ChatTemplate
 
 CHAT = chat("Who?", " Größe 🙂", "Why?", "So.")
 LINE = json.dumps({"messages": CHAT})

@@ -13,7 +13,13 @@ from stand_ins.small_llama import MODEL
 from tokenizers import Regex, Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
 
 import jaxdist as jd
-from jaxdist.tasks.language_modeling import examples, sources, special_tokens, tokens
+from jaxdist.tasks.language_modeling import (
+    document_encoding,
+    examples,
+    sources,
+    special_tokens,
+    tokens,
+)
 
 END = tokenizer().token_to_id("<|endoftext|>")
 LETTERS = "Größe und Übermut\nzwei Zeilen\n\nnoch eine, «ça va»\n"
@@ -39,7 +45,7 @@ def load(tmp_path):
 )
 def test_a_text_in_pieces_has_the_tokens_of_the_whole(tmp_path, monkeypatch, text):
     """Llama 2 puts a space before every text, and Qwen joins line breaks to punctuation."""
-    monkeypatch.setattr(tokens, "CHARACTERS", 50)
+    monkeypatch.setattr(document_encoding, "CHARACTERS", 50)
     other = Tokenizer(models.BPE())
     other.normalizer = normalizers.Prepend(" ")
     other.pre_tokenizer = pre_tokenizers.Split(Regex(r" ?\w+|\.\n*"), "isolated")
@@ -139,7 +145,7 @@ def test_a_text_is_tokenized_once_until_it_changes(tmp_path, load, monkeypatch):
     assert not first.flags.writeable
     assert first.dtype == np.uint16
     with monkeypatch.context() as patched:
-        patched.setattr(tokens, "_pieces", None)
+        patched.setattr(document_encoding, "join_pieces", None)
         assert load(tmp_path / "a.txt").tolist() == first.tolist()
     (tmp_path / "a.txt").write_text("two")
     os.utime(tmp_path / "a.txt", ns=(1, 1))
@@ -158,7 +164,7 @@ def test_a_largest_length_of_the_tokenizer_does_not_cut_a_text(tmp_path):
 
 @pytest.mark.slow
 def test_the_memory_for_a_text_does_not_grow_with_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(tokens, "CHARACTERS", 500)
+    monkeypatch.setattr(document_encoding, "CHARACTERS", 500)
     peaks = []
     for sentences in (500, 500, 5000):  # the first one imports what it needs
         (tmp_path / "a.txt").write_text(TEXT * sentences)
