@@ -1,6 +1,7 @@
 """Finds a process's working directory, and its user's home, state and cache folders."""
 
 import os
+import tempfile
 from pathlib import Path
 
 from jaxdist.errors import Refused
@@ -39,6 +40,11 @@ def state_folder() -> Path | None:
 def cache_folder() -> Path | None:
     """The folder for caches; None if this user has no home folder."""
     return _folder_of("XDG_CACHE_HOME", "~/.cache")
+
+
+def cache_or_temporary_folder() -> Path:
+    """The folder for caches, or a temporary one if this user has no home folder."""
+    return cache_folder() or Path(tempfile.gettempdir(), "jaxdist")
 
 
 def _folder_of(variable: str, default: str) -> Path | None:

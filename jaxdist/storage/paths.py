@@ -46,6 +46,8 @@ MISREAD = {
 PRECONDITION_FAILED = 412  # An HTTP status.
 EXTRA = "run pip install 'jaxdist[stores]'"
 S3_KEYS_PER_REQUEST = 1000
+# What the listings of object stores call the values that change with a file.
+VERSION_FIELDS = ("size", "ETag", "etag", "generation", "md5Hash", "mtime", "created")
 
 
 def folder(text: str | os.PathLike[str]) -> Path:
@@ -208,6 +210,11 @@ def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
     }
 
 
+def get_version(details: dict[str, Any]) -> list[Any]:
+    """The values in a listing's entry for a file that change when the file does; the first is its size."""
+    return [details.get(field) for field in VERSION_FIELDS]
+
+
 def files_below(folder: Path) -> list[Path]:
     """All files in a folder and in those below it, sorted."""
     return [folder.joinpath(*name.split("/")) for name in sizes_below(folder)]
@@ -275,8 +282,8 @@ def unlink(file: Path, *, missing_ok: bool = False) -> None:
 
 
 @retried
-def read(file: Path, *, start: int = 0) -> bytes:
-    """Reads a file, from an offset on.
+def read(file: Path, *, start: int = 0, end: int | None = None) -> bytes:
+    """Reads a file, or the bytes between two offsets.
 
     For an object, `Path.read_bytes` makes two requests: the size, then the data of that version. It fails if
     the object is written in between. This function makes one request.
@@ -285,10 +292,10 @@ def read(file: Path, *, start: int = 0) -> bytes:
       FileNotFoundError: the file does not exist.
     """
     if fs := is_remote(file):
-        return fs.cat_file(cast(Any, file).path, start=start or None)
+        return fs.cat_file(cast(Any, file).path, start=start or None, end=end)
     with file.open("rb") as handle:
         handle.seek(start)
-        return handle.read()
+        return handle.read(-1 if end is None else end - start)
 
 
 @retried

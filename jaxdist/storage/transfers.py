@@ -9,6 +9,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, BinaryIO, TypeVar, cast
 
+from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import atomic, paths, scratch, time_limits
 
 Item = TypeVar("Item")
@@ -81,6 +82,34 @@ def download(
     each(copy, names)
 
 
+def download_listed(file: Path, copy: Path, *, size_bytes: int) -> None:
+    """Copies one file from object storage, and checks that it still has the size that a listing gave.
+
+    Raises:
+      Refused: the file has changed or is gone, or may not be read.
+    """
+    with explain_read_errors(file):
+        _download_file(file, copy, _progress(lambda: None))
+    if copy.stat().st_size != size_bytes:
+        raise Refused(f"{file} has changed since the run began: restore it")
+
+
+@contextlib.contextmanager
+def explain_read_errors(file: Path) -> Iterator[None]:
+    """Explains why an object that a listing has shown cannot be read."""
+    try:
+        yield
+    except FileNotFoundError:
+        raise Refused(f"{file} was removed after the run began: restore it") from None
+    except PermissionError:
+        raise Refused(f"{file} cannot be read: allow s3:GetObject or storage.objects.get") from None
+    except OSError as error:
+        raise NoRoom(
+            f"{file} was not downloaded: {error}; check that the object storage responds and that the disk "
+            "has room, and run the same command again"
+        ) from error
+
+
 def together(*functions: Callable[[], Any]) -> list[Any]:
     """Calls functions concurrently, so that their requests overlap, and returns their results.
 
@@ -92,14 +121,16 @@ def together(*functions: Callable[[], Any]) -> list[Any]:
     return results
 
 
-def each(function: Callable[[Item], Any], items: Iterable[Item]) -> None:
+def each(
+    function: Callable[[Item], Any], items: Iterable[Item], *, at_once: int = FILES_AT_ONCE
+) -> None:
     """Calls a function on all items, several at a time.
 
     After an error or an interrupt no more are started.
     """
     items = [*items]
     left, ended = iter(items), SimpleQueue[BaseException | None]()
-    threads = min(FILES_AT_ONCE, len(items))
+    threads = min(at_once, len(items))
 
     def work() -> None:
         error = None
