@@ -3,6 +3,7 @@
     jaxdist train configs/language_model.py                     # a small model, offline, in about a minute
     jaxdist train configs/language_model.py --model HuggingFaceTB/SmolLM2-135M-Instruct --file chats.jsonl
     jaxdist train configs/language_model.py --tokens 'data/train_*.bin' --layers 12 --width 768 --context 1024
+    jaxdist train configs/language_model.py --tokens 'gs://BUCKET/train_*.bin' --streaming
     jaxdist export runs/language_model --to tuned               # a folder that transformers opens
 
 A new model is trained with Muon and DiLoCo, whose workers send one bit per parameter every four steps.

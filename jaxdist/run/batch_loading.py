@@ -24,6 +24,11 @@ def accepts_keyword(stream: Any, keyword: str) -> bool:
     return keyword in inspect.signature(stream.batch).parameters
 
 
+def is_streaming(stream: Any) -> bool:
+    """Whether a stream fetches shards for a batch. Its first batch needs few, and all have its shapes."""
+    return getattr(stream, "is_streaming", False)
+
+
 def redundant_reads(stream: Any, trainer: Trainer) -> str:
     """A warning if this process also reads the rows of other processes; otherwise empty."""
     if len(trainer.local_workers) == trainer.workers:
@@ -70,7 +75,12 @@ def stream_extra(stream: Any, step: int) -> dict[str, Any]:
 def resumed_batch(
     stream: Any, trainer: Trainer, step: int, extra: Mapping[str, Any] | None
 ) -> PyTree:
-    """Restores the stream's state from a checkpoint's `extra`, if it has one, and loads the next batch."""
+    """Restores the stream's state from a checkpoint's `extra`, if it has one, and loads the next batch.
+
+    For a stream that fetches shards the first batch stands in, since a process needs only a part of the next.
+    """
+    if is_streaming(stream):
+        step = 0
     if extra and STREAM in extra and getattr(stream, "has_state", False):
         stream.set_state(extra[STREAM])
     return stream.batch(step, **local_only(stream, trainer))

@@ -10,6 +10,7 @@ import jax
 from jaxdist.checkpoint import step_folders
 from jaxdist.data import Stream
 from jaxdist.errors import Refused
+from jaxdist.run.batch_loading import is_streaming
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.handshake import fingerprint
 from jaxdist.run.record.run_folder import Record, recorded_changes
@@ -79,7 +80,7 @@ def replay_batches(
 ) -> Replay:
     """Compares the batches of an experiment with those on which a run was trained."""
     stream = experiment.task.stream
-    if not is_finished and getattr(stream, "not_resumable", ""):
+    if not is_finished and (getattr(stream, "not_resumable", "") or is_streaming(stream)):
         return Replay()
     last_step = max(step_folders.steps(folder / CHECKPOINTS), default=0)
     digests = manifest.read_extra(folder / CHECKPOINTS / str(last_step)).get(EXTRA, {})

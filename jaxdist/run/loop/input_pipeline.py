@@ -141,6 +141,11 @@ class LocalLoader:
 
     def load(self, steps: range) -> Parts:
         """Reads the batches of one call, and puts them on the devices."""
+        is_share_unknown = self._can_select_examples and self._whole_shapes is None
+        if is_share_unknown and batch_loading.is_streaming(self._stream):
+            # Any other whole batch would fetch the shards of other processes.
+            self._put(range(1), self._stream.batch(0, **self._selection))
+
         parts = batch_loading.batches_of(self._stream, steps, **self._selection)
         self._observe(parts)
         # A subclass does not inherit the promise, because it may keep its batches.

@@ -21,6 +21,7 @@ class Text:
       weights: one for each pattern of --tokens, to mix them (default: all shards are one data set)
       held_out: the files to evaluate on (default: a part of the training data)
       test_windows: the held-out rows to evaluate
+      streaming: read --tokens in blocks and in another order, so that they can be in a bucket
     """
 
     file: tuple[str, ...] = ()
@@ -33,6 +34,7 @@ class Text:
     weights: tuple[float, ...] = ()
     held_out: tuple[str, ...] = ()
     test_windows: int = 32
+    streaming: bool = False
 
     def __post_init__(self) -> None:
         if self.weights and not len(self.weights) == len(self.tokens) == len(set(self.tokens)):
@@ -55,4 +57,5 @@ class Text:
             "tokens": tokens or None,
             "held_out": list(self.held_out) or None,
             "test_windows": self.test_windows,
+            "streaming": self.streaming,
         }

@@ -153,13 +153,17 @@ def interleaved(places: np.ndarray, weights: Sequence[float]) -> tuple[np.ndarra
     >>> [x.tolist() for x in interleaved(np.arange(8), [1, 3])]
     [[1, 1, 1, 0, 1, 1, 1, 0], [0, 1, 2, 0, 3, 4, 5, 1]]
     """
-    last = len(weights) - 1
-    sources, positions = np.full(places.shape, last), places.astype(np.int64)
-    for number, weight in enumerate(weights[:last]):
-        share, is_open = weight / sum(weights[number:]), sources == last
-        before, after = (np.floor(x * share).astype(np.int64) for x in (positions, positions + 1))
-        sources[is_open & (after > before)] = number
-        positions = np.where(
-            is_open, np.where(after > before, before, positions - before), positions
-        )
-    return sources, positions
+    before = count_interleaved(places, weights)
+    sources = (count_interleaved(places + 1, weights) - before).argmax(axis=0)
+    return sources, np.take_along_axis(before, sources[None], axis=0)[0]
+
+
+def count_interleaved(places: np.ndarray, weights: Sequence[float]) -> np.ndarray:
+    """How many entries of each sequence come before some places of `interleaved`: [sequences, ...]."""
+    counts = []
+    remaining = places.astype(np.int64)
+    for number, weight in enumerate(weights[:-1]):
+        share = weight / sum(weights[number:])
+        counts.append(np.floor(remaining * share).astype(np.int64))
+        remaining = remaining - counts[-1]
+    return np.stack([*counts, remaining])

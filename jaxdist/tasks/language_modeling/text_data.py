@@ -1,6 +1,6 @@
 """The batches and the held-out rows of the text task, with the log messages that describe them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,6 +13,7 @@ from jaxdist.tasks.language_modeling import chat_templates, corpus, text_windows
 from jaxdist.tasks.language_modeling.corpus import Reading
 from jaxdist.tasks.language_modeling.row_stream import Arrays, RowStream, digest_of
 from jaxdist.tasks.language_modeling.sources import Source
+from jaxdist.tasks.language_modeling.streamed_rows import StreamedRowStream
 
 
 class Order(NamedTuple):
@@ -136,6 +137,15 @@ def of_documents(
         ends=[] if how.special.last is None else [how.special.last],
         separators=ends if separates else (),
     )
+
+
+def stream_shards(loaded: Data, tokens: Any, how: Reading) -> Data:
+    """Changes the result of `of_documents` for token shards to an order that reads them in blocks."""
+    patterns = list(tokens) if isinstance(tokens, Mapping) else [tokens]
+    stream = StreamedRowStream(
+        loaded.stream, patterns, context=how.context, vocabulary=how.vocabulary
+    )
+    return loaded._replace(stream=stream)
 
 
 def _of_corpus(rows: corpus.Corpus, how: Reading, order: Order) -> Data:

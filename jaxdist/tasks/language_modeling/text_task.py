@@ -18,6 +18,7 @@ from jaxdist.tasks.language_modeling import (
     corpus,
     examples,
     language_models,
+    remote_shards,
     sources,
     special_tokens,
     text_data,
@@ -28,6 +29,7 @@ from jaxdist.tasks.language_modeling.chat_templates import PLAIN
 from jaxdist.tasks.language_modeling.language_models import LanguageModel
 from jaxdist.tasks.language_modeling.row_stream import RowStream
 from jaxdist.tasks.language_modeling.special_tokens import plain_copy
+from jaxdist.tasks.language_modeling.streamed_rows import StreamedRowStream
 from jaxdist.tasks.language_modeling.text_data import Data
 from jaxdist.tasks.language_modeling.text_samples import BYTES, continued, preview, written
 from jaxdist.tasks.perplexity import perplexity
@@ -82,6 +84,7 @@ def text(
     lora_tokens: Sequence[str] | None = None,
     skip_bad_records: int = 0,
     private: bool = False,
+    streaming: bool = False,
 ) -> Task:
     """Predicts the next token of texts, chats or token shards; by default the bytes of Python's reference.
 
@@ -165,6 +168,8 @@ def text(
         they cannot be used.
       private: prepares chats for `jd.DPSGD`. Each chat has a row of its own, and the same weight in the loss.
         None is held out, so an evaluation needs `held_out`.
+      streaming: reads `tokens` in blocks, so that they can be in a bucket: `"gs://bucket/train_*.bin"`. The
+        rows then have another order; see docs/streaming.md.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [workers, batch_size, context + 1]; for a `GPT` on bytes their
@@ -193,6 +198,7 @@ def text(
         )
     if tokens is not None and skip_bad_records:
         raise Refused("skip_bad_records is for records, and not for tokens: leave it out")
+    _check_streaming(tokens, streaming)
     file = tfds_texts.resolve(file, encoding=encoding)
     held_out = tfds_texts.resolve(held_out, encoding=encoding, splits=("validation", "test"))
     source = None if file is None else sources.find(file)
@@ -242,6 +248,8 @@ def text(
         loaded.read.extend(trained_tokens.remarks(adapter, loaded.ends, model, params, tokenizer))
     else:
         loaded = text_data.of_documents(source, tokens, how, order, separates=network.separates)
+    if streaming:
+        loaded = text_data.stream_shards(loaded, tokens, how)
     loaded.read.extend(source.remarks if source else ())
     if private and held_out is None:
         loaded.read.append(NO_SPLIT)
@@ -301,6 +309,7 @@ def _task(
     metadata = pretrained.about(model, tokenizer) if is_known else {}
     remarks = [metadata.get("tokenizer_remark")]
     test = test._replace(training_batch_size=batch_size)
+    has_whole_rows = isinstance(loaded.stream, RowStream | RecordStream | StreamedRowStream)
     return Task(
         init=network.init,
         loss_fn=lambda params, batch, key: (losses(params, batch, key).mean(), {}),
@@ -312,7 +321,7 @@ def _task(
         metadata=metadata,
         read=[*loaded.read, *filter(None, remarks)],
         meaning=_meaning(loaded, network.vocabulary),
-        tokens_per_example=size if isinstance(loaded.stream, RowStream | RecordStream) else 0,
+        tokens_per_example=size if has_whole_rows else 0,
         epoch_steps=loaded.epoch_steps,
         preview=partial(preview, tokenizer=tokenizer, is_bytes=loaded.is_bytes),
         data_digest=loaded.digest,
@@ -337,6 +346,17 @@ def _meaning(loaded: Data, vocabulary: int) -> dict[str, Any]:
     # The plain template may begin with the tokens that come before every text.
     is_plain = str(template).endswith(PLAIN)
     return meaning_of(loaded.tokenizer) | ({} if is_plain else {"chat template": template})
+
+
+def _check_streaming(tokens: Any, streaming: bool) -> None:
+    if streaming and tokens is None:
+        raise Refused("streaming=True is for token shards: write tokens='gs://BUCKET/train_*.bin'")
+    patterns = tokens if isinstance(tokens, Mapping) else [tokens]
+    urls = [url for pattern in patterns for url in remote_shards.list_urls(pattern)]
+    if urls and not streaming:
+        raise Refused(
+            f"tokens={urls[0]!r} is a URL: write streaming=True (--streaming), or copy the files to a disk"
+        )
 
 
 def _context(model: Any, context: int | None) -> int:
