@@ -1,6 +1,7 @@
 """Eight workers learn ImageNet with ResNet-50 in bfloat16: the mean of all gradients in every step.
 
     jaxdist train configs/vision_imagenet.py
+    jaxdist train configs/vision_imagenet.py --data-dir gs://BUCKET/tensorflow_datasets --streaming
 
 ImageNet must be prepared once: 1,281,167 photographs, 155 GB. Its license does not allow an automatic
 download: `jaxdist data prepare` says which files to download by hand. This needs TensorFlow, training does
@@ -32,6 +33,8 @@ def experiment(
     train: str = "train",
     test: str = "validation",
     seed: int = 0,
+    data_dir: str | None = None,
+    streaming: bool = False,
 ) -> jd.Experiment:
     """Eight workers learn ImageNet with ResNet-50 in bfloat16: the mean of all gradients in every step.
 
@@ -46,6 +49,8 @@ def experiment(
       train: the training split, in the syntax of TFDS
       test: the test split, in the syntax of TFDS
       seed: the seed of the initial model and of the batches
+      data_dir: the folder or URL of the data sets (default: TFDS_DATA_DIR, or ~/tensorflow_datasets)
+      streaming: fetch only the shards that each host needs next, in another order
     """
     task = jd.tasks.photographs(
         workers,
@@ -56,6 +61,8 @@ def experiment(
         seed=seed,
         train=train,
         test=test,
+        data_dir=data_dir,
+        streaming=streaming,
     )
     epoch = len(task.stream.source) // (workers * batch_size)
     steps = epochs * epoch

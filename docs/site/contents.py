@@ -46,6 +46,7 @@ HEADINGS = {
         "docs/overlap": "",
         "docs/plan": "Predicting step times",
         "docs/multi_host": "Multi-GPU and multi-host",
+        "docs/streaming": "",
     },
     "Sites": {
         "docs/two_sites": "",

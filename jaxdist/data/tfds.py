@@ -1,19 +1,22 @@
 """Loads data sets that TFDS has prepared, as arrays or example by example, without TensorFlow.
 
 The files may be TFRecord, ArrayRecord or Parquet, on a disk or in object storage. They are only read:
-indices, downloads and decoded arrays go into `~/.cache/jaxdist/tfds`.
+indices, downloads and decoded arrays go into `~/.cache/jaxdist`.
 """
 
 import fnmatch
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from jaxdist import limits
 from jaxdist.data.tfds_reading import arrays, split_checks
 from jaxdist.data.tfds_reading.folder import Folder
+from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
 from jaxdist.utils import result_warnings
@@ -115,6 +118,56 @@ def data_source(
       Refused: see `load`.
     """
     return open_split(find(name, data_dir=data_dir), name, split, decoders=decoders)
+
+
+def stream(
+    name: str,
+    split: Any,
+    function: Callable[[Any, np.random.Generator], Any],
+    *,
+    workers: int,
+    batch_size: int,
+    seed: int = 0,
+    decoders: Any = None,
+    data_dir: str | os.PathLike[str] | None = None,
+    open_shards: int | None = None,
+) -> Any:
+    """Streams a large split of TFRecord or ArrayRecord files, also from a bucket; see docs/streaming.md.
+
+    A host fetches only the shards of its own examples, into a cache of limited size. Each example comes once
+    in an epoch, and the batches depend only on the arguments and the step.
+
+    Args:
+      name: see `load`.
+      split: see `load`.
+      function: `function(example, rng)` turns an example, as `data_source` returns it, into arrays of fixed
+        shapes. It runs in a process on each core; see `jd.data.map_examples`.
+      workers: the number of workers.
+      batch_size: examples per worker and step.
+      seed: the seed of the order and of `rng`.
+      decoders: TFDS decoders, to leave some features encoded.
+      data_dir: see `load`.
+      open_shards: the most shards that all workers together read at a time. More of them mix the examples
+        better, and need a larger cache. None means up to 64, but at least 4 for each worker.
+
+    Returns:
+      A stream for a `Task`, with `batch(step)`, and with the steps of an epoch as `epoch_steps`.
+
+    Raises:
+      Refused: see `load`.
+    """
+    from jaxdist.data.tfds_reading.example_stream import ExampleStream  # it imports JAX
+
+    path = find(name, data_dir=data_dir)
+    source = open_split(path, name, split, decoders=decoders, streaming=True)
+    batches = StreamedBatches(
+        source.data_source,
+        workers=workers,
+        batch_size=batch_size,
+        seed=seed,
+        open_shards=open_shards,
+    )
+    return ExampleStream(source, batches, function, seed=seed)
 
 
 def warn_of_overlap(
@@ -238,7 +291,9 @@ def _versions(path: Path) -> list[Path]:
     ]
 
 
-def open_split(path: Path, name: str, split: Any, *, decoders: Any = None) -> Any:
+def open_split(
+    path: Path, name: str, split: Any, *, decoders: Any = None, streaming: bool = False
+) -> Any:
     """The examples of a split by index, decoded when they are read.
 
     Args:
@@ -246,10 +301,12 @@ def open_split(path: Path, name: str, split: Any, *, decoders: Any = None) -> An
       name: the name of the data set, for messages.
       split: as in `load`.
       decoders: TFDS decoders, to leave some features encoded.
+      streaming: fetches a shard only while it is read, so the examples must be read shard by shard.
 
     Raises:
       Refused: the split does not exist or is empty.
     """
     from jaxdist.data.tfds_reading import description  # importing TFDS takes seconds
 
-    return description.open_source(Folder(paths.folder(path), name), split, decoders=decoders)
+    folder = Folder(paths.folder(path), name)
+    return description.open_source(folder, split, decoders=decoders, streaming=streaming)

@@ -127,13 +127,20 @@ def assert_fine_tunes_on_two_slices(commands, job):
 
 def test_the_page_says_what_is_not_tested_and_its_script_fine_tunes_on_two_slices(script, capsys):
     assert "None of this was run" in PAGE.read_text()
-    example, two_slices = on_the_page()
+    example, two_slices, _ = on_the_page()
     _, commands = printed(script, capsys, given=example)
     assert job_in(commands) == ["python", "examples/quickstart.py"]
     assert script.main(two_slices) == 0
     commands = [shlex.split(x, comments=True) for x in capsys.readouterr().out.splitlines()]
     commands = [*filter(None, commands)]
     assert_fine_tunes_on_two_slices(commands, job_in(commands))
+
+
+def test_the_page_streams_imagenet_from_a_bucket(script, capsys):
+    _, commands = printed(script, capsys, given=on_the_page()[-1])
+    job = job_in(commands)
+    assert job[:3] == ["jaxdist", "train", "configs/vision_imagenet.py"]
+    assert "--data-dir gs://BUCKET/tensorflow_datasets --streaming" in " ".join(job)
 
 
 def test_the_commands_without_the_script_do_the_same(tmp_path):

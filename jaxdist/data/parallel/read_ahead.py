@@ -23,6 +23,13 @@ FEWEST_STEPS_AHEAD = 2
 MOST_STEPS_AHEAD = 32
 
 
+def count_steps_ahead(batch_size: int, processes: int, chunk_size: int = CHUNK_EXAMPLES) -> int:
+    """How many batches are started before the requested one is done; smaller chunks never make it more."""
+    chunks_per_step = math.ceil(batch_size / chunk_size)
+    steps = math.ceil(CHUNKS_PER_PROCESS * processes / chunks_per_step)
+    return min(max(steps, FEWEST_STEPS_AHEAD), MOST_STEPS_AHEAD)
+
+
 class ReadAhead:
     """Loads batches by their step. Once two steps were requested in a row, it starts the following ones."""
 
@@ -68,7 +75,9 @@ class ReadAhead:
                     return self._keep_layout(self._pool.compute_here(plan))
 
             if is_next and self._layout:
-                last_step = step + self._count_steps_ahead(pending.plan.size)
+                last_step = step + count_steps_ahead(
+                    pending.plan.size, self._pool.process_count, self._choose_chunk_size()
+                )
                 self._submit_ahead(range(step + 1, int(min(last_step + 1, end))), make_plan)
             return self._keep_layout(self._pool.collect(pending))
 
@@ -102,11 +111,6 @@ class ReadAhead:
     def _choose_chunk_size(self) -> int:
         fitting = CHUNK_BYTES // max(count_example_bytes(self._layout), 1)
         return max(min(CHUNK_EXAMPLES, fitting), 1)
-
-    def _count_steps_ahead(self, batch_size: int) -> int:
-        chunks_per_step = math.ceil(batch_size / self._choose_chunk_size())
-        steps = math.ceil(CHUNKS_PER_PROCESS * self._pool.process_count / chunks_per_step)
-        return min(max(steps, FEWEST_STEPS_AHEAD), MOST_STEPS_AHEAD)
 
     def _keep_layout(self, arrays: Arrays) -> Arrays:
         self._layout = read_layout(arrays)

@@ -14,12 +14,15 @@ from jaxdist import limits
 from jaxdist.data.tfds_reading import records
 from jaxdist.data.tfds_reading.features import decode_colors_in_sources
 from jaxdist.data.tfds_reading.folder import Folder
+from jaxdist.data.tfds_reading.streamed_records import StreamedRecords
 from jaxdist.errors import Refused
 
 FEATURES = "features.json"
 
 
-def open_source(folder: Folder, split: Any, *, decoders: Any = None) -> Any:
+def open_source(
+    folder: Folder, split: Any, *, decoders: Any = None, streaming: bool = False
+) -> Any:
     """Makes TFDS's data source of a split, whatever the format and the place of its files."""
     info = read_info(folder)
     instructions = resolve_split(info, split, name=folder.name)
@@ -27,7 +30,8 @@ def open_source(folder: Folder, split: Any, *, decoders: Any = None) -> Any:
 
     # This class opens no file yet, and decodes whatever its `data_source` returns.
     source = ArrayRecordDataSource(info, split=split, decoders=decoders)
-    source.data_source = records.open_records(folder, instructions, file_format=file_format)
+    open_records = StreamedRecords if streaming else records.open_records
+    source.data_source = open_records(folder, instructions, file_format=file_format)
     return source
 
 

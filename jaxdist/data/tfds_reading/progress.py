@@ -1,5 +1,6 @@
 """Reports the progress of the work that is done once for a data set."""
 
+import itertools
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -11,12 +12,26 @@ Item = TypeVar("Item")
 INTERVAL_SECONDS = 5.0
 
 
+class Progress:
+    """Prints the finished share of some items to the standard error every few seconds."""
+
+    def __init__(self, activity: str, total: int) -> None:
+        self._activity = activity
+        self._total = total
+        self._finished = itertools.count(1)  # threads can share it
+        self._reported_at = time.monotonic()
+
+    def advance(self) -> None:
+        """Counts a finished item."""
+        share = next(self._finished) / self._total
+        if time.monotonic() - self._reported_at >= INTERVAL_SECONDS:
+            self._reported_at = time.monotonic()
+            terminal.print_line(terminal.printable(f"{self._activity}: {share:.0%}"), sys.stderr)
+
+
 def track(items: Sequence[Item], activity: str) -> Iterator[Item]:
-    """Yields the items, and prints the finished share to the standard error every few seconds."""
-    last_report = time.monotonic()
-    for finished, item in enumerate(items, 1):
+    """Yields the items, and reports the progress."""
+    progress = Progress(activity, len(items))
+    for item in items:
         yield item
-        if time.monotonic() - last_report >= INTERVAL_SECONDS:
-            message = f"{activity}: {finished / len(items):.0%}"
-            terminal.print_line(terminal.printable(message), sys.stderr)
-            last_report = time.monotonic()
+        progress.advance()

@@ -52,12 +52,16 @@ class IndexedRecords:
 
     def take(self, rows: np.ndarray) -> Selection:
         """Locates some rows, so that any process of this host can read them."""
-        outside = rows[(rows < 0) | (rows >= len(self))]
-        if len(outside):
-            raise IndexError(f"example {outside[0]}: expected 0 to {len(self) - 1}")
-        numbers = np.searchsorted(self._ends, rows, side="right").tolist()
-        files = [self._files[number] for number in numbers]
+        files = [self._files[number] for number in find_shards(rows, self._ends).tolist()]
         return Selection(list(zip(files, *self._records[rows].T.tolist(), strict=True)))
+
+
+def find_shards(rows: np.ndarray, ends: np.ndarray) -> np.ndarray:
+    """The shard of each row, given the row at which each shard ends."""
+    outside = rows[(rows < 0) | (rows >= ends[-1])]
+    if len(outside):
+        raise IndexError(f"example {outside[0]}: expected 0 to {ends[-1] - 1}")
+    return ends.searchsorted(rows, side="right")
 
 
 def open_records(folder: Folder, instructions: Sequence[Any], *, file_format: str) -> Any:
@@ -68,6 +72,7 @@ def open_records(folder: Folder, instructions: Sequence[Any], *, file_format: st
             'it, and prepare a copy in another folder with file_format="array_record"'
         )
 
+    folder.fetch_files(Path(instruction.filename).name for instruction in instructions)
     shards = []
     for instruction in track(instructions, f"reading the files of {folder.name}"):
         file = folder.fetch_file(Path(instruction.filename).name)
@@ -86,15 +91,22 @@ def _open_shard(file: Path, instruction: Any, folder: Folder, *, file_format: st
         spans = cached(index_folder, partial(_unpack_parquet, file, records_file))["spans"]
     else:
         spans = cached(index_folder, partial(_index_tfrecord, file))["spans"]
+    return select_records(records_file, spans, instruction, folder, file_format=file_format)
 
+
+def select_records(
+    file: Path, spans: np.ndarray, instruction: Any, folder: Folder, *, file_format: str
+) -> Shard:
+    """Selects the records of an instruction, given the local file and the spans of all its records."""
+    origin = folder.path / Path(instruction.filename).name
     if len(spans) != instruction.examples_in_shard:
         raise Refused(
-            f"{file} has {len(spans):,} examples: expected {instruction.examples_in_shard:,}, as "
+            f"{origin} has {len(spans):,} examples: expected {instruction.examples_in_shard:,}, as "
             "dataset_info.json says; copy the file again, or, if TFDS has written too few rows of Parquet, "
             "prepare the data set in another folder as ArrayRecord"
         )
     indices = np.arange(instruction.skip, instruction.skip + instruction.take)
-    fields = (str(records_file), str(folder.path / file.name), file_format, folder.cache.name)
+    fields = (str(file), str(origin), file_format, folder.cache.name)
     return Shard(fields, np.column_stack([indices, spans[indices]]))
 
 

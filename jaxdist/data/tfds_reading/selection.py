@@ -58,7 +58,7 @@ class Selection:
         file = RecordFile(*fields)
         try:
             if file.file_format == "array_record":
-                return _readers.open(file).read([index])[0]
+                return _readers.read(file, index)
             return _read_span(file, start, end)
         except (RuntimeError, ValueError, IndexError):
             problem = f"is damaged at record {index + 1:,}: copy the file again"
@@ -103,31 +103,37 @@ class _OpenReaders:
         self._readers: collections.OrderedDict[RecordFile, Any] = collections.OrderedDict()
         self._lock = threading.Lock()
 
-    def open(self, file: RecordFile) -> Any:
+    def read(self, file: RecordFile, index: int) -> bytes:
+        try:
+            return self._read_once(file, index)
+        except RuntimeError:  # the cache may have evicted the open file, and fetched it again
+            with self._lock:
+                self._readers.pop(file, None)
+            return self._read_once(file, index)
+
+    def _read_once(self, file: RecordFile, index: int) -> bytes:
+        (record,) = self._open(file).read([index])
+        if not record:  # the reader reports no error if its file was cut after it was opened
+            raise RuntimeError("truncated file")
+        return record
+
+    def _open(self, file: RecordFile) -> Any:
         with self._lock:
             if file not in self._readers:
-                self._make_room()
+                descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+                if len(self._readers) >= min(descriptors // 2, MOST_OPEN_READERS):
+                    self._readers.popitem(last=False)  # it closes its file once no thread uses it
                 self._readers[file] = _open_array_record(file.path)
             self._readers.move_to_end(file)
             return self._readers[file]
 
-    def _make_room(self) -> None:
-        """Drops readers, which close their files once no thread uses them."""
-        descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        while self._readers:
-            oldest = next(iter(self._readers))
-            is_full = len(self._readers) >= min(descriptors // 2, MOST_OPEN_READERS)
-            # The disk space of a file that a cache has evicted is freed only when the file is closed.
-            if not is_full and os.path.exists(oldest.path):
-                break
-            del self._readers[oldest]
-
 
 def _open_array_record(path: str) -> Any:
-    from array_record.python import array_record_module
+    from array_record.python import array_record_data_source
 
+    package: Any = array_record_data_source  # type checkers cannot see the compiled module
     os.stat(path)  # the reader would report a missing file like a damaged one
-    reader = array_record_module.ArrayRecordReader(
+    reader = package.array_record_module.ArrayRecordReader(
         path, options="readahead_buffer_size:0", file_reader_buffer_size=32768
     )
     if not reader.ok():

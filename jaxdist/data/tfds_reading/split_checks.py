@@ -1,6 +1,7 @@
 """Checks that a split is fit for testing: it has labels, and no examples of the training split."""
 
 from collections import defaultdict
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,9 @@ from jaxdist.storage.array_cache import Arrays, cached
 from jaxdist.utils import result_warnings
 
 SAMPLED_EXAMPLES = 256
+# Shards count as sorted if two labels of one shard are equal this much more often than two of different ones.
+SORTED_AGREEMENT = 0.25
+LEAST_COMPARED_LABELS = 64
 USE_LABELED_SPLIT = 'use a split with labels, such as "validation" or a part of "train"'
 
 
@@ -37,9 +41,16 @@ def check_labels(labels: Any, *, name: str, split: Any) -> None:
         )
 
 
-def check_sampled_labels(source: Any, *, name: str, classes: int | None = None) -> np.ndarray:
-    """Checks and returns the labels of evenly spread examples of a source, which may be too large to read."""
-    rows = np.unique(np.linspace(0, len(source) - 1, SAMPLED_EXAMPLES, dtype=int))
+def spread_rows(parts: Sequence[range]) -> np.ndarray:
+    """A sample of rows that is evenly spread over some ranges of them."""
+    count = -(-SAMPLED_EXAMPLES // len(parts))
+    return np.unique([np.linspace(part[0], part[-1], count, dtype=int) for part in parts])
+
+
+def check_sampled_labels(
+    source: Any, rows: np.ndarray, *, name: str, classes: int | None = None
+) -> np.ndarray:
+    """Checks and returns the labels of some rows of a source, which may be too large to read."""
     examples = source.__getitems__(rows.tolist())
     if "label" not in examples[0]:
         raise Refused(f"{name} has {', '.join(examples[0])}: expected the features image and label")
@@ -54,6 +65,31 @@ def check_sampled_labels(source: Any, *, name: str, classes: int | None = None) 
             "that has as many outputs"
         )
     return np.array(labels)
+
+
+def warn_of_sorted_shards(labels: np.ndarray, shards: np.ndarray, *, name: str, mixed: int) -> None:
+    """Warns if labels within a shard agree far more often than those of different shards.
+
+    Args:
+      labels: a sample of labels.
+      shards: the shard of each.
+      name: the name of the data set.
+      mixed: the number of shards that a worker reads at a time.
+    """
+    if labels.ndim != 1 or len(labels) < LEAST_COMPARED_LABELS:
+        return
+    firsts, seconds = np.triu_indices(len(labels), 1)
+    is_equal = labels[firsts] == labels[seconds]
+    is_within = shards[firsts] == shards[seconds]
+    if is_within.all() or not is_within.any():
+        return
+    if is_equal[is_within].mean() > is_equal[~is_within].mean() + SORTED_AGREEMENT:
+        result_warnings.warn(
+            f"the shards of {name} seem to be sorted by class, and a worker streams only {mixed} at a time, "
+            "so its batches have few classes; prepare the data set shuffled, as TFDS does by default, or "
+            "write a larger open_shards",
+            stacklevel=3,
+        )
 
 
 def _count_overlap(folder: Folder, train: Any, test: Any) -> Arrays:

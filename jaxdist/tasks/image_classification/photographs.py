@@ -1,12 +1,13 @@
 """Photographs of any size, decoded and cropped when a batch needs them."""
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from abc import ABCMeta
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -14,9 +15,11 @@ from jaxdist.data import split, tfds
 from jaxdist.data.parallel.batch_pool import Arrays, Plan
 from jaxdist.data.parallel.read_ahead import ReadAhead
 from jaxdist.data.stream import Stream
+from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches, begin_test_batch
+from jaxdist.data.tfds_reading.streamed_records import StreamedRecords
 from jaxdist.errors import Refused
 from jaxdist.tasks.image_classification import decoding, decoding_jobs
-from jaxdist.tasks.image_classification.crops import AREA
+from jaxdist.tasks.image_classification.crops import AREA, ChooseBox
 from jaxdist.tasks.image_classification.crops import central_box as central_box
 from jaxdist.tasks.image_classification.crops import random_box as random_box
 from jaxdist.tasks.image_classification.crops import whole_box as whole_box
@@ -30,7 +33,7 @@ TRIES = 50
 
 
 def load(
-    name: str, part: str, *, data_dir: str | os.PathLike[str] | None = None
+    name: str, part: str, *, data_dir: str | os.PathLike[str] | None = None, streaming: bool = False
 ) -> Sequence[dict[str, Any]]:
     """Opens a split without decoding its images.
 
@@ -38,6 +41,8 @@ def load(
       name: the name of the data set, see `jd.data.tfds.load`.
       part: the split in TFDS syntax, for example `"train[:90%]"`.
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      streaming: fetches shards only while they are read; see docs/streaming.md. `PhotographStream` then has
+        another order.
 
     Returns:
       A sequence of examples with `image`, the bytes of a JPEG or PNG file, and `label` if the set has one.
@@ -49,7 +54,7 @@ def load(
     import tensorflow_datasets  # takes seconds
 
     decoders = {"image": tensorflow_datasets.decode.SkipDecoding()}
-    return tfds.open_split(path, name, part, decoders=decoders)
+    return tfds.open_split(path, name, part, decoders=decoders, streaming=streaming)
 
 
 @dataclass(frozen=True, eq=False)
@@ -57,9 +62,10 @@ class PhotographStream:
     """Random crops of photographs, split evenly at random over the workers.
 
     Each crop has 8 % of the area or more, and sides in a ratio of 3:4 to 4:3 (Szegedy et al.), and is resized
-    to a square. The order of the photographs is that of `jd.data.Stream`. Photographs and crops depend only
-    on the seed and the step, so a run resumes from its step number. Where a photograph cannot be decoded, a
-    warning names it, and another one of the same worker takes its place.
+    to a square. The order of the photographs is that of `jd.data.Stream`, or for a source with
+    `streaming=True` that of `jd.data.tfds.stream`. Photographs and crops depend only on the seed and the
+    step, so a run resumes from its step number. Where a photograph cannot be decoded, a warning names it, and
+    another one of the same worker takes its place.
 
     Unless the job is small, a process on each core decodes the photographs, a few steps ahead.
 
@@ -77,6 +83,7 @@ class PhotographStream:
         generator `rng`, so that a run resumes exactly.
       decoder: `"opencv"` takes less CPU time for ordinary JPEG files, and needs the extra `opencv`. Like
         tf.data it resizes without antialiasing, so the pixels differ from those of `"pillow"`.
+      open_shards: for a source with `streaming=True`, see `jd.data.tfds.stream`.
 
     Raises:
       Refused: a number is not positive, or there are fewer photographs than workers.
@@ -91,7 +98,8 @@ class PhotographStream:
     smallest_crop: float = field(default=AREA[0], kw_only=True)
     preprocess: Preprocess | None = field(default=None, kw_only=True)
     decoder: Decoder = field(default="pillow", kw_only=True)
-    _rows: Stream = field(init=False, repr=False)
+    open_shards: int | None = field(default=None, kw_only=True)
+    _rows: Stream | StreamedBatches = field(init=False, repr=False)
     _loader: ReadAhead = field(init=False, repr=False)
 
     _returns_new_arrays = True
@@ -102,13 +110,15 @@ class PhotographStream:
             raise Refused(
                 f"smallest_crop={self.smallest_crop!r}: expected a share of the area, 0.08 or 0.35"
             )
-        rows = np.arange(len(self.source))
-        shards = self.shards or split.iid(len(rows), self.workers, seed=self.seed)
-        stream = Stream(rows, shards, batch_size=self.batch_size, seed=self.seed)
-        object.__setattr__(self, "_rows", stream)
+        object.__setattr__(self, "_rows", self._make_order())
         object.__setattr__(
             self, "_loader", decoding_jobs.make_loader(self.preprocess, self.decoder)
         )
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether the source fetches its shards while they are read."""
+        return _is_streamed(self.source)
 
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
@@ -136,8 +146,30 @@ class PhotographStream:
         shape = (len(chosen), len(places))
         return {name: leaf.reshape(*shape, *leaf.shape[1:]) for name, leaf in batch.items()}
 
+    def _make_order(self) -> Stream | StreamedBatches:
+        if not self.is_streaming:
+            if self.open_shards is not None:
+                raise Refused("open_shards is for streaming: write streaming=True, or leave it out")
+            rows = np.arange(len(self.source))
+            shards = self.shards or split.iid(len(rows), self.workers, seed=self.seed)
+            return Stream(rows, shards, batch_size=self.batch_size, seed=self.seed)
+        if self.shards is not None:
+            raise Refused(
+                "shards and streaming=True, which assigns whole files: leave one of them out"
+            )
+        return StreamedBatches(
+            self.source.data_source,
+            workers=self.workers,
+            batch_size=self.batch_size,
+            seed=self.seed,
+            open_shards=self.open_shards,
+        )
+
     def _plan_batch(self, step: int, *, workers: Sequence[int], places: range) -> Plan:
-        rows = self._rows.batch(step, workers=workers)[:, places].ravel()
+        if isinstance(self._rows, StreamedBatches):
+            rows = self._rows.begin(step, workers=workers, places=places)
+        else:
+            rows = self._rows.batch(step, workers=workers)[:, places].ravel()
         seeds = [self._make_seed(step, worker, place) for worker in workers for place in places]
         return decoding_jobs.plan_random_crops(
             self.source, rows, seeds, side=self.side, smallest_crop=self.smallest_crop
@@ -145,15 +177,19 @@ class PhotographStream:
 
     def _make_seed(self, step: int, worker: int, place: int) -> tuple[int, ...]:
         # Crops are seeded with three counters and the data order with two, so the two are independent.
-        return int(self.seed), int(step), int(worker) * self._rows.batch_size + place, 0
+        return int(self.seed), int(step), int(worker) * int(self.batch_size) + place, 0
 
     def _decode_substitute(self, step: int, worker: int, place: int) -> Arrays:
         """Decodes another photograph of a worker in place of a damaged one."""
         seed = self._make_seed(step, worker, place)
         draw = np.random.default_rng(seed)
         box = partial(random_box, draw=draw, smallest=self.smallest_crop)
+        if isinstance(self._rows, StreamedBatches):
+            candidates = self._rows.list_neighbors(step, worker=worker, place=place)
+        else:
+            candidates = self._rows.shards[worker]
         for _ in range(TRIES):
-            rows = np.array([draw.choice(self._rows.shards[worker])])
+            rows = np.array([draw.choice(candidates)])
             job = decoding_jobs.make_job(self.source, rows, [box], side=self.side, seeds=[seed])
             substitute = decoding_jobs.decode(job, preprocess=self.preprocess, decoder=self.decoder)
             if substitute[IS_DECODED].all():
@@ -170,7 +206,7 @@ def central_batches(
     side: int,
     batch_size: int,
     box: Callable[[int, int], Box] | None = None,
-) -> Callable[[], Iterator[dict[str, np.ndarray]]]:
+) -> Callable[[], Iterable[dict[str, np.ndarray]]]:
     """The central squares of all photographs in order, for `Evaluation.batches`.
 
     Photographs that cannot be decoded are skipped with a warning.
@@ -186,6 +222,9 @@ def central_batches(
     if not is_count(batch_size):
         raise Refused(f"batch_size={batch_size!r}: expected one or more; write batch_size=256")
     batch_size = int(batch_size)
+    if _is_streamed(source):
+        streamed = _StreamedTestBatches(source, cut, side=side, batch_size=batch_size)
+        return lambda: streamed
 
     steps = -(-len(source) // batch_size)
     loader = decoding_jobs.make_loader()
@@ -210,6 +249,42 @@ def central_batches(
             yield rest
 
     return batches
+
+
+class _StreamedTestBatches:
+    """Loads a batch when it is indexed, so that each process fetches only its share of the shards."""
+
+    def __init__(self, source: Any, box: ChooseBox, *, side: int, batch_size: int) -> None:
+        self._source = source
+        self._box = box
+        self._side = side
+        self._batch_size = batch_size
+        self._loader = decoding_jobs.make_loader()
+
+    def __len__(self) -> int:
+        return -(-len(self._source) // self._batch_size)
+
+    def __iter__(self) -> Iterator[Arrays]:
+        return (self[number] for number in range(len(self)))
+
+    def __getitem__(self, number: int) -> Arrays:
+        batch = self._loader.load(range(len(self))[number], self._plan, end=len(self))
+        is_decoded = batch.pop(IS_DECODED)
+        return batch if is_decoded.all() else {name: x[is_decoded] for name, x in batch.items()}
+
+    def _plan(self, number: int) -> Plan:
+        rows = begin_test_batch(self._source.data_source, number, self._batch_size)
+        return decoding_jobs.plan_crops(
+            self._source, rows, [self._box] * len(rows), side=self._side
+        )
+
+
+# A run takes only a `Sequence` for lazy.
+cast(ABCMeta, Sequence).register(_StreamedTestBatches)
+
+
+def _is_streamed(source: Any) -> bool:
+    return isinstance(getattr(source, "data_source", None), StreamedRecords)
 
 
 def read(

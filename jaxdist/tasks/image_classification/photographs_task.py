@@ -1,7 +1,7 @@
 """Classification of photographs of any size from TFDS, such as ImageNet, read from disk while training."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,6 +10,8 @@ import numpy as np
 from jaxdist import data
 from jaxdist.data.tfds_reading import split_checks
 from jaxdist.data.tfds_reading.arrays import list_class_names
+from jaxdist.data.tfds_reading.split_checks import spread_rows
+from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.class_counts import describe_classes
@@ -37,6 +39,8 @@ def photographs(
     data_dir: str | os.PathLike[str] | None = None,
     preprocess: Preprocess | None = None,
     decoder: Decoder = "pillow",
+    streaming: bool = False,
+    open_shards: int | None = None,
 ) -> Task:
     """Classifies photographs, with any model. A process on each core decodes them.
 
@@ -63,6 +67,9 @@ def photographs(
       preprocess: `preprocess(image, rng)` changes each training crop in the process that has decoded it; see
         `jd.data.photographs.PhotographStream`.
       decoder: `"opencv"` decodes the training images faster, and with slightly other pixels.
+      streaming: each host fetches only the shards that it needs next, as it should from a bucket. The
+        photographs then have another order; see docs/streaming.md.
+      open_shards: for streaming, see `jd.data.tfds.stream`.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32. Its
@@ -71,13 +78,25 @@ def photographs(
     Raises:
       Refused: the data set is not prepared (the message shows the command), or a number is not positive.
     """
-    train_source = data.photographs.load(name, train, data_dir=data_dir)
-    test_source = data.photographs.load(name, test, data_dir=data_dir)
-    sources: dict[str, Any] = {"train": train_source, "test": test_source}
-    samples = {
-        part: split_checks.check_sampled_labels(source, name=name, classes=classes)
-        for part, source in sources.items()
+    load = partial(data.photographs.load, name, data_dir=data_dir, streaming=streaming)
+    train_source: Any = load(train)
+    test_source: Any = load(test)
+    sources = {"train": train_source, "test": test_source}
+    order: dict[str, Any] = {
+        "workers": workers,
+        "batch_size": batch_size,
+        "seed": seed,
+        "open_shards": open_shards,
     }
+    check = partial(split_checks.check_sampled_labels, name=name, classes=classes)
+    if streaming:
+        batches = StreamedBatches(train_source.data_source, **order)
+        samples = {
+            "train": _check_first_shards(batches, partial(check, train_source), name=name),
+            "test": check(test_source, spread_rows([test_source.data_source.get_rows(0)])),
+        }
+    else:
+        samples = {part: check(x, spread_rows([range(len(x))])) for part, x in sources.items()}
     names = list_class_names(sources["train"].dataset_info.features["label"])
     counts = [describe_classes(x, samples[x], names, total=len(sources[x])) for x in sources]
     data.tfds.warn_of_overlap(name, train=train, test=test, data_dir=data_dir)
@@ -87,13 +106,7 @@ def photographs(
     )
     central = data.photographs.central_batches(test_source, side=side, batch_size=test_batch_size)
     stream = data.photographs.PhotographStream(
-        train_source,
-        workers=workers,
-        batch_size=batch_size,
-        side=side,
-        seed=seed,
-        preprocess=preprocess,
-        decoder=decoder,
+        train_source, side=side, preprocess=preprocess, decoder=decoder, **order
     )
     return Task(
         init=functions.init,
@@ -113,4 +126,20 @@ def photographs(
         mutable=functions.mutable,
         read=counts,
         private_lines=counts,
+        data_digest=(lambda: train_source.data_source.digest) if streaming else None,
     )
+
+
+def _check_first_shards(
+    batches: StreamedBatches, check: Callable[[np.ndarray], np.ndarray], *, name: str
+) -> np.ndarray:
+    """Returns `check(rows)`, the labels of a sample, for the shards that the first batch needs anyway."""
+    records = batches.records
+    rows = spread_rows([records.get_rows(shard) for shard in batches.list_first_shards()])
+    labels = check(rows)
+    mixed = batches.order.lanes // batches.order.workers
+    if mixed < len(records.sizes):
+        split_checks.warn_of_sorted_shards(
+            labels, records.find_shards(rows), name=name, mixed=mixed
+        )
+    return labels
