@@ -126,13 +126,14 @@ class ShardCache:
         upcoming: set[str] = set()
         for claim in self._claims.iterdir():
             if file_lock.is_free(claim):
-                for folder in self._unfinished.glob(f"{claim.name}.*"):
-                    shutil.rmtree(folder)
                 claim.unlink()
             elif text := claim.read_bytes():
                 own_needed, own_upcoming = json.loads(text)
                 needed.update(own_needed)
                 upcoming.update(own_upcoming)
+        for folder in self._unfinished.iterdir():
+            if not (self._claims / folder.name.partition(".")[0]).exists():
+                shutil.rmtree(folder, ignore_errors=True)
         return needed, upcoming
 
     def _make_room(

@@ -1,7 +1,7 @@
 """Reads the serialized examples of a split by index, from TFRecord, ArrayRecord or Parquet files."""
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,6 +13,7 @@ from jaxdist.data.tfds_reading.progress import track
 from jaxdist.data.tfds_reading.selection import (
     CHECKSUM_BYTES,
     HEADER_BYTES,
+    Location,
     Selection,
     compute_checksum,
 )
@@ -26,23 +27,29 @@ class Shard(NamedTuple):
 
     Attributes:
       file: the fields of its `RecordFile`.
-      records: for each record its index in the file, and the byte offsets of its start and end.
+      indices: those of the records in the file.
+      spans: the byte offsets at which they start and end, int64 [records, 2]; None for ArrayRecord.
     """
 
     file: tuple[str, str, str, str]
-    records: np.ndarray
+    indices: range
+    spans: np.ndarray | None
+
+    def locate(self, place: int) -> Location:
+        """The location of one of its records."""
+        start, end = (0, 0) if self.spans is None else self.spans[place].tolist()
+        return self.file, self.indices[place], start, end
 
 
 class IndexedRecords:
     """The records of several local shards. It holds no open file, so processes can share it."""
 
     def __init__(self, shards: Sequence[Shard]) -> None:
-        self._files = [shard.file for shard in shards]
-        self._ends = np.cumsum([len(shard.records) for shard in shards])
-        self._records = np.concatenate([shard.records for shard in shards])
+        self._shards = shards
+        self._bounds = np.cumsum([0, *(len(shard.indices) for shard in shards)])
 
     def __len__(self) -> int:
-        return len(self._records)
+        return int(self._bounds[-1])
 
     def __getitem__(self, row: int) -> bytes:
         return self.take(np.array([row]))[0]
@@ -52,16 +59,24 @@ class IndexedRecords:
 
     def take(self, rows: np.ndarray) -> Selection:
         """Locates some rows, so that any process of this host can read them."""
-        files = [self._files[number] for number in find_shards(rows, self._ends).tolist()]
-        return Selection(list(zip(files, *self._records[rows].T.tolist(), strict=True)))
+        return select_rows(rows, self._bounds, self._shards)
 
 
-def find_shards(rows: np.ndarray, ends: np.ndarray) -> np.ndarray:
-    """The shard of each row, given the row at which each shard ends."""
-    outside = rows[(rows < 0) | (rows >= ends[-1])]
+def find_shards(rows: np.ndarray, bounds: np.ndarray) -> np.ndarray:
+    """The shard of each row, given the first row of each shard and the number of all rows."""
+    outside = rows[(rows < 0) | (rows >= bounds[-1])]
     if len(outside):
-        raise IndexError(f"example {outside[0]}: expected 0 to {ends[-1] - 1}")
-    return ends.searchsorted(rows, side="right")
+        raise IndexError(f"example {outside[0]}: expected 0 to {bounds[-1] - 1}")
+    return bounds.searchsorted(rows, side="right") - 1
+
+
+def select_rows(
+    rows: np.ndarray, bounds: np.ndarray, shards: Sequence[Shard] | Mapping[int, Shard]
+) -> Selection:
+    """Locates some rows in shards, which are given by their numbers; see `find_shards`."""
+    numbers = find_shards(rows, bounds)
+    places = zip(numbers.tolist(), (rows - bounds[numbers]).tolist(), strict=True)
+    return Selection([shards[number].locate(place) for number, place in places])
 
 
 def open_records(folder: Folder, instructions: Sequence[Any], *, file_format: str) -> Any:
@@ -85,7 +100,7 @@ def _open_shard(file: Path, instruction: Any, folder: Folder, *, file_format: st
     records_file = file
     index_folder = folder.cache / "indices" / file.name
     if file_format == "array_record":
-        spans = np.zeros((instruction.examples_in_shard, 2), np.int64)
+        spans = None
     elif file_format == "parquet":
         records_file = folder.cache / "records" / file.name
         spans = cached(index_folder, partial(_unpack_parquet, file, records_file))["spans"]
@@ -95,19 +110,21 @@ def _open_shard(file: Path, instruction: Any, folder: Folder, *, file_format: st
 
 
 def select_records(
-    file: Path, spans: np.ndarray, instruction: Any, folder: Folder, *, file_format: str
+    file: Path, spans: np.ndarray | None, instruction: Any, folder: Folder, *, file_format: str
 ) -> Shard:
     """Selects the records of an instruction, given the local file and the spans of all its records."""
     origin = folder.path / Path(instruction.filename).name
-    if len(spans) != instruction.examples_in_shard:
+    if spans is not None and len(spans) != instruction.examples_in_shard:
         raise Refused(
             f"{origin} has {len(spans):,} examples: expected {instruction.examples_in_shard:,}, as "
             "dataset_info.json says; copy the file again, or, if TFDS has written too few rows of Parquet, "
             "prepare the data set in another folder as ArrayRecord"
         )
-    indices = np.arange(instruction.skip, instruction.skip + instruction.take)
-    fields = (str(file), str(origin), file_format, folder.cache.name)
-    return Shard(fields, np.column_stack([indices, spans[indices]]))
+    indices = range(instruction.skip, instruction.skip + instruction.take)
+    if spans is not None:
+        # A memory map would hold a file descriptor for each of a thousand shards.
+        spans = spans[indices.start : indices.stop].copy()
+    return Shard((str(file), str(origin), file_format, folder.cache.name), indices, spans)
 
 
 def _index_tfrecord(file: Path) -> Arrays:

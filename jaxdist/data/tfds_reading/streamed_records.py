@@ -40,7 +40,7 @@ class StreamedRecords:
         self._instructions = instructions
         self._file_format = file_format
         self.sizes = np.array([instruction.take for instruction in instructions], np.int64)
-        self._ends = np.cumsum(self.sizes)
+        self._bounds = np.cumsum([0, *self.sizes])
 
         names = [Path(instruction.filename).name for instruction in instructions]
         parts = [(instruction.skip, instruction.take) for instruction in instructions]
@@ -53,7 +53,7 @@ class StreamedRecords:
         )
 
     def __len__(self) -> int:
-        return int(self._ends[-1])
+        return int(self._bounds[-1])
 
     def __getitem__(self, row: int) -> bytes:
         return self.take(np.array([row]))[0]
@@ -70,29 +70,22 @@ class StreamedRecords:
 
     def take(self, rows: np.ndarray) -> Selection:
         """Waits for the shards of some rows, and locates the rows for any process of this host."""
-        numbers = self.find_shards(rows)
-        places = rows - self._ends[numbers] + self.sizes[numbers]
-        shards = self._fetcher.get(numbers.tolist())
-        locations = []
-        for number, place in zip(numbers.tolist(), places.tolist(), strict=True):
-            file, shard_records = shards[number]
-            locations.append((file, *shard_records[place].tolist()))
-        return Selection(locations)
+        shards = self._fetcher.get(self.find_shards(rows).tolist())
+        return records.select_rows(rows, self._bounds, shards)
 
     def find_shards(self, rows: np.ndarray) -> np.ndarray:
         """The shard of each row."""
-        return records.find_shards(rows, self._ends)
+        return records.find_shards(rows, self._bounds)
 
     def get_rows(self, shard: int) -> range:
         """The rows of a shard."""
-        return range(self._ends[shard] - self.sizes[shard], self._ends[shard])
+        return range(self._bounds[shard], self._bounds[shard + 1])
 
     def _open_shard(self, number: int, file: Path) -> records.Shard:
         instruction = self._instructions[number]
+        spans = None
         if self._file_format == "tfrecord":
             spans = _read_spans(file, origin=self._folder.path / Path(instruction.filename).name)
-        else:
-            spans = np.zeros((instruction.examples_in_shard, 2), np.int64)
         return records.select_records(
             file, spans, instruction, self._folder, file_format=self._file_format
         )
