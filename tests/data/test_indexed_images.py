@@ -22,6 +22,8 @@ EXPECTED = {
     "deep_bits": [[0], [65535]],
     "palette": [[255, 0, 0], [10, 200, 30]],
     "palette_as_gray": [[76], [123]],
+    "sixteen": [[1], [156]],
+    "sixteen_as_colors": [[1, 1, 1], [156, 156, 156]],
 }
 
 
@@ -30,6 +32,8 @@ def encode(name):
     image.putpixel((1, 0), 1)
     if image.mode == "P":
         image.putpalette([255, 0, 0, 10, 200, 30])
+    if "sixteen" in name:
+        image = Image.fromarray(np.uint16([[511, 40000]]))
     file = io.BytesIO()
     image.save(file, "png")
     return file.getvalue()

@@ -19,7 +19,9 @@ from jaxdist.utils.result_warnings import ignore_warnings
 RELEASED_CACHE = "jaxdist_arrays"  # where releases up to 0.4 wrote, in the folder of the data set
 SUMMARY = "/summary"  # no feature has this name
 HIDDEN_LABEL = -1
-INDEXED_FAULT = "one-bit and palette images have indices in place of their colors"
+PIXEL_FAULT = (
+    "one-bit and palette images have indices in place of colors, and those of 16 bits overflow"
+)
 
 
 class DenseFeatures(NamedTuple):
@@ -46,7 +48,7 @@ def load_dense(folder: Folder, split: Any, names: Sequence[str]) -> DenseFeature
     summary = json.loads(arrays.pop(SUMMARY).tobytes())
 
     is_corrected = summary.pop("is_corrected", False)
-    if is_corrected and data_versions.keeps_fault(INDEXED_FAULT, corrected_in=3):
+    if is_corrected and data_versions.keeps_fault(PIXEL_FAULT, corrected_in=3):
         cache = folder.cache / "arrays" / make_key(split, names)  # as in release 0.5.0
         with ignore_warnings():  # Every image would repeat the warning.
             arrays = array_cache.cached(cache, partial(_decode, folder, split, names))

@@ -17,7 +17,7 @@ import tensorflow_datasets as tfds
 from PIL import Image
 from tensorflow_datasets.proto import tf_example_pb2
 
-from jaxdist.data.tfds_reading.arrays import INDEXED_FAULT
+from jaxdist.data.tfds_reading.arrays import PIXEL_FAULT
 from jaxdist.utils import data_versions, patches
 from jaxdist.utils.data_versions import keeps_fault
 
@@ -110,7 +110,7 @@ def decode(leaf: Leaf, fields: Fields) -> Any:
 
 
 def decode_colors_in_sources(connector: Any) -> None:
-    """Lets TFDS's data sources with these features decode one-bit and palette images as TensorFlow does."""
+    """Lets TFDS's data sources with these features decode images of any depth as TensorFlow does."""
     if data_versions.get_version() < 3:
         return
     for leaf in list_leaves(connector):
@@ -162,8 +162,10 @@ def _decode_image(connector: Any, encoded: bytes) -> np.ndarray:
     with Image.open(io.BytesIO(encoded)) as image:
         if image.mode in INDEXED_MODES and connector.np_dtype in (np.uint8, np.uint16):
             was_right = connector.np_dtype == np.uint8 and channels in (3, 4)
-            if was_right or not keeps_fault(INDEXED_FAULT, corrected_in=3):
+            if was_right or not keeps_fault(PIXEL_FAULT, corrected_in=3):
                 return _look_up_colors(image, connector)
+        if _is_too_deep(image, connector) and not keeps_fault(PIXEL_FAULT, corrected_in=3):
+            return _keep_upper_bytes(image, connector)
         if connector.np_dtype == np.uint16 and channels == 1:
             return np.asarray(image, np.uint16)[..., None]
         # TFDS prefers OpenCV, which gives four channels to any PNG with transparency.
@@ -188,10 +190,22 @@ def _look_up_colors(image: Image.Image, connector: Any) -> np.ndarray:
     return pixels[..., :channels].astype(connector.np_dtype) * scale
 
 
+def _is_too_deep(image: Image.Image, connector: Any) -> bool:
+    return image.mode.startswith("I;16") and connector.np_dtype == np.uint8
+
+
+def _keep_upper_bytes(image: Image.Image, connector: Any) -> np.ndarray:
+    """The pixels of a grayscale image of 16 bits in 8 bits."""
+    gray = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
+    return np.atleast_3d(np.asarray(gray.convert(COLOR_MODES[connector.shape[-1] or 1])))
+
+
 def _decode_in_source(connector: Any, encoded: bytes) -> np.ndarray:
     with Image.open(io.BytesIO(encoded)) as image:
         if image.mode in INDEXED_MODES:
             return _look_up_colors(image, connector)
+        if _is_too_deep(image, connector):
+            return _keep_upper_bytes(image, connector)
     return type(connector).decode_example_np(connector, encoded)
 
 
