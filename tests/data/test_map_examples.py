@@ -117,10 +117,10 @@ def test_only_consecutive_steps_are_read_ahead_into_a_few_reused_buffers(monkeyp
     for step in range(1, 40):
         batch = load(step, end=40)["x"]
         np.testing.assert_array_equal(batch, np.arange(64) + 64 * step)
-        assert planned == list(range(min(step + 3, 40)))
+        assert planned == list(range(min(step + 5, 40)))
         assert not batch.flags.owndata
         addresses.add(batch.ctypes.data)
-    assert len(addresses) <= 8
+    assert len(addresses) <= 10
 
 
 @pytest.mark.medium

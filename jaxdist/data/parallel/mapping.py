@@ -23,6 +23,7 @@ FORWARDED = (
     "batch_size",
     "get_state",
     "has_state",
+    "is_streaming",
     "name",
     "not_resumable",
     "reads_all",
@@ -175,19 +176,27 @@ def _select_examples(
     stream: Any, seed: int, workers: Sequence[int], places: slice, step: int
 ) -> Job:
     """Reads some rows of a batch, and lists them one after the other."""
-    if "workers" in inspect.signature(stream.batch).parameters:
-        batch = stream.batch(step, workers=workers)
+    arguments = inspect.signature(stream.batch).parameters
+    batch_size = getattr(stream, "batch_size", None)
+    is_share = places != slice(None)
+    if is_share and {"workers", "examples"} <= arguments.keys() and batch_size is not None:
+        batch = stream.batch(step, workers=workers, examples=places)
     else:
-        batch = jax.tree.map(lambda x: x[np.array(workers)], stream.batch(step))
+        batch = _read_workers(stream, step, workers, can_select="workers" in arguments)
+        batch_size = jax.tree.leaves(batch)[0].shape[1]
+        batch = jax.tree.map(lambda x: x[:, places], batch)
 
-    batch_size = jax.tree.leaves(batch)[0].shape[1]
     rows = range(batch_size)[places]
     seeds = [(seed, step, int(worker), row, SEED_TAG) for worker in workers for row in rows]
     # This copies, because a stream may draw its next batch into the same arrays.
-    examples = jax.tree.map(
-        lambda x: np.array(x[:, places]).reshape(len(seeds), *x.shape[2:]), batch
-    )
+    examples = jax.tree.map(lambda x: np.array(x).reshape(len(seeds), *x.shape[2:]), batch)
     return Job(examples, seeds)
+
+
+def _read_workers(stream: Any, step: int, workers: Sequence[int], *, can_select: bool) -> PyTree:
+    if can_select:
+        return stream.batch(step, workers=workers)
+    return jax.tree.map(lambda x: x[np.array(workers)], stream.batch(step))
 
 
 def _plan(select_examples: Callable[[int], Job], step: int) -> Plan:

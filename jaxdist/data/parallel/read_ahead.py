@@ -16,8 +16,8 @@ from jaxdist.data.parallel.batch_pool import (
 )
 
 # Each call costs the training process time, so it has many examples, unless they are large.
-CHUNK_EXAMPLES = 32
-CHUNK_BYTES = 8 << 20
+CHUNK_EXAMPLES = 64
+CHUNK_BYTES = 16 << 20
 CHUNKS_PER_PROCESS = 2
 FEWEST_STEPS_AHEAD = 2
 MOST_STEPS_AHEAD = 32
