@@ -2,9 +2,9 @@
 
 import json
 import multiprocessing
+import os
 import resource
 import tempfile
-import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
@@ -13,9 +13,9 @@ from typing import Any
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SENTENCE = "It was the best of times, and the worst of times. "
 SIZES = {
-    "documents of 200 characters": 20_000,
-    "chats of two messages": 10_000,
-    "characters in one document": 5_000_000,
+    "documents of 200 characters": 10_000,
+    "chats of two messages": 4_000,
+    "characters in one document": 2_500_000,
     "answers in one chat": 2_000,
 }
 
@@ -39,16 +39,16 @@ def records(kind: str, size: int) -> Iterator[dict[str, Any]]:
 
 
 def measured(kind: str, size: int) -> str:
-    """A row of the table. Its peak memory is that of the process, which must be a new one."""
+    """A row of the table. Its peak memory is that of this process, which must be a new one."""
     import jaxdist as jd
 
     model, _, tokenizer, *_ = jd.models.load_pretrained(MODEL, weights=False)
     with tempfile.TemporaryDirectory() as folder:
         with (file := Path(folder, "data.jsonl")).open("w") as handle:
             handle.writelines(json.dumps(x) + "\n" for x in records(kind, size))
-        began = time.process_time()
+        began = sum(os.times()[:4])  # It includes the processes that tokenize.
         jd.tasks.text(1, model=model, tokenizer=tokenizer, file=file, cache=folder)
-        seconds = time.process_time() - began
+        seconds = sum(os.times()[:4]) - began
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10
     return f"| {size:,} {kind} | {seconds:.1f} | {peak:,} |"
 

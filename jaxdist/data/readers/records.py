@@ -143,6 +143,8 @@ def _split_table(file: Path, handle: IO[bytes]) -> Iterator[Part]:
     magic, packed, number, size = handle.read(4), os.path.getsize(file), 0, 0
     kind = "Parquet" if magic == b"PAR1" else "Arrow"
     handle.seek(8 if magic == b"ARRO" else 0)  # an Arrow file has a stream after its magic bytes
+    pending: list[Any] = []
+    pending_bytes = 0
     try:
         for batch in _batches(file, handle) if kind == "Parquet" else pa.ipc.open_stream(handle):
             batch.validate(full=True)
@@ -151,30 +153,45 @@ def _split_table(file: Path, handle: IO[bytes]) -> Iterator[Part]:
             limits.check_unpacked(file, packed=packed, unpacked=size)
             count = min(BATCH_ROWS, 1 + PART_SIZE * len(batch) // max(1, batch_bytes))
             for first in range(0, len(batch), count):
-                rows = batch.slice(first, count)
-                # A slice would take all of its batch along to another process.
-                stream = io.BytesIO()
-                with pa.ipc.new_stream(stream, rows.schema) as writer:
-                    writer.write(rows)
-                yield Part(
-                    partial(_read_rows, file, kind, stream.getvalue(), number), stream.tell()
-                )
+                rows = batch if count >= len(batch) else batch.slice(first, count)
+                pending.append(rows)
+                pending_bytes += batch_bytes * len(rows) // len(batch)
                 number += len(rows)
+                if pending_bytes >= PART_SIZE:
+                    yield _make_table_part(file, kind, pending, number)
+                    pending = []
+                    pending_bytes = 0
+        if pending:
+            yield _make_table_part(file, kind, pending, number)
     except Refused:
         raise
     except (pa.ArrowException, OSError, ValueError, OverflowError) as error:
         raise _damaged(file, kind, number, error) from None
 
 
-def _read_rows(file: Path, kind: str, stream: bytes, earlier_rows: int) -> Iterator[Record]:
+def _make_table_part(file: Path, kind: str, batches: Sequence[Any], last_row: int) -> Part:
+    """Copies the rows, because a slice would take all of its batch along to another process."""
+    import pyarrow as pa
+
+    stream = pa.BufferOutputStream()
+    with pa.ipc.new_stream(stream, batches[0].schema) as writer:
+        for batch in batches:
+            writer.write_batch(batch)
+    content = stream.getvalue().to_pybytes()
+    earlier_rows = last_row - sum(map(len, batches))
+    return Part(partial(_read_rows, file, kind, content, earlier_rows), len(content))
+
+
+def _read_rows(file: Path, kind: str, content: bytes, number: int) -> Iterator[Record]:
     import pyarrow as pa
 
     try:
-        rows = pa.ipc.open_stream(stream).read_next_batch().to_pylist()
+        for batch in pa.ipc.open_stream(content):
+            for row in batch.to_pylist():
+                number += 1
+                yield Record(without_nulls(row), f"row {number} of {file}", kind)
     except (pa.ArrowException, ValueError, OverflowError) as error:
-        raise _damaged(file, kind, earlier_rows, error) from None
-    for number, row in enumerate(rows, earlier_rows + 1):
-        yield Record(without_nulls(row), f"row {number} of {file}", kind)
+        raise _damaged(file, kind, number, error) from None
 
 
 def _damaged(file: Path, kind: str, rows: int, error: Exception) -> Refused:

@@ -61,14 +61,30 @@ def find_relatives(folder: Path, versions: Sequence[Version]) -> dict[Path, list
     """The caches beside a folder that have any of these paths, each with the versions of its files."""
     paths = {path for path, _ in versions}
     relatives = {}
-    for journal in sorted(folder.parent.glob(f"*/{JOURNAL}")):
-        if journal.parent == folder:
-            continue
-        with contextlib.suppress(OSError), journal.open("rb") as file:
-            theirs = dict.fromkeys(Note(*entry.note).version for entry in read_entries(file))
-            if any(path in paths for path, _ in theirs):
-                relatives[journal.parent] = list(theirs)
+    for other in sorted(journal.parent for journal in folder.parent.glob(f"*/{JOURNAL}")):
+        theirs = [] if other == folder else _list_versions(other)
+        if any(path in paths for path, _ in theirs):
+            relatives[other] = theirs
     return relatives
+
+
+def _list_versions(folder: Path) -> list[Version]:
+    versions = []
+    with contextlib.suppress(OSError), (folder / JOURNAL).open("rb") as file:
+        begins_file = True
+        for entry in read_entries(file):
+            note = Note(*entry.note)
+            if begins_file:
+                versions.append(note.version)
+            begins_file = note.position is None
+    return versions
+
+
+@contextlib.contextmanager
+def _try_to_own(folder: Path, versions: list[Version]) -> Iterator[bool]:
+    """Locks a cache, and yields whether no other process extends it, or has since its files were listed."""
+    with array_cache.try_exclusive(folder) as is_free:
+        yield is_free and _list_versions(folder) == versions
 
 
 def adopt_beginning(
@@ -77,8 +93,8 @@ def adopt_beginning(
     """Renames the longest cache with which a corpus begins to `folder`, so that it grows without a copy."""
     beginnings = [x for x, theirs in relatives.items() if theirs == versions[: len(theirs)]]
     for other in sorted(beginnings, key=lambda x: -len(relatives[x])):
-        with array_cache.try_exclusive(other) as is_free, contextlib.suppress(OSError):
-            if is_free:
+        with _try_to_own(other, relatives[other]) as is_owned, contextlib.suppress(OSError):
+            if is_owned:
                 # Otherwise the beginning would pass for the whole corpus.
                 (other / array_cache.RECORD).unlink(missing_ok=True)
                 other.rename(folder)
@@ -88,7 +104,7 @@ def adopt_beginning(
 
 def find_copies(
     relatives: Mapping[Path, list[Version]],
-    wanted: Sequence[Version],
+    wanted: set[Version],
     dtypes: Mapping[str, Any],
     stack: contextlib.ExitStack,
 ) -> dict[Version, Copy]:
@@ -135,6 +151,6 @@ def remove_outdated(relatives: Mapping[Path, list[Version]], versions: Sequence[
     paths = {path for path, _ in versions}
     for folder, theirs in relatives.items():
         if all(path in paths or not os.path.exists(path) for path, _ in theirs):
-            with array_cache.try_exclusive(folder) as is_free:
-                if is_free:
+            with _try_to_own(folder, theirs) as is_owned:
+                if is_owned:
                     shutil.rmtree(folder, ignore_errors=True)

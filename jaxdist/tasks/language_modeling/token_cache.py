@@ -149,7 +149,9 @@ class _Builder:
                 self._advance(journal, Note(*note))
                 self._progress.report(earlier_tokens.CHECKING, journal.measure_read_share())
 
-            wanted = self._versions[len(self._file_ends) + (self._position is not None) :]
+            wanted = set(self._versions[len(self._file_ends) :])
+            if self._position is not None:  # A copy would begin this file again.
+                wanted.remove(self._versions[len(self._file_ends)])
             copies = earlier_tokens.find_copies(relatives, wanted, self._encoding.dtypes, stack)
             used = {copy.folder for copy in copies.values()}
             unused = {other: theirs for other, theirs in relatives.items() if other not in used}

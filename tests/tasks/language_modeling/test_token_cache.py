@@ -24,6 +24,7 @@ from jaxdist.tasks.language_modeling import (
     chat_templates,
     chats,
     document_encoding,
+    earlier_tokens,
     examples,
     sources,
     special_tokens,
@@ -195,6 +196,19 @@ def test_a_file_at_the_end_is_appended_without_disturbing_a_running_job(tmp_path
     load(files, tmp_path)
     assert [file.stat().st_ino for file in tmp_path.rglob("tokens.npy")] == [inode]
     assert running.tolist() == before
+
+
+def test_a_cache_that_grows_after_it_was_listed_is_not_taken_for_a_beginning(tmp_path, monkeypatch):
+    first, second, third = write_files(tmp_path, ["lines", "plain text", "array"])
+    expected = load([first, third], tmp_path / "other")
+    load([first, second], tmp_path / "cache")
+    find = earlier_tokens.find_relatives
+
+    def find_beginnings(*args):
+        return {folder: versions[:1] for folder, versions in find(*args).items()}
+
+    monkeypatch.setattr(earlier_tokens, "find_relatives", find_beginnings)
+    assert load([first, third], tmp_path / "cache") == expected
 
 
 def test_a_part_of_a_corpus_is_copied_and_the_corpus_stays(tmp_path, work):

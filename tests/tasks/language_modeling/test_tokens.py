@@ -18,6 +18,7 @@ from jaxdist.tasks.language_modeling import (
     examples,
     sources,
     special_tokens,
+    token_blocks,
     tokens,
 )
 
@@ -165,6 +166,8 @@ def test_a_largest_length_of_the_tokenizer_does_not_cut_a_text(tmp_path):
 @pytest.mark.slow
 def test_the_memory_for_a_text_does_not_grow_with_it(tmp_path, monkeypatch):
     monkeypatch.setattr(document_encoding, "CHARACTERS", 500)
+    monkeypatch.setattr(token_blocks, "BLOCK_SIZE", 5000)
+    monkeypatch.setenv("JAXDIST_DATA_PROCESSES", "0")
     peaks = []
     for sentences in (500, 500, 5000):  # the first one imports what it needs
         (tmp_path / "a.txt").write_text(TEXT * sentences)
