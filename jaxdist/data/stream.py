@@ -1,5 +1,6 @@
 """Infinite streams of batches for all workers, as pure functions of the seed and the step."""
 
+import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -26,7 +27,8 @@ class Stream:
 
     Args:
       examples: arrays by name, or any pytree of arrays, all with the same leading axis [examples, ...]. Keep
-        them small (uint8 images, int32 labels), and normalize on the device.
+        them small (uint8 images, int32 labels), and normalize on the device. A list of numbers or of file
+        names counts as an array.
       shards: for each worker an array of indices into the examples, for instance from `split.iid`.
       batch_size: the number of examples per worker and step. It may exceed the size of a shard.
       seed: the same seed gives the same batches.
@@ -63,7 +65,7 @@ class Stream:
     _returns_new_arrays = True
 
     def __post_init__(self) -> None:
-        arrays = jax.tree.map(np.asarray, self.examples)
+        arrays = convert_examples(self.examples)
         count = _count(arrays)
         if not len(self.shards):
             raise Refused("shards is empty: expected one for each worker; write split.iid(...)")
@@ -175,6 +177,17 @@ class Stream:
         return order
 
 
+def convert_examples(examples: PyTree) -> PyTree:
+    """Converts each leaf to a NumPy array, and so each list of numbers, texts or paths."""
+
+    def is_column(node: object) -> bool:
+        if not isinstance(node, list) or not node:
+            return False
+        return all(np.isscalar(x) or isinstance(x, os.PathLike) for x in node)
+
+    return jax.tree.map(np.asarray, examples, is_leaf=is_column)
+
+
 def _count(arrays: PyTree) -> int:
     """The number of examples; rejects arrays of different lengths."""
     leaves = jax.tree_util.tree_leaves_with_path(arrays)
@@ -185,7 +198,7 @@ def _count(arrays: PyTree) -> int:
     lengths = {shape[:1] for shape in shapes.values()}
     if len(lengths) != 1 or () in lengths:
         raise Refused(
-            f"examples have shapes {shapes}: expected one or more arrays with the same leading "
+            f"examples have shapes {shapes!r:.300}: expected one or more arrays with the same leading "
             'axis; write {"image": images, "label": labels}'
         )
     return lengths.pop()[0]

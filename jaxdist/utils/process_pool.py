@@ -21,6 +21,7 @@ from jaxdist.errors import Refused
 from jaxdist.utils import compat
 from jaxdist.utils.job_signals import block_job_signals
 from jaxdist.utils.result_warnings import ResultWarning, warn
+from jaxdist.utils.sent_functions import register_reducers
 
 VARIABLE = "JAXDIST_DATA_PROCESSES"
 MOST_PROCESSES = 96
@@ -101,6 +102,7 @@ class ProcessPool:
     def __init__(self, function: Callable[..., Any], *, processes: int) -> None:
         import loky
 
+        register_reducers()
         self._has_died = threading.Event()
         self._parent_id = os.getpid()
         # A process imports these first, which lets it find the functions of configs.

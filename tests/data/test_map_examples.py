@@ -1,16 +1,20 @@
 """A user's function runs in other processes, and gives the batches that it gives in this one."""
 
 import copy
+import functools
 import os
+import random
 import signal
 import textwrap
 import threading
+import types
 import warnings
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import psutil
 import pytest
 from support.data_processes import list_processes, use_processes
 
@@ -19,6 +23,7 @@ from jaxdist.data.parallel import batch_pool, shared_memory
 from jaxdist.data.parallel.batch_pool import BatchPool, Plan
 from jaxdist.data.parallel.read_ahead import ReadAhead
 from jaxdist.run.config import config_module
+from jaxdist.utils.sent_functions import take_snapshot
 
 
 def make_indices(count=80, batch_size=5):
@@ -28,7 +33,7 @@ def make_indices(count=80, batch_size=5):
 
 def make_augment():
     table = np.arange(80 * 3, dtype=np.float32).reshape(80, 3)
-    return lambda i, rng: {"x": table[i], "more": (rng.random(2), int(i)), "by": os.getpid()}
+    return lambda i, rng: {"x": table[i], "more": (rng.random(2), int(i))}
 
 
 def make_loader(function):
@@ -95,11 +100,11 @@ def test_processes_give_the_same_batches_in_any_order(monkeypatch):
 
     use_processes(monkeypatch)
     stream = copy.deepcopy(jd.data.map_examples(make_indices(), make_augment()))
+    before = list_processes()
     # All batches are kept, so none may be overwritten by a later one.
     batches = [stream.batch(step) for step in steps]
+    assert len(list_processes() - before) == 2
     for batch, reference in zip(batches, wanted, strict=True):
-        assert os.getpid() not in batch.pop("by")
-        del reference["by"]
         jax.tree.map(
             lambda x, y: np.testing.assert_array_equal(x, y, strict=True), batch, reference
         )
@@ -230,3 +235,93 @@ def test_a_run_saves_the_step_before_a_failing_example_and_resumes_exactly(monke
         (tmp_path / "damaged").unlink()
         resumed = train("run")
     assert resumed.last["loss"] == train("reference").last["loss"]
+
+
+def test_lists_of_files_and_labels_are_examples(tmp_path):
+    examples = {"file": [tmp_path / "a", tmp_path / "bb"], "name": ["c", "dd"], "label": [3, 4]}
+    stream = jd.data.map_examples(
+        jd.data.Stream(examples, [[1]], batch_size=1, seed=0),
+        lambda example, rng: [len(example["file"].name), len(example["name"]), example["label"]],
+    )
+    assert stream.batch(0).tolist() == [[[2, 2, 4]]]
+
+
+@pytest.mark.medium
+@pytest.mark.processes
+def test_global_generators_are_seeded_for_each_example_and_restored(monkeypatch):
+    def draw(index, rng):
+        return np.array([random.random(), np.random.mtrand.random(), rng.random()])
+
+    states = random.getstate(), np.random.mtrand.get_state()[1].tolist()
+    here = jd.data.map_examples(make_indices(), draw).batch(1)
+    assert states == (random.getstate(), np.random.mtrand.get_state()[1].tolist())
+    assert len(np.unique(here)) == here.size
+    use_processes(monkeypatch)
+    np.testing.assert_array_equal(jd.data.map_examples(make_indices(), draw).batch(1), here)
+
+
+@pytest.mark.medium
+@pytest.mark.processes
+def test_a_generator_of_the_function_itself_gives_a_warning(monkeypatch):
+    use_processes(monkeypatch)
+    own = np.random.default_rng(0)
+    with pytest.warns(jd.ResultWarning, match="a random generator of its own"):
+        jd.data.map_examples(make_indices(), lambda index, rng: own.random()).batch(0)
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.processes
+def test_a_changed_variable_reaches_the_processes_at_the_next_start(monkeypatch):
+    use_processes(monkeypatch)
+    settings = {"scale": 2}
+    read_settings = functools.cache(lambda: settings)
+    indices = make_indices()
+    stream = jd.data.map_examples(indices, lambda index, rng: index * read_settings()["scale"])
+    stream.batch(0)
+    first_processes = list_processes()
+    for scale in (2, 5):
+        settings["scale"] = scale
+        for step in range(3):
+            np.testing.assert_array_equal(stream.batch(step), scale * indices.batch(step))
+        assert len(list_processes() - first_processes) == (2 if scale == 5 else 0)
+
+
+@pytest.mark.medium
+@pytest.mark.processes
+def test_a_function_that_reads_a_changed_module_runs_here_with_a_warning(monkeypatch):
+    use_processes(monkeypatch)
+    monkeypatch.setattr(textwrap, "scale", 5, raising=False)
+    stream = jd.data.map_examples(make_indices(), lambda index, rng: getattr(textwrap, "scale", 2))
+    with pytest.warns(UserWarning, match="they give other results"):
+        assert (stream.batch(0) == 5).all()
+
+
+@pytest.mark.medium
+@pytest.mark.processes
+def test_processes_map_the_file_of_a_memory_map_themselves(monkeypatch, tmp_path):
+    values = np.arange(400 * 4096).reshape(400, 4096)
+    np.save(tmp_path / "values.npy", values)
+    mapped = np.load(tmp_path / "values.npy", mmap_mode="r")
+    view = np.asarray(mapped)[::-2, 7:]
+
+    def read(indices):
+        return {"whole": mapped[indices, :2], "view": view[indices, :2]}
+
+    assert take_snapshot(read).size_bytes < 10_000
+    use_processes(monkeypatch)
+    load, _ = make_loader(read)
+    batch = load(1)
+    np.testing.assert_array_equal(batch["whole"], values[64:128, :2])
+    np.testing.assert_array_equal(batch["view"], values[::-2][64:128, 7:9])
+
+
+def test_a_function_whose_copies_do_not_fit_in_memory_runs_here_with_a_warning(monkeypatch):
+    use_processes(monkeypatch)
+    monkeypatch.setattr(
+        psutil, "virtual_memory", lambda: types.SimpleNamespace(available=4_000_000)
+    )
+    values = np.arange(100_000)
+    load, _ = make_loader(lambda indices: {"by": values[indices] * 0 + os.getpid()})
+    with pytest.warns(UserWarning, match="on only 1 of the cores, .* 0.0008.* GB"):
+        assert os.getpid() in load(0)["by"]

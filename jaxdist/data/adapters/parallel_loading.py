@@ -1,7 +1,6 @@
 """Loads the batches of coming steps in the worker processes of a PyTorch DataLoader."""
 
 import itertools
-import random
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -12,6 +11,7 @@ import numpy as np
 
 from jaxdist.data.adapters import loader_processes
 from jaxdist.data.adapters.source_stream import Share
+from jaxdist.data.parallel.global_generators import seed_global_generators
 from jaxdist.data.randomness import generator
 
 Indices = Callable[[int], Sequence[Any]]
@@ -44,7 +44,6 @@ class RequestSampler:
             # The stream rejects a batch that cannot be divided when it reaches that step.
             if self.share is not None and len(indices) % self.share.parts == 0:
                 rows = self.share.select_rows(len(indices)).ravel()
-            # One seed for each library: all three use the Mersenne Twister, and would draw alike.
             seeds = generator(*self._seed, step).integers(2**32, size=(len(indices), 3))
             yield Request([indices[row] for row in rows.tolist()], seeds[rows].tolist())
 
@@ -65,12 +64,12 @@ class RequestDataset:
             dataset = dataset.dataset
 
         if getattr(dataset, "__getitems__", None):
-            _seed_global_generators(*request.seeds[0])
+            seed_global_generators(*request.seeds[0])
             return self._collate_fn(dataset.__getitems__(indices))
 
         examples = []
         for index, seeds in zip(indices, request.seeds, strict=True):
-            _seed_global_generators(*seeds)
+            seed_global_generators(*seeds)
             examples.append(dataset[index])
         return self._collate_fn(examples)
 
@@ -157,10 +156,3 @@ def _expose_dataset(worker_init_fn: Callable[[int], None] | None, number: int) -
     object.__setattr__(info, "dataset", info.dataset.dataset)
     if worker_init_fn is not None:
         worker_init_fn(number)
-
-
-def _seed_global_generators(python_seed: int, numpy_seed: int, torch_seed: int) -> None:
-    random.seed(python_seed)
-    np.random.mtrand.seed(numpy_seed)
-    # `torch.manual_seed` also seeds every kind of accelerator, which is far slower.
-    sys.modules["torch"].default_generator.manual_seed(torch_seed)

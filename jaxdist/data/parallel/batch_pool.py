@@ -1,7 +1,6 @@
 """Computes a batch in chunks of examples: in this process while the job is small, and then in a pool."""
 
 import contextlib
-import math
 import threading
 import time
 import warnings
@@ -10,20 +9,28 @@ from concurrent.futures import BrokenExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
-import numpy as np
+import psutil
 
-from jaxdist.data.aligned_arrays import ALIGNMENT
+from jaxdist.data.parallel.layouts import (
+    Arrays,
+    Layout,
+    are_close,
+    concatenate,
+    locate_rows,
+    place_arrays,
+    read_layout,
+    view_arrays,
+)
 from jaxdist.data.parallel.shared_memory import Buffer, SharedMemory, Writer
 from jaxdist.errors import Refused
 from jaxdist.utils.process_pool import Call, ProcessPool, count_cores
-
-Arrays = dict[str, np.ndarray]
-# By name, the shape and the dtype of an array for one example.
-Layout = dict[str, tuple[tuple[int, ...], np.dtype[Any]]]
+from jaxdist.utils.result_warnings import ignore_warnings, warn
+from jaxdist.utils.sent_functions import Snapshot, take_snapshot
 
 # The processes start for a batch of this size, or after smaller batches have taken this much CPU time.
 LARGE_BATCH = 512
 SECONDS_WITHOUT_POOL = 2.0
+COMPARED_EXAMPLES = 8
 
 
 class Plan(NamedTuple):
@@ -42,10 +49,11 @@ class Plan(NamedTuple):
 
 
 class Processes(NamedTuple):
-    """A running pool, and the memory into which it writes."""
+    """A running pool, the memory into which it writes, and the state of the function that it has got."""
 
     pool: ProcessPool
     memory: SharedMemory
+    snapshot: Snapshot
 
 
 class PendingBatch(NamedTuple):
@@ -67,10 +75,14 @@ class PendingBatch(NamedTuple):
 
 
 class BatchPool:
-    """Calls `function(job)`, which returns arrays `[examples, ...]` by name, for the chunks of batches."""
+    """Calls `function(job)`, which returns arrays `[examples, ...]` by name, for the chunks of batches.
 
-    def __init__(self, function: Callable[[Any], Arrays]) -> None:
+    If the function `has_user_code`, new processes must first give the results that this one gives.
+    """
+
+    def __init__(self, function: Callable[[Any], Arrays], *, has_user_code: bool = False) -> None:
         self._function = function
+        self._has_user_code = has_user_code
         self._lock = threading.Lock()
         self._processes: Processes | None = None
         self._seconds_without_pool = 0.0
@@ -78,7 +90,17 @@ class BatchPool:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy has processes of its own."""
-        return BatchPool, (self._function,)
+        return partial(BatchPool, has_user_code=self._has_user_code), (self._function,)
+
+    def refresh(self) -> None:
+        """Gives up the processes if a variable that the function reads has changed since they started."""
+        with self._lock:
+            if self._processes is None or not self._has_user_code:
+                return
+            with contextlib.suppress(Exception):  # The next start reports it.
+                if take_snapshot(self._function) == self._processes.snapshot:
+                    return
+            self._processes = None
 
     def compute_here(self, plan: Plan) -> Arrays:
         """Computes a batch in this process."""
@@ -90,12 +112,12 @@ class BatchPool:
 
     def submit(self, plan: Plan, layout: Layout, chunk_size: int) -> PendingBatch | None:
         """Starts to compute a batch in the processes; returns None if this job has none."""
-        processes = self._find_processes(plan.size)
+        processes = self._find_processes(plan)
         if processes is None:
             return None
         starts = range(0, plan.size, chunk_size)
         chunks = [slice(start, min(start + chunk_size, plan.size)) for start in starts]
-        offsets, size = _place_arrays(layout, plan.size)
+        offsets, size = place_arrays(layout, plan.size)
         with self._lock:
             buffer = processes.memory.lend(size) if size else None
 
@@ -103,12 +125,12 @@ class BatchPool:
         for rows in chunks:
             targets = {}
             if buffer is not None:
-                targets = _locate_rows(layout, offsets, buffer.offset, rows.start)
+                targets = locate_rows(layout, offsets, buffer.offset, rows.start)
             call = processes.pool.submit(plan.make_job(rows), layout, targets)
             # Nobody may wait for this batch, and its buffer is not free before the call has ended.
             call.future.add_done_callback(partial(_hold, buffer))
             calls.append(call)
-        arrays = {} if buffer is None else _view_arrays(buffer, layout, offsets, plan.size)
+        arrays = {} if buffer is None else view_arrays(buffer, layout, offsets, plan.size)
         return PendingBatch(plan, processes.pool, chunks, calls, arrays)
 
     def collect(self, pending: PendingBatch) -> Arrays:
@@ -122,7 +144,7 @@ class BatchPool:
         for number, rows in enumerate(pending.chunks):
             if parts[number] is None:
                 parts[number] = {name: array[rows] for name, array in pending.arrays.items()}
-        return _concatenate(parts)
+        return concatenate(parts)
 
     def _collect_chunk(self, plan: Plan, rows: slice, call: Call) -> Arrays | None:
         try:
@@ -150,79 +172,92 @@ class BatchPool:
                     f"a data loading process crashes or runs out of memory on {plan.describe(row)}: repair "
                     "or replace it"
                 ) from None
-        return _concatenate(parts)
+        return concatenate(parts)
 
     def _compute_alone(self, plan: Plan, rows: slice) -> Arrays:
         job = plan.make_job(rows)
-        processes = self._find_processes(LARGE_BATCH)
+        processes = self._find_processes(None)
         if processes is None:
             return self._function(job)
         return processes.pool.submit(job, {}, {}).result()
 
-    def _find_processes(self, batch_size: int) -> Processes | None:
-        """The running processes. It starts them if the job is large enough, or if they have died."""
+    def _find_processes(self, plan: Plan | None) -> Processes | None:
+        """The running processes. It starts them if the job is large enough, or if they have died.
+
+        Without a plan, it starts them in any case, and computes no example here: one may have crashed them.
+        """
         with self._lock:
             if self._processes is None:
                 is_small = self._seconds_without_pool < SECONDS_WITHOUT_POOL
-                if is_small and batch_size < LARGE_BATCH:
+                if is_small and plan is not None and plan.size < LARGE_BATCH:
                     return None
             elif not self._processes.pool.is_broken:
                 return self._processes
 
-            self._processes = None
-            if self.process_count > 1:
-                self._processes = self._start_processes()
+            is_first_start = self._processes is None
+            self._processes = self._start_processes()
+            if is_first_start and plan and self._processes and self._has_user_code:
+                self._compare_results(self._processes.pool, plan)
             return self._processes
 
     def _start_processes(self) -> Processes | None:
+        if self.process_count < 2:
+            return None
         try:
+            snapshot = take_snapshot(self._function)
+            self._fit_copies(snapshot.size_bytes)
+            if self.process_count < 2:
+                return None
             memory = SharedMemory()
             run_job = partial(_run_job, self._function, memory.writer)
             pool = ProcessPool(run_job, processes=self.process_count)
             pool.submit(None, {}, {}).result()
+        except (BrokenExecutor, BrokenPipeError):
+            self._stay_here("they cannot load the function; see their error above")
         except Exception as error:  # For example, the function refers to a lock or an open file.
-            _warn_of_no_pool(_summarize(error))
-            self.process_count = 1
-            return None
-        return Processes(pool, memory)
+            self._stay_here(f"{_summarize(error)}; open files in a function with @functools.cache")
+        else:
+            return Processes(pool, memory, snapshot)
+        return None
 
+    def _fit_copies(self, size_bytes: int) -> None:
+        """Leaves half of the free memory. A process needs twice the size while it receives its copy."""
+        fitting = psutil.virtual_memory().available // (4 * size_bytes)
+        if fitting < self.process_count:
+            self.process_count = max(fitting, 1)
+            warnings.warn(
+                f"batches are loaded on only {self.process_count} of the cores, because each process needs a "
+                f"copy of the {size_bytes / 1e9:.3g} GB that the function refers to; open large arrays with "
+                'np.load(file, mmap_mode="r")',
+                stacklevel=2,
+            )
 
-def read_layout(arrays: Arrays) -> Layout:
-    """The shapes and dtypes that an example has in some arrays."""
-    return {name: (array.shape[1:], array.dtype) for name, array in arrays.items()}
+    def _compare_results(self, pool: ProcessPool, plan: Plan) -> None:
+        """Computes some examples here and in a process, which lacks changes to imported modules."""
+        try:
+            job = plan.make_job(slice(0, min(plan.size, COMPARED_EXAMPLES)))
+            with ignore_warnings():
+                there = pool.submit(job, {}, {}).result()
+                here = self._function(job)
+                again = self._function(job)
+        except Exception:  # The batch meets the error again.
+            return
 
+        if not are_close(here, again):
+            warn(
+                "the function that prepares the examples has a random generator of its own, so each data "
+                "loading process repeats the same numbers, and a run cannot resume exactly; draw from rng, "
+                "or seed your generator with rng.integers(2**32) for each example"
+            )
+        elif not are_close(here, there):
+            self._processes = None
+            self._stay_here(
+                "they give other results; they import modules afresh, without changes to their variables"
+            )
 
-def count_example_bytes(layout: Layout) -> int:
-    """The size of one example."""
-    return sum(math.prod(shape) * dtype.itemsize for shape, dtype in layout.values())
-
-
-def _place_arrays(layout: Layout, examples: int) -> tuple[dict[str, int], int]:
-    """Returns the offset of each array of a batch, and the size of all; 0 if they cannot be shared."""
-    if any(dtype.hasobject for _, dtype in layout.values()):
-        return {}, 0
-    offsets = {}
-    size = 0
-    for name, (shape, dtype) in layout.items():
-        offsets[name] = size
-        size += examples * math.prod(shape) * dtype.itemsize
-        size += -size % ALIGNMENT
-    return offsets, size
-
-
-def _locate_rows(layout: Layout, offsets: dict[str, int], start: int, row: int) -> dict[str, int]:
-    """The place of a row of each array in the file, for a buffer that begins at `start`."""
-    return {
-        name: start + offsets[name] + row * math.prod(shape) * dtype.itemsize
-        for name, (shape, dtype) in layout.items()
-    }
-
-
-def _view_arrays(buffer: Buffer, layout: Layout, offsets: dict[str, int], examples: int) -> Arrays:
-    return {
-        name: np.ndarray((examples, *shape), dtype, buffer.array, offsets[name])
-        for name, (shape, dtype) in layout.items()
-    }
+    def _stay_here(self, reason: str) -> None:
+        self.process_count = 1
+        _warn_of_no_pool(reason)
 
 
 def _hold(buffer: Buffer | None, future: Any) -> None:
@@ -248,23 +283,6 @@ def _run_job(
     except OSError:
         return arrays
     return None
-
-
-def _concatenate(parts: list[Any]) -> Arrays:
-    layouts = [read_layout(part) for part in parts]
-    for layout in layouts:
-        check_same_shapes(layouts[0], layout)
-    return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
-
-
-def check_same_shapes(first: Layout, other: Layout) -> None:
-    """Rejects examples of one batch that differ in their arrays."""
-    shapes = [{name: shape for name, (shape, _) in layout.items()} for layout in (first, other)]
-    if shapes[0] != shapes[1]:
-        raise Refused(
-            f"two examples of a batch have the shapes {shapes[0]} and {shapes[1]}: expected the same; pad "
-            "or crop them to one size"
-        )
 
 
 def _summarize(error: Exception) -> str:

@@ -9,9 +9,11 @@ import jax
 import numpy as np
 
 from jaxdist.data.batches import convert_tensors
-from jaxdist.data.parallel.batch_pool import Arrays, BatchPool, Plan, check_same_shapes, read_layout
+from jaxdist.data.parallel.batch_pool import BatchPool, Plan
+from jaxdist.data.parallel.global_generators import keep_global_generators, seed_example
+from jaxdist.data.parallel.layouts import Arrays, check_same_shapes, read_layout
 from jaxdist.data.parallel.read_ahead import ReadAhead
-from jaxdist.data.randomness import generator
+from jaxdist.data.stream import convert_examples
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import check_count, check_seed
@@ -43,9 +45,10 @@ def map_examples(stream: Any, function: MapExample, *, seed: int = 0) -> "Mapped
     Args:
       stream: any stream, such as a `jd.data.Stream`.
       function: `function(example, rng)` gets one example without a batch axis, and returns a pytree of arrays
-        or numbers. It must take all random numbers from the NumPy generator `rng`, so that a run resumes
-        exactly. It may be a closure, or be defined in a notebook. Each process gets a copy of whatever it
-        refers to, and sees no accelerator.
+        or numbers. It draws random numbers from the NumPy generator `rng`, or from the global generators of
+        Python, NumPy and PyTorch, which are seeded for each example. It may be a closure, or be defined in a
+        notebook. Each process gets a copy of whatever it refers to, except for memory maps, and sees no
+        accelerator.
       seed: together with the step and the example's place in the batch, it decides the state of `rng`.
 
     Returns:
@@ -84,7 +87,7 @@ def map_test_examples(
     """
     batch_size = check_count("batch_size", batch_size)
     seed = check_seed(seed)
-    arrays = jax.tree.map(np.asarray, examples, is_leaf=lambda x: isinstance(x, list))
+    arrays = convert_examples(examples)
     lengths = {leaf.shape[:1] for leaf in jax.tree.leaves(arrays)}
     if len(lengths) != 1 or () in lengths:
         raise Refused(
@@ -123,14 +126,16 @@ class Mapper:
                 f"function={function!r:.80}: expected a function; write lambda example, rng: ..."
             )
         self._function = function
-        self._loader = ReadAhead(BatchPool(partial(_map_job, function)))
+        self._loader = ReadAhead(BatchPool(partial(_map_job, function), has_user_code=True))
         self._structure: Any = None
         self._names: list[str] = []
 
     def load(self, step: int, select_examples: Callable[[int], Job], **options: Any) -> PyTree:
         """The results for `select_examples(step)`, stacked; `options` are those of `ReadAhead.load`."""
         if self._structure is None:
-            first = _apply(self._function, select_examples(step), 0)
+            job = select_examples(step)
+            with keep_global_generators():
+                first = _apply(self._function, job, 0)
             self._names = list(_name_leaves(first))
             self._structure = jax.tree.structure(first)
 
@@ -209,12 +214,13 @@ def _plan(select_examples: Callable[[int], Job], step: int) -> Plan:
 
 
 def _describe_example(job: Job, row: int) -> str:
-    example = jax.tree.map(lambda x: x[row].tolist() if x.ndim == 1 else x[row], job.examples)
+    example = jax.tree.map(lambda x: x.item(row) if x.ndim == 1 else x[row], job.examples)
     return f"the example {' '.join(repr(example).split()):.200}"
 
 
 def _map_job(function: MapExample, job: Job) -> Arrays:
-    results = [_name_leaves(_apply(function, job, row)) for row in range(len(job.seeds))]
+    with keep_global_generators():
+        results = [_name_leaves(_apply(function, job, row)) for row in range(len(job.seeds))]
     layouts = [read_layout({name: x[None] for name, x in result.items()}) for result in results]
     for layout in layouts:
         check_same_shapes(layouts[0], layout)
@@ -225,7 +231,7 @@ def _apply(function: MapExample, job: Job, row: int) -> PyTree:
     # The function gets a copy, which it may change in place.
     example = jax.tree.map(lambda x: x[row].copy() if x.ndim > 1 else x[row], job.examples)
     try:
-        result = function(example, generator(*job.seeds[row]))
+        result = function(example, seed_example(job.seeds[row]))
     except Exception as error:
         error.add_note(f"The function was given {_describe_example(job, row)}")
         raise

@@ -5,15 +5,8 @@ import threading
 from collections.abc import Callable, Hashable
 from typing import Any
 
-from jaxdist.data.parallel.batch_pool import (
-    Arrays,
-    BatchPool,
-    Layout,
-    PendingBatch,
-    Plan,
-    count_example_bytes,
-    read_layout,
-)
+from jaxdist.data.parallel.batch_pool import BatchPool, PendingBatch, Plan
+from jaxdist.data.parallel.layouts import Arrays, Layout, count_example_bytes, read_layout
 
 # Each call costs the training process time, so it has many examples, unless they are large.
 CHUNK_EXAMPLES = 64
@@ -66,6 +59,8 @@ class ReadAhead:
             self._selection = selection
             self._latest_step = step
 
+            if not is_next:
+                self._pool.refresh()
             pending = self._pending.pop(step, None)
             if not is_next or pending is None or pending.pool.is_broken:
                 self._pending.clear()

@@ -8,7 +8,9 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 
-from jaxdist.data.parallel.batch_pool import Arrays, BatchPool, Plan
+from jaxdist.data.parallel.batch_pool import BatchPool, Plan
+from jaxdist.data.parallel.global_generators import keep_global_generators, seed_example
+from jaxdist.data.parallel.layouts import Arrays
 from jaxdist.data.parallel.read_ahead import ReadAhead
 from jaxdist.errors import Refused
 from jaxdist.tasks.image_classification import decoding, opencv_decoding
@@ -58,7 +60,8 @@ def make_loader(preprocess: Preprocess | None = None, decoder: Decoder = "pillow
     key = (id(preprocess), decoder)
     pool = _pools.get(key)
     if pool is None:
-        pool = BatchPool(partial(decode, preprocess=preprocess, decoder=decoder))
+        function = partial(decode, preprocess=preprocess, decoder=decoder)
+        pool = BatchPool(function, has_user_code=preprocess is not None)
         _pools[key] = pool
     return ReadAhead(pool)
 
@@ -123,10 +126,13 @@ def decode(job: Job, *, preprocess: Preprocess | None, decoder: Decoder) -> Arra
             is_decoded[place] = False
             continue
         images[place] = image
-        if preprocess is not None:
-            rng = np.random.default_rng((*job.seeds[place], 1))
-            name = _describe(example, job.rows[place])
-            images[place] = _apply_preprocess(preprocess, images[place], rng, name=name)
+
+    if preprocess is not None:
+        with keep_global_generators():
+            for place in np.flatnonzero(is_decoded).tolist():
+                rng = seed_example((*job.seeds[place], 1))
+                name = _describe(examples[place], job.rows[place])
+                images[place] = _apply_preprocess(preprocess, images[place], rng, name=name)
 
     make_targets = getattr(job.examples, "targets", None) or _read_labels
     return {"image": images, IS_DECODED: is_decoded, **make_targets(examples, regions)}

@@ -12,7 +12,8 @@ from typing import Any, cast
 import numpy as np
 
 from jaxdist.data import split, tfds
-from jaxdist.data.parallel.batch_pool import Arrays, Plan
+from jaxdist.data.parallel.batch_pool import Plan
+from jaxdist.data.parallel.layouts import Arrays
 from jaxdist.data.parallel.read_ahead import ReadAhead
 from jaxdist.data.stream import Stream
 from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches, begin_test_batch
@@ -79,8 +80,7 @@ class PhotographStream:
         random.
       smallest_crop: the smallest fraction of the area that a crop may have.
       preprocess: `preprocess(image, rng)` changes each crop, uint8 [side, side, 3], in the process that has
-        decoded it, and returns one of the same shape. It must take all random numbers from the NumPy
-        generator `rng`, so that a run resumes exactly.
+        decoded it, and returns one of the same shape. Its random numbers come as in `jd.data.map_examples`.
       decoder: `"opencv"` takes less CPU time for ordinary JPEG files, and needs the extra `opencv`. Like
         tf.data it resizes without antialiasing, so the pixels differ from those of `"pillow"`.
       open_shards: for a source with `streaming=True`, see `jd.data.tfds.stream`.

@@ -1,7 +1,6 @@
 """Photographs that other processes decode are those of a plain loop, whatever their source."""
 
 import io
-import os
 
 import numpy as np
 import pytest
@@ -121,15 +120,15 @@ def test_an_evaluation_in_processes_has_each_intact_photograph_once(monkeypatch,
 
 @pytest.mark.filterwarnings("ignore:photograph 7 is left out")
 def test_preprocessing_runs_in_the_processes_with_its_own_random_numbers(monkeypatch, sources):
-    parent_id = os.getpid()
-
     def mark(image, rng):
         image[0, 0] = rng.integers(256, size=3)
-        image[1, 0, 0] = os.getpid() == parent_id
+        image[1, 0] = np.random.mtrand.randint(256, size=3)
         return Image.fromarray(image)
 
+    streams = []
+
     def load(**options):
-        return photographs.PhotographStream(
+        stream = photographs.PhotographStream(
             sources["own"],
             workers=2,
             batch_size=4,
@@ -137,16 +136,18 @@ def test_preprocessing_runs_in_the_processes_with_its_own_random_numbers(monkeyp
             seed=SEED,
             shards=[[0], [1]],
             **options,
-        ).batch(3)["image"]
+        )
+        streams.append(stream)  # It keeps its processes.
+        return stream.batch(3)["image"]
 
     plain, here = load(), load(preprocess=mark)
     use_processes(monkeypatch)
+    before = list_processes()
     there = load(preprocess=lambda image, rng: mark(image, rng))
     np.testing.assert_array_equal(there[:, :, 2:], plain[:, :, 2:])
-    np.testing.assert_array_equal(there[:, :, 0], here[:, :, 0])
+    np.testing.assert_array_equal(there, here)
     assert len(np.unique(there[:, :, 0, 0].reshape(8, 3), axis=0)) == 8
-    assert here[:, :, 1, 0, 0].all()
-    assert not there[:, :, 1, 0, 0].any()
+    assert len(list_processes() - before) == 2
 
 
 def test_preprocessing_that_returns_floats_is_rejected(sources):
