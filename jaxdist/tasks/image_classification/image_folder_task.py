@@ -1,7 +1,7 @@
 """Classification of your own images, from one folder for each class, read from disk while training."""
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Literal, get_args
 
@@ -228,7 +228,7 @@ def _check_private(classes: Sequence[str] | None, split: Split) -> None:
 
 
 def of_sites(
-    batches: Callable[[], Iterator[dict[str, np.ndarray]]], examples: int, workers: int, size: int
+    batches: Callable[[], Iterable[dict[str, np.ndarray]]], examples: int, workers: int, size: int
 ) -> Callable[[], Iterator[dict[str, np.ndarray]]]:
     """Pads the local test batches so that every process yields the same number of equal batches.
 
@@ -246,7 +246,7 @@ def of_sites(
     def equal_batches() -> Iterator[dict[str, np.ndarray]]:
         rows = workers * size
         numbers = multihost_utils.process_allgather(np.int32(-(-examples // rows)))
-        left = batches()
+        left = iter(batches())
         first = batch = next(left)
         for _ in range(int(np.max(numbers))):
             weight = np.arange(rows) < len(batch["label"])
