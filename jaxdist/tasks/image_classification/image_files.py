@@ -4,6 +4,7 @@ import os
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -56,9 +57,10 @@ def load(
     Args:
       folder: a folder with a subfolder for each class; or with the subfolders `train` and optionally `test`
         and `validation`, each of which has a subfolder for each class. Names such as `training_set`,
-        `seg_test` and `eval` count too.
+        `seg_test` and `eval` count too. A single subfolder around all these, as in an archive, is skipped.
       classes: the class names in the order of the labels. None means those of the training images, sorted.
         Needed where several computers have folders of their own, in which a class may be missing.
+        It also silences the warnings about folders that may not be classes.
       hold_out: whether a folder without test images gets a test set from its training images.
 
     Returns:
@@ -74,8 +76,11 @@ def load(
         raise Refused(
             f"{root} is not a folder; pass the folder that has a subfolder for each class"
         )
+    root = _skip_wrappers(root, [_text(name) for name in classes or ()])
     parts = _find_splits(root, classes)
     train = _listed(parts.pop("train", root), classes)
+    if classes is None:
+        _warn_of_shared_subfolders(train)
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
     if not others and not hold_out:
         return {"train": train}
@@ -142,6 +147,18 @@ def _select_named_splits(images: ImageFiles) -> dict[str, ImageFiles]:
     return {part: images.take(np.flatnonzero(owners == name)) for part, name in chosen.items()}
 
 
+def _skip_wrappers(root: Path, classes: Sequence[str]) -> Path:
+    """Descends through single subfolders that have no images of their own, and are no split or class."""
+    from jaxdist.tasks.image_classification import decoding
+
+    inner = _unwrap(root, classes)
+    if inner == root or inner.name.casefold() in data_folders.PLAIN_FOLDERS:
+        return root
+    if any(decoding.is_image(entry.path) for entry in list_folder(inner)):
+        return root
+    return _skip_wrappers(inner, classes)
+
+
 def _find_splits(root: Path, classes: Sequence[str] | None) -> dict[str, Path]:
     """The folder with the classes of each split; empty if the subfolders of `root` are classes."""
     inside = _subfolders(root)
@@ -159,7 +176,13 @@ def _find_splits(root: Path, classes: Sequence[str] | None) -> dict[str, Path]:
     if added and keeps_fault(f"it does not take {added} for a split", corrected_in=3):
         return plain
     if splits:
-        _warn_of_unused(root, splits)
+        known = given or _list_classes(splits["train"])
+        splits = {
+            part: path
+            for part, path in splits.items()
+            if part == "train" or not _is_unlabelled(path, known)
+        }
+        _warn_of_unused(root, splits, known)
     elif not given:
         _warn_of_splits_as_classes(root)
     return splits
@@ -186,12 +209,25 @@ def _unwrap(folder: Path, classes: Sequence[str]) -> Path:
     return inside[0] if is_wrapper and _subfolders(inside[0]) else folder
 
 
-def _warn_of_unused(root: Path, splits: Mapping[str, Path]) -> None:
+def _is_unlabelled(folder: Path, classes: Sequence[str]) -> bool:
+    """Whether the only subfolder is no class, as in test/unknown."""
+    inside = _list_classes(folder)
+    return len(inside) == 1 and inside[0] not in classes
+
+
+def _warn_of_unused(root: Path, splits: Mapping[str, Path], classes: Sequence[str]) -> None:
     used = [path.relative_to(root).parts[0] for path in splits.values()]
     for path in _subfolders(root):
+        if path.name in used:
+            continue
+        inner = _unwrap(path, classes)
         if not _subfolders(path):
             _warn(f"{path} is not used: it has no subfolder for each class")
-        elif path.name not in used:
+        elif _is_unlabelled(inner, classes):
+            _warn(
+                f"{path} is not used: its only subfolder {_list_classes(inner)[0]!r} is not a class"
+            )
+        else:
             _warn(f"{path} is not used: the splits are {', '.join(used)}")
 
 
@@ -206,6 +242,25 @@ def _warn_of_splits_as_classes(root: Path) -> None:
             f"{root}: folders that are named like splits are taken for classes: {list_names(suspects, 3)}; "
             "arrange splits as train/cats/1.jpg and test/cats/2.jpg, or name all classes in classes=(...)"
         )
+
+
+def _warn_of_shared_subfolders(images: ImageFiles) -> None:
+    """Warns if all classes have the same subfolders, which may be splits, masks or the real classes."""
+    shared: set[str] = set()
+    paths = (file.split("/") for file in images.files)
+    for _, paths_of_class in groupby(paths, key=lambda path: path[0]):
+        subfolders = {_text(path[1]) for path in paths_of_class if len(path) > 2}
+        if len(subfolders) < 2 or (shared and subfolders != shared):
+            return
+        shared = subfolders
+
+    _warn(
+        f"{images.folder}: the classes {list_names(images.classes, 3)} all have the subfolders "
+        f"{list_names(sorted(shared), 3)}, whose images are mixed; if these are the real classes, pass a "
+        f"folder such as {images.folder / images.classes[0]}; if they are splits, arrange them as "
+        "train/cats/1.jpg and test/cats/2.jpg; if some hold masks, move those away; if you mean to mix "
+        "them, name all classes in classes=(...)"
+    )
 
 
 def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:

@@ -86,6 +86,7 @@ def test_a_folder_that_cannot_be_learned_is_rejected(tmp_path, monkeypatch):
     refused("none is not a folder", tmp_path / "none")
     refused("has no subfolders with images: expected a subfolder for each.*/cats/1.jpg")
     write(tmp_path / "zip", cats=1, dogs=1)
+    write(tmp_path, zip=1)
     refused(f"only the class 'zip': if 'cats' is a class, pass {tmp_path}/zip")
     refused("zip has 2 images: expected five", tmp_path / "zip")
     refused(
@@ -94,7 +95,7 @@ def test_a_folder_that_cannot_be_learned_is_rejected(tmp_path, monkeypatch):
         classes=["cats", "hens"],
     )
     write(tmp_path / "train", cats=2, dogs=2)
-    write(tmp_path / "test", dog=1)
+    write(tmp_path / "test", cats=1, dog=1)
     refused("test has images of 'dog': expected the classes cats, dogs")
     (tmp_path / "train" / "cats" / "IMG_1.HEIC").write_bytes(b"")
     refused("1 images like cats/IMG_1.HEIC: pip install pillow-heif")
@@ -128,7 +129,9 @@ def test_splits_are_never_taken_for_classes(train, test, tmp_path):
     assert [len(part) for part in image_files.load_unlabelled(tmp_path).values()] == [6, 2]
 
 
-@pytest.mark.parametrize("other", ["test_images/unknown", "train_extra/cats", "pred/pred"])
+@pytest.mark.parametrize(
+    "other", ["test/unknown", "test_images/unknown", "train_extra/cats", "pred/pred"]
+)
 def test_another_folder_next_to_the_splits_is_named_and_not_used(other, tmp_path):
     write(tmp_path / "train", cats=5, dogs=5)
     write(tmp_path, **{other: 3})
@@ -145,9 +148,65 @@ def test_classes_that_look_like_splits_get_a_warning_unless_they_are_named(class
     assert image_files.load(tmp_path, classes=found)["train"].classes == found
 
 
+@pytest.mark.parametrize("unlabelled", ["test/unknown", "test/test/unknown"])
+def test_validation_images_replace_test_images_without_labels(unlabelled, tmp_path):
+    write(tmp_path, **{"train/cats": 3, "train/dogs": 3, "val/dogs": 2, unlabelled: 4})
+    with pytest.warns(jd.ResultWarning, match="test is not used: its only subfolder 'unknown'"):
+        parts = image_files.load(tmp_path)
+    assert {name: len(part) for name, part in parts.items()} == {"train": 6, "test": 2}
+
+
+@pytest.mark.parametrize("wrapper", ["Photos", "archive/Photos"])
+@pytest.mark.parametrize("splits", [["train", "test"], ["."]])
+@pytest.mark.parametrize("classes", [None, ["dogs", "cats"]])
+def test_a_folder_around_the_data_set_is_skipped(wrapper, splits, classes, tmp_path):
+    for split in splits:
+        write(tmp_path / wrapper / split, cats=5, dogs=5)
+    outer = image_files.load(tmp_path, classes=classes)
+    inner = image_files.load(tmp_path / wrapper, classes=classes)
+    for part in ("train", "test"):
+        assert outer[part].folder == inner[part].folder
+        assert names(outer[part]) == names(inner[part])
+
+
+def test_the_only_class_or_split_is_not_skipped(tmp_path):
+    write(tmp_path / "site" / "dogs", day=5, night=5)
+    parts = image_files.load(tmp_path / "site", classes=["cats", "dogs"])
+    assert parts["train"].labels.tolist() == [1] * 8
+    write(tmp_path / "set" / "test", cats=5, dogs=5)
+    with pytest.raises(jd.Refused, match="only the class 'test'"):
+        image_files.load(tmp_path / "set")
+
+
+@pytest.mark.parametrize(
+    ("split", "classes", "subfolders"),
+    [
+        (".", ["cat", "dog"], ["test", "train"]),
+        (".", ["COVID", "Normal"], ["images", "masks"]),
+        ("train", ["COVID", "Normal"], ["images", "masks"]),
+        (".", ["images", "segmentations"], ["001.A", "002.B"]),
+    ],
+)
+def test_classes_with_the_same_subfolders_get_a_warning_unless_they_are_named(
+    split, classes, subfolders, tmp_path
+):
+    for name in classes:
+        write(tmp_path / split / name, **dict.fromkeys(subfolders, 5))
+    with pytest.warns(jd.ResultWarning, match=f"all have the subfolders {', '.join(subfolders)},"):
+        found = image_files.load(tmp_path)["train"]
+    assert names(found) == names(image_files.load(tmp_path, classes=classes)["train"])
+
+
+@pytest.mark.parametrize(
+    "folders", ["a/images b/images", "a/2023 a/2024 b/2024 b/2025", "a/x a/y b/x b/y c"]
+)
+def test_other_subfolders_of_classes_get_no_warning(folders, tmp_path):
+    image_files.load(write(tmp_path, **dict.fromkeys(folders.split(), 5)))
+
+
 def test_a_misspelled_class_of_a_split_is_rejected_whatever_the_split_is_called(tmp_path):
     write(tmp_path / "training_set", cats=3, dogs=3)
-    write(tmp_path / "test_set", dog=1)
+    write(tmp_path / "test_set", cats=1, dog=1)
     with pytest.raises(jd.Refused, match="test_set has images of 'dog'"):
         image_files.load(tmp_path)
 
