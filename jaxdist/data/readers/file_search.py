@@ -16,6 +16,8 @@ from jaxdist.utils.result_warnings import warn
 # What archivers, file systems, Office and Spark put next to the data.
 SYSTEM_FOLDERS = frozenset(("__MACOSX", "@eaDir", "lost+found", "$RECYCLE.BIN", "_temporary"))
 SIDE_FILE = re.compile(r"\.|~\$|_[^.]*$|(thumbs\.db|desktop\.ini|icon\r)$", re.IGNORECASE)
+URL = re.compile(r"[a-z][a-z\d+]+:/\S*")  # A `Path` keeps only one of the two slashes.
+BRACES = re.compile(r"\{[^{}]*(,|\.\.)[^{}]*\}")
 
 
 class Match(NamedTuple):
@@ -54,6 +56,11 @@ def find_files(
             matches += [Match(os.path.join(path, name), name) for name in names]
         elif os.path.exists(path):
             matches.append(Match(str(path), path.name))
+        elif url := URL.match(os.fspath(argument)):
+            raise Refused(
+                f"{url[0]} is a URL, but these files are read from a disk: copy them to one, or mount "
+                "their bucket, and write that path"
+            )
         else:
             matches += _match_pattern(path, is_wanted)
     return _drop_repeats(matches)
@@ -77,6 +84,17 @@ def list_names(names: Sequence[object], most: int) -> str:
     """
     more = f" and {len(names) - most:,} more" if names[most:] else ""
     return ", ".join(map(str, names[:most])) + more
+
+
+def describe_braces(pattern: str) -> str:
+    """The advice for a pattern with braces that only a shell expands; empty for other patterns.
+
+    >>> describe_braces("train_{0..5}.bin")
+    "braces are not expanded; write 'train_*.bin', or list the files"
+    """
+    if not BRACES.search(pattern):
+        return ""
+    return f"braces are not expanded; write {BRACES.sub('*', pattern)!r}, or list the files"
 
 
 def walk_folder(
@@ -128,7 +146,8 @@ def _describe_missing(path: Path) -> str:
     parent = path.parent if os.path.isdir(path.parent) else Path()
     names = [entry.name for entry in list_folder(parent)]
     shown = " ".join(str(path)[:200].splitlines())
-    return f"{shown}: no such file; {parent.absolute()} has {list_names(names, 5) or 'none'}"
+    listing = f"{parent.absolute()} has {list_names(names, 5) or 'none'}"
+    return f"{shown}: no such file; {describe_braces(shown) or listing}"
 
 
 def _drop_repeats(matches: list[Match]) -> list[Match]:

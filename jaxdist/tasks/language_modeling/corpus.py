@@ -88,7 +88,7 @@ def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
             _unseen(x, indices, trained) for x, indices in zip(groups, held_indices, strict=True)
         ]
     else:
-        windows = _windows(how.held_out, how)
+        windows = _windows(how.held_out, how, is_trained=False)
         _training_size(windows, how)
         lines += _warn_of_zeros(windows.shards)
         held = [_unseen(windows, range(windows.size), trained)]
@@ -97,8 +97,8 @@ def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
     return Corpus(train, [*map(float, weights.values())], test, lines, how.special.separators)
 
 
-def _windows(files: Any, how: Reading) -> shards.Windows:
-    opened = shards.opened(files, vocabulary=how.vocabulary)
+def _windows(files: Any, how: Reading, *, is_trained: bool = True) -> shards.Windows:
+    opened = shards.opened(files, vocabulary=how.vocabulary, is_trained=is_trained)
     return shards.Windows(opened, context=how.context, vocabulary=how.vocabulary)
 
 
@@ -330,7 +330,7 @@ def _training_size(windows: shards.Windows, how: Reading) -> int:
 
 
 def _held_out_source(trained: Source | None, how: Reading) -> Source:
-    source = sources.find(how.held_out, option="held_out")
+    source = sources.find(how.held_out, option="held_out", is_trained=False)
     _check_disjoint(trained.files if trained else (), source.files)
     return source
 

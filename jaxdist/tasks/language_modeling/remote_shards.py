@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from jaxdist.data.readers.file_search import SIDE_FILE, list_names
+from jaxdist.data.readers.file_search import SIDE_FILE, describe_braces, list_names
 from jaxdist.errors import Refused
 from jaxdist.storage import paths, transfers
 from jaxdist.tasks.language_modeling.shard_formats import Layout
@@ -93,8 +93,9 @@ def _match(pattern: Path) -> list[RemoteFile]:
             version = repr(paths.get_version(details))
             files.append(RemoteFile(path, details["size"], checksum, version))
     if not files:
-        folder = pattern.parent if glob.has_magic(remote.path) else pattern
-        raise Refused(f"{pattern} names no file: write a pattern such as '{folder}/*.bin'")
+        folder = pattern.parent if glob.has_magic(remote.path) or pattern.suffix else pattern
+        advice = describe_braces(str(pattern)) or f"write a pattern such as '{folder}/*.bin'"
+        raise Refused(f"{pattern} names no file: {advice}")
     return files
 
 

@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.storage import transfers
+from jaxdist.storage import paths, transfers
 from jaxdist.tasks.language_modeling import remote_shards, shard_formats
 from jaxdist.tasks.language_modeling.file_split import FileSpans
 from jaxdist.tasks.language_modeling.remote_shards import REQUESTS_AT_ONCE, RemoteFile, RemoteTokens
 from jaxdist.tasks.language_modeling.row_stream import Arrays, digest_of
 from jaxdist.tasks.language_modeling.shard_formats import SAMPLE_BYTES, Layout
-from jaxdist.tasks.language_modeling.sources import find
+from jaxdist.tasks.language_modeling.sources import find, warn_of_test_files
 from jaxdist.type_aliases import StrPath
 
 # A resumed run compares up to this many tokens of a source, and beyond that some blocks of each shard.
@@ -45,14 +45,22 @@ class Shard(NamedTuple):
     sampled_blocks: int = BLOCKS
 
 
-def opened(files: StrPath | Sequence[StrPath], *, vocabulary: int) -> list[Shard]:
+def opened(
+    files: StrPath | Sequence[StrPath], *, vocabulary: int, is_trained: bool = True
+) -> list[Shard]:
     """The shards that a path, a URL, a pattern or several of these name; reads at most the beginning of each.
+
+    For `is_trained`, see `sources.find`.
 
     Raises:
       Refused: a file is missing, truncated, or holds no tokens of this vocabulary.
     """
     if urls := remote_shards.list_urls(files):
-        return _open_remote(remote_shards.find_files(urls), vocabulary)
+        remote_files = remote_shards.find_files(urls)
+        if is_trained:
+            named = {str(paths.folder(url)) for url in urls}
+            warn_of_test_files([str(x.path) for x in remote_files if str(x.path) not in named])
+        return _open_remote(remote_files, vocabulary)
 
     @lru_cache(OPEN_FILES)
     def mapped(file: Path, dtype: np.dtype, offset: int, size: int) -> np.ndarray:
@@ -62,7 +70,7 @@ def opened(files: StrPath | Sequence[StrPath], *, vocabulary: int) -> list[Shard
             raise Refused(f"{file} has changed since the run began ({error}): restore it") from None
 
     shards = []
-    for file in find(files, option="tokens").files:
+    for file in find(files, option="tokens", is_trained=is_trained).files:
         try:
             with file.open("rb") as handle:
                 start = handle.read(SAMPLE_BYTES)

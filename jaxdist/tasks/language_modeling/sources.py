@@ -49,8 +49,10 @@ class Source(NamedTuple):
         return list_names(self.files, 1) if self.files else f"the {type(self.rows).__name__}"
 
 
-def find(given: Any, *, option: str = "file") -> Source:
+def find(given: Any, *, option: str = "file", is_trained: bool = True) -> Source:
     """The source that an argument names; `option` is the name of that argument.
+
+    If the source `is_trained`, test files that a pattern adds to it get a warning.
 
     Raises:
       Refused: a pattern matches no file, or the argument is neither paths nor dicts.
@@ -82,12 +84,12 @@ def find(given: Any, *, option: str = "file") -> Source:
 
     matches = find_files(named, select=select, is_wanted=_is_wanted)
     files = [Path(match.path) for match in matches]
-    if option == "file":
-        _warn_of_test_files([os.path.abspath(file) for file in files if file not in chosen_files])
+    if is_trained:
+        warn_of_test_files([os.path.abspath(file) for file in files if file not in chosen_files])
     return Source(files, remarks=remarks)
 
 
-def _warn_of_test_files(paths: list[str]) -> None:
+def warn_of_test_files(paths: list[str]) -> None:
     """Warns if the matches of patterns mix test files with training files."""
     if not paths:
         return

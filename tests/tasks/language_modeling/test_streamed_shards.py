@@ -126,12 +126,25 @@ def test_files_may_differ_in_their_format_unless_the_checked_ones_hide_that(buck
         read_batches(stream, range(60))
 
 
+@pytest.mark.parametrize(("is_remote", "streaming"), [(False, False), (False, True), (True, True)])
+def test_a_validation_shard_gets_a_warning_only_if_a_pattern_adds_it_to_the_training_data(
+    folder, bucket, is_remote, streaming
+):
+    root = bucket.url if is_remote else folder
+    with pytest.warns(jd.ResultWarning, match="are trained on: val.bin; write a narrower pattern"):
+        make_task(f"{root}/*.bin", streaming=streaming)
+    make_task([f"{root}/train_00.bin", f"{root}/val.bin"], streaming=streaming)
+    make_task(f"{root}/train_00.bin", held_out=f"{root}/*[1l].bin", streaming=streaming)
+
+
 @pytest.mark.parametrize(
     ("tokens", "options", "message"),
     [
         ("URL/train_*.bin", {"streaming": False}, "is a URL: write streaming=True"),
         (None, {}, "streaming=True is for token shards"),
         ("URL/none_*.bin", {}, "names no file"),
+        ("URL/none.bin", {}, r"such as '(?!.*none).*/\*.bin'"),
+        ("URL/train_{00..05}.bin", {}, r"names no file: braces .* write '.*/train_\*.bin'"),
         ("URL", {}, r"names no file: write a pattern such as .*/\*.bin"),
         ("URL/train_*.bin", {"held_out": "URL/train_01.bin"}, "held out and also among"),
         ("URL/*.odd", {}, "is truncated"),

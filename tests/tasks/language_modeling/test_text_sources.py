@@ -19,6 +19,21 @@ def test_a_tfds_name_among_files_is_not_called_a_missing_file():
         sources.find(["tfds:reviews", "a.txt"])
 
 
+@pytest.mark.parametrize(
+    ("file", "message"),
+    [
+        (
+            "s3://bkt/x.jsonl",
+            "^s3://bkt/x.jsonl is a URL, but these files are read from a disk: copy",
+        ),
+        ("part_{0..5}.txt", r"no such file; braces are not expanded; write 'part_\*.txt'"),
+    ],
+)
+def test_a_url_or_braces_are_explained(file, message):
+    with pytest.raises(jd.Refused, match=message):
+        sources.find(file)
+
+
 def test_a_title_names_a_split_only_in_a_stored_run(tmp_path):
     novels = [tmp_path / "emma.txt", tmp_path / "the_girl_on_the_train.txt"]
     for novel in novels:
