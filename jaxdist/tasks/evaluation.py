@@ -174,7 +174,7 @@ def accuracy(
         if not is_count(top) or top > scores.shape[-1]:
             raise Refused(
                 f"top={top!r} of evaluation.accuracy: expected 1 to {scores.shape[-1]}, the number of "
-                "classes; write top=5"
+                f"classes; write top={5 if scores.shape[-1] > 5 else 1}"
             )
         _, largest = jax.lax.top_k(scores, top)
         is_among = (largest == batch[label][..., None]).any(-1)

@@ -137,7 +137,7 @@ def test_a_top_that_is_no_number_of_classes_is_rejected(top):
     made = tasks.evaluation.accuracy(
         lambda p, b: b["x"], {"x": EXAMPLES["x"], "label": np.zeros(23, np.int32)}, top=top
     )
-    with pytest.raises(errors.Refused, match="expected 1 to 3"):
+    with pytest.raises(errors.Refused, match=r"expected 1 to 3, .* write top=1$"):
         made.measure(PARAMS, {"x": EXAMPLES["x"], "label": np.zeros(23, np.int32)}, None)
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import jax
 import numpy as np
 
 from jaxdist import data
@@ -16,7 +17,7 @@ from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.class_counts import describe_classes
 from jaxdist.tasks.image_classification.augment import Augmentation, flip
-from jaxdist.tasks.image_classification.classifier import classifier
+from jaxdist.tasks.image_classification.classifier import Classifier, classifier
 from jaxdist.tasks.image_classification.decoding_jobs import Decoder, Preprocess
 
 
@@ -59,7 +60,7 @@ def photographs(
       mean: the mean of each channel, from 0 to 1; subtracted on the device. The default is that of ImageNet.
       std: the standard deviation of each channel; the result is divided by it.
       augment: random changes of the training images on the device, one after the other.
-      top: 5 adds the metric `top_5_accuracy`; 1 adds nothing.
+      top: 5 adds the metric `top_5_accuracy`, unless the model has fewer than five classes; 1 adds nothing.
       test_batch_size: the number of test images per batch.
       train: the training split in TFDS syntax, for example `"train[:99%]"`.
       test: the test split.
@@ -104,6 +105,10 @@ def photographs(
     functions = classifier(
         model, (side, side, 3), field="image", white=255, mean=mean, std=std, augment=augment
     )
+    example = np.zeros((1, side, side, 3), np.uint8)
+    # The names are asked first, because tracing a large model takes seconds.
+    if top == 5 and len(names) < top and _count_logits(functions, example) < top:
+        top = 1
     central = data.photographs.central_batches(test_source, side=side, batch_size=test_batch_size)
     stream = data.photographs.PhotographStream(
         train_source, side=side, preprocess=preprocess, decoder=decoder, **order
@@ -115,7 +120,7 @@ def photographs(
         evaluations={"test": evaluation.accuracy(functions.logits, central, top=top)},
         check=partial(data.check_batch, classes=classes),
         predict=functions.predict,
-        example=np.zeros((1, side, side, 3), np.uint8),
+        example=example,
         metadata={
             "built_in_data": name,
             "classes": names,
@@ -128,6 +133,13 @@ def photographs(
         private_lines=counts,
         data_digest=(lambda: train_source.data_source.digest) if streaming else None,
     )
+
+
+def _count_logits(functions: Classifier, example: np.ndarray) -> int:
+    def predict(key: jax.Array, images: jax.Array) -> jax.Array:
+        return functions.predict(functions.init(key), images)
+
+    return jax.eval_shape(predict, jax.random.key(0), example).shape[-1]
 
 
 def _check_first_shards(

@@ -2,6 +2,7 @@
 
 import json
 
+import jax
 import numpy as np
 import optax
 import pytest
@@ -48,7 +49,7 @@ def make_task(source, root):
     if source == "folder":
         return jd.tasks.image_folder(root / "folder", workers=2, model=model, side=4, batch_size=5)
     if source == "photographs":
-        return jd.tasks.photographs(2, **options, side=4, top=1, test="test")
+        return jd.tasks.photographs(2, **options, side=4, test="test")
     if source == "tfds_images":
         return jd.tasks.tfds_images(2, **options)
     return jd.tasks.mnist(2, batch_size=5, data_dir=root)
@@ -66,6 +67,17 @@ def test_a_task_counts_and_names_its_classes(source, sources):
     task = make_task(source, sources)
     assert task.read == [COUNTS, "test: 2 images of 2 classes: dark (1), light (1)"]
     assert task.metadata["classes"] == ["dark", "light"]
+
+
+@pytest.mark.parametrize(("logits", "added"), [(2, []), (5, ["top_5_accuracy"])])
+def test_photographs_have_a_top_5_accuracy_if_the_model_has_five_classes(logits, added, sources):
+    model = jd.models.MLP(features=(logits,))
+    options = {"name": "tfds:mnist", "test": "test", "data_dir": sources}
+    task = jd.tasks.photographs(2, **options, model=model, classes=2, side=4, batch_size=5)
+    batch = {"image": task.example, "label": np.zeros(1, np.int32)}
+    params = jax.eval_shape(task.init, jax.random.key(0))
+    measured = jax.eval_shape(task.evaluations["test"].measure, params, batch, None)
+    assert [*measured["sums"]] == ["accuracy", *added]
 
 
 @pytest.mark.slow
