@@ -70,6 +70,8 @@ def make_network(model: Any, inputs: Inputs, *, overrides: Collection[str] = ())
         return _from_haiku(model, inputs)
     if is_instance(model, "keras", "Layer"):
         return _from_keras(model, inputs)
+    if isinstance(model, type) and (_is_linen_class(model) or not _is_like_linen(model)):
+        return _from_pytree(_make_constructor(model))
     if _is_like_linen(model):
         return _from_linen(model, inputs, overrides)
     return _from_pytree(model)
@@ -105,6 +107,12 @@ def takes_train(model: Any) -> bool:
 def _is_like_linen(model: Any) -> bool:
     holds_arrays = is_module(model) or is_instance(model, "equinox", "Module")
     return hasattr(model, "init") and hasattr(model, "apply") and not holds_arrays
+
+
+def _is_linen_class(model_class: type) -> bool:
+    from flax import linen
+
+    return issubclass(model_class, linen.Module)
 
 
 def _get_weights(params: Params) -> Params:
@@ -190,10 +198,27 @@ def _jit_quickly(function: Callable[..., Params], **options: Any) -> Callable[..
     return jax.jit(function, **options)
 
 
+def _make_constructor(model_class: type) -> Callable[[jax.Array], Any]:
+    """A function of a key, for a class that needs only `key`, as in Equinox, or `rngs`, as in NNX."""
+    from flax import nnx
+
+    _, *arguments = inspect.signature(model_class.__init__).parameters.values()
+    named = [x for x in arguments if x.kind not in (x.VAR_POSITIONAL, x.VAR_KEYWORD)]
+    required = [x.name for x in named if _is_required(x)]
+    if required == ["key"]:
+        return lambda key: model_class(key=key)
+    if required == ["rngs"]:
+        return lambda key: model_class(rngs=nnx.Rngs(key))
+
+    random_values = {"key": "key", "rngs": "nnx.Rngs(key)"}
+    values = ", ".join(f"{name}={random_values.get(name, '...')}" for name in required)
+    prefix = "lambda key: " if random_values.keys() & required else ""
+    name = model_class.__name__
+    raise Refused(f"model is the class {name}: write model={prefix}{name}({values})")
+
+
 def _from_pytree(model: Any) -> Network:
     """A model that holds its arrays and can be called, or a function that makes one."""
-    if isinstance(model, type):
-        raise Refused(f"model is the class {model.__name__}: write model={model.__name__}(...)")
 
     def init(key: jax.Array) -> Params:
         return call_with_key_if_needed(model, key) if is_function(model) else copy_model(model)

@@ -164,7 +164,37 @@ def test_a_mode_that_keeps_its_default_gets_a_warning():
         make_task(Model())
 
 
-@pytest.mark.parametrize("model", ["resnet", Normalized, {"w": np.ones(3)}, lambda params, x: x])
+@pytest.mark.parametrize("model", ["resnet", {"w": np.ones(3)}, lambda params, x: x])
 def test_what_is_no_model_is_rejected(model):
-    with pytest.raises(jd.Refused, match=r"expected a module of Flax|write model=Normalized\("):
+    with pytest.raises(jd.Refused, match="expected a module of Flax"):
         make_task(model)
+
+
+class FromKey(Normalized):
+    def __init__(self, *, key, width=2):
+        super().__init__(nnx.Rngs(key))
+
+
+class WithWidth(Normalized):
+    def __init__(self, width, rngs):
+        super().__init__(rngs)
+
+
+@pytest.mark.parametrize("model", [Normalized, FromKey])
+def test_a_class_that_needs_only_randomness_gets_the_key_of_the_run(model):
+    key = jax.random.key(3)
+    expected = Normalized(nnx.Rngs(key)).linear.kernel[...]
+    np.testing.assert_array_equal(make_task(model).init(key).linear.kernel[...], expected)
+
+
+@pytest.mark.parametrize(
+    ("model", "advice"),
+    [
+        (WithWidth, "lambda key: WithWidth(width=..., rngs=nnx.Rngs(key))"),
+        (Deterministic, "Deterministic()"),
+    ],
+)
+def test_another_class_is_rejected_with_the_call_to_write(model, advice):
+    with pytest.raises(jd.Refused) as error:
+        make_task(model)
+    assert str(error.value).endswith(f"write model={advice}")
