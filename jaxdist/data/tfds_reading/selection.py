@@ -90,9 +90,9 @@ def _read_span(file: RecordFile, start: int, end: int) -> bytes:
     finally:
         os.close(descriptor)
     if len(record) < end - start:
-        raise ValueError("truncated file")
+        raise Refused("truncated file")
     if file.file_format == "tfrecord" and checksum != compute_checksum(record):
-        raise ValueError("wrong checksum")
+        raise Refused("wrong checksum")
     return record
 
 
@@ -137,7 +137,7 @@ def _open_array_record(path: str) -> Any:
         path, options="readahead_buffer_size:0", file_reader_buffer_size=32768
     )
     if not reader.ok():
-        raise ValueError("damaged index")
+        raise Refused("damaged index")
     return reader
 
 

@@ -31,6 +31,7 @@ from jaxdist.tasks.language_modeling.token_blocks import Encoded, Encoding, Posi
 from jaxdist.type_aliases import StrPath
 
 FORMAT = 5  # Increase it when the arrays or the parts of a file are made differently.
+CHANGED = "another program has changed the cached tokens in {}: run the same command again"
 POSITIONS = ("ends", "inner", "file_starts")  # These arrays hold indices of the array "tokens".
 
 # `complete(arrays, read_earlier)` may change the arrays of the last of several segments of a file.
@@ -163,7 +164,7 @@ class _Builder:
             journal.finish({"summary": summary, "file_ends": np.array(self._file_ends)})
         if arrays := array_cache.read(folder):
             return arrays
-        raise OSError("another program has changed its files")
+        raise Refused(CHANGED.format(folder))
 
     def _append_files(
         self, journal: ArrayJournal, copies: dict[Version, Copy], stack: contextlib.ExitStack
@@ -248,7 +249,7 @@ def _read_copy(copy: Copy) -> Iterator[Encoded]:
         note = Note(*entry.note)
         arrays = copy.journal.read_piece(entry)
         if arrays is None:
-            raise OSError(f"another program has changed {copy.folder}")
+            raise Refused(CHANGED.format(copy.folder))
         yield Encoded(_shift(arrays, -entry.spans["tokens"][0]), note.summary, note.position)
 
 
