@@ -129,6 +129,11 @@ def test_splits_are_never_taken_for_classes(train, test, tmp_path):
     assert [len(part) for part in image_files.load_unlabelled(tmp_path).values()] == [6, 2]
 
 
+def test_unlabelled_splits_are_found_inside_of_a_wrapper_folder(tmp_path):
+    write(tmp_path / "Photos", train=6, test=4)
+    assert [len(part) for part in image_files.load_unlabelled(tmp_path).values()] == [6, 4]
+
+
 @pytest.mark.parametrize(
     "other", ["test/unknown", "test_images/unknown", "train_extra/cats", "pred/pred"]
 )
