@@ -12,6 +12,8 @@ TORCH = "torch==2.13.0", "numpy==2.4.6"
 PACKAGES = {
     "torch": TORCH,
     "keras": ("tensorflow-cpu==2.22.0", "keras==3.16.0"),
+    "tensorflow_input": ("tensorflow-cpu==2.22.1", "psutil==7.2.2"),
+    "torch_input": (*TORCH, "pillow==13.0.0", "psutil==7.2.2"),
     # The last release of FedJAX is of 2023, and needs what was current then.
     "fedjax": (
         "fedjax==0.0.17",
