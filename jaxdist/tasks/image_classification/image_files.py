@@ -114,7 +114,8 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     root = home.expanded(os.fspath(folder))
     if not root.is_dir():
         raise Refused(f"{root} is not a folder; pass the folder of your images")
-    root = _skip_wrappers(root, ())
+    if not any(decoding.is_image(entry.path) for entry in list_folder(root)):
+        root = _skip_wrappers(root, ())
     files = [path[len(str(root)) + 1 :] for path in files_below(root) if decoding.is_image(path)]
     _check_decoders(root, files)
     listed = ImageFiles(root, files, np.zeros(len(files), np.int32), ["picture"])

@@ -132,6 +132,8 @@ def test_splits_are_never_taken_for_classes(train, test, tmp_path):
 def test_unlabelled_splits_are_found_inside_of_a_wrapper_folder(tmp_path):
     write(tmp_path / "Photos", train=6, test=4)
     assert [len(part) for part in image_files.load_unlabelled(tmp_path).values()] == [6, 4]
+    (tmp_path / "loose.png").write_bytes((tmp_path / "Photos" / "test" / "0.png").read_bytes())
+    assert sum(map(len, image_files.load_unlabelled(tmp_path).values())) == 11
 
 
 @pytest.mark.parametrize(
