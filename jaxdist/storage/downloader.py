@@ -9,7 +9,7 @@ from jaxdist.storage import paths, retries, transfers
 from jaxdist.utils.process_pool import ProcessPool, count_cores
 
 DOWNLOADS_AT_ONCE = 8
-LARGE_FILE_BYTES = 16 << 20
+LARGE_FILE_BYTES = 4 << 20
 
 
 class Downloader:
