@@ -9,9 +9,11 @@ once and take turns. CPU times are those of all processes of a program, without 
 import contextlib
 import io
 import itertools
+import math
 import os
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -28,7 +30,9 @@ from benchmarks.programs import photograph_loaders
 
 SHARD_IMAGES = 128
 DISTINCT_IMAGES = 64
-WARM_UP_TURNS = 2
+WARM_UP_TURNS = 1
+POLL_SECONDS = 0.3
+IDLE_CPU_SECONDS = 0.05
 TITLES = {
     "tensorflow": "tf.data",
     "torch": "PyTorch",
@@ -39,7 +43,7 @@ TITLES = {
 
 
 def measure(
-    *, images: int = 2048, rounds: int = 4, batches: int = 2, loaders: Sequence[str] = tuple(TITLES)
+    *, images: int = 2048, rounds: int = 3, batches: int = 2, loaders: Sequence[str] = tuple(TITLES)
 ) -> str:
     """Compares the loaders; it installs TensorFlow and PyTorch in environments of their own.
 
@@ -88,7 +92,7 @@ def compare_loaders(
             read_bytes = program_process.answer(programs[loader])["read_bytes"]
             first_bytes[loader] = sum(sent_sizes) if is_ours else read_bytes
             for _ in range(WARM_UP_TURNS):
-                program_process.turn(programs[loader])
+                take_turn(programs[loader])
 
         usages: dict[str, list[dict[str, float]]] = {loader: [] for loader in loaders}
         for _, loader in itertools.product(range(rounds + 1), loaders):
@@ -102,9 +106,23 @@ def take_turn(program: program_process.Program) -> dict[str, float]:
     """Returns the CPU time of a program after another turn, and its memory; a shared page counts once."""
     usage = program_process.turn(program)
     processes = photograph_loaders.list_processes(program.process.pid)
-    usage["all_seconds"] = sum(sum(process.cpu_times()[:4]) for process in processes)
+
+    # The loader first refills its queue, so that all turns end with the same work in it.
+    earlier_seconds = -math.inf
+    seconds = count_cpu_seconds(processes)
+    while seconds > earlier_seconds + IDLE_CPU_SECONDS:
+        time.sleep(POLL_SECONDS)
+        earlier_seconds = seconds
+        seconds = count_cpu_seconds(processes)
+
+    usage["all_seconds"] = seconds
     usage["memory_bytes"] = sum(process.memory_full_info().pss for process in processes)
     return usage
+
+
+def count_cpu_seconds(processes: Sequence[Any]) -> float:
+    """The CPU time of some processes so far, and of their children that have ended."""
+    return sum(sum(process.cpu_times()[:4]) for process in processes)
 
 
 def summarize_usage(usages: list[dict[str, float]], images: int, first_bytes: int) -> list[float]:
