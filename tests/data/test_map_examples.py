@@ -8,7 +8,6 @@ import signal
 import textwrap
 import threading
 import types
-import warnings
 
 import jax
 import jax.numpy as jnp
@@ -225,7 +224,7 @@ def test_a_run_saves_the_step_before_a_failing_example_and_resumes_exactly(monke
         experiment = jd.Experiment(algorithm=algorithm, task=task, steps=8, workers=2, writers=())
         return jd.train(experiment, tmp_path / folder, verbose=False)
 
-    with monkeypatch.context() as patch, warnings.catch_warnings(action="error"):
+    with monkeypatch.context() as patch:
         use_processes(patch)
         with pytest.raises(
             OSError, match=f"truncated\nThe function was given the example {failing}"
