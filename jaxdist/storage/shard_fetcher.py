@@ -97,8 +97,10 @@ class ShardFetcher:
             self._cache.claim(
                 needed=self._list_entries(held), upcoming=self._list_entries(upcoming)
             )
-        kept = {*held, *upcoming} - set(filter(self._is_evicted, held - self._held.keys()))
-        self._opened = {shard: x for shard, x in self._opened.items() if shard in kept}
+        newly_held = held - self._held.keys()
+        evicted = set(filter(self._is_evicted, newly_held))
+        claimed = {*held, *upcoming} - evicted
+        self._opened = {shard: x for shard, x in self._opened.items() if shard in claimed}
         self._errors = {shard: x for shard, x in self._errors.items() if shard in held}
 
     def _list_entries(self, shards: Iterable[int]) -> list[Entry]:

@@ -164,28 +164,34 @@ def _skip_wrappers(root: Path, classes: Sequence[str]) -> Path:
 def _find_splits(root: Path, classes: Sequence[str] | None) -> dict[str, Path]:
     """The folder with the classes of each split; empty if the subfolders of `root` are classes."""
     inside = _subfolders(root)
-    given = [_text(name) for name in classes or ()]
+    declared_classes = [_text(name) for name in classes or ()]
     plain_names = [x.name for x in inside if x.name.casefold() in data_folders.PLAIN_FOLDERS]
-    others = [x.name for x in inside if x.name not in plain_names and _text(x.name) not in given]
+    others = [
+        x.name
+        for x in inside
+        if x.name not in plain_names and _text(x.name) not in declared_classes
+    ]
 
-    plain = _select_splits(root, plain_names, given)
+    plain = _select_splits(root, plain_names, declared_classes)
     if plain:  # A folder such as test_images/unknown has no labels.
-        known = given or _list_classes(plain["train"])
-        others = [x for x in others if {*_list_classes(_unwrap(root / x, known))} <= {*known}]
-    splits = _select_splits(root, plain_names + others, given)
+        class_names = declared_classes or _list_classes(plain["train"])
+        others = [
+            x for x in others if {*_list_classes(_unwrap(root / x, class_names))} <= {*class_names}
+        ]
+    splits = _select_splits(root, plain_names + others, declared_classes)
 
     added = list_names([path.name for path in splits.values() if path not in plain.values()], 3)
     if added and keeps_fault(f"it does not take {added} for a split", corrected_in=3):
         return plain
     if splits:
-        known = given or _list_classes(splits["train"])
+        class_names = declared_classes or _list_classes(splits["train"])
         splits = {
             part: path
             for part, path in splits.items()
-            if part == "train" or not _is_unlabelled(path, known)
+            if part == "train" or not _is_unlabelled(path, class_names)
         }
-        _warn_of_unused(root, splits, known)
-    elif not given:
+        _warn_of_unused(root, splits, class_names)
+    elif not declared_classes:
         _warn_of_splits_as_classes(root)
     return splits
 
@@ -196,8 +202,8 @@ def _select_splits(root: Path, names: list[str], classes: Sequence[str]) -> dict
     folders = {part: root / name for part, name in named.items() if _subfolders(root / name)}
     if "train" not in folders:
         return {}
-    known = classes or _list_classes(_unwrap(folders["train"], classes))
-    return {part: _unwrap(folder, known) for part, folder in folders.items()}
+    class_names = classes or _list_classes(_unwrap(folders["train"], classes))
+    return {part: _unwrap(folder, class_names) for part, folder in folders.items()}
 
 
 def _list_classes(folder: Path) -> list[str]:
