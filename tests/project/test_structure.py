@@ -5,6 +5,7 @@ A check maps a file's path and text to complaints. `BAD` and `GOOD` show what ea
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -257,6 +258,12 @@ def test_the_package_passes_every_check(check):
 def test_no_test_imports_another():
     files = python_files("tests")
     report([w for path, text in files.items() for w in no_test_imports_another(path, text)])
+
+
+def test_no_two_test_files_have_one_name():
+    """pytest would fail to collect the second one, but only in a run that includes both."""
+    counts = Counter(path.name for path in (ROOT / "tests").rglob("test_*.py"))
+    assert [name for name, count in counts.items() if count > 1] == []
 
 
 @pytest.mark.medium
