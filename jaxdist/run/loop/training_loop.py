@@ -15,6 +15,7 @@ from jaxdist.processes.context import RunContext
 from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop.garbage_collection import freeze_live_objects
 from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
@@ -66,7 +67,10 @@ class TrainingLoop:
         if not (self._is_stopped or tracker.is_over()):
             self._rehearse_evaluations()
 
-        with Profiler(self.context.folder, self.run.experiment.profile) as profiler:
+        with contextlib.ExitStack() as stack:
+            profiler = stack.enter_context(
+                Profiler(self.context.folder, self.run.experiment.profile)
+            )
             first_step = self.step
             batches = self.batches_from(first_step)
             previous_metrics = None
@@ -89,6 +93,9 @@ class TrainingLoop:
                     else:
                         self.state, metrics = self.trainer.steps(self.state, batch)
 
+                if previous_metrics is None and self._will_save_midway():
+                    stack.enter_context(freeze_live_objects())  # These now include the traced step.
+
                 # The devices work on this call while the host waits for the one before and reports it.
                 jax.block_until_ready(previous_metrics)
                 previous_metrics = metrics["finite"]
@@ -110,6 +117,10 @@ class TrainingLoop:
 
             if self._is_stopped or not tracker.is_over():
                 self._save_unfinished()
+
+    def _will_save_midway(self) -> bool:
+        experiment = self.run.experiment
+        return self.step + experiment.save_every < experiment.steps
 
     def _save_unfinished(self) -> None:
         # A checkpoint of the last step would make the run look complete.

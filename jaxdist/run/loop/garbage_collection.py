@@ -1,0 +1,27 @@
+"""Keeps Python's garbage collector from stalling the training loop."""
+
+import contextlib
+import gc
+from collections.abc import Iterator
+
+# Python 3.12 starts with a few hundred frozen objects.
+MOST_FROZEN_BY_PYTHON = 10_000
+
+
+@contextlib.contextmanager
+def freeze_live_objects() -> Iterator[None]:
+    """Hides all objects that exist now from the collector, until the block ends.
+
+    A full collection holds the interpreter's lock while it visits all modules and traced programs, which
+    takes 0.2 s or more. Orbax allocates enough objects to cause one in about every second save.
+    """
+    if gc.get_freeze_count() > MOST_FROZEN_BY_PYTHON:  # The program manages the collector itself.
+        yield
+        return
+
+    gc.collect()  # Frozen garbage would keep its arrays on the devices.
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
