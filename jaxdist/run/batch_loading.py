@@ -12,6 +12,7 @@ import numpy as np
 from jaxdist import data
 from jaxdist.data import aligned_arrays
 from jaxdist.data.adapters.source_stream import SourceStream
+from jaxdist.data.parallel.mapping import MappedStream
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
@@ -89,7 +90,7 @@ def resumed_batch(
 @contextlib.contextmanager
 def close_loaders(stream: Any) -> Iterator[None]:
     """Ends the worker processes of a stream's DataLoaders after the block."""
-    if isinstance(stream, data.ProcessLocal):
+    while isinstance(stream, data.ProcessLocal | MappedStream):
         stream = stream.stream
     try:
         yield

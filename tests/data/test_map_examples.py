@@ -21,6 +21,7 @@ import jaxdist as jd
 from jaxdist.data.parallel import batch_pool, shared_memory
 from jaxdist.data.parallel.batch_pool import BatchPool, Plan
 from jaxdist.data.parallel.read_ahead import ReadAhead
+from jaxdist.run import batch_loading
 from jaxdist.run.config import config_module
 from jaxdist.utils.sent_functions import take_snapshot
 
@@ -324,3 +325,12 @@ def test_a_function_whose_copies_do_not_fit_in_memory_runs_here_with_a_warning(m
     load, _ = make_loader(lambda indices: {"by": values[indices] * 0 + os.getpid()})
     with pytest.warns(UserWarning, match="on only 1 of the cores, .* 0.0008.* GB"):
         assert os.getpid() in load(0)["by"]
+
+
+def test_a_run_closes_the_loader_whose_examples_are_mapped(monkeypatch):
+    source = jd.data.from_iterable(lambda epoch: [np.arange(4)], workers=2)
+    closed = []
+    monkeypatch.setattr(type(source), "close", lambda stream: closed.append(stream))
+    with batch_loading.close_loaders(jd.data.map_examples(source, make_augment())):
+        assert closed == []
+    assert closed == [source]
