@@ -21,8 +21,8 @@ import jax
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import environment, exits, protocol, tcp_table
 from jaxdist.utils import compat, error_texts
+from jaxdist.utils.host_cores import LOOPBACK
 
-LOOPBACK = ("127.", "localhost", "[::1]")
 SECONDS = 600.0  # default time to wait for other processes
 START_SECONDS, CURE_SECONDS = 300, 30
 LOOK_SECONDS = 0.02

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.storage import paths, retries, transfers
-from jaxdist.utils.process_pool import ProcessPool, count_cores
+from jaxdist.utils.host_cores import count_cores
+from jaxdist.utils.process_pool import ProcessPool
 
 DOWNLOADS_AT_ONCE = 8
 LARGE_FILE_BYTES = 4 << 20

@@ -17,14 +17,12 @@ from concurrent.futures import BrokenExecutor, Future
 from multiprocessing import resource_tracker
 from typing import Any, Self
 
-from jaxdist.errors import Refused
 from jaxdist.utils import compat
+from jaxdist.utils.host_cores import DATA_PROCESSES
 from jaxdist.utils.job_signals import block_job_signals
 from jaxdist.utils.result_warnings import ResultWarning, warn
 from jaxdist.utils.sent_functions import register_reducers
 
-VARIABLE = "JAXDIST_DATA_PROCESSES"
-MOST_PROCESSES = 96
 POLL_SECONDS = 0.2
 CHILD_ENVIRONMENT = {
     "JAX_PLATFORMS": "cpu",
@@ -34,7 +32,8 @@ CHILD_ENVIRONMENT = {
     "OPENBLAS_NUM_THREADS": "1",
     "MKL_NUM_THREADS": "1",
     "OPENCV_FOR_THREADS_NUM": "1",
-    VARIABLE: "0",
+    "TOKENIZERS_PARALLELISM": "false",
+    DATA_PROCESSES: "0",
     # Otherwise loky replaces a process that has imported a large library, and warns of a leak.
     "LOKY_MAX_MEMORY_LEAK_SIZE": str(2**60),
 }
@@ -43,19 +42,6 @@ CHILD_ENVIRONMENT = {
 _functions: list[Callable[..., Any]] = []
 _pools: weakref.WeakSet["ProcessPool"] = weakref.WeakSet()
 _start_lock = threading.Lock()
-
-
-def count_cores() -> int:
-    """The number of processes that a pool should have; with fewer than two, a pool gains nothing."""
-    text = os.environ.get(VARIABLE, "")
-    if not text:
-        import loky
-
-        # It respects the affinity, and the CPU quota of a container.
-        return min(loky.cpu_count(), MOST_PROCESSES)
-    if not text.isdecimal():
-        raise Refused(f"{VARIABLE}={text!r}: expected a number of processes, or 0 for none")
-    return max(int(text), 1)
 
 
 class Call:

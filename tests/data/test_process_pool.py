@@ -10,7 +10,8 @@ import psutil
 import pytest
 
 import jaxdist as jd
-from jaxdist.utils import process_pool, result_warnings
+from jaxdist.data.parallel.batch_pool import BatchPool
+from jaxdist.utils import host_cores, result_warnings
 from jaxdist.utils.process_pool import ProcessPool
 
 pytestmark = [pytest.mark.processes, pytest.mark.medium]
@@ -88,8 +89,30 @@ def test_the_processes_of_a_script_outlive_its_signals_but_not_a_kill(tmp_path):
 
 
 def test_a_variable_sets_the_number_of_processes(monkeypatch):
-    monkeypatch.setenv(process_pool.VARIABLE, "5")
-    assert process_pool.count_cores() == 5
-    monkeypatch.setenv(process_pool.VARIABLE, "all")
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, "5")
+    assert host_cores.count_cores() == 5
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, "all")
     with pytest.raises(jd.Refused, match="expected a number of processes"):
-        process_pool.count_cores()
+        host_cores.count_cores()
+
+
+@pytest.mark.parametrize(
+    ("variables", "allowed_cores", "expected"),
+    [
+        ({}, 64, 64),
+        ({"JAX_COORDINATOR_ADDRESS": "127.0.0.1:1234", "JAX_NUM_PROCESSES": "8"}, 64, 8),
+        ({"JAX_COORDINATOR_ADDRESS": "first-host:1234", "JAX_NUM_PROCESSES": "8"}, 64, 64),
+        ({"OMPI_COMM_WORLD_LOCAL_SIZE": "4"}, 64, 16),
+        ({"SLURM_STEP_NUM_TASKS": "16", "SLURM_STEP_NUM_NODES": "2"}, 64, 8),
+        ({"SLURM_STEP_NUM_TASKS": "16", "SLURM_STEP_NUM_NODES": "2"}, 6, 6),
+        ({"OMPI_COMM_WORLD_LOCAL_SIZE": "4", "JAXDIST_DATA_PROCESSES": "20"}, 64, 20),
+    ],
+)
+def test_the_training_processes_of_a_host_divide_its_cores(
+    monkeypatch, variables, allowed_cores, expected
+):
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    monkeypatch.setattr("loky.cpu_count", lambda: allowed_cores)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert BatchPool(dict).process_count == expected

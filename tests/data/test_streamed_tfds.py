@@ -3,7 +3,6 @@
 import io
 import threading
 from collections import Counter
-from collections.abc import Sequence
 
 import numpy as np
 import pytest
@@ -15,7 +14,7 @@ import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.data.parallel import batch_pool
 from jaxdist.storage import downloader, paths, shard_cache, transfers
-from jaxdist.utils import process_pool
+from jaxdist.utils import host_cores
 
 pytestmark = pytest.mark.medium
 
@@ -91,7 +90,7 @@ def sets(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def cache(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setenv(process_pool.VARIABLE, "0")
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, "0")
     return tmp_path / "jaxdist"
 
 
@@ -169,10 +168,10 @@ def test_a_damaged_photograph_is_named_and_replaced_from_its_own_shard(bucket):
 
 def test_a_process_fetches_only_the_test_batches_that_it_evaluates(bucket):
     batches = make_task(bucket.url).evaluations["test"].batches()
-    assert isinstance(batches, Sequence)
     bucket.take_counts()
-    assert read_colors(batches[10]).tolist() == list(range(320, 352))
-    assert len(bucket.take_counts("-validation.")) <= 8
+    share = {number: read_colors(batch).tolist() for number, batch in batches.select([10, 11, 20])}
+    assert share == {x: list(range(32 * x, 32 * x + 32)) for x in (10, 11, 20)}
+    assert len(bucket.take_counts("-validation.")) == 3 * 32 // SHARD_SIZE
     with pytest.warns(jd.ResultWarning, match="is left out"):
         numbers = np.concatenate([read_colors(batch) for batch in batches])
     assert numbers.tolist() == [number for number in range(COUNT) if number != DAMAGED]
@@ -250,7 +249,7 @@ def test_an_epoch_from_s3_survives_dropped_connections(sets, monkeypatch, file_f
         shards.remove(body)
         return body[: len(body) // 2]
 
-    monkeypatch.setenv(process_pool.VARIABLE, "2")
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, "2")
     monkeypatch.setattr(downloader, "LARGE_FILE_BYTES", 1500)
     monkeypatch.setattr(batch_pool, "LARGE_BATCH", 1)
     limit_cache(monkeypatch, sets / file_format, shards=32)
@@ -261,7 +260,7 @@ def test_an_epoch_from_s3_survives_dropped_connections(sets, monkeypatch, file_f
         numbers = read_numbers(make_stream(url, open_shards=8), range(32))
         counted_bucket.wait_for_downloads()
     assert not shards
-    monkeypatch.setenv(process_pool.VARIABLE, "0")
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, "0")
     local = make_stream(sets / file_format, open_shards=8)
     np.testing.assert_array_equal(numbers, read_numbers(local, range(32)))
     assert min(len(set(batch // SHARD_SIZE)) for step in numbers for batch in step) >= 3
@@ -302,7 +301,7 @@ def test_hosts_of_one_worker_fetch_their_shares_and_resume_without_earlier_shard
 
     config = tmp_path / "dots.py"
     config.write_text(CONFIG.format(caches=tmp_path, url=f"file://{sets}/tfrecord"))
-    no_pool = {process_pool.VARIABLE: "0"}
+    no_pool = {host_cores.DATA_PROCESSES: "0"}
     launcher = runs.launch(str(config), tmp_path / "two", plan="kill:1@step=34", **no_pool)
     code, _, errors = runs.ended(launcher)
     assert code == 0, errors

@@ -162,3 +162,57 @@ def test_each_process_loads_its_share_of_the_batches_and_gets_the_rows_of_all():
             assert loaded == expected[process]
             assert len(record) == 5
             assert max(record.values()) < 1e-5
+
+
+DECODED_SHARES = """
+import io, json, warnings
+import numpy as np, optax
+from PIL import Image
+import jaxdist as jd
+from jaxdist.processes import coordinator
+from jaxdist.run.evaluation.evaluate import Evaluator
+
+coordinator.join()
+warnings.filterwarnings("ignore", ".* is left out")
+Image.new("RGB", (4, 4)).save(file := io.BytesIO(), "png")
+loaded = set()
+
+class Photographs:
+    def __len__(self):
+        return 13
+
+    def __getitems__(self, rows):
+        loaded.update(row // 2 for row in rows)
+        return [{"image": b"" if row in DAMAGED else file.getvalue(), "label": row} for row in rows]
+
+def load(row, rng):
+    loaded.add(int(row) // 2)
+    return {"label": row}
+
+def keep_labels(rows):
+    labels[:] = rows.tolist()
+    return {"count": len(rows)}
+
+trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), lambda w, x, key: (w, {}), workers=2)
+for batches in (
+    jd.data.photographs.central_batches(Photographs(), side=2, batch_size=2),
+    jd.data.map_test_examples(np.arange(13, dtype=np.int32), load, batch_size=2),
+):
+    test = jd.tasks.Evaluation(batches, lambda w, batch, key: batch["label"], keep_labels, merge="stack")
+    labels = []
+    evaluator = Evaluator({"test": test}, trainer, seed=0, every=1)
+    loaded.clear()
+    evaluator.measure(trainer.init(0.0), ["test"])
+    print(json.dumps({"labels": labels, "loaded": sorted(loaded)}), flush=True)
+"""
+
+
+@pytest.mark.essential
+def test_each_process_decodes_its_share_also_if_whole_batches_are_damaged():
+    damaged = [0, 1, 6, 7, 9]  # Batch 1 takes the place of batch 0, which all processes need.
+    intact = [row for row in range(13) if row not in damaged]
+    outputs = runs.together(f"DAMAGED = {damaged}\n{DECODED_SHARES}", JAX_NUM_CPU_DEVICES="1")
+    for (out, _), share in zip(outputs, [{2, 4, 6}, {1, 3, 5}], strict=True):
+        photographs, mapped = [json.loads(x) for x in out.splitlines() if x.startswith("{")]
+        assert photographs == {"labels": intact, "loaded": sorted({0, 1} | share)}
+        assert mapped == {"labels": list(range(13)), "loaded": sorted({0} | share)}

@@ -3,12 +3,12 @@
 import psutil
 
 from jaxdist.data.parallel import batch_pool
-from jaxdist.utils import process_pool
+from jaxdist.utils import host_cores
 
 
 def use_processes(monkeypatch, count=2):
     """Lets the streams that are made from now on start so many processes with their first batch."""
-    monkeypatch.setenv(process_pool.VARIABLE, str(count))
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, str(count))
     monkeypatch.setattr(batch_pool, "LARGE_BATCH", 1)
 
 

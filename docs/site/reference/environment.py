@@ -15,11 +15,11 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAXDIST_START_SECONDS": "How long processes wait for each other at the start (default: "
         f"{START_SECONDS}).",
         "JAXDIST_DATA_PROCESSES": "The number of processes that decode images, tokenize or run your "
-        "preprocessing, for each training process. The default is one for each core, and at most 96. With "
+        "preprocessing, for each training process. The default is one for each core, and at most 96; the "
+        "training processes that `jaxdist launch`, SLURM or MPI starts on one host divide its cores. With "
         "`0` the training process does this work itself. The batches are the same. In these processes, "
         "`OMP_NUM_THREADS`, `OPENBLAS_NUM_THREADS`, `MKL_NUM_THREADS` and `OPENCV_FOR_THREADS_NUM` are 1, "
-        "and `LOKY_MAX_MEMORY_LEAK_SIZE` has no limit. Those that tokenize switch "
-        "`TOKENIZERS_PARALLELISM` off.",
+        "`LOKY_MAX_MEMORY_LEAK_SIZE` has no limit, and `TOKENIZERS_PARALLELISM` is off.",
         "JAXDIST_NO_LIMITS": "`1` lifts the [limits](../limits.md) on the size of files and options.",
         "JAXDIST_KEY": "The text of the key that [seals the messages](../site_security.md) of "
         "`jd.Joint`, unless it has a `key_file`.",

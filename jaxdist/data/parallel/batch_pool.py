@@ -23,7 +23,8 @@ from jaxdist.data.parallel.layouts import (
 )
 from jaxdist.data.parallel.shared_memory import Buffer, SharedMemory, Writer
 from jaxdist.errors import Refused
-from jaxdist.utils.process_pool import Call, ProcessPool, count_cores
+from jaxdist.utils.host_cores import count_own_cores
+from jaxdist.utils.process_pool import Call, ProcessPool
 from jaxdist.utils.result_warnings import ignore_warnings, warn
 from jaxdist.utils.sent_functions import Snapshot, take_snapshot
 
@@ -86,7 +87,7 @@ class BatchPool:
         self._lock = threading.Lock()
         self._processes: Processes | None = None
         self._seconds_without_pool = 0.0
-        self.process_count = count_cores()
+        self.process_count = count_own_cores()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy has processes of its own."""

@@ -13,6 +13,7 @@ from jaxdist.data.parallel.batch_pool import BatchPool, Plan
 from jaxdist.data.parallel.global_generators import keep_global_generators, seed_example
 from jaxdist.data.parallel.layouts import Arrays, check_same_shapes, read_layout
 from jaxdist.data.parallel.read_ahead import ReadAhead
+from jaxdist.data.parallel.selectable_batches import SelectableBatches
 from jaxdist.data.stream import convert_examples
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
@@ -98,14 +99,20 @@ def map_test_examples(
     steps = -(-count // batch_size)
     mapper = Mapper(function)
 
-    def select_examples(step: int) -> Job:
-        rows = range(count)[step * batch_size : (step + 1) * batch_size]
+    def select_examples(numbers: Sequence[int], place: int) -> Job:
+        start = numbers[place] * batch_size
+        rows = range(count)[start : start + batch_size]
         selected = jax.tree.map(lambda x: x[rows.start : rows.stop], arrays)
         return Job(selected, [(seed, row, 0, 0, SEED_TAG) for row in rows])
 
-    def batches() -> Iterator[PyTree]:
-        for step in range(steps):
-            yield mapper.load(step, select_examples, end=steps)
+    def select(numbers: Sequence[int]) -> Iterator[tuple[int, PyTree]]:
+        make_job = partial(select_examples, numbers)
+        for place, number in enumerate(numbers):
+            yield number, mapper.load(place, make_job, selection=make_job, end=len(numbers))
+
+    def batches() -> SelectableBatches:
+        in_order = (batch for _, batch in select(range(steps)))
+        return SelectableBatches(in_order, steps, select)
 
     return batches
 

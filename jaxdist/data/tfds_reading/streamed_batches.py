@@ -7,10 +7,7 @@ import numpy as np
 from jaxdist.data.parallel.read_ahead import count_steps_ahead
 from jaxdist.data.shard_order import ShardOrder
 from jaxdist.data.tfds_reading.streamed_records import StreamedRecords
-from jaxdist.utils.process_pool import count_cores
-
-# With several processes, each evaluates only some batches in a row.
-TEST_BATCHES_AHEAD = 3
+from jaxdist.utils.host_cores import count_own_cores
 
 
 class StreamedBatches:
@@ -33,7 +30,7 @@ class StreamedBatches:
             seed=seed,
             open_shards=open_shards,
         )
-        self._processes = count_cores()
+        self._processes = count_own_cores()
 
     def begin(self, step: int, *, workers: Sequence[int], places: Sequence[int]) -> np.ndarray:
         """Returns the rows of some places of some workers, flattened, and starts to fetch their shards."""
@@ -56,17 +53,11 @@ class StreamedBatches:
         return np.unique(self.records.find_shards(rows.ravel())).tolist()
 
 
-def begin_test_batch(records: StreamedRecords, number: int, batch_size: int) -> np.ndarray:
-    """Returns the rows of a batch of a pass in order, and starts to fetch their shards and the next ones."""
-    start = number * batch_size
-    rows = np.arange(start, min(start + batch_size, len(records)))
-    # Every start of a run reads batch 0.
-    batches_ahead = TEST_BATCHES_AHEAD if number else 0
-    last_row = min(rows[-1] + batches_ahead * batch_size, len(records) - 1)
-    first_shard, last_shard = records.find_shards(np.array([rows[-1], last_row])).tolist()
-    records.begin_batch(
-        rows,
-        upcoming=range(first_shard, last_shard + 1),
-        later_batches=count_steps_ahead(batch_size, count_cores()),
-    )
-    return rows
+def begin_test_batch(
+    records: StreamedRecords, rows: np.ndarray, *, upcoming_rows: np.ndarray
+) -> None:
+    """Starts to fetch the shards of a batch of an evaluation, and then those of the rows that follow it."""
+    # Every start of a run reads the first batch.
+    upcoming = np.unique(records.find_shards(upcoming_rows)).tolist() if rows[0] else []
+    later_batches = count_steps_ahead(len(rows), count_own_cores())
+    records.begin_batch(rows, upcoming=upcoming, later_batches=later_batches)

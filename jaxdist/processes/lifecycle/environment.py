@@ -7,18 +7,13 @@ from collections.abc import Iterator, Mapping
 
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import protocol
+from jaxdist.utils.host_cores import ON_HOST
 
 # By launcher, the variables for the number of processes and for the rank of this one.
 STARTERS = {
     "Open MPI": ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"),
     "MPICH or Intel MPI": ("PMI_SIZE", "PMI_RANK"),
 }
-# The variables for the number of processes on this host, and for the rank of this one among them.
-ON_HOST = (
-    ("OMPI_COMM_WORLD_LOCAL_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK"),  # Open MPI
-    ("MPI_LOCALNRANKS", "MPI_LOCALRANKID"),  # MPICH and Intel MPI
-    ("PMI_LOCAL_SIZE", "PMI_LOCAL_RANK"),  # Cray MPICH
-)
 # Variables that restrict the GPUs that a process sees.
 VISIBLE = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 POD_INDEX = "JOB_COMPLETION_INDEX"  # Kubernetes sets it in the pods of an Indexed Job

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 
 from jaxdist.data.batches import convert_tensors
+from jaxdist.data.parallel.selectable_batches import Select, SelectableBatches
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.equal_values import digest
@@ -19,8 +20,8 @@ from jaxdist.utils.arguments import is_count
 class BatchReader:
     """Reads the batches of an evaluation once, as arrays.
 
-    A sequence that is no list or tuple may load a batch only when it is indexed. Of such a sequence a process
-    loads the batches that it needs, and no others.
+    A sequence that is no list or tuple may load a batch only when it is indexed. Of such a sequence, and of
+    `SelectableBatches`, a process loads the batches that it needs, and no others.
 
     Attributes:
       count: the number of batches so far, with those that were not loaded.
@@ -36,22 +37,42 @@ class BatchReader:
     def read(self, is_needed: Callable[[int], bool]) -> Iterator[tuple[int, PyTree]]:
         """Yields the number and the arrays of each batch that is needed."""
         source = self._evaluation.batches()
-        loaded: Iterable[tuple[int, PyTree]]
+        if isinstance(source, SelectableBatches) and jax.process_count() > 1:
+            return self._read_share(source.count, source.select, is_needed)
         if isinstance(source, Sequence) and not isinstance(source, list | tuple):
-            is_lazy = True
-            self.count = len(source)
-            loaded = ((number, source[number]) for number in range(self.count) if is_needed(number))
-        else:
-            is_lazy = False
-            loaded = enumerate(source)
+            return self._read_share(len(source), partial(_index_batches, source), is_needed)
+        return self._read_all(source, is_needed)
 
-        for number, batch in loaded:
-            arrays = convert_tensors(batch)
-            self.count = max(self.count, number + 1)
-            if self._with_digests and (number == 0 or not is_lazy):
-                self.digests.append(digest(arrays))
+    def _read_all(
+        self, source: Iterable[PyTree], is_needed: Callable[[int], bool]
+    ) -> Iterator[tuple[int, PyTree]]:
+        for number, batch in enumerate(map(convert_tensors, source)):
+            self.count = number + 1
+            self._add_digest(batch)
             if is_needed(number):
-                yield number, arrays
+                yield number, batch
+
+    def _read_share(
+        self, count: int, select: Select, is_needed: Callable[[int], bool]
+    ) -> Iterator[tuple[int, PyTree]]:
+        self.count = count
+        first_number, batch = next(select(range(count)), (None, None))
+        if first_number is None:
+            return
+        # The passes plan with batch 0, and only then know which of the others this process needs.
+        self._add_digest(batch)
+        yield 0, batch
+        yield from select(list(filter(is_needed, range(first_number + 1, count))))
+
+    def _add_digest(self, batch: PyTree) -> None:
+        if self._with_digests:
+            self.digests.append(digest(batch))
+
+
+def _index_batches(
+    source: Sequence[PyTree], numbers: Sequence[int]
+) -> Iterator[tuple[int, PyTree]]:
+    return ((number, convert_tensors(source[number])) for number in numbers)
 
 
 def in_microbatches(evaluation: Evaluation, trainer: Trainer) -> Evaluation:

@@ -80,7 +80,9 @@ class OneModelPass:
             for result in self._unmerged.values():
                 self._merged.check_structure(result, self._schedule.structure)
             self._unmerged = gather_results(self._unmerged, self._schedule.structure)
-            self._merge_in_order()
+        # The numbers have a gap where a batch had no readable example.
+        for number in sorted(self._unmerged):
+            self._merged.add(self._unmerged.pop(number))
         return self._merged.result()
 
     def _start(self, batches: Round) -> None:

@@ -1,36 +1,38 @@
 """Photographs of any size, decoded and cropped when a batch needs them."""
 
 import os
-from abc import ABCMeta
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
 from jaxdist.data import split, tfds
 from jaxdist.data.parallel.batch_pool import Plan
-from jaxdist.data.parallel.layouts import Arrays
+from jaxdist.data.parallel.layouts import Arrays, concatenate
 from jaxdist.data.parallel.read_ahead import ReadAhead
+from jaxdist.data.parallel.selectable_batches import SelectableBatches
 from jaxdist.data.stream import Stream
 from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches, begin_test_batch
 from jaxdist.data.tfds_reading.streamed_records import StreamedRecords
 from jaxdist.errors import Refused
 from jaxdist.tasks.image_classification import decoding, decoding_jobs
-from jaxdist.tasks.image_classification.crops import AREA, ChooseBox
+from jaxdist.tasks.image_classification.crops import AREA
 from jaxdist.tasks.image_classification.crops import central_box as central_box
 from jaxdist.tasks.image_classification.crops import random_box as random_box
 from jaxdist.tasks.image_classification.crops import whole_box as whole_box
 from jaxdist.tasks.image_classification.decoding import Box
 from jaxdist.tasks.image_classification.decoding_jobs import IS_DECODED, Decoder, Preprocess
 from jaxdist.utils.arguments import is_count, is_share
-from jaxdist.utils.process_pool import count_cores
+from jaxdist.utils.host_cores import count_cores
 
 # How many photographs are tried in place of one that cannot be decoded.
 TRIES = 50
+# An evaluation of streamed data fetches the shards of so many further batches.
+TEST_BATCHES_AHEAD = 3
 
 
 def load(
@@ -221,66 +223,50 @@ def central_batches(
     side = check_side(side)
     if not is_count(batch_size):
         raise Refused(f"batch_size={batch_size!r}: expected one or more; write batch_size=256")
-    batch_size = int(batch_size)
-    if _is_streamed(source):
-        streamed = _StreamedTestBatches(source, cut, side=side, batch_size=batch_size)
-        return lambda: streamed
-
-    steps = -(-len(source) // batch_size)
+    batch_size = min(int(batch_size), max(len(source), 1))
+    count = -(-len(source) // batch_size)
     loader = decoding_jobs.make_loader()
 
-    def make_plan(step: int) -> Plan:
-        rows = np.arange(step * batch_size, min((step + 1) * batch_size, len(source)))
+    def list_rows(numbers: Sequence[int]) -> np.ndarray:
+        rows = np.array(numbers, np.int64)[:, None] * batch_size + np.arange(batch_size)
+        return rows[rows < len(source)]
+
+    def make_plan(numbers: Sequence[int], place: int) -> Plan:
+        rows = list_rows([numbers[place]])
+        if _is_streamed(source):
+            upcoming = numbers[place + 1 : place + 1 + TEST_BATCHES_AHEAD]
+            begin_test_batch(source.data_source, rows, upcoming_rows=list_rows(upcoming))
         return decoding_jobs.plan_crops(source, rows, [cut] * len(rows), side=side)
 
-    def batches() -> Iterator[dict[str, np.ndarray]]:
-        rest: dict[str, np.ndarray] = {}
-        for step in range(steps):
-            batch = loader.load(step, make_plan, end=steps)
-            missing = np.flatnonzero(~batch.pop(IS_DECODED))
-            if rest or len(missing):  # batches of another size would be compiled again
-                batch = {k: np.delete(x, missing, 0) for k, x in batch.items()}
-                batch = {k: np.concatenate([rest.get(k, x[:0]), x]) for k, x in batch.items()}
-            if len(batch["label"]) >= batch_size:
-                yield {k: x[:batch_size] for k, x in batch.items()}
-                batch = {k: x[batch_size:] for k, x in batch.items()}
-            rest = batch if len(batch["label"]) else {}
-        if rest:
-            yield rest
+    def select(numbers: Sequence[int]) -> Iterator[tuple[int, Arrays]]:
+        plan = partial(make_plan, numbers)
+        for place, number in enumerate(numbers):
+            batch = loader.load(place, plan, selection=plan, end=len(numbers))
+            is_decoded = batch.pop(IS_DECODED)
+            if is_decoded.all():
+                yield number, batch
+            elif is_decoded.any():
+                yield number, {name: x[is_decoded] for name, x in batch.items()}
+
+    def batches() -> SelectableBatches:
+        in_order = (batch for _, batch in select(range(count)))
+        return SelectableBatches(_fill_batches(in_order, batch_size), count, select)
 
     return batches
 
 
-class _StreamedTestBatches:
-    """Loads a batch when it is indexed, so that each process fetches only its share of the shards."""
-
-    def __init__(self, source: Any, box: ChooseBox, *, side: int, batch_size: int) -> None:
-        self._source = source
-        self._box = box
-        self._side = side
-        self._batch_size = batch_size
-        self._loader = decoding_jobs.make_loader()
-
-    def __len__(self) -> int:
-        return -(-len(self._source) // self._batch_size)
-
-    def __iter__(self) -> Iterator[Arrays]:
-        return (self[number] for number in range(len(self)))
-
-    def __getitem__(self, number: int) -> Arrays:
-        batch = self._loader.load(range(len(self))[number], self._plan, end=len(self))
-        is_decoded = batch.pop(IS_DECODED)
-        return batch if is_decoded.all() else {name: x[is_decoded] for name, x in batch.items()}
-
-    def _plan(self, number: int) -> Plan:
-        rows = begin_test_batch(self._source.data_source, number, self._batch_size)
-        return decoding_jobs.plan_crops(
-            self._source, rows, [self._box] * len(rows), side=self._side
-        )
-
-
-# A run takes only a `Sequence` for lazy.
-cast(ABCMeta, Sequence).register(_StreamedTestBatches)
+def _fill_batches(batches: Iterable[Arrays], batch_size: int) -> Iterator[Arrays]:
+    """Fills short batches from the following ones, because each other size would be compiled."""
+    rest: Arrays = {}
+    for batch in batches:
+        if rest:
+            batch = concatenate([rest, batch])
+        if len(batch["label"]) >= batch_size:
+            yield {name: x[:batch_size] for name, x in batch.items()}
+            batch = {name: x[batch_size:] for name, x in batch.items()}
+        rest = batch if len(batch["label"]) else {}
+    if rest:
+        yield rest
 
 
 def _is_streamed(source: Any) -> bool:

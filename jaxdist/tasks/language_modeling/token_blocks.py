@@ -2,7 +2,6 @@
 
 import collections
 import itertools
-import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import BrokenExecutor
 from functools import cached_property, partial
@@ -17,7 +16,7 @@ from jaxdist.data.readers.records import PLAIN, Part, Record
 from jaxdist.errors import NoMemory
 from jaxdist.storage.array_cache import Arrays
 from jaxdist.tasks.language_modeling.examples import Options, Reader
-from jaxdist.utils import process_pool
+from jaxdist.utils import host_cores, process_pool
 
 BLOCK_SIZE = 1 << 19  # in characters, which take a core about half a second
 BLOCKS_PER_PROCESS = 4  # With fewer, a process would spend most of its time on starting.
@@ -149,7 +148,7 @@ def encode_blocks(
             errors.append(error)
 
     worker = _Worker(reader.make_part_reader(), encoding.dtypes, encoding.make_encoder)
-    cores = process_pool.count_cores() if may_send else 1
+    cores = host_cores.count_cores() if may_send else 1
     processes, readable = _count_processes(read_until_error(), cores)
     if processes < 2:
         yield from map(worker.encode, readable)
@@ -188,10 +187,6 @@ class _Worker:
     def encode(self, block: Block) -> list[Encoded]:
         return [self._encode_segment(segment) for segment in block]
 
-    def encode_in_one_thread(self, block: Block) -> list[Encoded]:
-        os.environ["TOKENIZERS_PARALLELISM"] = "false"  # There is a process for each core already.
-        return self.encode(block)
-
     def _encode_segment(self, segment: Segment) -> Encoded:
         reader = self._reader.make_part_reader()
         parsed = (record for part in segment.parts for record in part.read())
@@ -208,7 +203,7 @@ def _encode_in_pool(
 ) -> Iterator[list[Encoded]]:
     calls: collections.deque[process_pool.Call] = collections.deque()
     try:
-        with process_pool.ProcessPool(worker.encode_in_one_thread, processes=processes) as pool:
+        with process_pool.ProcessPool(worker.encode, processes=processes) as pool:
             for block in blocks:
                 calls.append(pool.submit(block))
                 if len(calls) > 2 * processes:
@@ -218,5 +213,5 @@ def _encode_in_pool(
     except BrokenExecutor as error:
         raise NoMemory(
             f"one of the {processes} processes that tokenize has ended, perhaps for lack of memory; run "
-            f"the same command again to continue, with {process_pool.VARIABLE}={processes // 2} for fewer"
+            f"the same command again to continue, with {host_cores.DATA_PROCESSES}={processes // 2}"
         ) from error

@@ -31,7 +31,7 @@ from jaxdist.tasks.language_modeling import (
     token_blocks,
     tokens,
 )
-from jaxdist.utils import process_pool
+from jaxdist.utils import host_cores, process_pool
 
 WORDS = tokenizer()
 END = special_tokens.of(WORDS).last
@@ -70,7 +70,7 @@ def small_blocks(monkeypatch):
     monkeypatch.setattr(records, "PART_SIZE", 400)
     monkeypatch.setattr(document_encoding, "CHARACTERS", 500)
     monkeypatch.setattr(token_blocks, "BLOCK_SIZE", 1000)
-    monkeypatch.setenv(process_pool.VARIABLE, "0")
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, "0")
 
 
 class Work:
@@ -313,7 +313,7 @@ def test_chats_have_the_rows_of_the_last_release_and_only_a_new_file_is_tokenize
 def test_no_pool_is_started_for_little_work_or_for_objects_that_cannot_be_sent(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setenv(process_pool.VARIABLE, "2")
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, "2")
     monkeypatch.setattr(process_pool, "ProcessPool", None)
     load(RECORDS[:20], tmp_path)
     load([x | {"lock": threading.Lock()} for x in RECORDS * 3], tmp_path)
@@ -334,7 +334,7 @@ def test_a_pool_does_all_the_work_and_gives_the_same_arrays(kind, tmp_path, monk
         load_kind = load
     expected = load_kind(files, tmp_path / "alone")
     work.allowed = work.segments
-    monkeypatch.setenv(process_pool.VARIABLE, "2")
+    monkeypatch.setenv(host_cores.DATA_PROCESSES, "2")
     assert load_kind(files, tmp_path / "pool") == expected
 
 
@@ -378,7 +378,7 @@ def test_a_kill_loses_no_finished_block(tmp_path, work):
     segments = work.take()
 
     command = [sys.executable, "-c", KILLED, tmp_path / "cache", *files]
-    environment = {**os.environ, process_pool.VARIABLE: "2"}
+    environment = {**os.environ, host_cores.DATA_PROCESSES: "2"}
     killed = subprocess.run(command, input=WORDS.to_str(), text=True, env=environment, check=False)
     assert killed.returncode == -signal.SIGKILL
     assert load(files, tmp_path / "cache") == expected
