@@ -26,18 +26,9 @@ def check_batch(batch: Any, *, classes: int | None = None) -> None:
       Refused: the batch has no examples, values that are not finite numbers, or labels out of range. The
         message names the leaf and the worker.
     """
-    for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
+    check_examples(batch)
+    for path, array in _list_arrays(batch):
         name = f"batch{jax.tree_util.keystr(path)}"
-        if isinstance(leaf, jax.Array) and is_key(leaf):
-            continue
-        array = np.asarray(leaf)
-        if 0 in array.shape[:2]:
-            raise Refused(
-                f"{name} has shape {array.shape}: expected one or more examples for every worker; write "
-                "batch_size=32"
-            )
-        if array.dtype.kind not in "biufcV":
-            raise Refused(f"{name} has type {array.dtype}: expected numbers; encode it first")
         if array.dtype.kind in "fcV" and not (finite := np.isfinite(array)).all():
             worker = int(np.argwhere(~finite)[0][0])
             raise Refused(
@@ -54,6 +45,39 @@ def check_batch(batch: Any, *, classes: int | None = None) -> None:
                     f"{name} holds {array[bad][0]} in the rows of worker {worker}: expected "
                     f"0 to {classes - 1}; write np.unique(labels, return_inverse=True)[1]"
                 )
+
+
+def check_examples(batch: Any) -> None:
+    """Rejects a batch that has no examples, or other values than numbers and random keys."""
+    for path, array in _list_arrays(batch):
+        name = f"batch{jax.tree_util.keystr(path)}"
+        if 0 in array.shape[:2]:
+            raise Refused(
+                f"{name} has shape {array.shape}: expected one or more examples for every worker; write "
+                "batch_size=32"
+            )
+        if array.dtype.kind not in "biufcV":
+            raise Refused(f"{name} has type {array.dtype}: expected numbers; encode it first")
+
+
+def describe_non_finite(batch: Any) -> str:
+    """Names the first NaN or infinity of a batch; empty if there is none.
+
+    >>> describe_non_finite({"x": np.float32([1, np.nan])})
+    "batch['x'] holds nan"
+    """
+    for path, array in _list_arrays(batch):
+        if array.dtype.kind in "fcV" and not np.isfinite(array).all():
+            return f"batch{jax.tree_util.keystr(path)} holds {array[~np.isfinite(array)][0]}"
+    return ""
+
+
+def _list_arrays(batch: Any) -> list[tuple[Any, np.ndarray]]:
+    """The leaves with their paths, except for random keys."""
+    leaves = jax.tree.leaves_with_path(batch)
+    return [
+        (path, np.asarray(x)) for path, x in leaves if not (isinstance(x, jax.Array) and is_key(x))
+    ]
 
 
 def unscaled_columns(batch: Any) -> dict[str, float]:
@@ -75,7 +99,7 @@ def unscaled_columns(batch: Any) -> dict[str, float]:
         name = jax.tree_util.keystr(path, simple=True, separator="/") or "the array"
         rows = np.abs(np.asarray(leaf, np.float64))
         columns = rows.shape[-1] if rows.ndim > 2 else 1
-        largest = rows.reshape(-1, columns).max(0)
+        largest = np.where(np.isfinite(rows), rows, 0).reshape(-1, columns).max(0)
         if columns == 1 or (largest > LARGE).all():
             large |= {name: float(largest.max())} if largest.max() > LARGE else {}
         else:

@@ -21,7 +21,7 @@ from jaxdist.execution.idle_devices import describe_idle_devices
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss.after_update import find_teachers
 from jaxdist.execution.loss.mixed_precision import MixedPrecision
-from jaxdist.execution.loss.step_argument import at_step, warn_of_default
+from jaxdist.execution.loss.signatures import bind_step, check_loss_signature, warn_of_default
 from jaxdist.execution.loss.traced_loss import TracedLoss
 from jaxdist.execution.private_gradient import private_gradient
 from jaxdist.execution.sharding import state_sharding
@@ -74,6 +74,7 @@ def execute(
         of the model that `trainer.init` was given. The loss must not communicate between workers; it may
         call `jax.shard_map` over further axes of the mesh. The means of integers are float32, which is exact
         up to 2^24. A further parameter `step`, without a default, gets the number of steps taken so far.
+        The loss may leave out `key`, and may return only the scalar.
       workers: number of workers, W.
       mesh: the devices. The size of its axis "worker" must divide W; further axes (for example "fsdp") spread
         one worker over several devices. None means the most devices whose number divides W.
@@ -209,10 +210,10 @@ def build_trainer(
     on DP-SGD, with a clipping norm and the size of an average batch.
     """
     checks.check_algorithm(algorithm)
-    check_function("loss_fn", at_step(loss_fn, 0), "params", "batch", "key")
+    check_loss_signature(loss_fn)
     warn_of_default(loss_fn)
     if untrained.after_update is not None:
-        check_function("after_update", at_step(untrained.after_update, 0, after=1), "model")
+        check_function("after_update", bind_step(untrained.after_update, 0), "model")
     seed = keys.check_seed(seed)
     checks.check_clock(execution.clock, execution.network, workers)
 

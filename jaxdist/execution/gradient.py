@@ -30,7 +30,8 @@ from jaxdist.worker.precision import upcast
 from jaxdist.worker.sequential_vmap import isolate
 
 LossAndAux = tuple[jax.Array, dict[str, Any]]
-Loss = Callable[[Params, PyTree, jax.Array], LossAndAux]
+# The user's loss has one of several signatures; see `loss/signatures.py`.
+Loss = Callable[..., Any]
 GradientFn = Callable[[Weights, Inputs, jax.Array], tuple[LossAndAux, Params]]
 
 

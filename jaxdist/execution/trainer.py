@@ -50,6 +50,8 @@ Metrics = dict[str, Any]
 # The result of `tree_signature`: the number of leading axes, the structure, and each leaf's shape and dtype.
 Signature = tuple[Any, ...]
 
+# More shapes of batches than this are hardly buckets of lengths.
+MOST_BUCKETS = 16
 # XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs host
 # time, so every 8 steps the host waits for the 8 steps before those.
 STEPS_BETWEEN_WAITS = 8
@@ -95,8 +97,6 @@ class Trainer:
     _started: set[Any] = field(default_factory=set)
     # The shardings of each kind of batch, and which workers' rows it has.
     _shardings: dict[Signature, PyTree] = field(default_factory=dict)
-    # This is empty until the user has been warned that the shapes of batches change.
-    _warned: list[bool] = field(default_factory=list)
     # The losses of the steps that may still be running.
     _in_flight: list[jax.Array] = field(default_factory=list)
     # This has the NNX objects of the last two states.
@@ -336,10 +336,16 @@ class Trainer:
             return
 
         self._check_batch(batch, leading=leading)
-        checked_examples = [_example_signature(other) for other in self._checked]
+        checked_examples = {_example_signature(other) for other in self._checked}
         if _example_signature(signature) not in checked_examples:
             self._check_loss(state, batch, leading=leading)
-        self._warn_of_other_shapes(signature)
+            if len(checked_examples) == MOST_BUCKETS:
+                warnings.warn(
+                    f"the batches have had more than {MOST_BUCKETS} shapes, and every new shape compiles the "
+                    "step again, which can take minutes; pad the examples to a few lengths, as with "
+                    "pad_to_multiple_of=128 of transformers",
+                    stacklevel=5,
+                )
         self._checked.add(signature)
 
     @under_any_mesh
@@ -563,36 +569,6 @@ class Trainer:
             execution.batch_axes, batch, leading=leading, parts=execution.accumulate, cast=cast
         )
 
-    def _warn_of_other_shapes(self, signature: Signature) -> None:
-        """Warns once if the shapes of the batch change, because every new shape compiles the step again."""
-        if self._warned:
-            return
-        change = self._find_changed_shape(signature)
-        if change is None:
-            return
-
-        old_shape, new_shape = change
-        self._warned.append(True)
-        warnings.warn(
-            f"a leaf of the batch had shape {old_shape} and now has {new_shape}: every new shape compiles "
-            "the step again, which can take minutes; pad the examples to one shape",
-            stacklevel=6,
-        )
-
-    def _find_changed_shape(self, signature: Signature) -> tuple[tuple[int, ...], ...] | None:
-        """The old and the new shape of a leaf that differs from an earlier batch of the same structure."""
-        leading, structure, *leaves = signature
-        for old_leading, old_structure, *old_leaves in self._checked:
-            if old_leading != leading or old_structure != structure:
-                continue
-            for (old, _), (new, _) in zip(old_leaves, leaves, strict=True):
-                # The last call of `steps` may have fewer steps, and a batch the rows of `local_workers` only.
-                old_shape = (self.workers, *old[leading + 1 :])
-                new_shape = (self.workers, *new[leading + 1 :])
-                if old_shape != new_shape:
-                    return old_shape, new_shape
-        return None
-
     def _reserved_metric_names(self, state: State) -> set[str]:
         """The names in the metrics that would overwrite an entry of aux."""
         spec = self.spec
@@ -628,4 +604,4 @@ def _as_arrays(batch: PyTree, leading: int) -> PyTree:
 def _example_signature(signature: Signature) -> tuple[Any, ...]:
     """Reduces the signature of a batch to that of one worker's examples in one step."""
     leading, structure, *leaves = signature
-    return structure, [(shape[leading + 1 :], dtype) for shape, dtype in leaves]
+    return structure, *((shape[leading + 1 :], dtype) for shape, dtype in leaves)

@@ -9,6 +9,8 @@ from typing import Any
 
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
+from jaxdist.data.checks import describe_non_finite
+from jaxdist.data.stream import Stream
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.execution.replay import Replay, check_worker, silence_loss, without_nan_checks
 from jaxdist.execution.trainer import Trainer
@@ -111,6 +113,12 @@ def describe_replay(error: NotFinite, config: config_file.Config, folder: Path) 
     if error.step is None or experiment.privacy is not None:
         return ""
     batch = f"; the worker's examples are row {error.worker} of stream.batch({error.step - 1})"
+    stream = experiment.task.stream
+    # Another stream may be slow to go back, and the thread that prefetches is still reading it.
+    if type(stream) is Stream and error.worker is not None:
+        finding = describe_non_finite(stream.batch(error.step - 1, workers=[error.worker]))
+        if finding:
+            batch += f", where {finding}"
     if experiment.joint is not None:
         return batch
     arguments = repr(str(folder))

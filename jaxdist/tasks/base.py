@@ -153,7 +153,8 @@ class Task(NamedTuple):
       evaluations: by name: the metrics of `{"test": evaluation}` are recorded as `test/accuracy` and
         `test/worst_accuracy`.
       check: `check(batch)` raises `jd.Refused` if the first batch, leaves `[workers, ...]`, is not fit for
-        training. It is called before anything is compiled. None means `jd.data.check_batch`.
+        training. It is called before anything is compiled. None accepts any numbers, also missing ones that
+        the loss masks, except under DP-SGD. `jd.data.check_batch` rejects those.
       samples: `samples(params, key)` -> a dict of samples, generated from the readout at the end of a run and
         saved in `samples/` of its folder. A str is saved as text; an array `[height, width]` or
         `[height, width, 1, 3 or 4]`, uint8 or floats from 0 to 1, as an image; a pair of an array `[samples]`

@@ -186,7 +186,6 @@ def test_a_finished_run_reports_it_and_is_evaluated(finished, shell):
         (["--workers", 0], "--workers 0: expected one or more"),
         (["--steps", 0], "--steps 0 is not a number of steps"),
         (["--topology", 5], "connects 5 workers and the run has 4"),
-        (["--spoiled", 1], "inf in the rows of worker 2"),
         (["--resume", "must"], "has no checkpoint"),
         (["--resume", "perhaps"], "invalid choice"),
         (["--rate", "nan"], "--rate nan is not a number"),

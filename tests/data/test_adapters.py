@@ -326,8 +326,36 @@ def test_a_batch_may_be_any_mapping():
     assert (read["tokens"].tolist(), read["more"]["mask"].shape) == ([[0, 1], [2, 3]], (2, 2))
 
 
-def test_batches_that_are_padded_to_their_longest_row_are_told_to_take_a_fixed_length():
-    stream = jd.data.from_iterable([np.ones((4, 3)), np.ones((4, 5))], workers=2)
+def make_buckets(*shapes):
+    return [np.ones(shape) for shape in shapes]
+
+
+@pytest.mark.parametrize(
+    ("shape", "share", "expected"),
+    [
+        ((2, 5), {}, (2, 1, 5)),
+        ((2, 5), {"workers": [1]}, (1, 1, 5)),
+        ((4, 5), {"examples": slice(1)}, (2, 1, 5)),
+    ],
+)
+def test_shapes_may_change_where_every_process_sees_it(shape, share, expected):
+    stream = jd.data.from_iterable(make_buckets((4, 3), shape), workers=2)
+    stream.batch(0, **share)
+    assert stream.batch(1, **share).shape == expected
+
+
+def test_a_fixed_share_of_the_examples_does_not_drop_those_of_a_larger_batch():
+    stream = jd.data.from_iterable(make_buckets((4, 3), (8, 3)), workers=2)
     stream.batch(0)
-    with pytest.raises(jd.Refused, match="once; pad every batch to one fixed length"):
-        stream.batch(1)
+    with pytest.raises(jd.Refused, match="reads only a part of each batch"):
+        stream.batch(1, examples=slice(1))
+
+
+def test_the_sources_of_workers_must_agree_on_the_shape_of_a_step():
+    sources = [make_buckets((2, 3), (2, 5), (2, length)) for length in (6, 7)]
+    stream = jd.data.from_iterable(sources)
+    assert [stream.batch(step).shape for step in (0, 1)] == [(2, 2, 3), (2, 2, 5)]
+    with pytest.raises(jd.Refused, match=r"\(2, 7\) for worker 1: .* one fixed length"):
+        stream.batch(2)
+    with pytest.raises(jd.Refused, match="reads only a part of each batch; pad"):
+        stream.batch(1, workers=[0])

@@ -128,9 +128,8 @@ def test_only_an_unsharded_iterable_data_set_gets_a_warning(torch):
         assert read(Unsharded()) == [0, 1, 0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("bad", [[5], [5, 6]])
-def test_the_error_for_dropped_examples_names_the_collate_function(torch, bad):
-    loader = torch.utils.data.DataLoader(range(8), 4, collate_fn=lambda x: np.setdiff1d(x, bad))
+def test_the_error_for_dropped_examples_names_the_collate_function(torch):
+    loader = torch.utils.data.DataLoader(range(8), 4, collate_fn=lambda x: np.setdiff1d(x, [5]))
     with pytest.raises(jd.Refused, match="let collate_fn return a row") as error:
         read_steps(loader, [0, 1])
     assert "drop_last" not in str(error.value)

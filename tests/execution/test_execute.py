@@ -76,12 +76,8 @@ def test_an_optax_optimizer_in_place_of_an_algorithm_is_rejected():
     ("loss", "message"),
     [
         (lambda x, b, k: (x - b, {}), "returned a loss of float32"),
-        (
-            lambda x, b, k: jnp.sum(x - b),
-            "expected a scalar loss and a dict; write return loss, {}",
-        ),
-        (lambda x, b, k: (jnp.sum(x - b), jnp.zeros(())), "expected a scalar loss and a dict"),
-        (lambda x, b, k: (jnp.sum(x - b), {"loss": 1.0}), "has the key 'loss'"),
+        (lambda x, b, k: x - b, "returned a loss of float32"),
+        (lambda x, b, k: (jnp.sum(x - b), jnp.zeros(())), "alone or with a dict of metrics"),
         (lambda x, b, k: (jnp.sum(b > 0), {}), "expected one floating-point number"),
         (lambda x, b, k: (worker.mean(jnp.sum(x - b)), {}), "inside loss_fn"),
         (
@@ -89,7 +85,7 @@ def test_an_optax_optimizer_in_place_of_an_algorithm_is_rejected():
             "communicates over the axis",
         ),
     ],
-    ids=["vector", "no aux", "aux not a dict", "aux loss", "integer", "mean", "pmean"],
+    ids=["vector", "bare vector", "aux not a dict", "integer", "mean", "pmean"],
 )
 def test_an_invalid_loss_is_rejected_before_compiling(loss, message):
     trainer = jd.execute(jd.all_reduce(SGD), loss, workers=8)

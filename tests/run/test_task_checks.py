@@ -62,8 +62,8 @@ WRONG = {
     ),
     "init": ({"init": lambda: jnp.zeros(3)}, r"init of the task takes \(\).* def init\(key\)"),
     "loss": (
-        {"loss_fn": lambda params, batch: (0.0, {})},
-        r"loss_fn of the task takes \(params, batch\).* def loss_fn\(params, batch, key\)",
+        {"loss_fn": lambda params: (0.0, {})},
+        r"loss_fn of the task takes \(params\).* def loss_fn\(params, batch, key\)",
     ),
     "samples": ({"samples": {}}, r"samples of the task is a dict.* def samples\(params, key\)"),
     "integers": ({"init": lambda key: jnp.zeros(3, int)}, r"params is int32\[3\] .*no gradient"),
@@ -106,13 +106,14 @@ def test_a_task_that_changes_the_working_directory_does_not_move_the_run(tmp_pat
     assert (tmp_path / "run" / "checkpoints" / "2").is_dir()
 
 
-def test_a_batch_of_another_shape_is_reported_once_for_it_recompiles():
+def test_more_shapes_than_buckets_have_are_reported_once_for_they_recompile():
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W)
     state = trainer.init(jnp.zeros(3))
-    trainer.check(state, {"x": np.ones((W, 8, 3), np.float32)})
-    with pytest.warns(UserWarning, match=r"had shape \(4, 8, 3\) and now has \(4, 5, 3\)"):
-        trainer.check(state, {"x": np.ones((W, 5, 3), np.float32)})
-    trainer.check(state, {"x": np.ones((W, 6, 3), np.float32)})  # warnings are errors here
+    for size in range(1, 17):
+        trainer.check(state, {"x": np.ones((W, size, 3), np.float32)})
+    with pytest.warns(UserWarning, match="more than 16 shapes"):
+        trainer.check(state, {"x": np.ones((W, 17, 3), np.float32)})
+    trainer.check(state, {"x": np.ones((W, 18, 3), np.float32)})  # warnings are errors here
 
 
 def test_a_state_and_parameters_are_not_taken_for_each_other():

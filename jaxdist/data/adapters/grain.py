@@ -34,7 +34,7 @@ def from_grain(source: Any, *, workers: int | None = None) -> SourceStream:
 
     Raises:
       Refused: the source is not a Grain data set. Later, `batch(step)` rejects a data set that ends, and
-        batches whose shapes change.
+        batches whose dtypes change.
 
     Example:
       >>> import grain

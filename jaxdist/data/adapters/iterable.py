@@ -43,7 +43,7 @@ def from_iterable(source: Any, *, workers: int | None = None) -> SourceStream:
 
     Raises:
       Refused: the source is not iterable. Later, `batch(step)` rejects a source that ends or cannot be
-        positioned, leaves that are not arrays, and shapes that change.
+        positioned, leaves that are not arrays, and dtypes that change.
 
     Example:
       >>> import numpy as np

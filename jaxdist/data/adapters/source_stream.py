@@ -131,21 +131,37 @@ class SourceStream:
 
         Raises:
           Refused: the source ends before this step or cannot be positioned there; a leaf is not an array,
-            its rows cannot be divided among the workers, or its shape differs from the first batch.
+            its rows cannot be divided among the workers, or its shape does not fit the rows of others.
         """
         if step < 0:
             raise Refused(f"batch({step}): expected a step of at least 0; write stream.batch(0)")
         chosen = range(self.workers) if workers is None else workers
+        is_whole = len(chosen) == self.workers and examples is None
         if self.parts > 1:
-            return self._rows(0, step, chosen, examples)
-        each = [self._rows(worker, step, [0], examples) for worker in chosen]
+            return self._rows(0, step, chosen, examples, is_whole=is_whole)
+        each = [self._rows(worker, step, [0], examples, is_whole=is_whole) for worker in chosen]
+        self._check_equal_shapes(dict(zip(chosen, each, strict=True)), step)
         return jax.tree.map(lambda *rows: _read_only(np.concatenate(rows)), *each)
 
     def _rows(
-        self, source: int, step: int, workers: Sequence[int], examples: slice | None
+        self,
+        source: int,
+        step: int,
+        workers: Sequence[int],
+        examples: slice | None,
+        *,
+        is_whole: bool,
     ) -> PyTree:
         """Some rows of the workers that share a source: leaves `[workers, examples, ...]`."""
         read, taken = self.reads[source], (_as_slice(workers), examples or slice(None))
+        # All processes must run the same program, so a shape may change only where each of them sees that.
+        if is_whole:
+            fixed_axes = slice(0)
+        elif len(self.reads) > 1 or isinstance(read, Indexed):
+            fixed_axes = slice(None)
+        else:  # A share of the examples was chosen for the rows of the first batch.
+            fixed_axes = slice(0 if examples is None else 1)
+
         if isinstance(read, Indexed) and len(indices := read.indices(step)) % self.parts == 0:
             share = Share(self.parts, *taken)
             places = share.select_rows(len(indices))
@@ -154,10 +170,10 @@ class SourceStream:
             else:
                 part = read.parallel_reader(step, share)
             batch = arrays(part, step=step, name=self.name)
-            self._check_shapes(batch, step, source, missing=len(indices) - places.size)
+            self._check_shapes(batch, step, source, fixed_axes, missing=len(indices) - places.size)
             return jax.tree.map(lambda x: _read_only(x.reshape(*places.shape, *x.shape[1:])), batch)
         batch = arrays(read(step), step=step, name=self.name)
-        self._check_shapes(batch, step, source)
+        self._check_shapes(batch, step, source, fixed_axes)
         return jax.tree.map(lambda x: _read_only(self._cut(x)[taken]), batch)
 
     @property
@@ -165,8 +181,10 @@ class SourceStream:
         """What else than the data decides the batches, for messages; empty if nothing is known to."""
         return getattr(self.reads[0], "why_batches_may_differ", "")
 
-    def _check_shapes(self, batch: PyTree, step: int, worker: int, *, missing: int = 0) -> None:
-        """Rejects rows that the workers cannot share evenly, and shapes that differ from the first batch.
+    def _check_shapes(
+        self, batch: PyTree, step: int, worker: int, fixed_axes: slice, *, missing: int = 0
+    ) -> None:
+        """Rejects rows that the workers cannot share evenly, and a change of dtypes or of `fixed_axes`.
 
         `missing` rows of the batch were not read.
         """
@@ -185,21 +203,41 @@ class SourceStream:
                     f"examples rows, and {self._suggest_whole_batches(worker)}"
                 )
         first_step, first = self._first.setdefault(0, (step, shapes))
-        if shapes != first:
-            changed = [leaf for leaf in {**first, **shapes} if first.get(leaf) != shapes.get(leaf)]
-            leaf = changed[0]
-            source = "" if len(self.reads) == 1 else f" from the source of worker {worker}"
-            fix = f"{self._suggest_whole_batches(worker)}, and pad sequences of different lengths"
-            if _differ_only_in_length(first.get(leaf), shapes.get(leaf)):
-                fix = (
-                    "pad every batch to one fixed length, and not to its longest row; with transformers, "
-                    'write padding="max_length"'
+        for leaf in {**first, **shapes}:
+            old_shape, old_dtype = first.get(leaf, ((), None))
+            new_shape, new_dtype = shapes.get(leaf, ((), None))
+            if old_dtype != new_dtype:
+                expected = "the same arrays and dtypes in all steps"
+            elif old_shape[fixed_axes] != new_shape[fixed_axes]:
+                expected = (
+                    "the same shape in all steps, because this process reads only a part of each batch; "
+                    f"{self._suggest_one_shape(worker, old_shape, new_shape)}"
                 )
+            else:
+                continue
+            source = "" if len(self.reads) == 1 else f" from the source of worker {worker}"
             raise Refused(
                 f"{self.name}: {leaf} of step {step}{source} is {shapes.get(leaf, 'missing')}, and in step "
-                f"{first_step} it is {first.get(leaf, 'missing')}: expected the same shape and dtype in all "
-                f"steps, because the step is compiled once; {fix}"
+                f"{first_step} it is {first.get(leaf, 'missing')}: expected {expected}"
             )
+
+    def _check_equal_shapes(self, batches: Mapping[int, PyTree], step: int) -> None:
+        """Rejects batches of several sources, leaves `[1, examples, ...]`, that cannot be stacked."""
+        (first_worker, first), *others = batches.items()
+        first_leaves = jax.tree.leaves_with_path(first)
+        for worker, batch in others:
+            for (path, x), y in zip(first_leaves, jax.tree.leaves(batch), strict=True):
+                if x.shape != y.shape:
+                    raise Refused(
+                        f"{self.name}: batch{jax.tree_util.keystr(path)} of step {step} has the shape "
+                        f"{x.shape[1:]} for worker {first_worker}, and {y.shape[1:]} for worker {worker}: "
+                        f"expected the same; {self._suggest_one_shape(worker, x.shape[1:], y.shape[1:])}"
+                    )
+
+    def _suggest_one_shape(self, source: int, shape: Sequence[int], other: Sequence[int]) -> str:
+        if shape[0] != other[0]:
+            return self._suggest_whole_batches(source)
+        return 'pad every batch to one fixed length; with transformers, write padding="max_length"'
 
     def _suggest_whole_batches(self, source: int) -> str:
         """The fix for a batch that lacks rows. A loader that is read by index has no short last batch."""
@@ -272,14 +310,6 @@ def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:
         return made
 
     return jax.tree_util.tree_map_with_path(array, batch)
-
-
-def _differ_only_in_length(first: Any, second: Any) -> bool:
-    """Whether two pairs of a shape and a dtype, or None for a missing leaf, have the same rows and dtype."""
-    if first is None or second is None:
-        return False
-    (first_shape, first_dtype), (second_shape, second_dtype) = first, second
-    return first_shape[0] == second_shape[0] and first_dtype == second_dtype
 
 
 def _read_only(array: np.ndarray) -> np.ndarray:

@@ -64,7 +64,7 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
 
     Raises:
       Refused: the loader does not form batches. Later, `batch(step)` rejects a loader that cannot be
-        positioned, leaves that are not tensors, and shapes that change.
+        positioned, leaves that are not tensors, and dtypes that change.
 
     Example:
       An object with the attributes of a loader, to run without PyTorch:

@@ -19,9 +19,9 @@ from jaxdist.algorithms.features import partition
 from jaxdist.algorithms.features.statistics import cast_like
 from jaxdist.errors import Refused
 from jaxdist.execution.loss import state_updates
-from jaxdist.execution.loss.lost_updates import list_attributes
+from jaxdist.execution.loss.lost_updates import find_modules, list_attributes
 from jaxdist.execution.loss.model_calls import Inputs, Weights
-from jaxdist.execution.loss.step_argument import at_step
+from jaxdist.execution.loss.signatures import bind_step
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.type_aliases import Params
 from jaxdist.utils.keys import is_key, wrapped_like
@@ -126,10 +126,10 @@ def _collect_changes(
     """The arrays that the function changes, by their index in the model."""
     model = merge(params)
     entries = params.layout.entries
-    before = list_attributes(model)
+    before = list_attributes(find_modules(model))
     # A jitted function would return new objects also for the arrays that it leaves alone.
     with worker.forbid_communication(), manual_axes.patch_libraries(), jax.disable_jit():
-        result = at_step(function, step, after=1)(model)
+        result = bind_step(function, step)(model)
     if result is None:  # The function has changed a module in place.
         result = model
 
@@ -141,7 +141,9 @@ def _collect_changes(
             "write return {**model, 'target': target}"
         )
 
-    lost = [path for path, x in list_attributes(model).items() if before.get(path, x) != x]
+    lost = [
+        path for path, x in list_attributes(find_modules(model)).items() if before.get(path, x) != x
+    ]
     if lost:
         raise Refused(
             f"after_update sets {lost[0]!r}, a Python number, which the next step would not see; make it an "

@@ -18,7 +18,7 @@ from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.jaxprs.table import name_of
-from jaxdist.jaxprs.traversal import equations, variables_read
+from jaxdist.jaxprs.traversal import equations, uses_of, variables_read
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import error_texts, keys
 from jaxdist.utils.result_warnings import warn
@@ -82,13 +82,13 @@ def check_loss(
     is_pair = isinstance(result, tuple) and len(result) == 2
     if not is_pair or not isinstance(result[1], dict):
         raise Refused(
-            f"{name} returned {_as_text(result)}, expected a scalar loss and a dict; "
-            "write return loss, {}"
+            f"{name} returned {_as_text(result)}, expected a scalar loss, alone or with a dict of metrics; "
+            'write return loss, {"accuracy": accuracy}'
         )
 
     # Keras and JAX's legacy keys store the state of a random generator as uint32.
     if not any(x.dtype == jnp.uint32 for x in jax.tree.leaves(inputs.mutable)):
-        _warn_of_constant_randomness(name, program)
+        _warn_of_constant_randomness(name, program, weights, inputs)
     loss, aux = result
     _check_names(name, aux, taken)
 
@@ -101,7 +101,7 @@ def check_loss(
     if getattr(loss, "shape", None) != () or not jnp.issubdtype(loss.dtype, jnp.floating):
         raise Refused(
             f"{name} returned a loss of {_as_text(loss)}, expected one floating-point number, shape (); "
-            "write for example return jnp.mean(losses), {}"
+            "write for example return jnp.mean(losses)"
         )
     if is_private and UPDATED in aux:
         _check_private(name, program, aux, weights, inputs)
@@ -176,11 +176,17 @@ def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
     return [x for entry, x in entries if STATISTICS in entry.path or entry.is_state]
 
 
-def _warn_of_constant_randomness(name: str, program: Any) -> None:
+def _warn_of_constant_randomness(name: str, program: Any, weights: Weights, inputs: Inputs) -> None:
     """Warns of a loss that draws the same random numbers at each step."""
     *others, key = program.jaxpr.invars
     has_key = key in variables_read(program) or any(keys.is_key(x.aval) for x in others)
-    if not has_key and "random_bits" in map(name_of, equations(program)):
+    if has_key or "random_bits" not in map(name_of, equations(program)):
+        return
+
+    # The loss may make its own keys from the step, or from seeds in the batch or in its state.
+    sources = [frozenset[int]() for _ in jax.tree.leaves(weights)]
+    sources += [frozenset([0]) for _ in (*jax.tree.leaves(inputs), key)]
+    if not any(name_of(equation) == "random_bits" for equation, _ in uses_of(program, sources)):
         warn(
             f"{name} draws random numbers without its key: every worker draws the same at every step, and "
             'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
@@ -192,10 +198,9 @@ def _warn_of_constant_randomness(name: str, program: Any) -> None:
 def _check_names(name: str, aux: dict[str, Any], taken: Collection[str]) -> None:
     """Rejects entries of aux whose name the metrics already use."""
     for key in aux:
-        if key == "loss" or key in taken:
-            whose = "the loss itself" if key == "loss" else "what the step reports"
+        if key in taken:
             raise Refused(
-                f"the aux of {name} has the key {key!r}, which is taken by {whose}; rename it: "
+                f"the aux of {name} has the key {key!r}, which is taken by what the step reports; rename it: "
                 f"{{'my_{key}': value}}"
             )
 

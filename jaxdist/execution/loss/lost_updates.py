@@ -28,7 +28,8 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
         flat = flatten(model)
         if layout:
             flat = flat._replace(entries=layout.entries)
-        before = list_attributes(model)
+        modules = find_modules(model)  # Equinox forbids reading a state once the loss has used it.
+        before = list_attributes(modules)
         with _watch_nnx_writes() as written, _watch_linen_collections() as collections:
             result = loss_fn(model, *args, **options)
 
@@ -37,7 +38,7 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
         messages = [
             *_describe_arrays(flat, written, collections, returned),
             *_describe_returned_module_state(flat, model, layout, aux),
-            *_describe_attributes(before, list_attributes(model)),
+            *_describe_attributes(before, list_attributes(modules)),
         ]
         if messages:
             warn(messages[0], stacklevel=2)
@@ -159,9 +160,13 @@ def _describe_returned_module_state(
             )
 
 
-def list_attributes(model: Any) -> dict[str, Any]:
+def find_modules(model: Any) -> dict[str, Any]:
+    """The NNX modules of a model by path."""
+    return {text_of(x.path): x.value for x in leaves_of(model, is_module) if is_module(x.value)}
+
+
+def list_attributes(modules: dict[str, Any]) -> dict[str, Any]:
     """The Python numbers of NNX modules by path, and None for each array that should outlast a step."""
-    modules = {text_of(x.path): x.value for x in leaves_of(model, is_module) if is_module(x.value)}
     if not modules:
         return {}
     from flax import nnx

@@ -1,7 +1,7 @@
 """Calls the user's loss and metrics with a model of the user's own type, and collects its state updates."""
 
 from collections.abc import Callable, Collection, Mapping
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, NamedTuple
 
 import jax
@@ -12,7 +12,7 @@ from jaxdist.adapter.split_model import Layout, SplitModel, merge, to_evaluate
 from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.features.partition import fold_in_all
 from jaxdist.execution.loss import state_updates
-from jaxdist.execution.loss.step_argument import at_step
+from jaxdist.execution.loss.signatures import call_loss
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.type_aliases import Params, PyTree
@@ -109,9 +109,9 @@ def wrap_loss(
 
     def call_with_model(params: Params, batch_and_step: tuple[PyTree, Any], key: jax.Array) -> Any:
         batch, step = batch_and_step
-        function = at_step(loss_fn, step)
+        function = partial(call_loss, loss_fn, step=step)
         if not isinstance(params, SplitModel):
-            return _call(function, params, batch, key)
+            return _free_name_of_loss(_call(function, params, batch, key))
 
         layout = params.layout
         arrays = params.arrays
@@ -127,7 +127,7 @@ def wrap_loss(
         updated = state_updates.collect_updates(name, layout, arrays, updates, holders)
         if updated:
             metrics[UPDATED] = updated
-        return *value, metrics
+        return _free_name_of_loss((*value, metrics))
 
     @wraps(loss_fn)
     def loss(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
@@ -142,6 +142,16 @@ def wrap_loss(
         )
 
     return loss
+
+
+def _free_name_of_loss(result: Any) -> Any:
+    """Drops a metric "loss" that repeats the loss. Any other, such as one term of it, becomes "aux.loss"."""
+    match result:
+        case loss, {"loss": metric, **others}:
+            if metric is not loss:
+                others["aux.loss"] = metric
+            return loss, others
+    return result
 
 
 def _split_model(weights: Weights, inputs: Inputs) -> Params:

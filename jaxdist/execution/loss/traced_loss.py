@@ -12,7 +12,7 @@ import jax
 from jaxdist.execution.loss.loss_trace import LossTrace, fails_under_mesh, trace_loss
 from jaxdist.execution.loss.lost_updates import with_warnings
 from jaxdist.execution.loss.model_calls import Inputs, Weights, wrap_loss
-from jaxdist.execution.loss.step_argument import takes_step
+from jaxdist.execution.loss.signatures import takes_step
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.type_aliases import PyTree

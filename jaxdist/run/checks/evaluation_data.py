@@ -12,7 +12,7 @@ import numpy as np
 from jaxdist.data import Stream, check_batch
 from jaxdist.data.adapters import loader_overlap
 from jaxdist.data.adapters.source_stream import SourceStream
-from jaxdist.data.checks import LABELS
+from jaxdist.data.checks import LABELS, describe_non_finite
 from jaxdist.data.readers.data_folders import name_split
 from jaxdist.errors import Refused
 from jaxdist.run.checks.task import Checked
@@ -166,8 +166,11 @@ def _check_labels(name: str, examples: Arrays, rows: np.ndarray, training: Array
 def _apply_check(task: Task, examples: Arrays, rows: np.ndarray, training_batch: PyTree) -> None:
     check = task.check or check_batch
     if getattr(check, "func", check) is check_batch:
+        training = name_arrays(training_batch)
         for name, array in examples.items():
             if name not in LABELS and array.dtype.kind in "biu":
+                continue
+            if describe_non_finite(training.get(name)):  # The task has to mask them anyway.
                 continue
             checked = rows[: 1 + overlap.COMPARED_BYTES // array[:1].nbytes]
             chunk_rows = 1 + overlap.CHUNK_BYTES // array[:1].nbytes

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdist.adapter.split_model import trained_part
-from jaxdist.data import check_batch
+from jaxdist.data.checks import check_batch, check_examples
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.loss.model_calls import on_split_model
-from jaxdist.execution.loss.step_argument import at_step
+from jaxdist.execution.loss.signatures import check_loss_signature
 from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.sharding.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
@@ -67,7 +67,7 @@ def check_task(task: Any) -> None:
             "task=jd.tasks.Task(init=..., loss_fn=..., stream=...)"
         )
     check_function("init", task.init, "key", of=OF_TASK)
-    check_function("loss_fn", at_step(task.loss_fn, 0), "params", "batch", "key", of=OF_TASK)
+    check_loss_signature(task.loss_fn, of=OF_TASK)
     _ = task.untrained  # validates the selectors
     stream = task.stream
     if not hasattr(stream, "workers") or not callable(getattr(stream, "batch", None)):
@@ -107,7 +107,9 @@ def check_start(
         check_cohort(trainer.algorithm, task, is_new=is_new)
         only = local_only(task.stream, trainer)
         loaded = task.stream.batch(0, **only)
-        (task.check or check_batch)(loaded)
+        # A loss may mask values that are not finite. With privacy, no error would show that it does not.
+        default_check = check_batch if trainer.spec.loss.is_private else check_examples
+        (task.check or default_check)(loaded)
         batch = trainer.put_batch(loaded) if only else loaded
         make = sharded_init.build_or_trace_params if needs_values else sharded_init.without_values
         initial = make(partial(task.init, jax.random.key(seed)), task.untrained, axes)

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.execution.loss.model_calls import on_split_model
+from jaxdist.execution.loss.signatures import call_loss
 from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.jaxprs.digests import shapes_text
 from jaxdist.processes.first_process import warn_in_first_process
@@ -42,7 +43,7 @@ def probe(run: PreparedRun) -> dict[str, Any]:
     def compute_outputs(model: Any, inputs: PyTree) -> PyTree:
         if predict:
             return jax.tree.map(lambda x: x[:ROWS], predict(model, inputs))
-        return jax.tree.leaves(task.loss_fn(model, inputs, keys.key(0)))[0]
+        return call_loss(task.loss_fn, model, inputs, keys.key(0), jnp.int32(0))[0]
 
     def sketch(params: Params, inputs: PyTree) -> jax.Array:
         result = on_split_model(compute_outputs, trainer.spec.axes)(

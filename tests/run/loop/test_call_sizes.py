@@ -93,8 +93,7 @@ def test_steps_with_batches_of_other_shapes_run_one_by_one(made, tmp_path):
     assert [len(steps) for steps, _ in batch_loading.batches_of(Shrinking(), range(10, 20))] == [
         1
     ] * 10
-    with pytest.warns(UserWarning, match="every new shape compiles the step again"):
-        jd.train(experiment, tmp_path / "run", log=lambda line: None)
+    jd.train(experiment, tmp_path / "run", log=lambda line: None)
     assert [line["step"] for line in runs.lines(tmp_path / "run")] == [*range(1, 41)]
 
 
