@@ -53,6 +53,14 @@ def update(
     while True:
         try:
             return extended.update(grads, state, params, **extra_args)
+        except AttributeError as error:
+            if error.name != "fast":
+                raise
+            raise Refused(
+                "optax.lookahead needs whole fast and slow parameters; start from "
+                "optax.LookaheadParams.init_synced(params), use params.fast in the loss, and choose an "
+                "algorithm that does not shard the optimizer"
+            ) from error
         except (TypeError, ValueError) as error:
             text = str(error)
             unexpected = error_texts.search(error_texts.UNEXPECTED_KEYWORD, error)
@@ -71,6 +79,8 @@ def update(
                     "optimizer that needs only gradients, for example optax.adam(0.1), or run it in "
                     f"jd.{instead}"
                 ) from error
+            elif isinstance(grads, optax.LookaheadParams):
+                grads = grads.fast  # `optax.lookahead` takes only this half, and updates both.
             else:
                 raise
 
