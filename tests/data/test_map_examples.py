@@ -262,11 +262,26 @@ def test_global_generators_are_seeded_for_each_example_and_restored(monkeypatch)
 
 @pytest.mark.medium
 @pytest.mark.processes
-def test_a_generator_of_the_function_itself_gives_a_warning(monkeypatch):
-    use_processes(monkeypatch)
-    own = np.random.default_rng(0)
+@pytest.mark.parametrize("has_pool", [False, True])
+def test_a_generator_of_the_function_itself_gives_one_warning(monkeypatch, has_pool):
+    if has_pool:
+        use_processes(monkeypatch)
+    own = random.Random(0)
+    stream = jd.data.map_examples(make_indices(), lambda index, rng: own.random())
     with pytest.warns(jd.ResultWarning, match="a random generator of its own"):
-        jd.data.map_examples(make_indices(), lambda index, rng: own.random()).batch(0)
+        stream.batch(0)
+    stream.batch(0)
+
+
+def test_a_generator_that_is_seeded_as_the_warning_says_repeats_its_batches():
+    own = random.Random()
+
+    def draw(index, rng):
+        own.seed(int(rng.integers(2**32)))
+        return own.random()
+
+    stream = jd.data.map_examples(make_indices(), draw)
+    np.testing.assert_array_equal(stream.batch(3), stream.batch(3))
 
 
 @pytest.mark.slow

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from jaxdist.data.parallel.function_checks import FunctionChecker
 from jaxdist.data.parallel.layouts import (
     Arrays,
     Layout,
-    are_close,
     concatenate,
     locate_rows,
     place_arrays,
@@ -25,7 +25,6 @@ from jaxdist.data.parallel.shared_memory import Buffer, SharedMemory, Writer
 from jaxdist.errors import Refused
 from jaxdist.utils.host_cores import count_own_cores
 from jaxdist.utils.process_pool import Call, ProcessPool
-from jaxdist.utils.result_warnings import ignore_warnings, warn
 from jaxdist.utils.sent_functions import Snapshot, take_snapshot
 
 # The processes start for a batch of this size, or after smaller batches have taken this much CPU time.
@@ -47,6 +46,10 @@ class Plan(NamedTuple):
     size: int
     make_job: Callable[[slice], Any]
     describe: Callable[[int], str]
+
+    def make_sample_job(self) -> Any:
+        """The job of the first few examples."""
+        return self.make_job(slice(0, min(self.size, COMPARED_EXAMPLES)))
 
 
 class Processes(NamedTuple):
@@ -84,6 +87,7 @@ class BatchPool:
     def __init__(self, function: Callable[[Any], Arrays], *, has_user_code: bool = False) -> None:
         self._function = function
         self._has_user_code = has_user_code
+        self._checker = FunctionChecker(function)
         self._lock = threading.Lock()
         self._processes: Processes | None = None
         self._seconds_without_pool = 0.0
@@ -109,6 +113,8 @@ class BatchPool:
         start_time = time.thread_time()
         arrays = self._function(job)
         self._seconds_without_pool += time.thread_time() - start_time
+        if self._has_user_code and not self._checker.has_checked:
+            self._checker.check_repeatable(plan.make_sample_job())
         return arrays
 
     def submit(self, plan: Plan, layout: Layout, chunk_size: int) -> PendingBatch | None:
@@ -234,23 +240,10 @@ class BatchPool:
             )
 
     def _compare_results(self, pool: ProcessPool, plan: Plan) -> None:
-        """Computes some examples here and in a process, which lacks changes to imported modules."""
-        try:
-            job = plan.make_job(slice(0, min(plan.size, COMPARED_EXAMPLES)))
-            with ignore_warnings():
-                there = pool.submit(job, {}, {}).result()
-                here = self._function(job)
-                again = self._function(job)
-        except Exception:  # The batch meets the error again.
-            return
+        def compute_in_process(job: Any) -> Arrays:
+            return pool.submit(job, {}, {}).result()
 
-        if not are_close(here, again):
-            warn(
-                "the function that prepares the examples has a random generator of its own, so each data "
-                "loading process repeats the same numbers, and a run cannot resume exactly; draw from rng, "
-                "or seed your generator with rng.integers(2**32) for each example"
-            )
-        elif not are_close(here, there):
+        if self._checker.differs_in_process(compute_in_process, plan.make_sample_job()):
             self._processes = None
             self._stay_here(
                 "they give other results; they import modules afresh, without changes to their variables"
