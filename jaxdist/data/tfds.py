@@ -211,8 +211,15 @@ def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
                 f"{name} is prepared with the configs {', '.join(configs)}: "
                 f"write {PREFIX}{folder}/{configs[0]}"
             )
+        if _versions(root):
+            raise Refused(
+                f"{root} is the folder of one data set: expected the folder of all data sets, which has "
+                f"{folder.partition('/')[0]} in it"
+            )
         if paths.is_remote(root):
-            raise Refused(f"{name} is not prepared in {root}: copy its folder to {root / folder}")
+            raise Refused(
+                f"{name} is not prepared in {root}: copy its folder to {root / folder}, or correct that URL"
+            )
         where = "" if data_dir is None else f" --data-dir {root}"
         short = name.removeprefix(PREFIX)
         extra = "" if short == "digits" else "pip install 'jaxdist[prepare]' and "

@@ -281,5 +281,6 @@ def test_a_name_finds_the_default_config_and_a_version_with_wildcards(tmp_path):
     assert data.tfds.find("tfds:reviews:1.*.*", data_dir=tmp_path) == newest.with_name("1.2.0")
     with pytest.raises(ValueError, match="a split is not part of the name"):
         data.tfds.find("tfds:reviews:train[:90%]", data_dir=tmp_path)
-    with pytest.raises(ValueError, match="expected the folder of all data sets"):
-        data.tfds.find("tfds:reviews", data_dir=newest)
+    for inside in (newest, newest.parent):
+        with pytest.raises(ValueError, match="expected the folder of all data sets"):
+            data.tfds.find("tfds:reviews", data_dir=inside)

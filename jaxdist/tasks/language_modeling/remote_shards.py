@@ -84,8 +84,13 @@ def find_files(urls: Sequence[str]) -> list[RemoteFile]:
 
 def _match(pattern: Path) -> list[RemoteFile]:
     remote = cast(Any, pattern)
+    try:
+        matches = _list_matches(pattern)
+    except FileNotFoundError:
+        raise Refused(f"the bucket of {pattern} does not exist: correct that URL") from None
+
     files = []
-    for name, details in sorted(_list_matches(pattern).items()):
+    for name, details in sorted(matches.items()):
         is_wanted = not glob.has_magic(remote.path) or not SIDE_FILE.match(Path(name).name)
         if details["type"] == "file" and is_wanted:
             path = remote.with_segments(name)

@@ -7,7 +7,7 @@ from stand_ins.small_llama import MODEL
 
 import jaxdist as jd
 from jaxdist.storage import paths, shard_cache
-from jaxdist.tasks.language_modeling import shard_formats, shards, streamed_rows
+from jaxdist.tasks.language_modeling import remote_shards, shard_formats, shards, streamed_rows
 
 CONTEXT = 8
 FILES = 12
@@ -172,3 +172,12 @@ def test_real_stores_give_the_same_batches_and_show_a_held_out_copy(folder, sche
         counted_bucket.wait_for_downloads()
     local = make_task(folder / "train_*.bin", held_out=folder / "val.bin")
     np.testing.assert_array_equal(rows, read_batches(local.stream, range(3)))
+
+
+def test_a_missing_bucket_is_named(monkeypatch):
+    def list_like_s3fs(*args, **options):
+        raise FileNotFoundError("The specified bucket does not exist")
+
+    monkeypatch.setattr("fsspec.implementations.memory.MemoryFileSystem.glob", list_like_s3fs)
+    with pytest.raises(jd.Refused, match=r"bucket of memory://.*typo/\*.bin does not exist"):
+        remote_shards.find_files(["memory://typo/*.bin"])
