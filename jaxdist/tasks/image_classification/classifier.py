@@ -9,6 +9,7 @@ import numpy as np
 import optax
 
 from jaxdist.adapter.networks import describe_floats, get_weight_dtype, make_network
+from jaxdist.errors import Refused
 from jaxdist.tasks.image_classification.augment import Augmentation
 from jaxdist.tasks.image_classification.decoding_jobs import IS_DECODED
 from jaxdist.type_aliases import Params
@@ -44,6 +45,7 @@ def classifier(
     std: Sequence[float] = (),
     augment: Sequence[Augmentation] = (),
     params: Params = None,
+    largest_label: int = 0,
 ) -> Classifier:
     """Makes the functions from a model.
 
@@ -56,6 +58,7 @@ def classifier(
       std: the standard deviation of each channel, by which the result is divided. Empty divides by nothing.
       augment: functions of the inputs and a key, applied one after the other to the batches of training.
       params: the initial parameters of a pretrained model. None initializes the module.
+      largest_label: the largest label that the training data are known to have.
     """
 
     network = make_network(model, [describe_floats(*shape)], overrides=["train"])
@@ -84,6 +87,12 @@ def classifier(
 
     def loss_fn(params: Params, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
         scores, updates = train(params, batch[field], key)
+        if scores.ndim > 1 and scores.shape[-1] <= largest_label:
+            raise Refused(
+                f"the model returns logits of shape {scores.shape}, and the labels go from 0 to "
+                f"{largest_label}: expected one logit for each class; give its last layer at least "
+                f"{largest_label + 1} outputs"
+            )
         losses = optax.softmax_cross_entropy_with_integer_labels(scores, batch["label"])
         if IS_DECODED in batch:
             losses = jnp.where(batch[IS_DECODED], losses, 0)

@@ -1,7 +1,7 @@
 """Splits the decoding of a batch of photographs into jobs for other processes, which do not import JAX."""
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
@@ -142,15 +142,22 @@ def _apply_preprocess(
     preprocess: Preprocess, image: np.ndarray, rng: np.random.Generator, *, name: str
 ) -> np.ndarray:
     try:
-        result = np.asarray(preprocess(image, rng))
+        returned = preprocess(image, rng)
     except Exception as error:
         error.add_note(f"preprocess was given {name}")
         raise
+    if isinstance(returned, Mapping):
+        raise Refused(
+            f"preprocess returns a dict for {name}: expected the image; with Albumentations, write "
+            'transform(image=image)["image"]'
+        )
+
+    result = np.asarray(returned)
     if result.shape != image.shape or result.dtype != np.uint8:
         raise Refused(
             f"preprocess returns {result.dtype}{list(result.shape)} for {name}: expected "
-            f"uint8{list(image.shape)}, which the task scales on the device; write "
-            "image.clip(0, 255).astype(np.uint8)"
+            f"uint8{list(image.shape)}; leave out resizing, normalizing and ToTensor, because the task does "
+            "all that, and convert values from 0 to 255 with image.clip(0, 255).astype(np.uint8)"
         )
     return result
 

@@ -155,6 +155,7 @@ def image_folder(
         std=std,
         augment=augment,
         params=params,
+        largest_label=int(train.labels.max(initial=0)),
     )
     shards = shards_of(train.labels, mine, split=split, concentration=concentration, seed=seed)
     stream = data.photographs.PhotographStream(

@@ -83,6 +83,7 @@ def images(
         mean=mean,
         std=std,
         augment=augment,
+        largest_label=int(np.max(train["label"])) if _has_classes(train, classes) else 0,
     )
     test_accuracy = evaluation.accuracy(functions.logits, test, top=top, batch_size=test_batch_size)
     metadata = _describe_pixels(train[field], white) if field == "image" else {}

@@ -105,6 +105,10 @@ class PhotographStream:
     _loader: ReadAhead = field(init=False, repr=False)
 
     _returns_new_arrays = True
+    why_batches_may_differ = (
+        "the images, their preprocessing, the split or the seed have changed; if you have deleted a damaged "
+        "image file, put an empty file in its place"
+    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "side", check_side(self.side))  # the dataclass is frozen

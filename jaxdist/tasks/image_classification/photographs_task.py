@@ -103,7 +103,14 @@ def photographs(
     data.tfds.warn_of_overlap(name, train=train, test=test, data_dir=data_dir)
 
     functions = classifier(
-        model, (side, side, 3), field="image", white=255, mean=mean, std=std, augment=augment
+        model,
+        (side, side, 3),
+        field="image",
+        white=255,
+        mean=mean,
+        std=std,
+        augment=augment,
+        largest_label=int(samples["train"].max(initial=0)),
     )
     example = np.zeros((1, side, side, 3), np.uint8)
     # The names are asked first, because tracing a large model takes seconds.

@@ -150,16 +150,26 @@ def test_preprocessing_runs_in_the_processes_with_its_own_random_numbers(monkeyp
     assert len(list_processes() - before) == 2
 
 
-def test_preprocessing_that_returns_floats_is_rejected(sources):
+@pytest.mark.parametrize(
+    ("preprocess", "message"),
+    [
+        (
+            lambda x, rng: x / 255,
+            r"returns float64\[6, 6, 3\] for .*jpg: expected uint8.* leave out",
+        ),
+        (lambda x, rng: {"image": x}, r'returns a dict .*\["image"\]'),
+    ],
+)
+def test_preprocessing_that_returns_no_pixels_is_rejected(sources, preprocess, message):
     stream = photographs.PhotographStream(
         sources["files"],
         workers=1,
         batch_size=1,
         side=SIDE,
         seed=0,
-        preprocess=lambda x, rng: x / 255,
+        preprocess=preprocess,
     )
-    with pytest.raises(jd.Refused, match=r"returns float64\[6, 6, 3\] for .*jpg: expected uint8"):
+    with pytest.raises(jd.Refused, match=message):
         stream.batch(0)
 
 

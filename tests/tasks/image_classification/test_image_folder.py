@@ -1,10 +1,12 @@
 """Classification of pictures in folders: damaged files, pretrained models, and what a trained model needs."""
 
 import runpy
+import shutil
 import warnings
 
 import jax
 import numpy as np
+import optax
 import pytest
 import runs
 from PIL import Image
@@ -54,6 +56,41 @@ def test_a_damaged_image_is_named_and_another_takes_its_place(folder):
         alone = [stream.batch(step, workers=[1], examples=slice(1, 5)) for step in range(2)]
     for batch, part in zip(batches, alone, strict=True):
         np.testing.assert_array_equal(part["image"], batch["image"][1:, 1:5])
+
+
+def train(task, workdir, *, steps):
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+    experiment = jd.Experiment(algorithm=algorithm, task=task, steps=steps, workers=2, writers=())
+    return jd.train(experiment, workdir, verbose=False)
+
+
+@pytest.mark.medium
+@pytest.mark.filterwarnings("ignore:.* is left out")
+def test_a_run_resumes_with_an_empty_file_in_place_of_a_deleted_damaged_one(folder, tmp_path):
+    copy = shutil.copytree(folder, tmp_path / "images")
+    train(task_of(copy), tmp_path / "run", steps=2)
+    file, _ = damaged(copy)
+    file.unlink()
+    with pytest.raises(jd.Refused, match="put an empty file in its place"):
+        train(task_of(copy), tmp_path / "run", steps=4)
+
+    file.touch()
+    resumed = train(task_of(copy), tmp_path / "run", steps=4)
+    whole = train(task_of(folder), tmp_path / "whole", steps=4)
+    jax.tree.map(np.testing.assert_array_equal, resumed.model, whole.model)
+
+
+@pytest.mark.medium
+@pytest.mark.filterwarnings("ignore:.* is left out", "ignore:.* count as wrong")
+@pytest.mark.parametrize("outputs", [1, 2])
+def test_a_model_with_fewer_logits_than_classes_is_rejected(folder, tmp_path, outputs):
+    model = jd.models.MLP(features=(outputs,))
+    for classes, task in {
+        3: task_of(folder, model=model),
+        10: jd.tasks.digits(2, model=model),
+    }.items():
+        with pytest.raises(jd.Refused, match=f"at least {classes} outputs"):
+            train(task, tmp_path / "run", steps=2)
 
 
 def test_damaged_test_images_do_not_count_and_do_not_change_the_batches(folder):
