@@ -3,7 +3,6 @@
 import concurrent.futures
 import contextlib
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -17,8 +16,6 @@ from jaxdist.type_aliases import PyTree
 
 # A state of at most this size on each device is copied there, so that no step has to wait for Orbax.
 DEVICE_COPY_BYTES = 64 << 20
-# While a save runs in the background, the training loop waits at most this long for Python's global lock.
-SWITCH_SECONDS = 0.0005
 
 
 class Saver:
@@ -63,8 +60,7 @@ class Saver:
         if device_bytes <= DEVICE_COPY_BYTES and jax.process_count() == 1:
             ready = ready._replace(arrays=jax.device_put(ready.arrays, may_alias=False))
             copied.set()
-        write_in_background = _short_switch_interval()(write)
-        self._running.append(self._pool.submit(write_in_background, ready, copied=copied.set))
+        self._running.append(self._pool.submit(write, ready, copied=copied.set))
         self._running[0].add_done_callback(lambda _: copied.set())
         copied.wait()
 
@@ -72,20 +68,6 @@ class Saver:
         """Returns when all saves are on disk and can be verified."""
         while self._running:
             self._running.pop().result()
-
-
-@contextlib.contextmanager
-def _short_switch_interval() -> Iterator[None]:
-    """Lets other threads run sooner. A step takes the lock several times, and by default waits 5 ms each."""
-    interval = sys.getswitchinterval()
-    if interval <= SWITCH_SECONDS:
-        yield
-        return
-    sys.setswitchinterval(SWITCH_SECONDS)
-    try:
-        yield
-    finally:
-        sys.setswitchinterval(interval)
 
 
 @contextlib.contextmanager

@@ -75,11 +75,9 @@ def test_a_save_holds_the_state_at_the_call_although_the_loop_continues(
 def test_a_small_state_may_be_deleted_before_its_save_begins(tmp_path, monkeypatch):
     goes_on = threading.Event()
     write = checkpoint.write
-    intervals = [sys.getswitchinterval()]
 
     def held(*args, **options):
         assert goes_on.wait(30)
-        intervals.append(sys.getswitchinterval())
         write(*args, **options)
 
     monkeypatch.setattr(checkpoint, "write", held)
@@ -89,7 +87,6 @@ def test_a_small_state_may_be_deleted_before_its_save_begins(tmp_path, monkeypat
         state["w"].delete()
         goes_on.set()
     assert checkpoint.restore(tmp_path, {"w": jnp.zeros(3)}).state["w"].tolist() == [0, 1, 2]
-    assert intervals[1] < intervals[0] == sys.getswitchinterval()
 
 
 def test_the_loop_waits_only_for_the_save_before(tmp_path, monkeypatch):
