@@ -4,6 +4,9 @@ The images are synthetic JPEG files of 500 x 375 pixels, with the 110 kB of an a
 reads TFRecord shards from an S3 server on loopback, which counts the bytes that it sends. tf.data reads the
 same shards, and PyTorch single files, from the local disk; the kernel counts their bytes. All programs run at
 once and take turns. CPU times are those of all processes of a program, without the server.
+
+Streaming fetches its next shards in bursts, at the larger size every 20 batches. The timed turns cover one
+such period. A shard has a tenth of the images of one of ImageNet, so its cost counts ten times as much.
 """
 
 import contextlib
@@ -43,7 +46,7 @@ TITLES = {
 
 
 def measure(
-    *, images: int = 2048, rounds: int = 3, batches: int = 2, loaders: Sequence[str] = tuple(TITLES)
+    *, images: int = 2048, rounds: int = 4, batches: int = 5, loaders: Sequence[str] = tuple(TITLES)
 ) -> str:
     """Compares the loaders; it installs TensorFlow and PyTorch in environments of their own.
 
