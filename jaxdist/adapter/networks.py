@@ -270,7 +270,14 @@ def _call_pytree(model: Any, key: jax.Array | None, *inputs: Any) -> tuple[Any, 
     # A module of Equinox takes one example. It uses up its state, of which `vmap` gives it a copy.
     keys = None if key is None else jax.random.split(key, inputs[0].shape[0])
     out_axes = (0, None) if state else 0
-    result = jax.vmap(call, (0, 0, None), out_axes, axis_name=BATCH_AXIS)(keys, inputs, state)
+    try:
+        result = jax.vmap(call, (0, 0, None), out_axes, axis_name=BATCH_AXIS)(keys, inputs, state)
+    except (TypeError, ValueError) as error:
+        error.add_note(
+            f"The module was given one example of shape {inputs[0].shape[1:]}. The convolutions of Equinox "
+            "take the channels first; if it has any, begin with x = jnp.moveaxis(x, -1, 0)."
+        )
+        raise
     return (result[0], {1: result[1]}) if state else (result, {})
 
 

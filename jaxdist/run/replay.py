@@ -118,7 +118,10 @@ def describe_replay(error: NotFinite, config: config_file.Config, folder: Path) 
     if type(stream) is Stream and error.worker is not None:
         finding = describe_non_finite(stream.batch(error.step - 1, workers=[error.worker]))
         if finding:
-            batch += f", where {finding}"
+            batch += (
+                f", where {finding} (a loss that masks it must first apply jnp.nan_to_num, or its gradient "
+                "is still NaN)"
+            )
     if experiment.joint is not None:
         return batch
     arguments = repr(str(folder))

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from optax import contrib
 
 import jaxdist as jd
@@ -101,3 +102,18 @@ def test_lookahead_trains_fast_and_slow_parameters(wrap):
 def test_lookahead_without_its_parameters_is_told_how_to_start():
     with pytest.raises(jd.Refused, match=r"LookaheadParams.init_synced\(params\)"):
         train(jd.all_reduce(optax.lookahead(SGD, 3, 0.5)), loss_fn, START)
+
+
+def test_lookahead_needs_a_clone_of_an_nnx_module():
+    model = nnx.Linear(3, 2, rngs=nnx.Rngs(0))
+    nnx.update(model, jax.tree.map(jnp.asarray, START))
+    optimizer = optax.lookahead(SGD, 3, 0.5)
+    train_module = partial(
+        train, jd.all_reduce(optimizer), lambda params, x: jnp.mean(jnp.tanh(params.fast(x)) ** 2)
+    )
+    with pytest.raises(jd.Refused, match=r"nnx.clone\(model\)"):
+        train_module(optax.LookaheadParams.init_synced(model))
+
+    trained = train_module(optax.LookaheadParams(model, nnx.clone(model)))
+    expected = train_plain(optimizer, optax.LookaheadParams.init_synced(START))
+    assert_close(trained.slow.kernel[...], expected.slow["kernel"])

@@ -47,7 +47,7 @@ def make_readings():
 
 def test_a_loss_and_an_evaluation_may_mask_missing_values(tmp_path):
     def compute_errors(w, batch):
-        return {"error": jnp.where(jnp.isnan(batch["x"]), 0, w - batch["x"]) ** 2}
+        return {"error": jnp.where(jnp.isnan(batch["x"]), 0, (w - jnp.nan_to_num(batch["x"])) ** 2)}
 
     test = jd.tasks.evaluation.mean(compute_errors, {"x": np.float32([np.nan, 3.5])})
     outcome = train(
@@ -61,8 +61,8 @@ def test_a_loss_and_an_evaluation_may_mask_missing_values(tmp_path):
     assert outcome.history["test/error"].item() == 2
 
 
-def test_a_missing_value_that_reaches_the_loss_is_named(tmp_path):
+def test_a_missing_value_that_reaches_the_gradient_is_named(tmp_path):
     with pytest.raises(
-        FloatingPointError, match=r"step 1: worker 1 .* where batch\['x'\] holds nan"
+        FloatingPointError, match=r"step 1: worker 1 .* where batch\['x'\] holds nan .*nan_to_num"
     ):
-        train(tmp_path, lambda w, batch: jnp.mean(w * batch["x"]), make_readings(), steps=2)
+        train(tmp_path, lambda w, batch: jnp.nanmean(w * batch["x"]), make_readings(), steps=2)

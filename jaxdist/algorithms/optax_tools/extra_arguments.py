@@ -80,9 +80,19 @@ def update(
                     f"jd.{instead}"
                 ) from error
             elif isinstance(grads, optax.LookaheadParams):
+                _check_separate_halves(grads)
                 grads = grads.fast  # `optax.lookahead` takes only this half, and updates both.
             else:
                 raise
+
+
+def _check_separate_halves(grads: optax.LookaheadParams) -> None:
+    """An NNX module that occurs twice in a model has tied weights, which are trained only once."""
+    if not jax.tree.leaves(grads.slow):
+        raise Refused(
+            "the fast and the slow parameters of optax.lookahead are the same NNX module; write "
+            "optax.LookaheadParams(model, nnx.clone(model))"
+        ) from None
 
 
 def _refuse_per_example(state: PyTree) -> None:

@@ -93,6 +93,19 @@ def test_a_model_with_fewer_logits_than_classes_is_rejected(folder, tmp_path, ou
             train(task, tmp_path / "run", steps=2)
 
 
+@pytest.mark.medium
+@pytest.mark.interop
+@pytest.mark.filterwarnings("ignore:.* is left out")
+def test_a_convolution_of_equinox_is_told_to_move_the_channels(folder, tmp_path):
+    nn = pytest.importorskip("equinox").nn
+    layers = [nn.Conv2d(3, 3, 8, key=jax.random.key(0)), nn.Lambda(lambda x: x.ravel())]
+    with pytest.raises(ValueError, match=r"shape \(8, 8, 3\).*moveaxis\(x, -1, 0\)"):
+        train(task_of(folder, model=nn.Sequential(layers)), tmp_path, steps=1)
+
+    model = nn.Sequential([nn.Lambda(lambda x: jax.numpy.moveaxis(x, -1, 0)), *layers])
+    assert train(task_of(folder, model=model), tmp_path, steps=1).finished
+
+
 def test_damaged_test_images_do_not_count_and_do_not_change_the_batches(folder):
     test = task_of(folder, test_batch_size=2).evaluations["test"]
     with pytest.warns(UserWarning, match="is left out"):
