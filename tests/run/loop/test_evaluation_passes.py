@@ -349,7 +349,7 @@ def test_an_integer_that_needs_64_bits_is_rejected_in_any_batch():
         merge_on({"worker": 2}, evaluation)
 
 
-def test_of_a_lazy_sequence_only_the_needed_batches_are_loaded():
+def test_of_a_lazy_sequence_only_the_first_and_the_needed_batches_are_loaded():
     loaded = []
 
     class Batches(Sequence):
@@ -361,7 +361,7 @@ def test_of_a_lazy_sequence_only_the_needed_batches_are_loaded():
             return X[number]
 
     reader = BatchReader(jd.tasks.Evaluation(Batches, max, max))
-    assert [number for number, _ in reader.read(lambda number: number % 2)] == loaded == [1, 3]
+    assert [number for number, _ in reader.read(lambda number: number % 2)] == loaded == [0, 1, 3]
     assert reader.count == 5
 
 
