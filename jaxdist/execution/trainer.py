@@ -97,6 +97,8 @@ class Trainer:
     _started: set[Any] = field(default_factory=set)
     # The shardings of each kind of batch, and which workers' rows it has.
     _shardings: dict[Signature, PyTree] = field(default_factory=dict)
+    # This is empty until the user has been warned that the batches have many shapes.
+    _warned: list[bool] = field(default_factory=list)
     # The losses of the steps that may still be running.
     _in_flight: list[jax.Array] = field(default_factory=list)
     # This has the NNX objects of the last two states.
@@ -339,7 +341,8 @@ class Trainer:
         checked_examples = {_example_signature(other) for other in self._checked}
         if _example_signature(signature) not in checked_examples:
             self._check_loss(state, batch, leading=leading)
-            if len(checked_examples) == MOST_BUCKETS:
+            if len(checked_examples) >= MOST_BUCKETS and not self._warned:
+                self._warned.append(True)
                 warnings.warn(
                     f"the batches have had more than {MOST_BUCKETS} shapes, and every new shape compiles the "
                     "step again, which can take minutes; pad the examples to a few lengths, as with "

@@ -24,7 +24,9 @@ def call_loss(loss_fn: Callable[..., Any], model: Any, batch: PyTree, key: Any, 
     if isinstance(result, jax.Array):
         return result, {}
     if isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], Mapping | None):
-        return result[0], dict(result[1] or {})
+        loss, aux = result
+        # The order of an OrderedDict is part of the traced loss, whose digest stored runs keep.
+        return loss, aux if isinstance(aux, dict) else dict(aux or {})
     return result
 
 
