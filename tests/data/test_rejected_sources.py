@@ -125,7 +125,7 @@ BAD = [
     (lambda: batches(TWO[:6]).batch(0), "shape \\(6, 2\\): expected a multiple of 4 rows"),
     (lambda: batches(np.float32(1)).batch(0), "shape \\(\\): expected a multiple"),
     (
-        lambda: [s.batch(t) for s in [batches(TWO, TWO[:4])] for t in range(2)],
+        lambda: [s.batch(t, examples=slice(1)) for s in [batches(TWO, TWO[:4])] for t in range(2)],
         "of step 1 is .*\\(4, 2\\).*in step 0 it is .*\\(8, 2\\).*drop_remainder",
     ),
     (
@@ -143,7 +143,7 @@ BAD = [
         lambda: jd.data.from_iterable(
             [[{"x": TWO}], [{"x": TWO[:4]}]],
         ).batch(0),
-        "from the source of worker 1",
+        "\\(8, 2\\) for worker 0, and \\(4, 2\\) for worker 1",
     ),
     (
         lambda: jd.data.from_iterable(lambda epoch: [], workers=4).batch(0),
