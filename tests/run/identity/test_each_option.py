@@ -46,6 +46,8 @@ VALUES = {
     "encoding": "latin-1",
     "decimal": ".",
     "vocabulary": 512,
+    # loop/test_spread_runs.py resumes with True. Adam amplifies its rounding where a gradient is near zero.
+    "spread_examples": "False",
 }
 # People change these after a preemption or a lack of memory, so they must cause no error and no warning.
 HARMLESS = {
@@ -53,6 +55,7 @@ HARMLESS = {
     "remat",
     "remat_policy",
     "fsdp",
+    "spread_examples",
     "save_every",
     "evaluate_every",
     "peak_flops",
