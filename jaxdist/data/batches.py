@@ -124,3 +124,17 @@ def _repeat(scalar: Any, shape: tuple[int, ...]) -> Any:
     if isinstance(scalar, jax.Array):
         return jnp.broadcast_to(scalar, shape)
     return np.full(shape, scalar)
+
+
+def check_share(examples: slice | None, batch_size: int, known_sizes: set[int]) -> None:
+    """Notes the size of a batch, and rejects a share of the examples if the sizes vary.
+
+    A process chooses its share for one batch, so it would leave out examples of a larger one.
+    """
+    known_sizes.add(batch_size)
+    if examples not in (None, slice(None)) and len(known_sizes) > 1:
+        raise Refused(
+            f"a worker's batches have {min(known_sizes)} to {max(known_sizes)} examples: expected the same "
+            "number in all steps, because this process loads only a part of each batch; drop or pad the "
+            "short batches"
+        )

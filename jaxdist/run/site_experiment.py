@@ -103,7 +103,10 @@ def stream_of(stream: Any, mine: range) -> Any:
         chosen = mine if workers is None else [mine[worker] for worker in workers]
         return stream.batch(step, workers=chosen, examples=examples)
 
-    reads = rows if "workers" not in keywords else part if "examples" in keywords else batch
+    reads = rows
+    if "workers" in keywords:
+        loads_share = "examples" in keywords and not getattr(stream, "reads_all_examples", False)
+        reads = part if loads_share else batch
     name, reads_all = getattr(stream, "name", ""), getattr(stream, "reads_all", False)
     state = (
         (True, stream.get_state, stream.set_state) if getattr(stream, "has_state", False) else ()

@@ -345,10 +345,12 @@ def test_shapes_may_change_where_every_process_sees_it(shape, share, expected):
 
 
 def test_a_fixed_share_of_the_examples_does_not_drop_those_of_a_larger_batch():
-    stream = jd.data.from_iterable(make_buckets((4, 3), (8, 3)), workers=2)
-    stream.batch(0)
-    with pytest.raises(jd.Refused, match="reads only a part of each batch"):
-        stream.batch(1, examples=slice(1))
+    stream = jd.data.from_iterable(make_buckets((8, 3), (4, 3), (8, 3)), workers=2)
+    mapped = jd.data.map_examples(stream, lambda example, rng: example)
+    mapped.batch(0)
+    mapped.batch(1)  # A run that resumes here chooses its share for the short batch.
+    with pytest.raises(jd.Refused, match="have 2 to 4 examples"):
+        mapped.batch(2, examples=slice(1))
 
 
 def test_the_sources_of_workers_must_agree_on_the_shape_of_a_step():

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxdist.data.batches import convert_tensors
+from jaxdist.data.batches import check_share, convert_tensors
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import is_count
@@ -73,6 +73,7 @@ class SourceStream:
     name: str = field(kw_only=True)
     loaders: Sequence[Any] = field(kw_only=True, repr=False, default=())
     _first: dict[int, Any] = field(init=False, repr=False, default_factory=dict)
+    _batch_sizes: set[int] = field(init=False, repr=False, default_factory=set)
 
     @property
     def workers(self) -> int:
@@ -83,6 +84,11 @@ class SourceStream:
     def reads_all(self) -> bool:
         """Whether the rows of some workers can only be read together with those of all others."""
         return self.parts > 1 and not isinstance(self.reads[0], Indexed)
+
+    @property
+    def reads_all_examples(self) -> bool:
+        """Whether a share of a worker's examples costs as much to read as all of them."""
+        return not any(isinstance(read, Indexed) for read in self.reads)
 
     @property
     def not_resumable(self) -> str:
@@ -155,12 +161,7 @@ class SourceStream:
         """Some rows of the workers that share a source: leaves `[workers, examples, ...]`."""
         read, taken = self.reads[source], (_as_slice(workers), examples or slice(None))
         # All processes must run the same program, so a shape may change only where each of them sees that.
-        if is_whole:
-            fixed_axes = slice(0)
-        elif len(self.reads) > 1 or isinstance(read, Indexed):
-            fixed_axes = slice(None)
-        else:  # A share of the examples was chosen for the rows of the first batch.
-            fixed_axes = slice(0 if examples is None else 1)
+        is_fixed = not is_whole and (len(self.reads) > 1 or isinstance(read, Indexed))
 
         if isinstance(read, Indexed) and len(indices := read.indices(step)) % self.parts == 0:
             share = Share(self.parts, *taken)
@@ -170,10 +171,12 @@ class SourceStream:
             else:
                 part = read.parallel_reader(step, share)
             batch = arrays(part, step=step, name=self.name)
-            self._check_shapes(batch, step, source, fixed_axes, missing=len(indices) - places.size)
+            self._check_shapes(batch, step, source, is_fixed, missing=len(indices) - places.size)
+            check_share(examples, len(indices) // self.parts, self._batch_sizes)
             return jax.tree.map(lambda x: _read_only(x.reshape(*places.shape, *x.shape[1:])), batch)
         batch = arrays(read(step), step=step, name=self.name)
-        self._check_shapes(batch, step, source, fixed_axes)
+        self._check_shapes(batch, step, source, is_fixed)
+        check_share(examples, len(jax.tree.leaves(batch)[0]) // self.parts, self._batch_sizes)
         return jax.tree.map(lambda x: _read_only(self._cut(x)[taken]), batch)
 
     @property
@@ -182,9 +185,9 @@ class SourceStream:
         return getattr(self.reads[0], "why_batches_may_differ", "")
 
     def _check_shapes(
-        self, batch: PyTree, step: int, worker: int, fixed_axes: slice, *, missing: int = 0
+        self, batch: PyTree, step: int, worker: int, is_fixed: bool, *, missing: int = 0
     ) -> None:
-        """Rejects rows that the workers cannot share evenly, and a change of dtypes or of `fixed_axes`.
+        """Rejects rows that the workers cannot share evenly, other dtypes, and other shapes if `is_fixed`.
 
         `missing` rows of the batch were not read.
         """
@@ -208,7 +211,7 @@ class SourceStream:
             new_shape, new_dtype = shapes.get(leaf, ((), None))
             if old_dtype != new_dtype:
                 expected = "the same arrays and dtypes in all steps"
-            elif old_shape[fixed_axes] != new_shape[fixed_axes]:
+            elif is_fixed and old_shape != new_shape:
                 expected = (
                     "the same shape in all steps, because this process reads only a part of each batch; "
                     f"{self._suggest_one_shape(worker, old_shape, new_shape)}"

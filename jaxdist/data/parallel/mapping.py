@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxdist.data.batches import convert_tensors
+from jaxdist.data.batches import check_share, convert_tensors
 from jaxdist.data.parallel.batch_pool import BatchPool, Plan
 from jaxdist.data.parallel.global_generators import keep_global_generators, seed_example
 from jaxdist.data.parallel.layouts import Arrays, check_same_shapes, read_layout
@@ -164,6 +164,7 @@ class MappedStream:
         self.workers: int = stream.workers
         self._mapper = mapper
         self._seed = seed
+        self._batch_sizes: set[int] = set()
 
     def __getattr__(self, name: str) -> Any:
         if name in FORWARDED:
@@ -176,7 +177,9 @@ class MappedStream:
         """The batch of one step; see `jd.data.Stream.batch`."""
         chosen = tuple(range(self.workers) if workers is None else workers)
         places = examples or slice(None)
-        select = partial(_select_examples, self.stream, self._seed, chosen, places)
+        select = partial(
+            _select_examples, self.stream, self._seed, chosen, places, self._batch_sizes
+        )
         selection = (chosen, places.start, places.stop, places.step)
         batch = self._mapper.load(step, select, selection=selection)
         return jax.tree.map(
@@ -185,7 +188,7 @@ class MappedStream:
 
 
 def _select_examples(
-    stream: Any, seed: int, workers: Sequence[int], places: slice, step: int
+    stream: Any, seed: int, workers: Sequence[int], places: slice, known_sizes: set[int], step: int
 ) -> Job:
     """Reads some rows of a batch, and lists them one after the other."""
     arguments = inspect.signature(stream.batch).parameters
@@ -196,6 +199,7 @@ def _select_examples(
     else:
         batch = _read_workers(stream, step, workers, can_select="workers" in arguments)
         batch_size = jax.tree.leaves(batch)[0].shape[1]
+        check_share(places, batch_size, known_sizes)
         batch = jax.tree.map(lambda x: x[:, places], batch)
 
     rows = range(batch_size)[places]

@@ -134,8 +134,10 @@ class LocalLoader:
         self._observe = observe
         # The keywords with which the stream returns only this process's workers and examples.
         self._selection = batch_loading.local_only(stream, trainer)
-        self._can_select_examples = jax.process_count() > 1 and batch_loading.accepts_keyword(
-            stream, "examples"
+        self._can_select_examples = (
+            jax.process_count() > 1
+            and batch_loading.accepts_keyword(stream, "examples")
+            and not getattr(stream, "reads_all_examples", False)
         )
         self._whole_shapes: PyTree = None
 
@@ -144,7 +146,7 @@ class LocalLoader:
         is_share_unknown = self._can_select_examples and self._whole_shapes is None
         if is_share_unknown and batch_loading.is_streaming(self._stream):
             # Any other whole batch would fetch the shards of other processes.
-            self._put(range(1), self._stream.batch(0, **self._selection))
+            self._put_whole(range(1), self._stream.batch(0, **self._selection))
 
         parts = batch_loading.batches_of(self._stream, steps, **self._selection)
         self._observe(parts)
@@ -152,13 +154,15 @@ class LocalLoader:
         if vars(type(self._stream)).get("_returns_new_arrays"):
             # Nothing else refers to its arrays, so XLA on CPU may use them without a copy.
             jax.tree.map(aligned_arrays.freeze, [batch for _, batch in parts])
-        return [(part_steps, self._put(part_steps, batch)) for part_steps, batch in parts]
+        put = self._put_share if "examples" in self._selection else self._put_whole
+        return [(part_steps, put(part_steps, batch)) for part_steps, batch in parts]
 
-    def _put(self, steps: range, batch: PyTree) -> PyTree:
+    def _put_share(self, steps: range, batch: PyTree) -> PyTree:
         leading = 1 if len(steps) > 1 else 0
-        if "examples" in self._selection:
-            return put_examples(batch, self._whole_shapes, self._trainer, leading=leading)
+        return put_examples(batch, self._whole_shapes, self._trainer, leading=leading)
 
+    def _put_whole(self, steps: range, batch: PyTree) -> PyTree:
+        leading = 1 if len(steps) > 1 else 0
         batch = self._trainer.put_batch(batch, leading=leading)
         if self._can_select_examples and self._whole_shapes is None:
             self._whole_shapes = jax.tree.map(lambda x: _drop_steps_axis(x, leading), batch)
