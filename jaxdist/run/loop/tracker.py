@@ -256,7 +256,7 @@ class Tracker:
             step_folders.discard(self.context.folder / saved_state.CHECKPOINTS / str(result.step))
 
     def _record_evaluation(self, step: int, metrics: Mapping[str, float]) -> None:
-        metrics = self._drop_non_finite(step, metrics)
+        metrics = drop_non_finite(step, metrics, warn_in_first_process, self._warned_metrics)
         self._pending_evaluations[step] = metrics
         self._newest_evaluation = {step: metrics}
         self.run.history.append(evaluation_record(step, metrics))
