@@ -50,8 +50,30 @@ def test_class_weights_are_whole_in_every_microbatch(parts):
 def test_leaves_with_undeclared_batch_axes_are_rejected():
     with pytest.raises(jd.Refused, match=r"batch\['weights'\] \[4\].*batch_axes=\{'NAME': None\}"):
         trained(examples(), accumulate=2)
-    with pytest.raises(jd.Refused, match=r"compute_dtype casts .*batch\['weights'\] \[4\]"):
-        trained(examples(), compute_dtype=jnp.bfloat16)
+    with pytest.raises(jd.Refused, match=r"compute_dtype casts .*batch\['decay'\] \[\]"):
+        trained({**examples(), "decay": np.full(W, 0.999)}, compute_dtype=jnp.bfloat16)
+
+
+def step_in_bfloat16(loss, batch):
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=1, compute_dtype=jnp.bfloat16)
+    return trainer.step(trainer.init(jnp.ones(3)), batch)[1]
+
+
+def test_the_nodes_and_edges_of_a_graph_are_cast_although_their_numbers_differ():
+    def loss(params, graph):
+        assert graph["nodes"].dtype == graph["edges"].dtype == jnp.bfloat16
+        return (graph["nodes"] @ params).mean() + (graph["edges"] @ params).mean()
+
+    graph = {"nodes": np.ones((1, 4, 3), np.float32), "edges": np.ones((1, 8, 3), np.float32)}
+    assert float(step_in_bfloat16(loss, graph)["loss"]) == 6
+
+
+def test_a_loss_in_mixed_precision_may_return_its_labels():
+    def loss(params, batch):
+        return (batch["x"] @ params).mean(), {"label": batch["label"]}
+
+    batch = {"x": np.ones((1, 2, 3), np.float32), "label": np.int32([[7, 999]])}
+    np.testing.assert_array_equal(step_in_bfloat16(loss, batch)["label"], [7, 999])
 
 
 @pytest.mark.parametrize(

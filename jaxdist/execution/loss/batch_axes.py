@@ -89,7 +89,8 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
       cast: whether floating examples are cast to another dtype.
 
     Raises:
-      Refused: leaves have different numbers of examples, or a number that `parts` does not divide.
+      Refused: a leaf has no axis of examples, or those that are split have different numbers of examples, or
+        a number that `parts` does not divide.
     """
     leaves = []
     for path, x in compress(jax.tree.leaves_with_path(batch), mark_example_leaves(axes, batch)):
@@ -97,7 +98,8 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
             leaves.append((f"batch{jax.tree_util.keystr(path)}", jnp.shape(x)[leading + 1 :]))
 
     sizes = {shape[:1] for _, shape in leaves}
-    if len(sizes) > 1 or () in sizes:
+    # A cast needs no common length, which the nodes and the edges of a graph do not have.
+    if (parts > 1 and len(sizes) > 1) or () in sizes:
         what = f"accumulate={parts} splits" if parts > 1 else "compute_dtype casts"
         shapes = ", ".join(f"{name} {list(shape)}" for name, shape in leaves)
         raise Refused(
@@ -143,7 +145,7 @@ def describe_uneven_shares(axes: PyTree, batch: PyTree, *, parts: int, devices: 
 
 
 def check_returned(axes: PyTree, batch: PyTree, aux: Mapping[str, Any]) -> None:
-    """Rejects a leaf that the loss also returns, probably statistics, unless `batch_axes` names it.
+    """Rejects floats that the loss also returns, probably statistics, unless `batch_axes` names them.
 
     Args:
       axes: `batch_axes` of `jd.execute`.
@@ -158,6 +160,8 @@ def check_returned(axes: PyTree, batch: PyTree, aux: Mapping[str, Any]) -> None:
 
     named = {*axes} if isinstance(axes, Mapping) else set()
     for name in sorted({*batch} & {*aux} - named):
+        if not any(map(_is_floating, jax.tree.leaves(batch[name]))):  # These are labels or ids.
+            continue
         has_same_structure = jax.tree.structure(batch[name]) == jax.tree.structure(aux[name])
         pairs = zip(jax.tree.leaves(batch[name]), jax.tree.leaves(aux[name]), strict=False)
         if has_same_structure and axes is not None and all(a.shape == b.shape for a, b in pairs):
