@@ -74,3 +74,15 @@ def test_a_linen_loss_returns_them_or_is_rejected(standard_promotion):
         linen_step(variables, dropped)
     with pytest.raises(jd.Refused, match="of_a_constant updates the running statistics of a Batch"):
         linen_step(variables["params"], of_a_constant)
+
+
+def test_statistics_that_nothing_reads_may_be_frozen_as_the_error_advises(standard_promotion):
+    variables = NORM.init(jax.random.key(0), BATCH[0])
+
+    def loss(variables, batch):
+        return NORM.apply(variables, batch, mutable=["batch_stats"])[0].mean()
+
+    with pytest.raises(jd.Refused, match='frozen="batch_stats"'):
+        linen_step(variables, loss)
+    trained = linen_step(variables, loss, frozen="batch_stats")
+    np.testing.assert_allclose(trained["params"]["bias"], -0.1 / 3, rtol=1e-5)
