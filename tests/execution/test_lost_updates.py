@@ -125,6 +125,21 @@ def test_state_that_begins_as_the_warning_advises_keeps_its_fractions():
     assert float(trainer.readout(state)["b"]) == pytest.approx(5 * (1 - 0.9**10))
 
 
+def test_a_loss_may_write_back_the_state_of_a_functional_call():
+    def call(net):
+        _, (_, state) = nnx.call(nnx.split(net)).online(jnp.ones(2))
+        nnx.update(net, state)
+
+    check(Net(), call)
+
+
+def test_an_unsigned_counter_may_add_a_signed_count():
+    def count(model):
+        return {"seen": model["seen"] + (model["w"] > 0).sum()}
+
+    check({"w": ONES, "seen": np.uint32(0)}, count, mutable="seen")
+
+
 def test_modes_sown_values_and_updates_of_mutable_weights_get_no_warning():
     def change(net):
         net.eval()

@@ -111,7 +111,8 @@ def _describe_arrays(
             continue
 
         fix = f"if the loss is to update it, write mutable={path!r}"
-        if id(leaf.box) in written:
+        # After `nnx.split`, `nnx.update` writes the whole state back, with the weights as they were.
+        if id(leaf.box) in written and all(x is not leaf.value for x in jax.tree.leaves(leaf.box)):
             yield f"the loss writes to the weight {path!r}, which is {entry.role.value}, {UNSEEN}; {fix}"
         if entry.role == Role.FROZEN:
             continue
@@ -192,5 +193,6 @@ def _describe_attributes(before: Mapping[str, Any], after: Mapping[str, Any]) ->
         if is_new_array or before.get(path, value) != value:
             yield (
                 f"the loss sets {path!r} of its module, which was not an array at the start, {UNSEEN}; "
-                "create it in __init__, as in nnx.Variable(jnp.zeros(shape))"
+                "create it in __init__, as in nnx.Variable(jnp.zeros(shape)), or, if only this step reads "
+                "it, assign nnx.Intermediate(value)"
             )

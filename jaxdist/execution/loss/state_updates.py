@@ -109,8 +109,9 @@ def check_updated_array(function: str, path: str, old: jax.Array, new: Any) -> j
 
     with jax.numpy_dtype_promotion("standard"):
         wide = jnp.result_type(old.dtype, new)
-    # With 64-bit types enabled, a NumPy constant widens any result.
-    if wide != old.dtype and not (wide.kind == old.dtype.kind and old.dtype.itemsize >= 4):
+    # With 64-bit types enabled, a NumPy constant widens any result. A sum makes an unsigned counter signed.
+    is_same_kind = wide.kind == old.dtype.kind or {wide.kind, old.dtype.kind} == {"i", "u"}
+    if wide != old.dtype and not (is_same_kind and old.dtype.itemsize >= 4):
         warn(
             f"{function} updates {path!r} to {new.dtype}, but it began as {old.dtype}, to which every update "
             f"is cut; begin with jnp.asarray(value, jnp.{wide}), or cast the update yourself",
