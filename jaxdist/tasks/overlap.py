@@ -15,6 +15,8 @@ COMPARED_BYTES = 1 << 28
 CHUNK_BYTES = 1 << 22
 BLOCK_TOKENS = 128
 COMPARED_PASSAGES = 100
+# Two sets may share so many distinct rows, however often, such as the blank image for a damaged file.
+PLACEHOLDER_ROWS = 3
 
 
 def hash_rows(arrays: Sequence[np.ndarray], rows: np.ndarray) -> list[int]:
@@ -56,12 +58,10 @@ def warn_of_equal_rows(train: Sequence[int], test: Sequence[int], *, name: str) 
     Returns:
       Whether it has warned.
     """
-    if not test:
-        return False
     counts = Counter(train)
-    shared = sum(row in counts for row in test)
-    if not shared:
+    if len(counts.keys() & test) <= PLACEHOLDER_ROWS:
         return False
+    shared = sum(row in counts for row in test)
     chance = sum(count for count in counts.values() if count > 1) / len(train)
     expected = chance * len(test)
     # The second term is the uncertainty of `chance`, whose equal rows come in pairs.

@@ -21,7 +21,7 @@ def make_examples(start=100, stop=140):
     return {"x": numbers.astype(np.float32), "label": numbers % 3}
 
 
-def make_experiment(examples, *, name="test", check=None):
+def make_experiment(examples, *, name="test", check=None, training=None):
     """An experiment that trains on the first 100 of 140 examples."""
     evaluation = jd.tasks.evaluation.mean(
         lambda _, batch: {"x": batch["x"]}, examples, batch_size=8
@@ -30,7 +30,7 @@ def make_experiment(examples, *, name="test", check=None):
     task = jd.tasks.Task(
         init=lambda key: np.zeros((), np.float32),
         loss_fn=lambda params, batch, key: ((params * batch["x"]).mean(), {}),
-        stream=jd.data.Stream(make_examples(0, 140), shards, batch_size=4, seed=0),
+        stream=jd.data.Stream(training or make_examples(0, 140), shards, batch_size=4, seed=0),
         evaluations={name: evaluation},
         check=check,
     )
@@ -44,11 +44,36 @@ def start_run(examples, *, is_private=False, **options):
     check_evaluation_data(experiment.task, checked, is_private=is_private)
 
 
-def test_hidden_labels_are_rejected_in_arrays_and_in_batches(tmp_path):
+def test_hidden_labels_get_a_warning_in_arrays_and_in_batches():
     hidden = {**make_examples(), "label": np.full(40, -1, np.int32)}
     for examples in (hidden, lambda: [hidden]):
-        with pytest.raises(jd.Refused, match="'test' has only negative values in 'label'"):
-            jd.train(make_experiment(examples), tmp_path)
+        with pytest.warns(jd.ResultWarning, match="'test' has only negative values in 'label'"):
+            start_run(examples)
+
+
+def test_missing_values_get_no_warning_if_a_later_training_batch_has_some_too():
+    examples = make_examples()
+    examples["x"][-1] = np.nan
+    with pytest.warns(jd.ResultWarning, match="holds nan"):
+        start_run(examples)
+
+    training = make_examples(0, 140)
+    training["x"][7] = np.nan
+    assert np.isfinite(make_experiment(examples, training=training).task.stream.batch(0)["x"]).all()
+    start_run(examples, training=training)
+
+
+def test_examples_that_the_training_masks_are_no_overlap():
+    training = {**make_examples(0, 140), "mask": np.arange(140) < 80}
+    start_run(make_examples(80, 140), training=training)
+    with pytest.warns(jd.ResultWarning, match="at least 10 examples"):
+        start_run(make_examples(70, 140), training=training)
+
+
+def test_a_placeholder_for_damaged_examples_is_no_overlap():
+    examples = make_examples()
+    examples["x"][:12] = 0
+    start_run(examples)
 
 
 @pytest.mark.parametrize(("key", "value"), [("x", np.nan), ("label", 3), ("label", -1)])
@@ -75,7 +100,8 @@ def test_only_held_out_examples_that_are_trained_on_get_a_warning():
     with pytest.warns(jd.ResultWarning, match="10 examples of the evaluation 'test' are also in"):
         start_run(make_examples(90, 140))
     start_run(make_examples(100, 140))
-    start_run(make_examples(90, 140), name="train")
+    for name in ("train", "eval_training", "trainset_eval"):
+        start_run(make_examples(90, 140), name=name)
     start_run(make_examples(90, 140), is_private=True)
 
 

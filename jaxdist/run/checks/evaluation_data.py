@@ -13,7 +13,7 @@ from jaxdist.data import Stream, check_batch
 from jaxdist.data.adapters import loader_overlap
 from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.data.checks import LABELS, describe_non_finite
-from jaxdist.data.readers.data_folders import name_split
+from jaxdist.data.readers.data_folders import name_folder_split
 from jaxdist.errors import Refused
 from jaxdist.run.checks.task import Checked
 from jaxdist.tasks import overlap
@@ -37,6 +37,8 @@ SELF_CHECKING = (
 def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> set[str]:
     """Checks the examples of each evaluation that are in memory, or else its first batch.
 
+    All findings are warnings, because a `measure` may handle values that the loss cannot.
+
     Args:
       task: the task.
       checked: the result of `check_start`.
@@ -44,10 +46,6 @@ def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> 
 
     Returns:
       The names of the evaluations that have got a warning of an overlap.
-
-    Raises:
-      Refused: all labels of an evaluation are hidden. Other findings are warnings, because a `measure` may
-        handle values that the loss cannot.
     """
     training = name_arrays(checked.loaded)
     overlapping = set()
@@ -57,7 +55,7 @@ def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> 
         if not len(rows):
             continue
 
-        _check_labels(name, examples, rows, training)
+        _warn_of_hidden_labels(name, examples, rows, training)
         try:
             with contextlib.chdir("."):  # A check that changes the directory must not move the run.
                 _apply_check(task, examples, rows, checked.loaded)
@@ -78,7 +76,7 @@ def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> 
 
 def needs_comparison(task: Task, name: str) -> bool:
     """Whether an evaluation is meant to be held out, and its task does not compare the examples itself."""
-    is_held_out = name_split(name.replace("held_out", "heldout")) in ("validation", "test")
+    is_held_out = name_folder_split(name.replace("held_out", "heldout")) in ("validation", "test")
     checks_itself = str(getattr(task.loss_fn, "__module__", "")).startswith(SELF_CHECKING)
     return is_held_out and not checks_itself
 
@@ -146,7 +144,7 @@ def find_counted_rows(examples: Arrays) -> np.ndarray:
     return np.flatnonzero(counts)
 
 
-def _check_labels(name: str, examples: Arrays, rows: np.ndarray, training: Arrays) -> None:
+def _warn_of_hidden_labels(name: str, examples: Arrays, rows: np.ndarray, training: Arrays) -> None:
     for key, labels in examples.items():
         if key not in training or labels.ndim != 1 or labels.dtype.kind != "i":
             continue
@@ -154,23 +152,19 @@ def _check_labels(name: str, examples: Arrays, rows: np.ndarray, training: Array
         are_classes_from_zero = (training[key] >= 0).all() and (training[key] != 1).any()
         if not are_classes_from_zero or (labels[rows] >= 0).any():
             continue
-        message = (
+        warn(
             f"the evaluation {name!r} has only negative values in {key!r}, as hidden labels are, and the "
             "training data have none; use examples with labels, such as a validation split"
         )
-        if key in LABELS:
-            raise Refused(message)
-        warn(message)
 
 
 def _apply_check(task: Task, examples: Arrays, rows: np.ndarray, training_batch: PyTree) -> None:
     check = task.check or check_batch
     if getattr(check, "func", check) is check_batch:
-        training = name_arrays(training_batch)
         for name, array in examples.items():
             if name not in LABELS and array.dtype.kind in "biu":
                 continue
-            if describe_non_finite(training.get(name)):  # The task has to mask them anyway.
+            if _trains_on_missing_values(task, training_batch, name):  # It has to mask them anyway.
                 continue
             checked = rows[: 1 + overlap.COMPARED_BYTES // array[:1].nbytes]
             chunk_rows = 1 + overlap.CHUNK_BYTES // array[:1].nbytes
@@ -186,6 +180,16 @@ def _apply_check(task: Task, examples: Arrays, rows: np.ndarray, training_batch:
         leaves.append(examples[name][np.resize(rows, array.shape[:2])])
     if leaves:
         check(jax.tree.unflatten(jax.tree.structure(training_batch), leaves))
+
+
+def _trains_on_missing_values(task: Task, training_batch: PyTree, name: str) -> bool:
+    """Whether an array of the first batch, or of the examples in memory, has values that are not finite."""
+    arrays = [name_arrays(training_batch).get(name)]
+    stored = name_arrays(task.stream.examples) if isinstance(task.stream, Stream) else {}
+    if name in stored:
+        row_bytes = max(1, stored[name][:1].nbytes)
+        arrays.append(stored[name][: 1 + overlap.COMPARED_BYTES // row_bytes])
+    return bool(describe_non_finite(arrays))
 
 
 def _compare_with_training(name: str, examples: Arrays, rows: np.ndarray, stream: object) -> bool:
@@ -204,8 +208,9 @@ def _compare_with_training(name: str, examples: Arrays, rows: np.ndarray, stream
     is_trained = np.zeros(len(training_inputs[0]), bool)
     for shard in stream.shards[:COMPARED_SHARDS]:
         is_trained[shard] = True
+    counted_rows = find_counted_rows(training)
     return overlap.warn_of_equal_rows(
-        overlap.hash_rows(training_inputs, np.flatnonzero(is_trained)),
+        overlap.hash_rows(training_inputs, counted_rows[is_trained[counted_rows]]),
         overlap.hash_rows(test_inputs, rows),
         name=f"the evaluation {name!r}",
     )
