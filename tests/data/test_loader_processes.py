@@ -179,3 +179,20 @@ def test_an_evaluation_warns_of_examples_that_its_loader_leaves_out(torch_data):
     sampler = torch_data.DistributedSampler(range(8), num_replicas=2, rank=0)
     with pytest.warns(jd.ResultWarning, match="one of 2 parts"):
         evaluation.batched(torch_data.DataLoader(range(8), 3, sampler=sampler))
+
+
+def test_a_short_last_batch_gets_a_warning_only_if_the_workers_cannot_share_it(torch_data):
+    class Shuffler:
+        rng = np.random.default_rng(0)
+
+        def __len__(self):
+            return 10
+
+        def __iter__(self):
+            return iter(self.rng.permutation(10).tolist())
+
+    loader = torch_data.DataLoader(range(10), 8, sampler=Shuffler())
+    stream = jd.data.from_torch(loader, workers=2)
+    assert [stream.batch(step).shape for step in range(3)] == [(2, 4), (2, 1), (2, 4)]
+    with pytest.warns(jd.ResultWarning, match="short last batch may fail at step 1"):
+        jd.data.from_torch(loader, workers=4)

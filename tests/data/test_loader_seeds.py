@@ -43,7 +43,7 @@ def test_workers_with_unseeded_loaders_draw_different_orders(torch):
 
 
 def test_a_stored_run_reads_an_unseeded_loader_in_order(torch):
-    loader = torch.utils.data.DataLoader(range(10), 4, shuffle=True)
+    loader = torch.utils.data.DataLoader(range(11), 4, shuffle=True)
     with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning) as caught:
         assert jd.data.from_torch(loader, workers=2).not_resumable
     assert "fail at step 2; write drop_last=True" in str(caught[-1].message)

@@ -43,15 +43,17 @@ def warn_of_missing_ranks(loaders: Sequence[Any]) -> None:
         )
 
 
-def warn_of_short_batch(loader: Any) -> None:
-    """Warns if a loader that is read in order ends its epochs with a batch of another shape."""
+def warn_of_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:
+    """Warns if a loader that is read in order ends its epochs with a batch that its workers cannot share."""
     batch_size = getattr(loader, "batch_size", None)
     if not batch_size or getattr(loader, "drop_last", False):
         return
     if isinstance(loader.sampler, Sized):
         steps, rest = divmod(len(loader.sampler), batch_size)
-        if steps and rest:
-            warn(f"the loader's short last batch will fail at step {steps}; write drop_last=True")
+        # The batches of several loaders or processes must also fit each other.
+        is_alone = is_only and not jax.distributed.is_initialized()
+        if steps and rest and (rest % workers or not is_alone):
+            warn(f"the loader's short last batch may fail at step {steps}; write drop_last=True")
 
 
 def warn_of_global_seed(sampler: Any) -> None:

@@ -78,13 +78,16 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
       [[4, 5], [0, 1]]
     """
     given, parts = sources(loader, workers, name=NAME)
-    reads = [_read(each, source, is_only=len(given) == 1) for source, each in enumerate(given)]
+    is_only = len(given) == 1
+    reads = [
+        _read(each, source, workers=parts, is_only=is_only) for source, each in enumerate(given)
+    ]
     loader_checks.warn_of_missing_ranks(given)
     return SourceStream(reads, parts=parts, name=NAME, loaders=given)
 
 
-def _read(loader: Any, source: int, *, is_only: bool) -> Read:
-    """The function step -> batch for the loader with the number `source`."""
+def _read(loader: Any, source: int, *, workers: int, is_only: bool) -> Read:
+    """The function step -> batch for the loader with the number `source`, which `workers` share."""
     missing = [x for x in ("dataset", "sampler", "collate_fn") if not hasattr(loader, x)]
     batch_size = getattr(loader, "batch_size", None)
     batches = getattr(loader, "batch_sampler", None)
@@ -108,11 +111,11 @@ def _read(loader: Any, source: int, *, is_only: bool) -> Read:
         sampler = _copy_with_seed(sampler, order_seed)
         draws = getattr(sampler, "sampler", sampler)
     if refusal := _refusal(loader, draws):
-        return _read_in_order(loader, refusal)
+        return _read_in_order(loader, refusal, workers=workers, is_only=is_only)
     order = Order(sampler, draws)
     if order.draw(0) != list(order.epoch(0)):
         unsteady = f"its {type(draws).__name__} draws another order each time; {SEEDED}"
-        return _read_in_order(loader, unsteady)
+        return _read_in_order(loader, unsteady, workers=workers, is_only=is_only)
     if not (size := len(order.epoch(0))):
         raise Refused(
             f"{NAME}: the sampler draws no example from a {type(loader.dataset).__name__}: expected at "
@@ -157,9 +160,9 @@ def _copy_with_seed(sampler: Any, seed: int) -> Any:
     return duplicate
 
 
-def _read_in_order(loader: Any, refusal: str) -> Reader:
+def _read_in_order(loader: Any, refusal: str, *, workers: int, is_only: bool) -> Reader:
     """Iterates over a loader that cannot be positioned, epoch by epoch."""
-    loader_checks.warn_of_short_batch(loader)
+    loader_checks.warn_of_short_batch(loader, workers=workers, is_only=is_only)
     if loader_processes.has_processes(loader):
         loader = loader_processes.copy_loader(loader)
 
