@@ -4,6 +4,7 @@ import io
 import itertools
 import lzma
 import os
+import re
 import zipfile
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -37,6 +38,8 @@ DAMAGED = (
     *(zipfile.BadZipFile, lzma.LZMAError, zlib.error),
 )
 PARQUET, ZIP, OLD_EXCEL = b"PAR1", b"PK\x03\x04", b"\xd0\xcf\x11\xe0"
+# Tables of stock prices have headers such as <TICKER>,<DATE>.
+MARKUP_OR_JSON = re.compile(rb"\s*(<(?!\w+>[,;\t])|\[?\{)")
 WRITE = "write files='loans.csv', files='loans/*.csv' or files=frame"
 
 
@@ -318,7 +321,7 @@ def _file(
         raise Refused(f"{path} is empty")
     if content.startswith((ZIP, OLD_EXCEL)):
         return workbook.read(content, name, wanted, sheet=sheet)
-    if content[:1000].lstrip().lower().startswith((b"<", b"{", b"[{")):
+    if MARKUP_OR_JSON.match(content[:1000]):
         raise Refused(f"{path} is a web page, XML or JSON; save the table as CSV or Parquet")
     return delimited.read(content, name, wanted, encoding=encoding)._replace(is_text=True)
 

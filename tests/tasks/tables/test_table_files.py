@@ -349,6 +349,12 @@ def test_an_ambiguous_cell_is_rejected_with_its_line_number(kind, tmp_path):
         load(file, label="bad", by=None)
 
 
+def test_a_header_in_angle_brackets_is_no_web_page(tmp_path):
+    file = tmp_path / "prices.csv"
+    file.write_text("<OPEN>,<UP>\n" + "".join(f"{i * i}.5,{i % 2}\n" for i in range(40)))
+    assert len(load(file, label="<UP>", by=None).label.classes) == 2
+
+
 def test_times_beyond_all_calendars_are_read_too():
     ages = [timedelta(days=-3_000 * i) for i in range(400, 440)]
     made = load({"age": ages, "bad": [0, 1] * 20}, label="bad", by=None)
