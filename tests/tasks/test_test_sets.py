@@ -74,6 +74,13 @@ def test_copies_of_training_images_get_a_warning(most, copies, tmp_path, monkeyp
         jd.tasks.image_folder(tmp_path, workers=2, model=jd.models.MLP())
 
 
+@pytest.mark.parametrize("content", [b"", b"<html>Not found</html>"])
+def test_equal_damaged_files_are_no_copies_of_images(content, tmp_path):
+    for name in ("a.jpg", "b.jpg"):
+        (tmp_path / name).write_bytes(content)
+    shared_images.warn_of_copies(tmp_path, ["a.jpg"], tmp_path, ["b.jpg"])
+
+
 def test_test_annotations_need_boxes_and_images_of_their_own(tmp_path):
     prepared_sets.write_pictures(tmp_path, count=1)
     content = {

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from jaxdist.tasks.image_classification import decoding
 from jaxdist.tasks.overlap import warn_of_overlap
 
 # Of more test images, evenly spread ones are compared. Of more training images, only those with their names.
@@ -31,8 +32,18 @@ def warn_of_copies(
         with contextlib.suppress(OSError):  # Decoding reports a file that cannot be read.
             trained = set(map(_hash_file, train[size]))
             copies += [file for file in test[size] if _hash_file(file) in trained]
+    # Failed downloads are equal too, but are left out of both sets.
+    copies = [*filter(_is_readable, copies)]
     if copies:
         warn_of_overlap(f"at least {len(copies):,} test images, such as {min(copies)},")
+
+
+def _is_readable(file: Path) -> bool:
+    try:
+        decoding.square(file, lambda width, height: (0, 0, width, height), side=1)
+    except decoding.Unreadable:
+        return False
+    return True
 
 
 def _group_by_size(files: Iterable[Path]) -> dict[int, list[Path]]:
