@@ -75,6 +75,7 @@ from .communication.reduction import mean as mean
 from .communication.reduction import robust as robust
 from .dp_sgd.settings import DPSGD as DPSGD
 from .errors import Refused as Refused
+from .execution import metrics as metrics
 from .execution.execute import execute as execute
 from .execution.loss.mixed_precision import MixedPrecision as MixedPrecision
 from .execution.optax_loop import as_optax as as_optax

@@ -74,7 +74,8 @@ def execute(
         of the model that `trainer.init` was given. The loss must not communicate between workers; it may
         call `jax.shard_map` over further axes of the mesh. The means of integers are float32, which is exact
         up to 2^24. A further parameter `step`, without a default, gets the number of steps taken so far.
-        The loss may leave out `key`, and may return only the scalar.
+        The loss may leave out `key`, and may return only the scalar. `jd.metrics` declares sums, maxima,
+        weighted means and rows. With `return loss, logits`, `metrics["aux"]` has the rows of all workers.
       workers: number of workers, W.
       mesh: the devices. The size of its axis "worker" must divide W; further axes (for example "fsdp") spread
         one worker over several devices. None means the most devices whose number divides W.

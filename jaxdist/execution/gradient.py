@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.execution.loss import counters, exact_tables
+from jaxdist.execution.loss import counters, declared_metrics, exact_tables
 from jaxdist.execution.loss.model_calls import (
     UPDATED,
     Inputs,
@@ -177,7 +177,8 @@ def local_loss(
 def _cast_for_averaging(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:
     """The aux of a microbatch in the dtypes of its mean; integers among the mutable arrays stay integers."""
     metrics = jax.tree.map(jnp.asarray, {name: x for name, x in aux.items() if name != UPDATED})
-    metrics = counters.others_as_floats(batch, metrics)
+    metrics, declared = declared_metrics.split(metrics)
+    metrics = declared_metrics.fill(counters.others_as_floats(batch, metrics), declared)
     if UPDATED not in aux:
         return metrics
 

@@ -10,13 +10,18 @@ from jax.custom_batching import sequential_vmap
 
 from jaxdist import worker
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features import partition, personal
+from jaxdist.algorithms.optax_tools.schedule_counts import find_counts
 from jaxdist.algorithms.optax_tools.skipped_steps import skips_non_finite
 from jaxdist.algorithms.optax_tools.spikes import find_skip_counts
+from jaxdist.execution.metrics import Max
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import scope
 from jaxdist.worker.precision import upcast
 
 RATE = "learning_rate"
+# The metric from which a run computes the applied learning rate. It is in no record.
+SCHEDULE_COUNT = "the count of the schedule"
 
 
 def norm(grads: PyTree, *, sharded: bool = False) -> jax.Array:
@@ -34,6 +39,17 @@ def learning_rate(state: State, *, average: bool) -> dict[str, jax.Array]:
     if not local_rate:
         return _find_learning_rate(state.shared)
     return worker.mean(local_rate) if average else local_rate
+
+
+def schedule_count(state: State) -> dict[str, Max]:
+    """The count at which the optimizer will evaluate its schedule next; empty if it has none.
+
+    As in `learning_rate`, a worker's own optimizer takes precedence. The count is a declared metric, so that
+    a run gets that of each worker.
+    """
+    state = personal.unwrap(partition.inner_state(state))
+    counts = [x for x in find_counts((state.local, state.shared)) if x.ndim == 0]
+    return {SCHEDULE_COUNT: Max(counts[0])} if counts else {}
 
 
 def skipped_steps(state: State, *, average: bool) -> dict[str, jax.Array]:

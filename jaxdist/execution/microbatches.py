@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.execution.loss import counters
+from jaxdist.execution.loss import counters, declared_metrics
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.precision import upcast
@@ -29,7 +29,7 @@ def average_over_microbatches(
     """The mean of `function(microbatch, key)`, summed in float32 or wider; that of integers is rounded.
 
     Args:
-      function: returns a pytree of arrays.
+      function: returns a pytree of arrays, and of declared metrics, which are merged in their own way.
       batch: leaves with their examples along `axis`.
       key: the key, or with `axis=1` one key per worker; folded with the number of the microbatch.
       has_examples: for each leaf whether it holds examples. Other leaves go whole to every microbatch.
@@ -48,10 +48,11 @@ def average_over_microbatches(
     microbatches = (split_leaves, jnp.arange(count))
     fold_in = jax.random.fold_in if axis == 0 else jax.vmap(jax.random.fold_in, (0, None))
 
-    def evaluate(microbatch: Microbatch) -> PyTree:
+    def evaluate(microbatch: Microbatch) -> tuple[PyTree, list[declared_metrics.Declared]]:
         examples, number = microbatch
         all_leaves = [examples.get(i, x) for i, x in enumerate(leaves)]
-        return function(jax.tree.unflatten(structure, all_leaves), fold_in(key, number))
+        results = function(jax.tree.unflatten(structure, all_leaves), fold_in(key, number))
+        return declared_metrics.split(results)
 
     def to_term(x: jax.Array) -> jax.Array:
         if counters.is_integer(x):
@@ -63,17 +64,19 @@ def average_over_microbatches(
             return worker.integer_mean_of(total, count, result.dtype)
         return (total / count).astype(result.dtype)
 
-    def add(totals: PyTree, microbatch: Microbatch) -> tuple[PyTree, None]:
-        results = evaluate(microbatch)
-        return jax.tree.map(lambda total, x: total + to_term(x), totals, results), None
+    def add(totals: PyTree, microbatch: Microbatch) -> tuple[PyTree, PyTree]:
+        results, declared = evaluate(microbatch)
+        return jax.tree.map(lambda total, x: total + to_term(x), totals, results), declared
 
     input_shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), microbatches)
-    result_shapes = jax.eval_shape(evaluate, input_shapes)
+    result_shapes, _ = jax.eval_shape(evaluate, input_shapes)
     term_shapes = jax.eval_shape(lambda results: jax.tree.map(to_term, results), result_shapes)
     zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), term_shapes)
 
-    totals, _ = lax.scan(add, zeros, microbatches)
-    return jax.tree.map(to_mean, totals, result_shapes)
+    totals, declared = lax.scan(add, zeros, microbatches)
+    means = jax.tree.map(to_mean, totals, result_shapes)
+    declared = jax.tree.map(lambda x: jnp.moveaxis(x, 0, axis), declared)
+    return declared_metrics.fill(means, [declared_metrics.merge(x, axis) for x in declared])
 
 
 def _split(x: jax.Array, count: int, axis: int) -> jax.Array:

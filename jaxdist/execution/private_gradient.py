@@ -14,7 +14,9 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.dp_sgd.libraries import jax_privacy
 from jaxdist.dp_sgd.sampling import PoissonBatch
+from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.metrics import Rows
 from jaxdist.execution.private_noise import add_noise
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
@@ -67,14 +69,17 @@ def private_gradient(
     def example_loss(trained: Params, example: PyTree, key: jax.Array) -> Any:
         rows = jax.tree.map(lambda x: x[None], example)
         value, aux = loss(Weights(trained, weights.frozen), inputs._replace(batch=rows), key)
-        return value, {name: x for name, x in aux.items() if name != UPDATED}
+        metrics, declared = declared_metrics.split({k: x for k, x in aux.items() if k != UPDATED})
+        # A sample has no fixed number of rows.
+        kept = [None if isinstance(x, Rows) else x for x in declared]
+        return value, declared_metrics.split(declared_metrics.fill(metrics, kept))
 
     # `jax_privacy.clipped_grad` does the same, but its sum makes a step on a CPU several times as slow.
     def clipped_gradient(
         example: PyTree, key: jax.Array, is_padding: jax.Array
-    ) -> tuple[Params, Any]:
+    ) -> tuple[tuple[Params, Any], Any]:
         differentiate = jax.value_and_grad(example_loss, has_aux=True)
-        (value, aux), grads = differentiate(weights.trained, example, key)
+        (value, (aux, declared)), grads = differentiate(weights.trained, example, key)
         grads = upcast(constrain(grads))
         checksum = sum(jnp.sum(x).astype(jnp.float32) for x in jax.tree.leaves(grads))
 
@@ -87,9 +92,9 @@ def private_gradient(
         # Clipping hides a NaN, which the sum reveals, and zeroes a gradient whose norm overflows.
         aux = {**aux, NON_FINITE: ~jnp.isfinite(checksum + grad_norm), CLIPPED: grad_norm > norm}
         metrics = jax.tree.map(lambda x: jnp.where(is_padding, 0, _as_float(x)), (value, aux))
-        return grads, metrics
+        return (grads, metrics), declared
 
-    grad_sum, metric_sums = _sum_over_sample(
+    (grad_sum, metric_sums), declared = _sum_over_sample(
         clipped_gradient, batch, loss_key, microbatch, constrain
     )
     deviation = norm * batch.noise_multiplier
@@ -101,6 +106,7 @@ def private_gradient(
 
     grads = jax.tree.map(normalize, noisy_sum, weights.trained)
     value, aux = jax.tree.map(lambda x: x / jnp.maximum(batch.size, 1).astype(x.dtype), metric_sums)
+    aux = declared_metrics.fill(aux, declared)
     aux[SAMPLE_SIZE] = batch.size.astype(jnp.float32)
 
     # Counters and keys advance without seeing a record or a secret.
@@ -140,8 +146,8 @@ def _sum_over_sample(
     key: jax.Array,
     size: int,
     constrain: Callable[[Params], Params],
-) -> tuple[Params, Any]:
-    """The sums of the clipped gradients and of the metrics of a sample, in microbatches of some size."""
+) -> tuple[tuple[Params, Any], Any]:
+    """The sums of a sample's clipped gradients and metrics, and its declared metrics, in microbatches."""
     padded_size = len(jax.tree.leaves(batch.examples)[0])
     count = ceil_div(padded_size, size)
 
@@ -162,22 +168,28 @@ def _sum_over_sample(
         is_padding = i * size + jnp.arange(size, dtype=i.dtype) >= batch.size
         rows = jax.tree.map(lambda x: x[i], examples)
         row_keys = jax.random.split(jax.random.fold_in(key, i), size)
-        per_example = jax.vmap(clipped_gradient)(rows, row_keys, is_padding)
+        per_example, declared = jax.vmap(clipped_gradient)(rows, row_keys, is_padding)
+        declared = [declared_metrics.merge(x, where=~is_padding) for x in declared]
         if layout.axes():
             # Examples on several devices need one reduction, and not a tree of additions.
-            return jax.tree.map(partial(jnp.sum, axis=0), per_example)
-        return jax.tree.map(worker.ordered_sum, per_example)
+            return jax.tree.map(partial(jnp.sum, axis=0), per_example), declared
+        return jax.tree.map(worker.ordered_sum, per_example), declared
 
-    def add(i: jax.Array, sums: Any) -> tuple[Params, Any]:
-        grad_sum, metric_sums = optax.tree.add(sums, of_microbatch(i))
-        return constrain(grad_sum), metric_sums
+    def add(i: jax.Array, totals: Any) -> tuple[tuple[Params, Any], Any]:
+        sums, declared = totals
+        terms, new_declared = of_microbatch(i)
+        grad_sum, metric_sums = optax.tree.add(sums, terms)
+        pairs = jax.tree.map(lambda *x: jnp.stack(x), declared, new_declared)
+        return (constrain(grad_sum), metric_sums), [*map(declared_metrics.merge, pairs)]
 
     first = jnp.int32(0)
     shapes = jax.eval_shape(of_microbatch, first)
-    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+    zeros, declared = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+    declared = jax.tree.map(lambda x: x[None], declared)
+    of_no_example = zeros, [declared_metrics.merge(x, where=False) for x in declared]
     example_count = batch.computed_size if layout.axes() else batch.size
     with jax.named_scope(f"{LOOP_SCOPE}{size}"):
-        return lax.fori_loop(first, ceil_div(example_count, size), add, worker.vary(zeros))
+        return lax.fori_loop(first, ceil_div(example_count, size), add, worker.vary(of_no_example))
 
 
 def _as_float(x: Any) -> jax.Array:

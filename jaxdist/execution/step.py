@@ -18,7 +18,8 @@ from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.errors import Refused
 from jaxdist.execution import gradient_report
 from jaxdist.execution.gradient import LocalLoss, where_active
-from jaxdist.execution.loss import after_update, batch_axes, counters, legacy_keys
+from jaxdist.execution.loss import after_update, batch_axes, counters, declared_metrics, legacy_keys
+from jaxdist.execution.loss.declared_metrics import Declared
 from jaxdist.execution.loss.microbatch_state import loss_scales
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.loss.traced_loss import TracedLoss
@@ -75,6 +76,7 @@ class Execution(NamedTuple):
         at which workers wait for each other. `"workers"` reports each worker's values in
         `metrics["workers"]`, leaves `[workers, ...]`, and sends nothing. If not all workers take part in
         every step, `metrics["active"]`, bool `[workers]`, marks those that did; the others report zeros.
+        A value of `jd.metrics` keeps its wrapper there.
       spread_examples: spread the examples of each worker over the devices that the workers leave idle, also
         across hosts. They form the mesh axis "examples", along which the parameters are replicated. The loss
         still sees the worker's whole batch, so results change only by rounding. `"auto"` spreads them on
@@ -195,6 +197,11 @@ class StepSpec(NamedTuple):
     untrained: Untrained = NOTHING
     first: int = 0
 
+    @property
+    def is_of_run(self) -> bool:
+        """Whether the step has the options with which a run gets the metrics for its records."""
+        return self.execution.finite == "or skipped" and self.execution.metrics == "workers"
+
 
 class StepOutputs(NamedTuple):
     """What one worker reports after a step.
@@ -203,11 +210,13 @@ class StepOutputs(NamedTuple):
       values: loss and aux; empty if their means are part of the report.
       active: whether the worker took part in the step; (): all workers always do.
       finite: whether the loss and each leaf of the gradient are finite; (): not requested.
+      declared: the metrics of `jd.metrics`, for which `values` or the report has placeholders.
     """
 
     values: dict[str, Any]
     active: Any
     finite: Any
+    declared: list[Declared]
 
 
 class Gradient(NamedTuple):
@@ -215,7 +224,8 @@ class Gradient(NamedTuple):
 
     Attributes:
       loss: this worker's loss.
-      aux: its metrics.
+      aux: its metrics, with placeholders for the declared ones.
+      declared: the metrics of `jd.metrics`.
       updated: the new values of the model's mutable arrays, by their index.
       grads: its gradient, or if `_shares_gradient` the mean over the workers of its device.
       terms: the loss and aux that go into a mean over all workers; averaged like `grads`.
@@ -223,6 +233,7 @@ class Gradient(NamedTuple):
 
     loss: jax.Array
     aux: dict[str, Any]
+    declared: list[Declared]
     updated: dict[int, Any]
     grads: Params
     terms: tuple[jax.Array, dict[str, Any]]
@@ -294,6 +305,8 @@ def worker_step(
     new_state = _update_mutable(spec, state, new_state, updated, active, batch)
 
     optional_metrics = _optional_metrics(spec.execution, new_state, reduced)
+    if spec.is_of_run:
+        optional_metrics |= gradient_report.schedule_count(state)
     optional_metrics = where_active(lambda x: x, optional_metrics, active=active, alone=False)
     finite = _flag_finite(spec, new_state, gradient, reduced, (weights, inputs, loss_key))
     report = {} if algorithm.report is None else algorithm.report(new_state)
@@ -304,7 +317,7 @@ def worker_step(
         report = {**optional_metrics, **reduced.means, **report}
     else:
         values = {**optional_metrics, "loss": gradient.loss, **gradient.aux}
-    outputs = StepOutputs(values, active=() if active is None else active, finite=finite)
+    outputs = StepOutputs(values, () if active is None else active, finite, gradient.declared)
 
     new_state = State(new_state.step, new_state.shared, worker.vary(new_state.local))
     return new_state, (worker.vary(outputs), report)
@@ -356,12 +369,15 @@ def _compute_gradient(
         grads = mirrors.constrain_like_params(grads, spec.axes.layouts)
 
     loss_term, aux_terms = terms
+    metrics, declared = declared_metrics.split(_without_mutable(aux))
+    metric_terms, _ = declared_metrics.split(_without_mutable(aux_terms))
     return Gradient(
         loss=loss,
-        aux=_without_mutable(aux),
+        aux=metrics,
+        declared=declared,
         updated=aux.get(UPDATED, {}),
         grads=grads,
-        terms=(loss_term, _without_mutable(aux_terms)),
+        terms=(loss_term, metric_terms),
     )
 
 
@@ -537,16 +553,34 @@ def step_metrics(
     flags = {"finite": outputs.finite} if spec.execution.finite else {}
     if spec.execution.metrics == "workers":
         active = {} if spec.algorithm.active is None else {"active": outputs.active}
-        return {"workers": outputs.values, **report, **active, **flags}
+        values = declared_metrics.fill(outputs.values, outputs.declared)
+        return {"workers": values, **report, **active, **flags}
+
+    merged = [
+        _merge_workers(spec, x, outputs.active, over_workers, leading) for x in outputs.declared
+    ]
     if not outputs.values:
-        return {**report, **flags}
+        return declared_metrics.fill({**report, **flags}, merged)
 
     # Averaging after the scan sends one message for all steps instead of one per step.
     per_worker = (outputs.values, outputs.active)
     per_worker = jax.tree.map(lambda x: jnp.moveaxis(x, leading, 0), per_worker)
     average = partial(_average_over_active, counters.names(batch, outputs.values))
     means = over_workers(average, (0, 0), None)(*per_worker)
-    return {**means, **report, **flags}
+    return declared_metrics.fill({**means, **report, **flags}, merged)
+
+
+def _merge_workers(
+    spec: StepSpec, metric: Declared, active: Any, over_workers: Callable[..., Any], axis: int
+) -> jax.Array:
+    """The value of a declared metric for the whole batch, from those of the workers along an axis."""
+    if spec.execution.reproducible:  # The order of a sum over devices would depend on their number.
+        gather = over_workers(worker.all_gather, (0,), None)
+        metric, active = jax.tree.map(
+            lambda x: jnp.moveaxis(gather(jnp.moveaxis(x, axis, 0)), 0, axis), (metric, active)
+        )
+    where = True if isinstance(active, tuple) else active
+    return declared_metrics.merge(metric, axis, where=where).value
 
 
 def _average_over_active(

@@ -70,8 +70,9 @@ class Experiment:
       writers: where to record metrics in addition to metrics.jsonl and the progress bar, for example
         `(jd.writers.wandb(project="digits"), jd.writers.tensorboard())`. The default writes TensorBoard
         events if tensorboardX is installed. Writers run on the first process only.
-      schedules: optax schedules to record, by name: `{"learning_rate": schedule}`. The learning rate of an
-        optimizer made by `optax.inject_hyperparams` is recorded without this.
+      schedules: optax schedules to record, by name: `{"learning_rate": schedule}`. That one is evaluated at
+        the optimizer's own count, and the others at the step. The learning rate of an optimizer made by
+        `optax.inject_hyperparams` is recorded without this.
       profile: the first and the last step, counted from 1, to trace with JAX's profiler, into `profile/`.
       execution: precision, gradient accumulation, sharding of a worker over devices, and simulated clocks, as
         in `jd.execute`. The run sets `finite`, `gradient_norm`, `learning_rate` and `metrics` itself.
@@ -107,7 +108,7 @@ class Experiment:
     resident: bool = False
     keep: Keep = DEFAULT_KEEP
     stop: Stop | None = None
-    writers: tuple[Open, ...] = (where_installed,)
+    writers: Sequence[Open] = (where_installed,)
     schedules: Mapping[str, Schedule] = field(default_factory=dict)
     profile: tuple[int, int] | None = None
     execution: Execution = DEFAULT_EXECUTION

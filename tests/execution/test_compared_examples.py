@@ -59,9 +59,12 @@ def cox(w, batch):
 
 @pytest.mark.parametrize("loss", [clip, simclr, hardest_negative, cox])
 def test_a_loss_that_compares_examples_gets_a_warning_if_they_are_split(loss):
-    with pytest.warns(jd.ResultWarning, match="accumulate=2 it sees only the 4 .* instead of 8"):
+    with pytest.warns(jd.ResultWarning, match="contrastive .* accumulate=2 the batch has 4 parts"):
         check(loss)
-    check(loss, accumulate=1)
+    with pytest.warns(
+        jd.ResultWarning, match="contrastive .* write workers=1, spread_examples=True, and"
+    ):
+        check(loss, accumulate=1)
 
 
 def time_major_attention(w, batch):

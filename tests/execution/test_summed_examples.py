@@ -1,4 +1,4 @@
-"""Gradient accumulation warns of results that it would change, and of no mean."""
+"""A step warns of results that workers or microbatches would change, and of no mean."""
 
 import jax.numpy as jnp
 import numpy as np
@@ -9,15 +9,24 @@ from flax import nnx
 import jaxdist as jd
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
+ALL_REDUCE = jd.all_reduce(optax.sgd(0.1))
+LOCAL_SGD = jd.local_sgd(optax.sgd(0.1), period=4)
 BATCH = {"x": np.ones((2, 6, 4), np.float32), "mask": np.ones((2, 6), np.float32)}
 
 
-def check(reduce_errors, metric=lambda outputs: outputs.mean(), *, accumulate=2):
+def check(
+    reduce_errors,
+    metric=lambda outputs: outputs.mean(),
+    *,
+    accumulate=2,
+    algorithm=ALL_REDUCE,
+    **options,
+):
     def loss_fn(weights, batch, key):
         outputs = (batch["x"] / 255) @ weights
         return reduce_errors(outputs**2, batch["mask"]), {"metric": metric(outputs)}
 
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss_fn, workers=2, accumulate=accumulate)
+    trainer = jd.execute(algorithm, loss_fn, workers=2, accumulate=accumulate, **options)
     trainer.check(trainer.abstract_state(jnp.ones((4, 5))), BATCH)
 
 
@@ -34,6 +43,7 @@ MEANS = {
     "plain": take_mean,
     "of sums": lambda errors, mask: errors.sum(1).mean(),
     "by the length": lambda errors, mask: errors.sum() * (1 / len(errors)),
+    "of a data set": lambda errors, mask: errors.sum() * (60000 / len(errors)),
     "divided first": lambda errors, mask: (errors / errors.size).sum(),
     "weighted": lambda errors, mask: (errors.sum(1) * mask).mean(),
     "of norms": lambda errors, mask: jnp.sqrt(errors.sum(1)).mean(),
@@ -46,30 +56,48 @@ NONLINEAR = {
 
 
 @pytest.mark.parametrize(("message", "reduce_errors"), NONLINEAR.items(), ids=NONLINEAR)
-def test_a_masked_mean_and_a_root_mean_square_get_a_warning(message, reduce_errors):
-    with pytest.warns(jd.ResultWarning, match=f"{message}.*mask_weights"):
-        check(reduce_errors)
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_a_masked_mean_and_a_root_mean_square_get_a_warning(message, reduce_errors, accumulate):
+    with pytest.warns(jd.ResultWarning, match=f"{message}.*spread_examples=True.*mask_weights"):
+        check(reduce_errors, accumulate=accumulate)
 
 
 @pytest.mark.parametrize("reduce_errors", SUMS.values(), ids=SUMS)
-def test_a_summed_loss_gets_a_warning_only_under_accumulation(reduce_errors):
-    with pytest.warns(
-        jd.ResultWarning, match="sum over its examples in the loss.* 2 times smaller"
-    ):
+def test_a_summed_loss_gets_a_warning_where_gradients_are_averaged(reduce_errors):
+    with pytest.warns(jd.ResultWarning, match="workers=2 and accumulate=2 .* 4 times smaller"):
         check(reduce_errors)
-    check(reduce_errors, accumulate=1)
+    with pytest.warns(jd.ResultWarning, match="with accumulate=2 .* 2 times smaller"):
+        check(reduce_errors, algorithm=LOCAL_SGD)
+    compressed = jd.all_reduce(optax.sgd(0.1), compressor=jd.compress.int8())
+    with pytest.warns(jd.ResultWarning, match="with workers=2 the batch has 2 parts"):
+        check(reduce_errors, algorithm=compressed, accumulate=1)
+    check(reduce_errors, algorithm=LOCAL_SGD, accumulate=1)
 
 
 @pytest.mark.parametrize("reduce_errors", MEANS.values(), ids=MEANS)
-def test_a_mean_gets_no_warning(reduce_errors):
-    check(reduce_errors)
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_a_mean_gets_no_warning(reduce_errors, accumulate):
+    check(reduce_errors, accumulate=accumulate)
 
 
-def test_a_count_and_the_outputs_of_all_examples_get_a_warning():
-    with pytest.warns(jd.ResultWarning, match=r"sum over its examples in aux\['metric'\]"):
-        check(take_mean, lambda outputs: (outputs.argmax(1) == 0).sum())
-    with pytest.warns(jd.ResultWarning, match=r"a row for each example in aux\['metric'\]"):
-        check(take_mean, lambda outputs: outputs)
+def test_a_batch_without_an_axis_of_examples_gets_no_warning():
+    trainer = jd.execute(ALL_REDUCE, lambda w, target: ((w - target) ** 2).sum(), workers=2)
+    trainer.check(trainer.abstract_state(jnp.ones(6)), np.ones((2, 6), np.float32))
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize(
+    ("metric", "kind"),
+    [
+        (lambda x: (x.argmax(1) == 0).sum(), jd.metrics.Sum),
+        (lambda x: x.argmax(1), jd.metrics.Rows),
+    ],
+)
+def test_a_count_and_predictions_get_a_warning_whose_fix_works(metric, kind, accumulate):
+    with pytest.warns(jd.ResultWarning, match=rf"aux\['metric'\].*jd.metrics.{kind.__name__}"):
+        check(take_mean, metric, algorithm=LOCAL_SGD, accumulate=accumulate)
+    check(take_mean, lambda outputs: kind(metric(outputs)), accumulate=accumulate)
+    check(take_mean, metric, accumulate=1, metrics="workers")
 
 
 def test_batch_normalization_of_a_single_example_gets_a_warning():

@@ -7,6 +7,7 @@ no warning.
 
 import math
 from collections.abc import Sequence
+from itertools import compress
 from typing import Any
 
 import jax
@@ -18,7 +19,6 @@ from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.table import ELEMENTWISE, OF_ANY_DTYPE, name_of, scan_sizes
 from jaxdist.jaxprs.traversal import bodies, interpret
-from jaxdist.utils.result_warnings import warn
 
 # The axes of an array that count examples, each with its number of rows for one example. That number is
 # above 1 if the axis was merged with another one, as for the tokens of all sequences.
@@ -28,31 +28,21 @@ ExampleAxes = dict[int, int]
 _DIAGONALS = "diagonal", "trace"
 
 
-def warn_of_compared_examples(
-    trace: LossTrace, weights: Weights, holds_examples: Sequence[bool], *, parts: int
-) -> None:
-    """Warns of a loss that compares examples, because it sees only those of one microbatch.
+def compares_examples(trace: LossTrace, weights: Weights, holds_examples: Sequence[bool]) -> bool:
+    """Whether a loss compares the examples of its batch with each other.
 
     Args:
       trace: that of the loss for one microbatch.
       weights: the shapes of the parameters.
       holds_examples: for each leaf of the batch, whether its first axis counts examples.
-      parts: the number of microbatches.
     """
     input_axes, rows = mark_examples(trace, weights, holds_examples)
     if rows < 2:  # An axis of length 1 cannot be followed through a reshape.
-        return
+        return False
 
     is_loss = [place == 0 for place in range(len(trace.program.out_avals))]
     program, is_read = pruned(trace.program, is_loss)
-    if _compares_examples(
-        program, [x for x, read in zip(input_axes, is_read, strict=True) if read]
-    ):
-        warn(
-            f"{trace.name} compares the examples of its batch with each other, as a contrastive loss does, "
-            f"but with accumulate={parts} it sees only the {rows} of a microbatch instead of {parts * rows}; "
-            "write accumulate=1, and save memory with jax.checkpoint or an fsdp axis"
-        )
+    return _has_comparison(program, [*compress(input_axes, is_read)])
 
 
 def mark_examples(
@@ -68,7 +58,7 @@ def mark_examples(
     return axes, rows
 
 
-def _compares_examples(program: ClosedJaxpr, input_axes: Sequence[ExampleAxes]) -> bool:
+def _has_comparison(program: ClosedJaxpr, input_axes: Sequence[ExampleAxes]) -> bool:
     comparisons: list[Any] = []
 
     def follow(body: ClosedJaxpr, operands: Sequence[ExampleAxes]) -> list[ExampleAxes]:

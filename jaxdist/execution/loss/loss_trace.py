@@ -13,6 +13,7 @@ from jaxdist import worker
 from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.batch_stats import check_returned, written_statistics
+from jaxdist.execution.loss.declared_metrics import is_declared
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned
@@ -76,7 +77,7 @@ def check_loss(
       is_private: whether the algorithm promises differential privacy.
 
     Returns:
-      The shapes of aux.
+      The shapes of the undeclared metrics in aux.
     """
     name, program, result, written = trace
     is_pair = isinstance(result, tuple) and len(result) == 2
@@ -84,6 +85,12 @@ def check_loss(
         raise Refused(
             f"{name} returned {_as_text(result)}, expected a scalar loss, alone or with a dict of metrics; "
             'write return loss, {"accuracy": accuracy}'
+        )
+
+    if is_declared(result[0]):
+        raise Refused(
+            f"{name} returned the loss as jd.metrics.{type(result[0]).__name__}, which is only for metrics: "
+            "expected one number; for an exact masked mean, take weights from jd.data.mask_weights"
         )
 
     # Keras and JAX's legacy keys store the state of a random generator as uint32.
@@ -108,7 +115,7 @@ def check_loss(
     if has_custom_derivative(program) is not Answer.NO:
         with _without_communication(f"a custom derivative in {name}"):
             _trace_gradient(program, weights, inputs)
-    return {key: x for key, x in aux.items() if key != UPDATED}
+    return {key: x for key, x in aux.items() if key != UPDATED and not is_declared(x)}
 
 
 def _trace_gradient(program: ClosedJaxpr, weights: Weights, inputs: Inputs) -> None:
@@ -184,8 +191,9 @@ def _warn_of_constant_randomness(name: str, program: Any, weights: Weights, inpu
         return
 
     # The loss may make its own keys from the step, or from seeds in the batch or in its state.
-    sources = [frozenset[int]() for _ in jax.tree.leaves(weights)]
-    sources += [frozenset([0]) for _ in (*jax.tree.leaves(inputs), key)]
+    # A frozen seed gives the same numbers on purpose, as for random features.
+    sources = [frozenset[int]() for _ in jax.tree.leaves(weights.trained)]
+    sources += [frozenset([0]) for _ in (*jax.tree.leaves((weights.frozen, inputs)), key)]
     if not any(name_of(equation) == "random_bits" for equation, _ in uses_of(program, sources)):
         warn(
             f"{name} draws random numbers without its key: every worker draws the same at every step, and "

@@ -8,6 +8,8 @@ from typing import Any
 
 import jax
 
+from jaxdist.execution.loss import declared_metrics
+from jaxdist.execution.metrics import Rows
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import check_function
 from jaxdist.utils.result_warnings import warn
@@ -23,11 +25,22 @@ def call_loss(loss_fn: Callable[..., Any], model: Any, batch: PyTree, key: Any, 
     result = loss_fn(model, batch, *arguments, **keywords)
     if isinstance(result, jax.Array):
         return result, {}
-    if isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], Mapping | None):
-        loss, aux = result
-        # The order of an OrderedDict is part of the traced loss, whose digest stored runs keep.
-        return loss, aux if isinstance(aux, dict) else dict(aux or {})
-    return result
+    if not isinstance(result, tuple) or len(result) != 2:
+        return result
+
+    loss, aux = result
+    if _is_arrays(aux):  # as in `return loss, logits`
+        aux = {"aux": jax.tree.map(lambda x: Rows(x) if x.ndim else x, aux)}
+    if not isinstance(aux, Mapping | None):
+        return result
+    # The order of an OrderedDict is part of the traced loss, whose digest stored runs keep.
+    return loss, declared_metrics.prepare(aux if isinstance(aux, dict) else dict(aux or {}))
+
+
+def _is_arrays(aux: Any) -> bool:
+    """Whether a value is an array, or a tuple or a list of arrays. Anything else may be a model's state."""
+    items = aux if isinstance(aux, tuple | list) else [aux]
+    return all(isinstance(x, jax.Array) for x in items)
 
 
 def check_loss_signature(loss_fn: Any, *, of: str = "") -> None:

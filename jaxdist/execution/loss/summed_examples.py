@@ -1,4 +1,4 @@
-"""Finds results of a loss that are no means over its examples, and so change with `accumulate`.
+"""Finds results of a loss that are no means over its examples, and so change if the batch is split.
 
 As in `compared_examples.py`, an operation that is not understood causes no warning.
 """
@@ -11,11 +11,11 @@ import jax
 import numpy as np
 
 from jaxdist.execution.loss.compared_examples import ExampleAxes, follow_axes, mark_examples
+from jaxdist.execution.loss.declared_metrics import Declared
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED, Weights
 from jaxdist.jaxprs.table import CALLS, name_of
 from jaxdist.jaxprs.traversal import bodies, interpret, is_literal
-from jaxdist.utils.result_warnings import warn
 
 # These operations keep a sum a sum.
 LINEAR = ("add", "sub", "neg", "convert_element_type", "reshape", "squeeze", "reduce_sum")
@@ -41,42 +41,39 @@ class Value(NamedTuple):
     nonlinearity: str = ""
 
 
-def warn_of_summed_examples(
-    trace: LossTrace, weights: Weights, holds_examples: Sequence[bool], *, parts: int
-) -> None:
-    """Warns of a loss or a metric that is a sum over the examples, or has a row for each of them.
+class Results(NamedTuple):
+    """How the results of a loss differ from means over its examples.
 
-    The arguments are those of `warn_of_compared_examples`.
+    Attributes:
+      is_loss_summed: whether the loss is a sum.
+      nonlinearity: that of the loss; see `Value`.
+      sums: the names of the undeclared metrics that are sums.
+      rows: those of the undeclared metrics that have a row for each example.
     """
+
+    is_loss_summed: bool = False
+    nonlinearity: str = ""
+    sums: Sequence[str] = ()
+    rows: Sequence[str] = ()
+
+
+def classify_results(trace: LossTrace, weights: Weights, holds_examples: Sequence[bool]) -> Results:
+    """Finds the results that are no means; the arguments are those of `compares_examples`."""
     example_axes, rows = mark_examples(trace, weights, holds_examples)
     if rows < 2:
-        return
+        return Results()
     values = _follow(trace.program, [*map(Value, example_axes)], rows)
     loss, aux = jax.tree.structure(trace.result).unflatten(values)
-    metrics = {name: value for name, value in aux.items() if name != UPDATED}
-    named = {"the loss": loss}
-    for path, value in jax.tree.leaves_with_path(metrics, is_leaf=lambda x: isinstance(x, Value)):
-        named[f"aux{jax.tree_util.keystr(path)}"] = value
 
-    sums = [name for name, value in named.items() if value.is_sum]
-    if sums:
-        warn(
-            f"{trace.name} returns a sum over its examples in {', '.join(sums[:5])}, but accumulate={parts} "
-            f"takes the mean of the microbatches, which is {parts} times smaller; return a mean instead"
-        )
-    if loss.nonlinearity:
-        warn(
-            f"{trace.name} {loss.nonlinearity}, but accumulate={parts} does that for each microbatch, which "
-            "changes the loss and its gradient; return a plain mean, with weights from jd.data.mask_weights "
-            "in place of a mask or of class weights, or write accumulate=1"
-        )
-    with_rows = [name for name, value in named.items() if value.axes]
-    if with_rows:
-        warn(
-            f"{trace.name} returns a row for each example in {', '.join(with_rows[:5])}, but "
-            f"accumulate={parts} averages the rows of different microbatches; compute your metrics in the "
-            "loss, and return their means"
-        )
+    metrics = {name: value for name, value in aux.items() if name != UPDATED}
+    leaves = jax.tree.leaves_with_path(metrics, is_leaf=lambda x: isinstance(x, Value | Declared))
+    named = {f"aux{jax.tree_util.keystr(path)}": x for path, x in leaves if isinstance(x, Value)}
+    return Results(
+        is_loss_summed=loss.is_sum,
+        nonlinearity=loss.nonlinearity,
+        sums=[name for name, value in named.items() if value.is_sum],
+        rows=[name for name, value in named.items() if value.axes],
+    )
 
 
 def _follow(program: Any, arguments: Sequence[Value], rows: int) -> list[Value]:
@@ -134,6 +131,10 @@ def _may_divide_by_examples(equation: Any, operands: Sequence[Value], rows: int)
     for atom in factors:
         if is_literal(atom) and not np.ndim(atom.val):
             number = abs(complex(atom.val))
+            if not is_quotient and number > 1 and any(x.is_sum for x in operands):
+                return (
+                    True  # An ELBO multiplies by the size of the data set over that of the batch.
+                )
             divisor = number if is_quotient else 1 / (number or math.inf)
             multiple = divisor / rows
             if not 0.5 < multiple < math.inf:

@@ -1,23 +1,24 @@
 """Traces the loss and the gradient of one worker from shapes, as the step will call them."""
 
 from collections.abc import Collection, Mapping
+from itertools import compress
 from typing import Any
 
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
-from jaxdist.execution.loss.compared_examples import warn_of_compared_examples
 from jaxdist.execution.loss.loss_trace import LossTrace, check_loss
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
 from jaxdist.execution.loss.rounded_decay import warn_of_rounded_decay
-from jaxdist.execution.loss.summed_examples import warn_of_summed_examples
+from jaxdist.execution.loss.split_batches import warn_of_split_batch
 from jaxdist.execution.sharding.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec, microbatch_shapes
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
+from jaxdist.utils.result_warnings import ignore_warnings
 
 
 def without_axes(tree: PyTree, count: int) -> PyTree:
@@ -97,9 +98,8 @@ def check(
     if execution.accumulate > 1:
         weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
         warn_of_averaged_state(trace, weights, inputs)
-        holds_examples = batch_axes.mark_example_leaves(execution.batch_axes, rows)
-        warn_of_compared_examples(trace, weights, holds_examples, parts=execution.accumulate)
-        warn_of_summed_examples(trace, weights, holds_examples, parts=execution.accumulate)
+    if not spec.loss.is_private:  # Its loss gets one example at a time.
+        _warn_of_split_batch(spec, mesh, params, rows)
 
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
@@ -107,6 +107,32 @@ def check(
     is_changed = execution.accumulate > 1 or execution.compute_dtype is not None
     if is_changed and isinstance(rows, Mapping) and rows.keys() & aux.keys():
         batch_axes.check_returned(execution.batch_axes, rows, check_with_batch(rows))
+
+
+def _warn_of_split_batch(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> None:
+    leaves, structure = jax.tree.flatten(rows)
+    marks = batch_axes.mark_example_leaves(spec.execution.batch_axes, rows)
+    holds_examples = [mark and x.ndim > 0 for mark, x in zip(marks, leaves, strict=True)]
+
+    def join_workers(x: Any, has_examples: bool) -> Any:
+        if not has_examples:
+            return x
+        return jax.ShapeDtypeStruct((spec.workers * x.shape[0], *x.shape[1:]), x.dtype)
+
+    def takes_global_batch() -> bool:
+        if len({x.shape[0] for x in compress(leaves, holds_examples)}) > 1:
+            return False
+        global_batch = structure.unflatten(map(join_workers, leaves, holds_examples))
+        try:
+            with ignore_warnings():
+                loss_trace(spec, mesh, params, global_batch)
+        except Exception:  # A loss may fail for other shapes in any way.
+            return False
+        return True
+
+    trace = loss_trace(spec, mesh, params, rows)
+    weights, _ = loss_arguments(params, rows)
+    warn_of_split_batch(spec, trace, weights, holds_examples, takes_global_batch=takes_global_batch)
 
 
 def _make_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:

@@ -28,12 +28,7 @@ from jaxdist.run.memory import is_large
 from jaxdist.run.metrics import packed_metrics, worker_metrics
 from jaxdist.run.metrics.packed_metrics import Metrics, PackedMetrics, count_steps
 from jaxdist.run.metrics.recorder import Recorder, recording
-from jaxdist.run.metrics.schedules import (
-    ScheduleValues,
-    describe_paused_rate,
-    is_paused_by_spikes,
-    may_pause_rate,
-)
+from jaxdist.run.metrics.schedules import ScheduleValues, describe_stalled_schedule
 from jaxdist.run.record.run_folder import IS_LAST
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
@@ -125,8 +120,7 @@ class Tracker:
             *evaluations,
         }
         self._schedule_values = ScheduleValues(run.experiment.schedules, run.experiment.steps)
-        self._is_rate_paused = is_paused_by_spikes(run.experiment.schedules, run.state)
-        self._may_warn_of_rate = may_pause_rate(run.experiment.schedules, run.state)
+        self._has_checked_schedule = False
         self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
 
         # The training metrics that are on their way to the host.
@@ -271,7 +265,6 @@ class Tracker:
         finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
         with self._suggest_replay():
             worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
-        self._warn_of_paused_rate(state)
 
         self._recorder.sync()
         extra = {
@@ -307,13 +300,17 @@ class Tracker:
             )
         return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned_metrics)
 
-    def _warn_of_paused_rate(self, state: State) -> None:
-        if not self._may_warn_of_rate:
-            return
-        message = describe_paused_rate(self.run.experiment.schedules, state)
-        if message:
-            self._may_warn_of_rate = False
-            warn_in_first_process(message)
+    def _look_up_schedules(self, step: int, counts: Sequence[int]) -> dict[str, float]:
+        optimizer = self.run.trainer.algorithm.inner
+        counts_pushes = any(count > step for count in counts)
+        if counts_pushes and optimizer is not None and not self._has_checked_schedule:
+            self._has_checked_schedule = True
+            message = describe_stalled_schedule(
+                optimizer, self.run.params, self.run.experiment.steps
+            )
+            if message:
+                warn_in_first_process(message)
+        return self._schedule_values.look_up(step, counts)
 
     def _fetch_records(self, packed: PackedMetrics) -> Iterator[StepRecord]:
         """Reads the metrics of some calls, and adds the values of the schedules and the bytes sent."""
@@ -324,13 +321,14 @@ class Tracker:
 
         with self._suggest_replay():
             records = worker_metrics.step_records(
-                packed, run.trainer, run.params, taken=self._reserved_names
+                packed,
+                run.trainer,
+                run.params,
+                taken=self._reserved_names,
+                look_up_schedules=self._look_up_schedules,
             )
             for step, metrics in records:
-                # The optimizer's schedule pauses in a skipped step, which shifts all later learning rates.
-                skipped = round(metrics.get("skipped_steps", 0)) if self._is_rate_paused else 0
-                rates = self._schedule_values.look_up(step, skipped=skipped)
-                yield step, {**metrics, **rates}, sent[step - first_step]
+                yield step, metrics, sent[step - first_step]
 
     @contextlib.contextmanager
     def _suggest_replay(self) -> Iterator[None]:

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.execution.loss.declared_metrics import Declared, is_declared
 from jaxdist.type_aliases import PyTree
 
 # The metrics returned by `trainer.step` with `metrics="workers"` and `finite=True`. Those of `trainer.steps`
@@ -31,12 +32,14 @@ class CallMetrics(NamedTuple):
     """The metrics of one call that go into records. After a scan, each has a leading axis of steps.
 
     Attributes:
+      declared: the scalar metrics that are no plain means, by name: leaves `[workers]`.
       shared: the scalars of the algorithm's report, by name.
       values: the scalar metrics of loss and aux, by name: `[workers]`.
       active: whether each worker has taken part: `[workers]`; None if all have.
       finite: whether each worker's loss and gradient are finite: `[workers, 1 + leaves]`.
     """
 
+    declared: dict[str, Declared]
     shared: dict[str, Any]
     values: dict[str, Any]
     active: Any
@@ -49,7 +52,8 @@ class PackedMetrics(NamedTuple):
     Attributes:
       calls: the metrics of each call, by its first step.
       array: `[steps, workers, columns]` in every process, with further steps as padding. The columns are the
-        parts of `shared` and of `values`, each sorted by name, then `active`, and whether all is finite.
+        parts of `declared`, `shared` and `values`, each sorted by name, then `active`, and whether all is
+        finite.
     """
 
     calls: dict[int, CallMetrics]
@@ -79,11 +83,13 @@ def _select_scalars(metrics: Metrics) -> CallMetrics:
     shared = {
         name: x for name, x in metrics.items() if name not in PER_WORKER and x.ndim == step_axes
     }
-    values = scalar_metrics(metrics["workers"], axes=step_axes + 1)
-    return CallMetrics(shared, values, metrics.get("active"), metrics["finite"])
+    scalars = scalar_metrics(metrics["workers"], axes=step_axes + 1)
+    declared = {name: x for name, x in scalars.items() if is_declared(x)}
+    values = {name: x for name, x in scalars.items() if name not in declared}
+    return CallMetrics(declared, shared, values, metrics.get("active"), metrics["finite"])
 
 
-def scalar_metrics(values: PyTree, *, axes: int = 1) -> dict[str, jax.Array]:
+def scalar_metrics(values: PyTree, *, axes: int = 1) -> dict[str, Any]:
     """The scalar metrics in loss and aux, by name; nested names are joined with dots.
 
     A record has the parts of a complex metric as NAME.real and NAME.imag.
@@ -96,11 +102,11 @@ def scalar_metrics(values: PyTree, *, axes: int = 1) -> dict[str, jax.Array]:
     >>> list(scalar_metrics({"loss": ones, "heads": {"left": ones, "map": np.ones((4, 8))}, "no": None}))
     ['heads.left', 'loss']
     """
-    leaves = jax.tree_util.tree_leaves_with_path(values)
+    leaves = jax.tree_util.tree_leaves_with_path(values, is_leaf=is_declared)
     return {
         jax.tree_util.keystr(path, simple=True, separator="."): x
         for path, x in leaves
-        if x.ndim == axes
+        if jax.tree.leaves(x)[0].ndim == axes
     }
 
 
@@ -167,7 +173,8 @@ def _pack_with(numpy: Any, calls: Sequence[CallMetrics]) -> Any:
     shared = [
         numpy.broadcast_to(x[:, None], is_finite.shape) for x in jax.tree.leaves(steps.shared)
     ]
-    parts = [part for x in (*shared, *jax.tree.leaves(steps.values)) for part in _split(x)]
+    arrays = jax.tree.leaves((steps.declared, shared, steps.values))
+    parts = [part for x in arrays for part in _split(x)]
     dtype = jnp.result_type(float)
     return numpy.stack([x.astype(dtype) for x in (*parts, is_active, is_finite)], axis=-1)
 

@@ -1,19 +1,21 @@
 """Evaluates optax schedules, such as the learning rate, at the steps of a run, to record them."""
 
-from collections.abc import Mapping
-from typing import Any
+from collections import Counter
+from collections.abc import Mapping, Sequence
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState
+from jaxdist.algorithms.optax_tools.schedule_counts import map_counts
 from jaxdist.errors import Refused
-from jaxdist.execution.gradient_report import RATE
+from jaxdist.execution.gradient_report import RATE, norm
 from jaxdist.type_aliases import PyTree, Schedule
 
 BLOCK_STEPS = 1024
+# Below this share of its largest learning rate, a run hardly learns.
+STALLED_SHARE = 0.05
 
 
 def check_schedules(schedules: object) -> None:
@@ -50,45 +52,33 @@ def _check_number(name: str, schedule: Schedule) -> None:
     jax.eval_shape(value, jax.ShapeDtypeStruct((), jnp.int32))
 
 
-def is_paused_by_spikes(schedules: Mapping[str, Schedule], state: PyTree) -> bool:
-    """Whether the recorded learning rate lags behind the steps by the metric `skipped_steps`.
+def describe_stalled_schedule(
+    optimizer: optax.GradientTransformation, params: PyTree, steps: int
+) -> str:
+    """A warning for an optimizer that counts pushes, if its schedule ends near zero within so many counts.
 
-    That metric adds up all `jd.skip_spikes` of a state, so there must be only one, around a schedule.
+    An optimizer hides its schedule, so this compares its updates of a tiny model at several counts.
     """
-    guards = _find_states(state, SkipSpikesState)
-    return RATE in schedules and len(guards) == 1 and _has_schedule(guards[0])
 
+    def measure_update(count: jax.Array) -> jax.Array:
+        ones = jax.tree.map(lambda x: jnp.ones((2,) * x.ndim, x.dtype), params)
+        state = map_counts(lambda old: count.astype(old.dtype), optimizer.init(ones))
+        updates, _ = optimizer.update(ones, state, ones)
+        return norm(updates)
 
-def may_pause_rate(schedules: Mapping[str, Schedule], state: PyTree) -> bool:
-    """Whether a learning rate is recorded, and the optimizer can skip steps."""
-    return RATE in schedules and bool(
-        _find_states(state, optax.ApplyIfFiniteState | SkipSpikesState)
-    )
-
-
-def describe_paused_rate(schedules: Mapping[str, Schedule], state: PyTree) -> str:
-    """A warning if skipped steps have paused a schedule, but not its records; otherwise empty."""
-    guards = _find_states(state, optax.ApplyIfFiniteState)
-    counts = [x.total_notfinite for x in guards if _has_schedule(x)]
-    if not is_paused_by_spikes(schedules, state):
-        counts += [x.skipped for x in _find_states(state, SkipSpikesState) if _has_schedule(x)]
-    skipped = max((int(jnp.max(count)) for count in jax.tree.leaves(counts)), default=0)
-    if not skipped:
+    counts = np.append(np.linspace(0, steps, 17), min(8 * steps, 2**31 - 1)).astype(np.int32)
+    try:
+        with jax.transfer_guard("allow"):
+            *earlier, last, later = np.asarray(jax.jit(jax.vmap(measure_update))(counts))
+    except Exception:  # An optimizer that was made for certain shapes may raise any exception.
+        return ""
+    if last != later or not last < STALLED_SHARE * max(earlier):
         return ""
     return (
-        f"the optimizer has skipped {skipped:,} steps, in which its schedule paused, so the recorded {RATE} "
-        "is ahead of the applied one; to record that, leave it out of schedules=, and write for example "
-        "optax.inject_hyperparams(optax.adam)(schedule)"
+        f"the learning rate schedule ends near zero within {steps:,} updates, but a parameter server counts "
+        "an update for each push of any worker, so the model stops learning before the run ends; give the "
+        'algorithm schedule_unit="steps"'
     )
-
-
-def _has_schedule(state: PyTree) -> bool:
-    kinds = optax.ScaleByScheduleState | optax.InjectStatefulHyperparamsState
-    return bool(_find_states(state, kinds))
-
-
-def _find_states(state: PyTree, kind: Any) -> list[Any]:
-    return [x for x in jax.tree.leaves(state, lambda x: isinstance(x, kind)) if isinstance(x, kind)]
 
 
 class ScheduleValues:
@@ -96,46 +86,59 @@ class ScheduleValues:
 
     Example:
       >>> values = ScheduleValues({"learning_rate": lambda count: 1.0 / (1 + count)}, steps=9)
-      >>> values.look_up(4), values.look_up(4, skipped=2)
+      >>> values.look_up(4), values.look_up(4, counts=[1])
       ({'learning_rate': 0.25}, {'learning_rate': 0.5})
     """
 
     def __init__(self, schedules: Mapping[str, Schedule], steps: int) -> None:
         self._schedules = schedules
         self._last_count = steps - 1
+        self._counts_per_step = 1.0
         # The values of each schedule for `BLOCK_STEPS` counts of updates, by the number of that block.
         self._blocks: dict[tuple[str, int], jax.Array | np.ndarray] = {}
 
     def prefetch(self, step: int) -> None:
         """Dispatches the programs for the steps around this one, so that a report need not start any."""
         for name in self._schedules:
-            self._start_block(name, max(step - 1, 0) // BLOCK_STEPS)
+            count = max(step - 1, 0)
+            if name == RATE:
+                count = round(count * self._counts_per_step)
+            self._start_block(name, count // BLOCK_STEPS)
 
-    def look_up(self, step: int, *, skipped: int = 0) -> dict[str, float]:
+    def look_up(self, step: int, counts: Sequence[int] = ()) -> dict[str, float]:
         """The value of each schedule at a step.
 
         Args:
           step: counted from 1, as in the metrics of a run; optax counts updates from 0.
-          skipped: the steps for which the schedule of the learning rate has paused.
+          counts: those of the workers' optimizers before the step, at which they have evaluated the learning
+            rate. Without any, the learning rate follows the step too.
         """
+        if counts and max(counts) > self._last_count:  # A parameter server counts further.
+            self._last_count = np.iinfo(np.int32).max
+            self._blocks.clear()
+        if counts and step > 1:
+            self._counts_per_step = max(counts) / (step - 1)
+
         values = {}
         for name in self._schedules:
-            count = step - 1
-            if name == RATE:
-                count -= skipped
-            number, offset = divmod(count, BLOCK_STEPS)
-            self._start_block(name, number)
-            block = np.asarray(self._blocks[name, number], np.float64)
-            self._blocks[name, number] = block
-            values[name] = float(block[offset])
+            uses = Counter(counts if name == RATE and counts else [step - 1])
+            shares = {count: workers / uses.total() for count, workers in uses.items()}
+            values[name] = sum(share * self._read(name, count) for count, share in shares.items())
         return values
+
+    def _read(self, name: str, count: int) -> float:
+        number, offset = divmod(count, BLOCK_STEPS)
+        self._start_block(name, number)
+        block = np.asarray(self._blocks[name, number], np.float64)
+        self._blocks[name, number] = block
+        return float(block[offset])
 
     def _start_block(self, name: str, number: int) -> None:
         if (name, number) in self._blocks:
             return
-        counts = number * BLOCK_STEPS + np.arange(BLOCK_STEPS)
+        counts = number * BLOCK_STEPS + np.arange(BLOCK_STEPS, dtype=np.int32)
         # A schedule may be undefined after the end of the run.
-        valid_counts = np.minimum(counts, self._last_count).astype(np.int32)
+        valid_counts = np.minimum(counts, self._last_count)
         self._blocks[name, number] = _values(self._schedules[name], jnp.asarray(valid_counts))
 
 

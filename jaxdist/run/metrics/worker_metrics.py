@@ -1,6 +1,6 @@
 """Averages the workers' metrics into a record for each step, and checks them for NaN and infinity."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,6 +10,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.errors import NotFinite
+from jaxdist.execution.gradient_report import SCHEDULE_COUNT
+from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.private_gradient import SAMPLE_SIZE
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.memory import is_large
@@ -35,6 +37,7 @@ def step_records(
     params: PyTree,
     *,
     taken: Collection[str] = RESERVED_NAMES,
+    look_up_schedules: Callable[[int, Sequence[int]], dict[str, float]] = lambda step, counts: {},
 ) -> Iterator[tuple[int, dict[str, float]]]:
     """Reads packed metrics, and yields a record for each step.
 
@@ -45,6 +48,7 @@ def step_records(
       packed: a result of `packed_metrics.pack`.
       params: parameters, for the names of the leaves.
       taken: reserved names, see `name_in_record`.
+      look_up_schedules: returns further values for a step, given the counts of the active workers' schedules.
 
     Yields:
       `(step, record)`, in order.
@@ -56,7 +60,10 @@ def step_records(
     steps_per_call = count_steps(example)
     array = np.asarray(packed.array)[: len(packed.calls) * steps_per_call]
     is_finite = np.all(array[..., -1] > 0, axis=1)
+    is_active = array[..., -2] > 0
 
+    declared, array = _split_off_declared(array, example.declared)
+    schedule_counts = declared.pop(SCHEDULE_COUNT, None)
     shared_columns = count_columns(example.shared.values())
     shared = _join_parts(
         array[:, 0, :shared_columns].astype(np.float64), example.shared, array.dtype
@@ -64,6 +71,8 @@ def step_records(
     is_private = trainer.spec.loss.is_private
     average = _weigh_samples if is_private else _means
     means = average(array[..., shared_columns:], example.values)
+    for name, metric in declared.items():
+        means[name] = declared_metrics.merge(metric, 1, where=is_active, numpy=np).value.tolist()
     taken = {*taken, *shared}
     means = {name_in_record(name, taken): values for name, values in means.items()}
 
@@ -80,10 +89,22 @@ def step_records(
                 record = {
                     name: x for name, x in record.items() if name in (*OF_UPDATE, SAMPLE_SIZE)
                 }
-            yield (
-                first_step + offset,
-                record | {name: values[row] for name, values in shared.items()},
-            )
+            record |= {name: values[row] for name, values in shared.items()}
+            counts = []
+            if schedule_counts is not None:
+                counts = schedule_counts.value[row, is_active[row]].astype(int).tolist()
+            yield first_step + offset, record | look_up_schedules(first_step + offset, counts)
+
+
+def _split_off_declared(packed: np.ndarray, like: PyTree) -> tuple[PyTree, np.ndarray]:
+    """The declared metrics, leaves float64 `[steps, workers]`, and the other columns of a packed array."""
+    columns = iter(np.moveaxis(packed, -1, 0))
+
+    def read(x: Any) -> np.ndarray:
+        column = next(columns).astype(np.float64)
+        return HALF * column + next(columns) if is_split(x) else column
+
+    return jax.tree.map(read, like), packed[..., count_columns(jax.tree.leaves(like)) :]
 
 
 def _means(packed: np.ndarray, values: Mapping[str, Any]) -> dict[str, list[float]]:

@@ -105,14 +105,17 @@ def test_the_recorded_rate_is_the_applied_one_after_a_spike(
     assert [line["count"] for line in runs.lines(tmp_path)] == [*range(10)]
 
 
+@pytest.mark.medium
+def test_the_recorded_rate_is_the_applied_one_after_a_nan(tmp_path, standard_promotion):
+    train_with_a_bad_step(tmp_path, optax.apply_if_finite(optax.sgd(SCHEDULE), 3), np.nan)
+    assert_rates_were_applied(tmp_path)
+
+
 @pytest.mark.slow
-def test_a_rate_that_a_nan_has_paused_gets_a_warning_whose_fix_works(tmp_path, standard_promotion):
-    optimizer = optax.apply_if_finite(optax.sgd(SCHEDULE), 3)
-    with pytest.warns(jd.ResultWarning, match="skipped 1 steps.*inject_hyperparams"):
-        train_with_a_bad_step(tmp_path / "named", optimizer, np.nan)
+def test_an_injected_rate_is_the_applied_one_after_a_nan(tmp_path, standard_promotion):
     optimizer = optax.apply_if_finite(optax.inject_hyperparams(optax.sgd)(SCHEDULE), 3)
-    train_with_a_bad_step(tmp_path / "injected", optimizer, np.nan, schedules={})
-    assert_rates_were_applied(tmp_path / "injected")
+    train_with_a_bad_step(tmp_path, optimizer, np.nan, schedules={})
+    assert_rates_were_applied(tmp_path)
 
 
 def test_compiling_is_in_no_rate(made):

@@ -1,0 +1,117 @@
+"""A declared metric has the value of the whole batch, however that is split."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jaxdist as jd
+
+SGD = optax.sgd(0.0)
+# The first four examples are masked, so some workers and microbatches have a mean of NaN.
+X = -1 - np.random.default_rng(0).random((16, 3), np.float32)
+MASK = np.arange(3) < np.int32([0, 0, 0, 0, 3, 1, 2, 2, 3, 3, 3, 1, 0, 1, 2, 3])[:, None]
+BATCH = {"x": X, "mask": MASK}
+
+
+def loss_fn(w, batch):
+    x, mask = batch["x"], batch["mask"]
+    return ((x - w) ** 2).mean(), {
+        "plain": x.mean(),
+        "tokens": jd.metrics.Sum(mask.sum()),
+        "columns": jd.metrics.Sum(x.sum(0)),
+        "nested": {"largest": jd.metrics.Max(x.max())},
+        "masked": jd.metrics.Mean(x.mean(where=mask), weight=mask.sum()),
+        "classes": jd.metrics.Rows(x.argmax(-1)),
+    }
+
+
+def assert_metrics_of(metrics, rows=slice(None)):
+    x, mask = X[rows].astype(np.float64), MASK[rows]
+    assert metrics["tokens"] == mask.sum()
+    assert metrics["nested"]["largest"] == x.max().item()
+    np.testing.assert_allclose(metrics["plain"], x.mean(), rtol=1e-6)
+    np.testing.assert_allclose(metrics["columns"], x.sum(0), rtol=1e-6)
+    np.testing.assert_allclose(metrics["masked"], x[mask].mean(), rtol=1e-6)
+    np.testing.assert_array_equal(metrics["classes"][rows], x.argmax(-1))
+    assert metrics["classes"].dtype == metrics["tokens"].dtype == np.int32
+
+
+def make_mesh(devices):
+    return jax.sharding.Mesh(jax.devices()[:devices], ("worker",))
+
+
+@pytest.mark.parametrize(
+    "algorithm", [jd.all_reduce(SGD), jd.local_sgd(SGD, period=2)], ids=["mean", "local"]
+)
+@pytest.mark.parametrize(
+    ("workers", "devices", "options"),
+    [
+        (1, None, {"spread_examples": True, "accumulate": 2}),
+        (4, 4, {}),
+        (4, 2, {"accumulate": 2}),
+        (4, 2, {"reproducible": True}),
+    ],
+)
+def test_a_step_reports_the_metrics_of_the_whole_batch(algorithm, workers, devices, options):
+    mesh = devices and make_mesh(devices)
+    trainer = jd.execute(algorithm, loss_fn, workers=workers, mesh=mesh, **options)
+    _, metrics = trainer.step(trainer.init(0.0), jd.data.shard_batch(BATCH, workers))
+    assert_metrics_of(jax.device_get(metrics))
+
+
+@pytest.mark.parametrize("reproducible", [False, True])
+def test_a_scan_counts_only_the_workers_of_each_step(reproducible):
+    algorithm = jd.downpour(SGD, clock=jd.clock.speeds([1.0, 0.5]))
+    trainer = jd.execute(algorithm, loss_fn, workers=2, reproducible=reproducible)
+    batches = jax.tree.map(lambda x: np.stack([x, x]), jd.data.shard_batch(BATCH, 2))
+    _, metrics = trainer.steps(trainer.init(0.0), batches)
+    assert_metrics_of(jax.tree.map(lambda x: np.asarray(x)[0], metrics), slice(8))
+    assert_metrics_of(jax.tree.map(lambda x: np.asarray(x)[1], metrics))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_run_records_the_metrics_of_the_whole_batch(tmp_path, standard_promotion, is_private):
+    # With all records in a batch, a private run samples each of them.
+    stream = jd.data.Stream(BATCH, np.arange(16).reshape(2, 8), batch_size=8, seed=0)
+    experiment = jd.Experiment(
+        algorithm=jd.all_reduce(SGD),
+        task=jd.tasks.Task(init=lambda key: jnp.zeros(()), loss_fn=loss_fn, stream=stream),
+        steps=2,
+        workers=2,
+        writers=[],
+        execution=jd.Execution(accumulate=2),
+        privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=10) if is_private else None,
+    )
+    history = jd.train(experiment, tmp_path, verbose=False).history
+    np.testing.assert_array_equal(history["tokens"], MASK.sum())
+    np.testing.assert_array_equal(history["nested.largest"], X.max())
+    np.testing.assert_allclose(history["masked"], X[MASK].mean(), rtol=1e-6)
+    np.testing.assert_allclose(history["plain"], X.mean(), rtol=1e-6)
+
+
+def test_arrays_after_the_loss_come_back_for_all_examples():
+    def loss_with_outputs(w, x):
+        return ((x - w) ** 2).mean(), (2 * x, x.mean())
+
+    trainer = jd.execute(jd.all_reduce(SGD), loss_with_outputs, workers=2, accumulate=2)
+    _, metrics = trainer.step(trainer.init(0.0), jd.data.shard_batch(X, 2))
+    doubled, mean = metrics["aux"]
+    np.testing.assert_array_equal(doubled, 2 * X)
+    np.testing.assert_allclose(mean, X.mean(), rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("loss", "message"),
+    [
+        (lambda w, x: (w, {"a": jd.metrics.Mean(x.mean(), weight=x)}), r"weight=mask.sum\(\)"),
+        (lambda w, x: (w, {"a": jd.metrics.Sum({"b": x})}), "has a dict"),
+        (lambda w, x: (jd.metrics.Mean(w, weight=2), {}), "mask_weights"),
+    ],
+)
+def test_a_wrong_declaration_gets_its_fix(loss, message):
+    trainer = jd.execute(jd.all_reduce(SGD), loss, workers=2)
+    with pytest.raises(jd.Refused, match=message):
+        trainer.check(trainer.abstract_state(0.0), jd.data.shard_batch(X, 2))

@@ -1,0 +1,94 @@
+"""The recorded learning rate is the one that has moved the model, also on a parameter server."""
+
+from functools import partial
+
+import numpy as np
+import optax
+import pytest
+
+import jaxdist as jd
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+
+STEPS, WORKERS = 12, 4
+CLOCK = jd.clock.constant(WORKERS)
+SCHEDULE = optax.linear_schedule(1.0, 0.0, STEPS)
+
+
+def falling(counts, length=STEPS):
+    return np.maximum(1 - np.asarray(counts) / length, 0)
+
+
+def loss_fn(x, batch):
+    return -x.sum()
+
+
+def train(folder, algorithm, schedule=None):
+    stream = jd.data.Stream(np.zeros(4, np.float32), [[0], [1], [2], [3]], batch_size=1, seed=0)
+    task = jd.tasks.Task(init=lambda key: np.zeros(4, np.float32), loss_fn=loss_fn, stream=stream)
+    schedules = {"learning_rate": schedule} if schedule else {}
+    experiment = jd.Experiment(
+        algorithm=algorithm,
+        task=task,
+        steps=STEPS,
+        workers=WORKERS,
+        writers=[],
+        schedules=schedules,
+    )
+    return jd.train(experiment, folder, verbose=False)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        jd.downpour,
+        pytest.param(partial(jd.downpour, server="sharded"), marks=pytest.mark.medium),
+        pytest.param(jd.hogwild, marks=pytest.mark.slow),
+        pytest.param(partial(jd.stale_synchronous, bound=1), marks=pytest.mark.slow),
+        pytest.param(partial(jd.delay_compensated, strength=0.0), marks=pytest.mark.slow),
+    ],
+)
+@pytest.mark.parametrize(
+    "sgd", [optax.sgd, optax.inject_hyperparams(optax.sgd)], ids=["plain", "injected"]
+)
+def test_all_pushes_of_a_step_get_its_rate(make, sgd):
+    algorithm = make(sgd(SCHEDULE), clock=CLOCK, schedule_unit="steps")
+    trainer = jd.execute(algorithm, loss_fn, workers=WORKERS)
+    state, _ = trainer.steps(trainer.init(np.zeros(4, np.float32)), np.zeros((STEPS, WORKERS)))
+    np.testing.assert_allclose(trainer.readout(state), WORKERS * falling(range(STEPS)).sum(), 1e-6)
+
+
+@pytest.mark.medium
+def test_a_schedule_that_stalls_a_server_gets_a_warning_whose_fix_works(tmp_path):
+    downpour = partial(jd.downpour, optax.sgd(SCHEDULE), clock=CLOCK)
+    with pytest.warns(jd.ResultWarning, match='schedule_unit="steps"'):
+        stalled = train(tmp_path / "pushes", downpour(), SCHEDULE)
+    expected = falling(WORKERS * np.arange(STEPS))
+    np.testing.assert_allclose(stalled.history["learning_rate"], expected, atol=1e-6)
+
+    fixed = train(tmp_path / "steps", downpour(schedule_unit="steps"), SCHEDULE)
+    np.testing.assert_allclose(fixed.history["learning_rate"], falling(range(STEPS)), atol=1e-6)
+
+
+@pytest.mark.slow
+def test_the_warning_needs_no_recorded_schedule(tmp_path):
+    optimizer = optax.adamw(optax.warmup_cosine_decay_schedule(0, 0.1, 2, STEPS))
+    with pytest.warns(jd.ResultWarning, match="stops learning"):
+        train(tmp_path, jd.downpour(optimizer, clock=CLOCK))
+
+
+@pytest.mark.medium
+def test_a_schedule_over_all_pushes_gets_no_warning(tmp_path):
+    schedule = optax.linear_schedule(1.0, 0.0, WORKERS * STEPS)
+    outcome = train(tmp_path, jd.downpour(optax.sgd(schedule), clock=CLOCK), schedule)
+    np.testing.assert_allclose(outcome.history["learning_rate"], falling(range(STEPS)), atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "make", [jd.all_reduce, jd.sharded_all_reduce, partial(jd.sharded_all_reduce, unit="leaf")]
+)
+def test_the_rate_of_an_accumulating_optimizer_advances_with_its_updates(tmp_path, make):
+    outcome = train(tmp_path, make(optax.MultiSteps(optax.sgd(SCHEDULE), 3)), SCHEDULE)
+    expected = falling(np.arange(STEPS) // 3)
+    np.testing.assert_allclose(outcome.history["learning_rate"], expected, atol=1e-6)
