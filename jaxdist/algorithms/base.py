@@ -10,6 +10,7 @@ import optax
 
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools import extra_arguments
+from jaxdist.algorithms.optax_tools.local_skips import drop_skipped_update
 from jaxdist.algorithms.optax_tools.optimizer_states import find_raw_keys
 from jaxdist.communication import reduction
 from jaxdist.communication.reduction import shards
@@ -447,7 +448,10 @@ def updates(
     # parameters would all-reduce the loss even if it does not use it.
     if objective is None and not depends_on_last_argument(update, *operands, value):
         value = None
-    return isolate(update)(*operands, value)
+    u, new_state = isolate(update)(*operands, value)
+    if traced_objective is None:  # This is no step along the worker's own loss.
+        return u, new_state
+    return drop_skipped_update(u, new_state, inner_state)
 
 
 def depends_on_last_argument(function: Callable[..., Any], *args: PyTree) -> bool:

@@ -62,6 +62,13 @@ WRAPPED = re.compile(r"^(shared|local)((?:\.algorithm)+)")
 # trained parameters.
 BEGIN_AT_ZERO = r"(shared|local)\.(key_changes|lags|personal_lags|gap)\b.*"
 
+# Only a state for float16 has these leaves, and the same checkpoint serves every compute dtype.
+LOSS_SCALE = (
+    "local.loss_scale.exponent",
+    "local.loss_scale.finite_steps",
+    "local.loss_scale.overflows",
+)
+
 # The migrations, by the number of the older format. A leaf that no migration matches is the same in both
 # formats.
 MIGRATIONS: Mapping[int, Sequence[Migration]] = {
@@ -159,12 +166,12 @@ def origins(
 
 
 def added(name: str, stored: Collection[str]) -> Origin | None:
-    """The origin of a leaf that release 0.2.0 did not store; None for any other leaf.
+    """The origin of a loss scale, or of a leaf that release 0.2.0 did not store; None for any other leaf.
 
     >>> added("local.key_changes['key']", []), added("local.params", [])
     (Origin(sources=(), compute=None), None)
     """
-    if re.fullmatch(BEGIN_AT_ZERO, _inside(name), re.DOTALL):
+    if name in LOSS_SCALE or re.fullmatch(BEGIN_AT_ZERO, _inside(name), re.DOTALL):
         return Origin(())
     if not _inside(name).startswith("shared.average"):
         return None

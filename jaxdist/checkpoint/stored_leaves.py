@@ -140,6 +140,7 @@ def _check(
     """Rejects a step that lacks a needed leaf, has an unused leaf, or has other shapes."""
     stored = {name: what for name, *what in saved}
     used = {name for origin in origins for name in origin.sources}
+    used |= stored.keys() & migrations.LOSS_SCALE
     if used - stored.keys() if partial else used != stored.keys():
         checks.check_fits(step, saved, wanted)
         raise Refused(f"step {step}: {sorted(used ^ stored.keys())[:3]} would be lost")

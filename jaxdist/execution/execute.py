@@ -20,7 +20,7 @@ from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
 from jaxdist.execution.idle_devices import describe_idle_devices
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss.after_update import find_teachers
-from jaxdist.execution.loss.mixed_precision import MixedPrecision
+from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.signatures import bind_step, check_loss_signature, warn_of_default
 from jaxdist.execution.loss.traced_loss import TracedLoss
 from jaxdist.execution.private_gradient import private_gradient
@@ -82,8 +82,8 @@ def execute(
       seed: seed of the random keys. Step t uses `fold_in(key(seed), t)`; the loss of worker i gets that key
         folded with i. Keys always use threefry, because the numbers that "rbg" draws depend on the layout.
       accumulate: number of microbatches per step; only one is in memory at a time.
-      compute_dtype: dtype of parameters and examples inside the loss, for example `jnp.bfloat16`. A
-        `jd.MixedPrecision` exempts some arrays.
+      compute_dtype: dtype of parameters and examples inside the loss, for example `jnp.bfloat16`.
+        `jnp.float16` comes with dynamic loss scaling. A `jd.MixedPrecision` exempts some arrays.
       batch_axes: which leaves of a batch hold examples, like `in_axes` of `jax.vmap`.
       reproducible: give the same bits on any number of devices.
       finite: report which losses and gradients are finite.
@@ -241,6 +241,12 @@ def build_trainer(
         # source locations, and hosts may keep their files in different folders.
         jax.config.update("jax_traceback_in_locations_limit", 0)
 
+    if execution.compute_dtype is not None:
+        precision = resolve_precision(execution.compute_dtype, loss_fn)
+        if clipping is not None:  # A scale that follows the gradients would reveal records.
+            precision = precision._replace(loss_scale=None)
+        execution = execution._replace(compute_dtype=precision)
+
     axes = WorkerAxes.of_mesh(mesh)
     traced = TracedLoss(loss_fn, axes)
     private = None
@@ -286,18 +292,14 @@ def make_local_loss(
 ) -> LocalLoss:
     """The loss and gradient of one worker with these options, from a function like `TracedLoss`."""
     examples = partial(axes_of_batch.mark_example_leaves, execution.batch_axes)
-    if isinstance(execution.compute_dtype, MixedPrecision):
-        dtype, keep = execution.compute_dtype
-    else:
-        dtype = execution.compute_dtype
-        keep = ()
-
+    dtype, keep, keep_batch, _ = resolve_precision(execution.compute_dtype)
     return local_loss(
         loss,
         microbatches=execution.accumulate,
         dtype=dtype,
         examples=examples,
         keep_dtype=as_tuple("keep", keep),
+        keep_batch=keep_batch,
         teachers=partial(find_teachers, None if dtype is None else untrained.after_update),
         private=private,
     )

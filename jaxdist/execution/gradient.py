@@ -10,6 +10,7 @@ from jax import lax
 
 from jaxdist import worker
 from jaxdist.execution.loss import counters, declared_metrics, exact_tables
+from jaxdist.execution.loss.mixed_precision import mark_kept_entries
 from jaxdist.execution.loss.model_calls import (
     UPDATED,
     Inputs,
@@ -65,6 +66,7 @@ def local_loss(
     dtype: Any,
     examples: Callable[[PyTree], list[bool]],
     keep_dtype: tuple[Any, ...] = (),
+    keep_batch: Any = (),
     teachers: Callable[[Weights, Inputs], Collection[int]] = lambda *_: (),
     private: Callable[..., Any] | None = None,
 ) -> LocalLoss:
@@ -77,20 +79,26 @@ def local_loss(
       examples: `examples(batch)` -> for each leaf whether it holds examples. Leaves without examples are
         passed whole to every microbatch.
       keep_dtype: the selectors of the parameters that are not cast.
+      keep_batch: the names of the entries of the batch that are not cast.
       teachers: returns the indices of the mutable arrays that are cast like parameters.
       private: `private(loss, weights, inputs, key)` replaces the gradient; see `private_gradient`.
     """
 
     def mark_examples(inputs: Inputs) -> list[bool]:
         """For each leaf of the inputs, whether it holds examples."""
-        other_leaves = jax.tree.leaves((inputs.mutable, inputs.step))
+        other_leaves = jax.tree.leaves((inputs.mutable, inputs.step, inputs.loss_scale))
         return examples(inputs.batch) + [False] * len(other_leaves)
 
     def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
+        inputs = inputs._replace(loss_scale=None)
         cast_array = partial(_cast, dtype=dtype)
         teacher_indices = teachers(weights, inputs)
         weights, inputs = cast_weights(cast_array, weights, inputs, keep_dtype, teacher_indices)
-        return weights, _map_marked(cast_array, inputs, mark_examples(inputs))
+        marks = zip(
+            examples(inputs.batch), mark_kept_entries(keep_batch, inputs.batch), strict=True
+        )
+        is_cast = [has_examples and not is_kept for has_examples, is_kept in marks]
+        return weights, inputs._replace(batch=_map_marked(cast_array, inputs.batch, is_cast))
 
     @partial(jax.jit, inline=True)  # It is traced once, whoever calls it.
     def microbatch_loss(weights: Weights, inputs: Inputs, key: jax.Array) -> LossAndAux:
@@ -189,13 +197,24 @@ def _cast_for_averaging(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:
 def _value_and_grad(function: Callable[..., Any]) -> Callable[..., Any]:
     """`jax.value_and_grad` with respect to the trained weights, of a function that also returns aux."""
 
-    def differentiate(weights: Weights, *args: Any) -> Any:
+    def differentiate(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
         def call_with_trained(trained: Params) -> Any:
-            return function(Weights(trained, weights.frozen), *args)
+            return function(Weights(trained, weights.frozen), inputs, key)
 
-        return jax.value_and_grad(call_with_trained, has_aux=True)(weights.trained)
+        if inputs.loss_scale is None:
+            return jax.value_and_grad(call_with_trained, has_aux=True)(weights.trained)
+
+        scale = inputs.loss_scale.min()  # Workers that compute one gradient have the same scale.
+        loss, backward, aux = jax.vjp(call_with_trained, weights.trained, has_aux=True)
+        (grads,) = backward(scale.astype(loss.dtype))
+        return (loss, aux), jax.tree.map(partial(_unscale, scale=scale), grads)
 
     return differentiate
+
+
+def _unscale(grad: jax.Array, *, scale: jax.Array) -> jax.Array:
+    wide = upcast(grad)
+    return (wide / scale.astype(wide.dtype)).astype(grad.dtype)
 
 
 def _has_linear_gradient(loss: Callable[..., Any], weights: Weights, *args: Any) -> bool:

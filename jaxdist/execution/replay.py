@@ -244,7 +244,7 @@ def _find_cause(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array
         *_track_leaves(weights.frozen, "the frozen array "),
         *_track_leaves(inputs.batch, "the worker's batch"),
         *_track_leaves(inputs.mutable, "the mutable array "),
-        *map(Tracked, jax.tree.leaves((inputs.step, key))),
+        *map(Tracked, jax.tree.leaves((inputs.step, inputs.loss_scale, key))),
     ]
     results = non_finite.run_tracked(jaxpr, arguments)
     (loss, _), gradient = jax.tree.structure(shapes).unflatten(results)

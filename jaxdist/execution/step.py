@@ -16,11 +16,12 @@ from jaxdist.algorithms.features import compose, partition, statistics
 from jaxdist.communication import reduction
 from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.errors import Refused
-from jaxdist.execution import gradient_report
+from jaxdist.execution import gradient_report, loss_scaling
 from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.loss import after_update, batch_axes, counters, declared_metrics, legacy_keys
 from jaxdist.execution.loss.declared_metrics import Declared
 from jaxdist.execution.loss.microbatch_state import loss_scales
+from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.loss.traced_loss import TracedLoss
 from jaxdist.execution.sharding import mirrors, state_sharding
@@ -44,7 +45,8 @@ class Execution(NamedTuple):
         Loss, aux and gradient are averaged over them in float32 or wider. A loss that divides by the sum of
         its own mask needs weights to stay exact: `jd.data.mask_weights`.
       compute_dtype: cast floating parameters and examples to this dtype inside the loss
-        (`jnp.bfloat16`); the state stays as it is. A `jd.MixedPrecision` exempts some arrays.
+        (`jnp.bfloat16`); the state stays as it is. `jnp.float16` comes with dynamic loss scaling. A
+        `jd.MixedPrecision` exempts some arrays.
       batch_axes: which leaves of a batch hold examples: a pytree prefix of the batch, like `in_axes` of
         `jax.vmap`. 0 marks examples; None marks other leaves (class weights, running statistics), which
         `accumulate` does not split and `compute_dtype` does not cast. Keys missing in a dict default to 0.
@@ -253,8 +255,12 @@ Stepped = tuple[State, tuple[StepOutputs, dict[str, Any]]]
 
 def initial_state(spec: StateSpec, params: Params) -> State:
     """The initial state of one worker."""
-    state = spec.algorithm.init(params)
+    state = loss_scaling.add_scale(spec.algorithm.init(params), _get_initial_scale(spec))
     return State(state.step, state.shared, worker.vary(state.local))
+
+
+def _get_initial_scale(spec: StateSpec) -> float | None:
+    return resolve_precision(spec.execution.compute_dtype).loss_scale
 
 
 def gradient_point(spec: StateSpec, state: State) -> Params:
@@ -293,8 +299,15 @@ def worker_step(
     updated = legacy_keys.flip_bits(gradient.updated, key_masks)
     reduced = _reduce_gradient(spec, gradient, batch)
 
+    scale = inputs.loss_scale
+    overflow = None
+    if scale is not None:
+        overflow = loss_scaling.detect_overflow(algorithm, state, reduced.grads, scale)
+        reduced = reduced._replace(grads=loss_scaling.zero_gradient(overflow, reduced.grads))
+
     variant = {} if branch is None else {"branch": branch}
-    new_state = reduced.update(
+    update = partial(
+        reduced.update,
         reduced.grads,
         state,
         key=jax.random.fold_in(key, UPDATE),
@@ -302,13 +315,18 @@ def worker_step(
         objective=_make_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
     )
+    if overflow is None:
+        new_state = update()
+    else:
+        new_state = loss_scaling.skip_if_overflowed(overflow, update, state)
+        new_state = loss_scaling.adjust_scale(new_state, overflow, scale, active)
     new_state = _update_mutable(spec, state, new_state, updated, active, batch)
 
-    optional_metrics = _optional_metrics(spec.execution, new_state, reduced)
-    if spec.is_of_run:
-        optional_metrics |= gradient_report.schedule_count(state)
+    optional_metrics = _optional_metrics(spec, state, new_state, reduced, scale)
     optional_metrics = where_active(lambda x: x, optional_metrics, active=active, alone=False)
     finite = _flag_finite(spec, new_state, gradient, reduced, (weights, inputs, loss_key))
+    if overflow is not None and not isinstance(finite, tuple):
+        finite |= overflow.has_occurred  # An overflow is no divergence.
     report = {} if algorithm.report is None else algorithm.report(new_state)
 
     # An entry of aux replaces an optional metric of the same name.
@@ -335,6 +353,7 @@ def prepare_loss(
     loss_key = jax.random.fold_in(key, worker.global_index())
     weights, inputs = _loss_arguments(spec, state, batch)
     inputs, key_masks = _fold_worker_into_keys(spec, weights, inputs)
+    inputs = inputs._replace(loss_scale=loss_scaling.read_scale(state, _get_initial_scale(spec)))
     return weights, inputs, loss_key, key_masks
 
 
@@ -502,17 +521,25 @@ def _make_objective(
             )
         return spec.loss.value(Weights(params, frozen), inputs, key)
 
-    return jax.tree_util.Partial(value, frozen, inputs, key)
+    # An overflow in a gradient that the optimizer takes itself could not be skipped.
+    return jax.tree_util.Partial(value, frozen, inputs._replace(loss_scale=None), key)
 
 
-def _optional_metrics(execution: Execution, new: State, reduced: Reduced) -> dict[str, Any]:
+def _optional_metrics(
+    spec: StepSpec, old: State, new: State, reduced: Reduced, scale: jax.Array | None
+) -> dict[str, Any]:
     """The optional metrics of a step. They are the same for all workers if the loss is already averaged."""
+    execution = spec.execution
     average = bool(reduced.means)
     metrics = gradient_report.skipped_steps(new, average=average)
     if execution.gradient_norm:
         metrics["gradient_norm"] = gradient_report.norm(reduced.grads, sharded=reduced.is_shard)
     if execution.learning_rate:
         metrics |= gradient_report.learning_rate(new, average=average)
+    if spec.is_of_run:
+        metrics |= gradient_report.schedule_count(old)
+    if scale is not None:
+        metrics |= loss_scaling.report_scale(new, scale, average=average)
     return metrics
 
 

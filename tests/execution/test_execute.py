@@ -77,7 +77,7 @@ def test_an_optax_optimizer_in_place_of_an_algorithm_is_rejected():
     [
         (lambda x, b, k: (x - b, {}), "returned a loss of float32"),
         (lambda x, b, k: x - b, "returned a loss of float32"),
-        (lambda x, b, k: (jnp.sum(x - b), jnp.zeros(())), "alone or with a dict of metrics"),
+        (lambda x, b, k: (jnp.sum(x - b), (x, {})), "alone or with a dict of metrics"),
         (lambda x, b, k: (jnp.sum(b > 0), {}), "expected one floating-point number"),
         (lambda x, b, k: (worker.mean(jnp.sum(x - b)), {}), "inside loss_fn"),
         (

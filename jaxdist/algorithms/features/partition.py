@@ -16,7 +16,8 @@ from jaxdist.adapter.split_model import (
     entries_of,
 )
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.personal import WithPersonal
+from jaxdist.algorithms.features.loss_scale import get_loss_scale, with_loss_scale
+from jaxdist.algorithms.features.personal import find_part
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.keys import folded, is_key
 
@@ -61,7 +62,8 @@ def get_model_layout(state: State) -> Layout | None:
     """How to merge the arrays of a state into the model; None if the trained arrays are the model."""
     if isinstance(state.shared, SharedEntries):
         return state.shared.layout
-    return state.local.layout if isinstance(state.local, WithPersonal) else None
+    personal = find_part(state)
+    return None if personal is None else personal.layout
 
 
 def select_trained_arrays(params: Params, state: State) -> Params:
@@ -73,9 +75,9 @@ def select_trained_arrays(params: Params, state: State) -> Params:
 
 
 def with_inner_state(state: State, new: State) -> State:
-    """A new state of the algorithm itself, with the frozen and mutable arrays of another state."""
+    """A new state of the algorithm itself, with the untrained arrays and the loss scale of another state."""
     if not isinstance(state.shared, SharedEntries):
-        return new
+        return with_loss_scale(new, get_loss_scale(state))
     shared = state.shared._replace(algorithm=new.shared)
     return State(new.step, shared, state.local._replace(algorithm=new.local))
 
@@ -83,7 +85,7 @@ def with_inner_state(state: State, new: State) -> State:
 def inner_state(state: State) -> State:
     """The state of the algorithm itself."""
     if not isinstance(state.shared, SharedEntries):
-        return state
+        return with_loss_scale(state, None)
     return State(state.step, state.shared.algorithm, state.local.algorithm)
 
 

@@ -21,6 +21,7 @@ from jaxdist.adapter.split_model import (
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, BytesOfModel, OuterStep, State
 from jaxdist.algorithms.features import aggregates, lags
+from jaxdist.algorithms.features.loss_scale import get_loss_scale, with_loss_scale
 from jaxdist.algorithms.features.partition import (
     LocalEntries,
     SharedEntries,
@@ -106,9 +107,14 @@ def _add_untrained(state: State, model: SplitModel, *, average: bool, has_ema: b
 
 
 def _resize(state: State, fresh: State, new: State) -> State:
-    """Every new worker begins with the aggregate of the mutable arrays, and of their EMA."""
+    """Every new worker begins with the aggregate of the mutable arrays and their EMA, and the lowest scale."""
+    old_scale = get_loss_scale(state)
+    new_scale = get_loss_scale(fresh)
+    if old_scale is not None and new_scale is not None:
+        scale = jax.tree.map(lambda old, zeros: zeros + old.min(), old_scale, new_scale)
+        fresh = with_loss_scale(fresh, scale)
     if not isinstance(fresh.shared, SharedEntries):
-        return new
+        return with_inner_state(fresh, new)
     shared = fresh.shared._replace(lags=state.shared.lags)
     local = fresh.local._replace(
         lags=resize_rules.average_workers(state.local.lags, fresh.local.lags)
@@ -267,7 +273,7 @@ def _replace_statistics(state: State, statistics: list[Any]) -> State:
             new = next(source)
             if new is None:
                 return old
-            return worker.vary(new) if isinstance(part, LocalEntries) else new
+            return worker.vary(new) if part is state.local else new
 
         names = float_names(layout, part.mutable)
         arrays = layout.mutable.arrays(part.mutable)

@@ -19,6 +19,7 @@ from jaxdist.adapter.split_model import Layout, SplitModel, trained_part
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, State, apply, local_init
 from jaxdist.algorithms.features import aggregates, lags, skips, sparsity
+from jaxdist.algorithms.features.loss_scale import with_loss_scale
 from jaxdist.algorithms.features.wrapping import lift_algorithm
 from jaxdist.algorithms.local_updates.schedule_state import copy_schedules
 from jaxdist.algorithms.optax_tools.skipped_steps import copy_guard_counts, may_skip, unless_skipped
@@ -122,7 +123,8 @@ def with_personal(algorithm: Algorithm, names: Sequence[Selector]) -> Algorithm:
 
 def find_part(state: State) -> WithPersonal | None:
     """The part of a state that has the personal parameters, if there are any."""
-    for part in (state.local, getattr(state.local, "algorithm", None)):
+    local = with_loss_scale(state, None).local
+    for part in (local, getattr(local, "algorithm", None)):
         if isinstance(part, WithPersonal):
             return part
     return None
@@ -152,6 +154,7 @@ def read_deployed(algorithm: Algorithm, state: State) -> Params:
 
 def with_one_client(state: State, slot: jax.Array) -> State:
     """The state of all workers, in which the pool of each has only its client with this index."""
+    state = with_loss_scale(state, None)
     if not isinstance(state.local, WithPersonal):
         inner = with_one_client(state._replace(local=state.local.algorithm), slot)
         return _with_inner(state, inner)

@@ -55,4 +55,5 @@ def replace_hyperparameters(state: State, values: Mapping[str, float]) -> State:
 
 
 def _format_path(path: KeyPath) -> str:
-    return jax.tree_util.keystr(path, simple=True, separator="/")
+    # The key of a loss scale's wrapper has no text.
+    return jax.tree_util.keystr(tuple(filter(str, path)), simple=True, separator="/")

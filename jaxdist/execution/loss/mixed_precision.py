@@ -1,23 +1,99 @@
-"""A compute dtype from which some arrays of the model are exempt."""
+"""The options of mixed precision: a compute dtype, the arrays that are exempt from it, and a loss scale."""
 
+import functools
+from collections.abc import Callable, Sequence
+from numbers import Real
 from typing import Any, NamedTuple
 
+import jax
+import jax.numpy as jnp
+
 from jaxdist.adapter.selectors import Selector
+from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
+
+LARGEST_SCALE = 2.0**24
 
 
 class MixedPrecision(NamedTuple):
-    """A value for `compute_dtype` that leaves some arrays of the model in their dtype.
+    """A value for `compute_dtype` that leaves some arrays in their dtype, or sets the loss scale of float16.
 
     Attributes:
       dtype: the dtype of the other parameters, and of the examples, inside the loss.
-      keep: the arrays that are not cast, such as a noise schedule; see `frozen` of `jd.execute`.
+      keep: the arrays of the model that are not cast, such as a noise schedule; see `frozen` of `jd.execute`.
+      keep_batch: the entries of the batch that are not cast, such as the targets of a regression: a name, a
+        position in a tuple, a path such as `"labels/year"`, or a list of these. None means the targets of a
+        built-in task, and nothing for any other loss.
+      loss_scale: the value at which the dynamic loss scale of float16 begins. None turns it off. Other dtypes
+        need none, and a training with differential privacy has none, because it would depend on the data.
 
     Example:
       >>> import jax.numpy as jnp, jaxdist as jd
-      >>> execution = jd.Execution(compute_dtype=jd.MixedPrecision(jnp.bfloat16, keep="**/scale"))
-      >>> execution.compute_dtype.keep
-      '**/scale'
+      >>> precision = jd.MixedPrecision(jnp.float16, keep="**/scale", keep_batch="target")
+      >>> jd.Execution(compute_dtype=precision).compute_dtype.loss_scale
+      32768.0
     """
 
     dtype: Any
     keep: Selector = ()
+    keep_batch: str | int | Sequence[str | int] | None = None
+    loss_scale: float | None = 2.0**15
+
+
+def resolve_precision(compute_dtype: Any, loss_fn: Any = None) -> MixedPrecision:
+    """The options for any value of `compute_dtype`, with the defaults that depend on the dtype and the loss."""
+    precision = compute_dtype
+    if not isinstance(precision, MixedPrecision):
+        precision = MixedPrecision(compute_dtype)
+    if precision.dtype is None:
+        return precision._replace(keep_batch=(), loss_scale=None)
+
+    if precision.keep_batch is None:
+        precision = precision._replace(keep_batch=getattr(loss_fn, "jaxdist_targets", ()))
+    elif isinstance(precision.keep_batch, str | int):
+        precision = precision._replace(keep_batch=(precision.keep_batch,))
+
+    scale = precision.loss_scale
+    is_number = isinstance(scale, Real) and not isinstance(scale, bool)
+    if scale is not None and not (is_number and 1 <= scale <= LARGEST_SCALE):
+        raise Refused(
+            f"loss_scale={scale!r}: expected the initial scale, from 1 to 2**24, or None for no scaling; "
+            "write loss_scale=2**15"
+        )
+    if jnp.dtype(precision.dtype) != jnp.float16:
+        return precision._replace(loss_scale=None)
+    return precision
+
+
+def mark_kept_entries(names: Any, batch: PyTree) -> list[bool]:
+    """For each leaf of a batch, whether it is in one of the entries that a resolved `keep_batch` names.
+
+    >>> mark_kept_entries([1], (0.0, {"price": 1.0, "year": 2.0}))
+    [False, True, True]
+    """
+    leaves = jax.tree.leaves_with_path(batch)
+    paths = [jax.tree_util.keystr(path, simple=True, separator="/") for path, _ in leaves]
+    kept = set()
+    for name in names:
+        matches = {path for path in paths if f"{path}/".startswith(f"{name}/")}
+        if not matches:
+            raise Refused(f"keep_batch={name!r} is no entry of the batch: expected one of {paths}")
+        kept |= matches
+    return [path in kept for path in paths]
+
+
+def keep_targets(*names: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Decorates the loss of a built-in task, so that `compute_dtype` does not round these entries."""
+
+    def decorate(loss_fn: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(loss_fn)
+        def with_exact_targets(*arguments: Any, **keywords: Any) -> Any:
+            with jax.numpy_dtype_promotion(
+                "standard"
+            ):  # The outputs take the dtype of the targets.
+                return loss_fn(*arguments, **keywords)
+
+        vars(with_exact_targets)["jaxdist_targets"] = names
+        return with_exact_targets
+
+    return decorate

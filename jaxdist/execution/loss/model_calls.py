@@ -43,12 +43,14 @@ class Inputs(NamedTuple):
       mutable: the mutable arrays.
       layout: how to merge all arrays into the model; None if the trained arrays are the model.
       step: the number of steps taken so far; None if the loss does not ask for it.
+      loss_scale: the factor of the backward pass, which the loss itself does not get; None means 1.
     """
 
     batch: PyTree
     mutable: PyTree
     layout: Layout | None = None
     step: Any = None
+    loss_scale: Any = None
 
 
 def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import jax
 
+from jaxdist.algorithms.features.loss_scale import with_loss_scale
 from jaxdist.algorithms.features.partition import get_frozen_arrays
 from jaxdist.execution import frozen, program
 from jaxdist.execution.sharding import sharded_init
@@ -157,7 +158,7 @@ class Evaluator:
         """Measures the first round of batches of each evaluation, to show that it fits in memory."""
         readout = self._trainer.programs.readout(state)
         # Workers without a state of their own all hold the readout.
-        can_differ = bool(jax.tree.leaves(state.local))
+        can_differ = bool(jax.tree.leaves(with_loss_scale(state, None).local))
         for runner in self._runners.values():
             runner.rehearse(
                 readout, WorkerModels(state, is_state=True), skips_workers=not can_differ

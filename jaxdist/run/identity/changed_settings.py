@@ -54,6 +54,8 @@ def find_changes(config: Config, folder: Path, record: Record) -> list[Change]:
     changes = []
     for name, new in new_fields.items():
         old = old_fields.get(name, new)
+        if name == "execution.compute_dtype":  # `MixedPrecision` has got more fields.
+            old = with_defaults(old, config.experiment.execution.compute_dtype, new)
         if old != new:
             field_class = classify_field(name, has_stop=config.stop is not None)
             changes.append(Change(name, "", name, old, new, field_class))

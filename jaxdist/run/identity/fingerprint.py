@@ -5,6 +5,7 @@ that the checks of a task have not loaded.
 """
 
 import contextlib
+import dataclasses
 import inspect
 import warnings
 from collections import Counter
@@ -24,6 +25,7 @@ from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program
 from jaxdist.execution.execute import make_local_loss
 from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import TracedParams
@@ -35,7 +37,7 @@ from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import equations, propagate
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.experiment import Experiment
+from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity.changed_step import describe_step
 from jaxdist.run.record.as_json import as_json
 from jaxdist.tasks import evaluation as evaluations_of
@@ -128,6 +130,7 @@ def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
     constants = Counter[float | str]()
     try:
         with contextlib.chdir("."):
+            checked = _use_plain_precision(experiment, checked)
             # A site may seed the noise of its optimizer with a new secret at each start.
             parts = _of_step(checked, constants, compares_keys=experiment.joint is None)
     except Exception as error:  # If the real step fails too, the run's own checks explain it.
@@ -136,6 +139,23 @@ def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
     uses = [constants[number] for number in numbers]
     every = digests.of_texts(sorted(map(str, constants)))
     return {**parts, "numbers": numbers, "uses": uses, "constants": every}
+
+
+def _use_plain_precision(experiment: Experiment, checked: Checked) -> Checked:
+    """Leaves out the loss scale and the exact targets of a task, which runs of release 0.5.0 did not have.
+
+    The record compares these options as a field.
+    """
+    precision = checked.trainer.spec.execution.compute_dtype
+    plain = resolve_precision(experiment.execution.compute_dtype)._replace(loss_scale=None)
+    if precision is None or (
+        precision.loss_scale is None and precision.keep_batch == plain.keep_batch
+    ):
+        return checked
+    execution = experiment.execution._replace(compute_dtype=plain)
+    with ignore_warnings():
+        experiment = dataclasses.replace(experiment, execution=execution)
+        return checked._replace(trainer=trainer_of(experiment, mesh=checked.trainer.mesh))
 
 
 def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any]) -> str:

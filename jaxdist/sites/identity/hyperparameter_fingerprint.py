@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.loss_scale import with_loss_scale
 from jaxdist.execution import program
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.step import Execution
@@ -29,6 +30,7 @@ def find_optimizer_constants(trainer: Trainer, state: State) -> list[float]:
       trainer: its algorithm must have an `outer_step`.
       state: a state of the trainer, or its shapes.
     """
+    state = with_loss_scale(state, None)
     workers = SiteWorkers.from_trainer(trainer)
     programs = OuterPrograms(workers)
     mean = programs.trace_message(state).mean
@@ -51,6 +53,7 @@ def digest_formulas(trainer: Trainer, state: State) -> dict[str, str]:
 
     They are traced for one device and the first site, so that they are the same at every site.
     """
+    state = with_loss_scale(state, None)
     workers = SiteWorkers.from_trainer(trainer)
     are_keys = optimizer_keys.mark_keys(workers, state)
     params = _drop_shardings(jax.eval_shape(trainer.programs.readout, state))

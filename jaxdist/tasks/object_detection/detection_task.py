@@ -12,6 +12,7 @@ import numpy as np
 from jaxdist import data, models
 from jaxdist.adapter.networks import call_compiled, takes_train
 from jaxdist.errors import Refused
+from jaxdist.execution.loss.mixed_precision import keep_targets
 from jaxdist.tasks.base import Evaluation, Stream, Task
 from jaxdist.tasks.class_counts import describe_classes
 from jaxdist.tasks.image_classification.classifier import classifier
@@ -275,6 +276,7 @@ def _task(
         "it calls the model with train=False", corrected_in=3
     )
 
+    @keep_targets("box")
     def loss_fn(params: Params, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
         batch = mirrored(batch, key) if mirror else batch
         maps: Any

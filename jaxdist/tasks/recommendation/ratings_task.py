@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import data
+from jaxdist.execution.loss.mixed_precision import keep_targets
 from jaxdist.models import TwoTower
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
@@ -80,6 +81,7 @@ def ratings(
     def predict(params: Any, pairs: Any) -> jax.Array:
         return mean + network.apply({"params": params}, pairs["user"], pairs["item"])
 
+    @keep_targets("rating")
     def loss_fn(params: Any, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
         errors = jnp.square(predict(params, batch) - batch["rating"])
         used = [params[f"{tower}_embedding"][batch[tower]] for tower in ("user", "item")]

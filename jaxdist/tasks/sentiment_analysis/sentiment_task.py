@@ -12,6 +12,7 @@ import optax
 
 from jaxdist import data, limits
 from jaxdist.errors import Refused
+from jaxdist.execution.loss.mixed_precision import keep_targets
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Direction, Evaluation, Task
 from jaxdist.tasks.language_modeling import text_models
@@ -116,6 +117,7 @@ def sentiment(
     def predict(params: Params, inputs: Any) -> jax.Array:
         return _in_units(model.outputs(params, inputs, None), texts.label)
 
+    @keep_targets("label")
     def loss_fn(params: Params, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
         made = model.outputs(params, batch["text"], key)
         return _losses(made, batch["label"], texts.label).mean(), {}

@@ -10,6 +10,7 @@ import numpy as np
 import optax
 
 from jaxdist import data, models
+from jaxdist.execution.loss.mixed_precision import keep_targets
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.tables.tabular import Table
@@ -58,6 +59,7 @@ def model(
     def outputs_of(params: Params, features: Any) -> jax.Array:
         return network.apply({"params": params}, features)
 
+    @keep_targets("label", "weight")
     def loss_fn(params: Params, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
         each = losses(outputs_of(params, batch["features"]), batch["label"])
         squares = [jnp.sum(x**2) for x in jax.tree.leaves(params) if x.ndim == 2]

@@ -10,6 +10,7 @@ import numpy as np
 from jaxdist.data.readers.cells import MISSING, plain
 from jaxdist.data.readers.sheet import Sheet, finder, no_column
 from jaxdist.errors import Refused
+from jaxdist.execution.loss.mixed_precision import keep_targets
 from jaxdist.tasks.tables.schema import PersonColumn
 from jaxdist.type_aliases import Params
 
@@ -123,6 +124,7 @@ def read_persons(
 def make_person_loss(row_loss: Callable[..., Any]) -> Callable[..., Any]:
     """Turns a weighted mean over rows into the loss of a result of `read_persons`."""
 
+    @keep_targets("label", "weight")
     def loss_fn(params: Params, batch: Any, key: jax.Array) -> Any:
         return row_loss(params, jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), batch), key)
 

@@ -1,0 +1,126 @@
+"""Dynamic loss scaling, which keeps small gradients from becoming zero in float16.
+
+The backward pass begins with the scale in place of 1, and its result is divided by the scale in float32. A
+step whose gradient overflows is skipped, and halves the scale.
+
+Micikevicius et al., Mixed Precision Training, ICLR 2018. arXiv:1710.03740
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist import worker
+from jaxdist.algorithms.asynchronous.stale_workers import ServedShared
+from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
+from jaxdist.algorithms.features import skips
+from jaxdist.algorithms.features.loss_scale import LossScale, get_loss_scale, with_loss_scale
+from jaxdist.algorithms.features.timed import Elapsed
+from jaxdist.algorithms.local_updates import privacy
+from jaxdist.algorithms.optax_tools.local_skips import skip_local_updates
+from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
+from jaxdist.execution.loss.mixed_precision import LARGEST_SCALE
+from jaxdist.type_aliases import PyTree
+
+# The scale doubles after so many steps without an overflow.
+GROWTH_STEPS = 2000
+
+
+class Overflow(NamedTuple):
+    """Whether a step is skipped.
+
+    Attributes:
+      has_occurred: bool, shape ().
+      is_shared: whether all workers decide together, because they share a model.
+    """
+
+    has_occurred: jax.Array
+    is_shared: bool
+
+
+def add_scale(state: State, initial: float | None) -> State:
+    """Gives an initial state its loss scale, if it needs one."""
+    # Through a scale, the data of a private client would affect the clients after it on the same worker.
+    if initial is None or privacy.bounds(state.shared, state.local):
+        return state
+    zero = jnp.int32(0)
+    return with_loss_scale(state, LossScale(zero, zero, zero))
+
+
+def read_scale(state: State, initial: float | None) -> jax.Array | None:
+    """The factor of this worker's next loss, float32; None without loss scaling."""
+    scale = get_loss_scale(state)
+    if scale is None or initial is None:
+        return None
+    return jnp.ldexp(jnp.float32(initial), scale.exponent)
+
+
+def detect_overflow(
+    algorithm: Algorithm, state: State, grads: PyTree, scale: jax.Array
+) -> Overflow:
+    """Decides whether to skip a step. At a scale of 1, a gradient that is not finite is a divergence."""
+    has_occurred = ~all_finite(grads) & (scale > 1)
+    if not _shares_model(algorithm, state):
+        return Overflow(has_occurred, is_shared=False)
+    return Overflow(worker.sum(has_occurred.astype(jnp.int32)) > 0, is_shared=True)
+
+
+def _shares_model(algorithm: Algorithm, state: State) -> bool:
+    """Whether the gradients of all workers update the same parameters in every step."""
+    if isinstance(algorithm.update, MeanUpdate) or skips.find_nodes(state, ServedShared):
+        return True
+    shared_ids = set(map(id, jax.tree.leaves(state.shared)))
+    return any(id(x) in shared_ids for x in jax.tree.leaves(algorithm.gradient_at(state)))
+
+
+def zero_gradient(overflow: Overflow, grads: PyTree) -> PyTree:
+    """Keeps a gradient that has overflowed out of all messages and sums."""
+    return jax.tree.map(lambda g: jnp.where(overflow.has_occurred, jnp.zeros_like(g), g), grads)
+
+
+def skip_if_overflowed(overflow: Overflow, update: Callable[[], State], old: State) -> State:
+    """Runs the update of an algorithm, and leaves out what it has done with an overflowed gradient.
+
+    A worker with a model of its own skips the step of its optimizer, and still takes part in exchanges.
+    """
+    if not overflow.is_shared:
+        with skip_local_updates(overflow.has_occurred):
+            return update()
+
+    def is_time(node: Any) -> bool:
+        return isinstance(node, Elapsed)
+
+    def select(old: Any, new: Any) -> Any:
+        if new is old or is_time(new):  # Frozen arrays are not copied, and simulated time passes.
+            return new
+        return optax.tree.where(overflow.has_occurred, old, new)
+
+    new = update()
+    return jax.tree.map(select, old._replace(step=new.step), new, is_leaf=is_time)
+
+
+def adjust_scale(
+    state: State, overflow: Overflow, factor: jax.Array, active: jax.Array | None
+) -> State:
+    """Halves the scale, which is `factor` now, after an overflow, and doubles it after many steps without."""
+    scale = get_loss_scale(state)
+    assert scale is not None
+    overflows = overflow.has_occurred.astype(jnp.int32)
+    steps = 1 if overflow.is_shared or active is None else active.astype(jnp.int32)
+    finite_steps = jnp.where(overflow.has_occurred, 0, scale.finite_steps + steps)
+
+    grows = (finite_steps == GROWTH_STEPS) & (factor < LARGEST_SCALE)
+    exponent = scale.exponent - overflows + grows.astype(jnp.int32)
+    scale = LossScale(exponent, finite_steps % GROWTH_STEPS, scale.overflows + overflows)
+    return with_loss_scale(state, scale)
+
+
+def report_scale(new: State, scale: jax.Array, *, average: bool) -> dict[str, jax.Array]:
+    """The scale that a step has used, and the skipped steps so far; `average` takes their means."""
+    counts = get_loss_scale(new)
+    assert counts is not None
+    metrics = {"loss_scale": scale, "overflows": counts.overflows.astype(jnp.float32)}
+    return worker.mean(metrics) if average else metrics

@@ -1,0 +1,199 @@
+"""With float16, gradients equal those of float32, and a step that overflows leaves no trace."""
+
+import cases
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from trajectories import batch, mesh_of, problem
+
+import jaxdist as jd
+from jaxdist.execution import loss_scaling
+
+MOMENTUM = optax.sgd(0.5, momentum=0.5)
+DILOCO = jd.diloco(MOMENTUM, optax.sgd(0.5), period=2)
+# Each worker's gradient in each step. Times the scale, 64 is beyond float16, and the others are exact.
+GRADIENTS = np.random.default_rng(0).integers(1, 9, (6, 4)).astype(np.float32) / 8
+GRADIENTS[1, 2] = GRADIENTS[4, 0] = 64
+
+
+def linear_loss(w, x):
+    return (w * x).astype(jnp.float32).mean()
+
+
+def make_trainer(algorithm, loss=linear_loss, *, workers=4, dtype=jnp.float16, **options):
+    return jd.execute(algorithm, loss, workers=workers, compute_dtype=dtype, **options)
+
+
+def train(trainer, gradients=GRADIENTS, start=0.0):
+    return trainer.steps(trainer.init(start), np.repeat(gradients[..., None], 2, -1))
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("name", ["all_reduce", "diloco"])
+def test_tiny_gradients_train_as_in_float32(name, accumulate):
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(6, 2, 8, 3)).astype(np.float32)
+    sgd = optax.sgd(1e7)
+    algorithm = jd.all_reduce(sgd) if name == "all_reduce" else jd.diloco(sgd, MOMENTUM, period=2)
+
+    def fit(dtype):
+        def loss(w, x):
+            return 1e-8 * (((x @ w).astype(jnp.float32) - 1) ** 2).mean()
+
+        trainer = make_trainer(
+            algorithm, loss, workers=2, dtype=dtype, accumulate=accumulate, mesh=mesh_of(1)
+        )
+        return trainer.readout(trainer.steps(trainer.init(jnp.zeros(3)), x)[0])
+
+    expected = fit(None)
+    assert np.abs(expected).max() > 0.05
+    np.testing.assert_allclose(fit(jnp.float16), expected, atol=3e-4)
+    assert not fit(jd.MixedPrecision(jnp.float16, loss_scale=None)).any()
+
+
+@pytest.mark.parametrize(("devices", "accumulate"), [(4, 1), (2, 2)])
+@pytest.mark.parametrize("make", [jd.all_reduce, jd.sharded_all_reduce])
+def test_workers_that_share_a_model_skip_together(make, devices, accumulate):
+    trainer = make_trainer(
+        make(MOMENTUM),
+        mesh=mesh_of(devices),
+        accumulate=accumulate,
+        finite=True,
+        clock=jd.clock.constant(4),
+    )
+    state, metrics = train(trainer)
+
+    w = trace = 0.0
+    for gradients in GRADIENTS[[0, 2, 3, 5]].astype(np.float64):
+        trace = 0.5 * trace + gradients.mean()
+        w -= 0.5 * trace
+    assert trainer.readout(state).item() == w
+    assert np.log2(metrics["loss_scale"]).tolist() == [15, 15, 14, 14, 14, 13]
+    assert metrics["overflows"].tolist() == [0, 1, 1, 1, 2, 2]
+    assert metrics["simulated_seconds"].tolist() == [1, 2, 3, 4, 5, 6]
+    assert metrics["finite"].all()
+
+
+@pytest.mark.parametrize("devices", [4, 1])
+def test_a_worker_of_diloco_skips_alone_and_takes_part_in_the_outer_step(devices):
+    trainer = make_trainer(DILOCO, mesh=mesh_of(devices), metrics="workers")
+    state, metrics = train(trainer)
+
+    z, x, trace = 0.0, np.zeros(4), np.zeros(4)
+    for step, gradients in enumerate(GRADIENTS, start=1):
+        trace = np.where(gradients < 64, 0.5 * trace + gradients, trace)
+        x = np.where(gradients < 64, x - 0.5 * trace, x)
+        if step % 2 == 0:
+            z -= 0.5 * (z - x.mean())
+            x = np.full(4, z)
+    assert trainer.readout(state).item() == z
+    assert state.local.params.tolist() == [z] * 4
+    assert np.log2(metrics["workers"]["loss_scale"][-1]).tolist() == [14, 15, 14, 15]
+
+
+def test_local_steps_send_nothing_for_the_scale():
+    def count_reductions(dtype):
+        trainer = make_trainer(DILOCO, dtype=dtype, metrics="workers")
+        return (
+            trainer.lower(jnp.zeros(()), np.zeros((4, 2), np.float32)).as_text().count("all_reduce")
+        )
+
+    assert count_reductions(jnp.float16) == count_reductions(None) > 0
+
+
+def test_the_scale_grows_up_to_its_limit(monkeypatch):
+    monkeypatch.setattr(loss_scaling, "GROWTH_STEPS", 2)
+    trainer = make_trainer(
+        DILOCO,
+        lambda w, x: 1e-6 * linear_loss(w, x),
+        dtype=jd.MixedPrecision(jnp.float16, loss_scale=2**22),
+    )
+    _, metrics = train(trainer, np.ones((7, 4), np.float32))
+    assert np.log2(metrics["loss_scale"]).tolist() == [22, 22, 23, 23, 24, 24, 24]
+
+
+def test_a_nan_that_no_scale_removes_is_a_divergence():
+    trainer = make_trainer(DILOCO, dtype=jd.MixedPrecision(jnp.float16, loss_scale=4), finite=True)
+    _, metrics = train(trainer, np.full((3, 4), np.nan, np.float32))
+    assert metrics["finite"].all((1, 2)).tolist() == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "steps"),
+    [
+        (jd.all_reduce(optax.sgd(1.0)), [4] * 4),
+        (jd.local_sgd(optax.sgd(1.0), period=2), [5, 6, 5, 6]),
+    ],
+    ids=["shared", "local"],
+)
+def test_mutable_and_personal_arrays_skip_with_the_model(algorithm, steps):
+    def loss(model, x):
+        return linear_loss(model["w"], x) - model["head"].astype(jnp.float32), {
+            "seen": model["seen"] + 1
+        }
+
+    trainer = make_trainer(algorithm, loss, mutable="seen", personal="head")
+    state, _ = train(trainer, start={name: jnp.zeros(()) for name in ("w", "head", "seen")})
+    models = trainer.evaluated_at(state)
+    assert models["head"].tolist() == models["seen"].tolist() == steps
+
+
+@cases.by_default(cases.FIRST_OF_FAMILIES[2:4], cases.FIRST)
+def test_every_algorithm_trains_on_after_an_overflow(name, label, standard_promotion):
+    case, data = cases.case(name, label), problem(8)
+    precision = jd.MixedPrecision(jnp.float16, loss_scale=16)
+    trainer = make_trainer(case.make(8), cases.loss, workers=8, dtype=precision, mesh=mesh_of(2))
+    state = trainer.init(cases.start(5, np.float32, parts=case.parts))
+    readouts = []
+    for step in range(16):
+        examples = batch(data, step, np.float32)
+        if step in (2, 3):
+            examples["b"][::2] = 6e4
+        state, _ = trainer.step(state, examples)
+        readouts.append(cases.flat(trainer.readout(state)))
+    assert state.local.loss_scale.overflows.any()
+    assert np.abs(readouts).max() < 10
+    assert (readouts[-1] != readouts[4]).any()
+
+
+@pytest.mark.medium
+def test_a_checkpoint_has_the_scale_and_serves_other_dtypes(tmp_path):
+    half, full = make_trainer(DILOCO), make_trainer(DILOCO, dtype=None)
+    state, _ = train(half)
+    jd.checkpoint.save(tmp_path, 6, state)
+    restored = jd.checkpoint.restore(tmp_path, half.abstract_state(0.0)).state
+    assert restored.local.loss_scale.exponent.tolist() == [-1, 0, -1, 0]
+
+    jd.checkpoint.save(tmp_path, 7, jd.checkpoint.restore(tmp_path, full.abstract_state(0.0)).state)
+    restored = jd.checkpoint.restore(tmp_path, half.abstract_state(0.0)).state
+    assert not restored.local.loss_scale.exponent.any()
+    assert half.readout(restored) == full.readout(state)
+
+
+def test_new_workers_begin_with_the_lowest_scale():
+    four, two = make_trainer(DILOCO), make_trainer(DILOCO, workers=2)
+    state, _ = jd.resize(train(four)[0], four, two)
+    _, metrics = two.step(state, np.ones((2, 2), np.float32))
+    assert metrics["loss_scale"] == 2**14
+
+
+@pytest.mark.parametrize("keep_batch", [1, "1/year", ["1"]])
+def test_kept_entries_of_a_batch_are_exact(keep_batch):
+    def loss(w, batch):
+        x, targets = batch
+        return (w * x).mean(), {"x": x.mean(), "year": targets["year"].mean()}
+
+    precision = jd.MixedPrecision(jnp.bfloat16, keep_batch=keep_batch)
+    trainer = make_trainer(DILOCO, loss, dtype=precision, accumulate=2)
+    years = np.full((4, 2), 2019, np.float32)
+    _, metrics = trainer.step(trainer.init(0.0), (years, {"year": years}))
+    assert (metrics["x"].item(), metrics["year"].item()) == (2016, 2019)
+
+
+@pytest.mark.parametrize(
+    "options", [{"keep_batch": "year"}, {"loss_scale": 0}, {"loss_scale": True}]
+)
+def test_an_invalid_option_is_named(options):
+    with pytest.raises(jd.Refused, match=f"{next(iter(options))}="):
+        train(make_trainer(DILOCO, dtype=jd.MixedPrecision(jnp.float16, **options)))

@@ -1,0 +1,110 @@
+"""A run records and saves its loss scale, and the built-in tasks keep their targets in half precision."""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pandas as pd
+import pytest
+import runs
+from support import joint_jobs
+
+import jaxdist as jd
+from jaxdist.run.experiment import trainer_of
+
+HALF = jd.Execution(compute_dtype=jnp.float16)
+DILOCO = jd.diloco(optax.sgd(0.05, momentum=0.5), optax.sgd(0.7), period=joint_jobs.PERIOD)
+make_experiment = partial(joint_jobs.experiment, execution=HALF)
+
+
+@pytest.mark.medium
+def test_a_run_survives_overflows_and_resumes_with_its_scale(tmp_path, standard_promotion):
+    schedule = optax.linear_schedule(0.1, 0.0, 10)
+    make = partial(
+        make_experiment, jd.all_reduce(optax.sgd(schedule)), schedules={"learning_rate": schedule}
+    )
+    history = jd.train(make(steps=9), tmp_path / "whole", verbose=False).history
+    for steps in 3, 9:
+        jd.train(make(steps=steps), tmp_path / "resumed", verbose=False)
+
+    skipped = np.append(0, history["overflows"][:-1])
+    assert skipped[3] > 0
+    np.testing.assert_array_equal(history["loss_scale"], 2 ** (15 - skipped))
+    np.testing.assert_allclose(
+        history["learning_rate"], 0.1 - 0.01 * (np.arange(9) - skipped), 1e-6
+    )
+    for name in "loss", "loss_scale":
+        assert [record[name] for record in runs.lines(tmp_path / "resumed")] == history[
+            name
+        ].tolist()
+
+
+@pytest.mark.slow
+def test_sites_in_float16_train_the_model_of_one_launch(tmp_path, standard_promotion):
+    def train_site(site):
+        joint = jd.Joint(tmp_path / "shared", site=site, sites=2)
+        return joint_jobs.train(make_experiment(DILOCO, steps=9, joint=joint), tmp_path / str(site))
+
+    expected = joint_jobs.train(make_experiment(DILOCO, steps=9), tmp_path / "launch")
+    assert runs.lines(tmp_path / "launch")[-1]["overflows"] > 0
+    for model in joint_jobs.together(partial(train_site, 0), partial(train_site, 1)):
+        np.testing.assert_allclose(model, expected, rtol=1e-5)
+
+
+def test_a_private_training_has_no_scale_that_could_follow_its_data(standard_promotion):
+    def has_scale(algorithm, privacy=None):
+        stream = jd.data.Stream(np.ones((8, 2), np.float32), [range(8)], batch_size=2, seed=0)
+        task = jd.tasks.Task(lambda key: jnp.zeros(2), lambda w, x: (x @ w).mean(), stream)
+        experiment = jd.Experiment(
+            algorithm=algorithm, task=task, steps=3, workers=1, execution=HALF, privacy=privacy
+        )
+        return hasattr(trainer_of(experiment).abstract_state(jnp.zeros(2)).local, "loss_scale")
+
+    noise = jd.privacy.gaussian_noise(norm=1, multiplier=1.0, clients=1, seed=0)
+    client = jd.privacy.clipped(optax.sgd(0.1), norm=1)
+    assert has_scale(DILOCO)
+    assert not has_scale(DILOCO, jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1))
+    assert not has_scale(jd.federated(client, optax.chain(noise, optax.sgd(1.0)), local_steps=3))
+
+
+def make_years(folder):
+    years = 2010 + np.arange(200) / 20
+    table = pd.DataFrame({"x": np.arange(200) % 7 / 3, "label": years})
+    return jd.tasks.table(table, label="label", workers=1)
+
+
+def make_dated_texts(folder):
+    rows = [f"text number {i},{2010 + i / 20}" for i in range(200)]
+    (folder / "texts.csv").write_text("\n".join(["text,label", *rows]))
+    return jd.tasks.sentiment(folder / "texts.csv", workers=1)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("make_task", "target"),
+    [
+        (make_years, "label"),
+        (lambda folder: jd.tasks.ratings(1), "rating"),
+        pytest.param(make_dated_texts, "label", marks=pytest.mark.slow),
+        pytest.param(
+            lambda folder: jd.tasks.detection(batch_size=2), "box", marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_a_task_sees_differences_of_targets_that_bfloat16_would_hide(
+    make_task, target, tmp_path, standard_promotion
+):
+    task = make_task(tmp_path)
+    trainer = jd.execute(
+        jd.all_reduce(optax.sgd(0.0)), task.loss_fn, workers=1, compute_dtype=jnp.bfloat16
+    )
+    batch = task.stream.batch(0)
+    rounded = batch[target].astype(jnp.bfloat16).astype(np.float32)
+
+    def compute_loss(targets):
+        state = trainer.init(task.init(jax.random.key(0)))
+        return trainer.step(state, batch | {target: targets})[1]["loss"]
+
+    assert abs(compute_loss(rounded) - compute_loss(rounded * 1.001)) > 0
