@@ -8,6 +8,7 @@ accuracy of the mean model and of the worst worker, the consensus distance, and 
 
 import argparse
 import time
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -18,7 +19,7 @@ import jaxdist as jd
 
 def main() -> None:
     """Trains the workers, and prints the results."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--workers", type=int, default=8, help="how many workers (default 8)")
     parser.add_argument("--steps", type=int, default=600, help="steps to train (default 600)")
     args = parser.parse_args()
@@ -30,7 +31,7 @@ def main() -> None:
 
     model = jd.models.MLP()
 
-    def compute_logits(params, image):
+    def compute_logits(params, image) -> Any:
         # Pixels are integers from 0 to 16.
         return model.apply({"params": params}, image.astype(jnp.float32) / 16)
 
@@ -68,7 +69,7 @@ def main() -> None:
         trainer.readout(state),
     )
     distance = jnp.sqrt(sum(jax.tree.leaves(squared_distances)))
-    bytes_sent = sum(algorithm.bytes_per_step(params, step) for step in range(args.steps))
+    bytes_sent = trainer.bytes_sent(state) or 0
 
     jd.processes.print_once(f"test accuracy          {float(accuracies.readout):.4f}")
     jd.processes.print_once(f"  of the worst worker  {float(accuracies.workers.min()):.4f}")

@@ -25,6 +25,7 @@ def main(*, workers: int = 8, steps: int = 200) -> None:
 
     trainer = jd.execute(algorithm, task.loss_fn, workers=workers)
     state = trainer.init(task.init(jax.random.key(0)))
+    metrics = {}
     for step in range(steps):
         state, metrics = trainer.step(state, task.stream.batch(step))
 

@@ -49,7 +49,9 @@ def save_and_restore(trainer, state, params, folder: str):
     step = int(state.step)
     jd.checkpoint.save(folder, step, state)
     # Another program can begin here, with the same trainer.
-    return jd.checkpoint.restore(folder, trainer.abstract_state(params), step=step).state
+    restored = jd.checkpoint.restore(folder, trainer.abstract_state(params), step=step)
+    assert restored is not None  # None would mean that the folder has no checkpoint.
+    return restored.state
 
 
 def main(*, before: int = 16, after: int = 8, steps: int = 100, folder: str | None = None) -> None:

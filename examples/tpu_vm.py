@@ -26,7 +26,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 ROOT = Path(__file__).resolve().parents[1]
 # These are in the home folder of each host. jaxdist/processes/supervise/detached_job.py uses the same names.
@@ -102,7 +102,7 @@ class Tpu:
         errors = subprocess.DEVNULL if is_quiet else None
         options = {"stdout": subprocess.PIPE, "stderr": errors, "text": True, "errors": "replace"}
         with subprocess.Popen(command, **options) as process:
-            yield from process.stdout
+            yield from process.stdout or ()
         if process.returncode:
             raise StageFailed(f"gcloud failed with code {process.returncode}", process.returncode)
 
@@ -474,7 +474,7 @@ class Transcript:
         self._last_host = host
 
 
-def is_running(job: Job | None) -> bool:
+def is_running(job: Job | None) -> TypeGuard[Job]:
     """Whether a host has a job that has not ended."""
     return job is not None and job["is_running"]
 
@@ -778,7 +778,7 @@ def describe_what_is_left(pipeline: Pipeline) -> str:
 def parse(arguments: list[str]) -> argparse.Namespace:
     """Parses the command line; `rest` gets the arguments after `--`."""
     parser = argparse.ArgumentParser(
-        description=__doc__.splitlines()[0],
+        description=(__doc__ or "").splitlines()[0],
         epilog="Arguments after -- are passed to the config or the script: -- --workers 16",
     )
     tpu = parser.add_argument_group("the TPU")

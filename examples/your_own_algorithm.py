@@ -75,6 +75,7 @@ def main(*, steps: int = 100) -> None:
     task = jd.tasks.digits(8)
     trainer = jd.execute(algorithm, task.loss_fn, workers=8)
     state = trainer.init(task.init(jax.random.key(0)))
+    metrics = {}
     for step in range(steps):
         state, metrics = trainer.step(state, task.stream.batch(step))
     jd.processes.print_once(f"loss after {steps} steps: {metrics['loss']:.3f}")

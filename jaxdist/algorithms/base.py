@@ -1,7 +1,7 @@
 """The interface of an algorithm: four pure functions over a `State` with a shared and a local part."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -18,7 +18,7 @@ from jaxdist.deprecated import keep_arguments, keep_names
 from jaxdist.errors import Refused
 from jaxdist.jaxprs.traversal import variables_read
 from jaxdist.simulation.waiting import Synchronization
-from jaxdist.type_aliases import Params, PyTree
+from jaxdist.type_aliases import ModelT, Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.worker.sequential_vmap import isolate
 from jaxdist.worker.shapes import size_bytes as size_bytes
@@ -29,7 +29,7 @@ T = TypeVar("T", bound=type)
 UPDATE = np.uint32(2**32 - 1)
 
 
-class State(NamedTuple):
+class State(NamedTuple, Generic[ModelT]):
     """The state of an algorithm between steps. Each algorithm defines its own `shared` and `local`.
 
     Attributes:

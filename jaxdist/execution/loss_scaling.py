@@ -35,10 +35,12 @@ class Overflow(NamedTuple):
     Attributes:
       has_occurred: bool, shape ().
       is_shared: whether all workers decide together, because they share a model.
+      scale: the factor of this step's loss.
     """
 
     has_occurred: jax.Array
     is_shared: bool
+    scale: jax.Array
 
 
 def add_scale(state: State, initial: float | None) -> State:
@@ -64,8 +66,8 @@ def detect_overflow(
     """Decides whether to skip a step. At a scale of 1, a gradient that is not finite is a divergence."""
     has_occurred = ~all_finite(grads) & (scale > 1)
     if not _shares_model(algorithm, state):
-        return Overflow(has_occurred, is_shared=False)
-    return Overflow(worker.sum(has_occurred.astype(jnp.int32)) > 0, is_shared=True)
+        return Overflow(has_occurred, is_shared=False, scale=scale)
+    return Overflow(worker.sum(has_occurred.astype(jnp.int32)) > 0, is_shared=True, scale=scale)
 
 
 def _shares_model(algorithm: Algorithm, state: State) -> bool:
@@ -102,17 +104,15 @@ def skip_if_overflowed(overflow: Overflow, update: Callable[[], State], old: Sta
     return jax.tree.map(select, old._replace(step=new.step), new, is_leaf=is_time)
 
 
-def adjust_scale(
-    state: State, overflow: Overflow, factor: jax.Array, active: jax.Array | None
-) -> State:
-    """Halves the scale, which is `factor` now, after an overflow, and doubles it after many steps without."""
+def adjust_scale(state: State, overflow: Overflow, active: jax.Array | None) -> State:
+    """Halves the scale after an overflow, and doubles it after `GROWTH_STEPS` steps without one."""
     scale = get_loss_scale(state)
     assert scale is not None
     overflows = overflow.has_occurred.astype(jnp.int32)
     steps = 1 if overflow.is_shared or active is None else active.astype(jnp.int32)
     finite_steps = jnp.where(overflow.has_occurred, 0, scale.finite_steps + steps)
 
-    grows = (finite_steps == GROWTH_STEPS) & (factor < LARGEST_SCALE)
+    grows = (finite_steps == GROWTH_STEPS) & (overflow.scale < LARGEST_SCALE)
     exponent = scale.exponent - overflows + grows.astype(jnp.int32)
     scale = LossScale(exponent, finite_steps % GROWTH_STEPS, scale.overflows + overflows)
     return with_loss_scale(state, scale)

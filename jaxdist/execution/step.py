@@ -319,7 +319,7 @@ def worker_step(
         new_state = update()
     else:
         new_state = loss_scaling.skip_if_overflowed(overflow, update, state)
-        new_state = loss_scaling.adjust_scale(new_state, overflow, scale, active)
+        new_state = loss_scaling.adjust_scale(new_state, overflow, active)
     new_state = _update_mutable(spec, state, new_state, updated, active, batch)
 
     optional_metrics = _optional_metrics(spec, state, new_state, reduced, scale)

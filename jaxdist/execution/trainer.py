@@ -42,7 +42,7 @@ from jaxdist.execution.sharding.placement import (
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.step import StepSpec
 from jaxdist.processes import equal_values, huge_pages
-from jaxdist.type_aliases import Params, PyTree
+from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
 
@@ -143,7 +143,7 @@ class Trainer:
         return None
 
     @under_any_mesh
-    def init(self, params: Params | Callable[[], Params], *, share_frozen: bool = False) -> State:
+    def init(self, params: ModelOrFunction[ModelT], *, share_frozen: bool = False) -> State[ModelT]:
         """The initial state for these parameters, which are copied.
 
         Args:
@@ -155,7 +155,8 @@ class Trainer:
             them afterwards; `step` does not either.
         """
         if is_function(params):
-            params = sharded_init.build_or_trace_params(params, self.spec.untrained, self.spec.axes)
+            make: Any = params
+            params = sharded_init.build_or_trace_params(make, self.spec.untrained, self.spec.axes)
         if share_frozen and frozen.has_frozen_arrays(
             sharded_init.param_shapes(params, self.spec.untrained)
         ):
@@ -258,7 +259,7 @@ class Trainer:
         return self._abstract_state(shapes, annotated)
 
     @under_any_mesh
-    def step(self, state: State, batch: PyTree) -> tuple[State, Metrics]:
+    def step(self, state: State[ModelT], batch: PyTree) -> tuple[State[ModelT], Metrics]:
         """One step of all workers.
 
         Args:
@@ -277,7 +278,7 @@ class Trainer:
             return self._run(state, batch, leading=0)
 
     @under_any_mesh
-    def steps(self, state: State, batches: PyTree) -> tuple[State, Metrics]:
+    def steps(self, state: State[ModelT], batches: PyTree) -> tuple[State[ModelT], Metrics]:
         """Runs k steps in one call, by a scan.
 
         Args:
@@ -364,7 +365,7 @@ class Trainer:
         return merge(self.programs.evaluated_at(state))
 
     @under_any_mesh
-    def readout(self, state: State, *, share_frozen: bool = False) -> Params:
+    def readout(self, state: State[ModelT], *, share_frozen: bool = False) -> ModelT:
         """The readout: the global or averaged model, whose parameters you evaluate and deploy.
 
         Args:

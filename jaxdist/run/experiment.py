@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Generic, Literal
 
 import jax
 from jax.sharding import Mesh
@@ -36,7 +36,7 @@ from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.sites.settings import Joint
 from jaxdist.storage import metric_records
 from jaxdist.tasks.base import Task
-from jaxdist.type_aliases import Schedule
+from jaxdist.type_aliases import ModelT, Schedule
 from jaxdist.utils.arguments import check_count, check_period, check_seed, is_count
 
 DEFAULT_EXECUTION, DEFAULT_KEEP = Execution(), Keep()
@@ -44,7 +44,7 @@ DEFAULT_EXECUTION, DEFAULT_KEEP = Execution(), Keep()
 
 @keep_arguments
 @dataclass(frozen=True, kw_only=True)
-class Experiment:
+class Experiment(Generic[ModelT]):
     """The complete definition of a run.
 
     Args:
@@ -97,7 +97,7 @@ class Experiment:
     """
 
     algorithm: Algorithm
-    task: Task
+    task: Task[ModelT]
     steps: int
     workers: int
     seed: int = 0

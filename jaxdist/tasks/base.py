@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Generic, Literal, NamedTuple, Protocol
 
 import jax
 
@@ -10,7 +10,7 @@ from jaxdist.adapter.roles import Untrained, checked
 from jaxdist.adapter.selectors import Selector
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution.gradient import Loss
-from jaxdist.type_aliases import Params, PyTree
+from jaxdist.type_aliases import ModelT, Params, PyTree
 
 Direction = Literal["higher", "lower"]
 
@@ -140,7 +140,7 @@ class Site(NamedTuple):
 
 
 @keep_arguments
-class Task(NamedTuple):
+class Task(NamedTuple, Generic[ModelT]):
     """Data, model, loss and evaluations of an experiment.
 
     Attributes:
@@ -221,13 +221,14 @@ class Task(NamedTuple):
       ... )
     """
 
-    init: Callable[[jax.Array], Params]
+    init: Callable[[jax.Array], ModelT]
     loss_fn: Loss
     stream: Stream
     evaluations: Mapping[str, Evaluation] = MappingProxyType({})
     check: Callable[[PyTree], None] | None = None
     samples: Callable[[Params, jax.Array], Mapping[str, Any]] | None = None
-    predict: Callable[[Params, PyTree], PyTree] | None = None
+    # Any stands for None, so that a type checker lets users call that of a built-in task.
+    predict: Callable[[Params, PyTree], PyTree] | Any = None
     example: PyTree = None
     metadata: Mapping[str, Any] = MappingProxyType({})
     mutable: Selector = ()

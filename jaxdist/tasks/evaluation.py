@@ -110,7 +110,7 @@ def mean(
 
 
 def accuracy(
-    logits: Callable[[Params, PyTree], jax.Array],
+    logits: Callable[[Params, PyTree], Any],
     examples: PyTree,
     *,
     label: str | int = "label",
@@ -192,7 +192,7 @@ def accuracy(
 
 
 def binary(
-    logits: Callable[[Params, PyTree], jax.Array],
+    logits: Callable[[Params, PyTree], Any],
     examples: PyTree,
     *,
     label: str | int = "label",

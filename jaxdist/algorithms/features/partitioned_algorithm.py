@@ -107,7 +107,7 @@ def _add_untrained(state: State, model: SplitModel, *, average: bool, has_ema: b
 
 
 def _resize(state: State, fresh: State, new: State) -> State:
-    """Every new worker begins with the aggregate of the mutable arrays and their EMA, and the lowest scale."""
+    """New workers begin with the aggregate of the mutable arrays and their EMA, and the lowest scale."""
     old_scale = get_loss_scale(state)
     new_scale = get_loss_scale(fresh)
     if old_scale is not None and new_scale is not None:

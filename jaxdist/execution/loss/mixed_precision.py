@@ -41,7 +41,7 @@ class MixedPrecision(NamedTuple):
 
 
 def resolve_precision(compute_dtype: Any, loss_fn: Any = None) -> MixedPrecision:
-    """The options for any value of `compute_dtype`, with the defaults that depend on the dtype and the loss."""
+    """The options for any value of `compute_dtype`, with the defaults for this dtype and this loss."""
     precision = compute_dtype
     if not isinstance(precision, MixedPrecision):
         precision = MixedPrecision(compute_dtype)

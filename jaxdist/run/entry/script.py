@@ -21,7 +21,7 @@ from jaxdist.run.loop.overwrite import choose_resume
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.storage import home, paths
 from jaxdist.tasks.stored_runs import restore_task
-from jaxdist.type_aliases import Resume
+from jaxdist.type_aliases import ModelT, Resume
 from jaxdist.utils import data_versions, terminal
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import log_of
@@ -30,14 +30,14 @@ from jaxdist.utils.arguments import log_of
 @under_any_mesh
 @terminal.outlive_reader()
 def train(
-    experiment: Experiment,
+    experiment: Experiment[ModelT],
     workdir: str | os.PathLike[str] | None = None,
     *,
     resume: Resume = "auto",
     say: Callable[[str], None] = print,
     log: Callable[[str], None] | None = None,
     verbose: bool = True,
-) -> Outcome:
+) -> Outcome[ModelT]:
     """Trains an experiment, or resumes it from the newest checkpoint in its folder. Ctrl-C saves and stops.
 
     SIGTERM, with which schedulers preempt a job, also saves and stops. The next call of `jd.train` or

@@ -19,7 +19,7 @@ from dataclasses import dataclass, fields, replace
 from functools import cache, cached_property
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Literal, NoReturn
+from typing import Any, Generic, Literal, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -45,7 +45,7 @@ from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import loaded_models, paths, privacy_status
 from jaxdist.storage.tensor_writing import TYPES
-from jaxdist.type_aliases import PyTree
+from jaxdist.type_aliases import ModelOrFunction, ModelT, PyTree
 from jaxdist.utils import error_texts
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.keys import dtype_named, is_key
@@ -66,7 +66,7 @@ ONCE = "shared.frozen"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Model:
+class Model(Generic[ModelT]):
     """A trained model; made by `jd.load_model`.
 
     Attributes:
@@ -102,7 +102,7 @@ class Model:
         return f"Model({count:,} parameters at step {self.step}, metadata={[*self.metadata]})"
 
     @cached_property
-    def params(self) -> PyTree:
+    def params(self) -> ModelT:
         """The parameters: a model of the type of `like`, or without it nested dicts as those of Flax."""
         return tree_of(self.names, self.data) if self.merged is None else self.merged
 
@@ -272,8 +272,8 @@ def load_model(
     *,
     step: int | Literal["best"] | None = None,
     worker: int | str | None = None,
-    like: Any = None,
-) -> Model:
+    like: ModelOrFunction[ModelT] | None = None,
+) -> Model[ModelT]:
     """Loads a trained model, without the program that trained it.
 
     Args:

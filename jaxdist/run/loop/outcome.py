@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 import jax
 
@@ -31,6 +31,7 @@ from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
+from jaxdist.type_aliases import ModelT
 from jaxdist.utils.result_warnings import warn
 from jaxdist.utils.terminal import printable
 
@@ -72,7 +73,7 @@ class Shapes:
         return is_module(self.model)
 
 
-class Outcome(NamedTuple):
+class Outcome(NamedTuple, Generic[ModelT]):
     """The result of a run. A notebook shows it as the plot in the run's folder.
 
     Attributes:
@@ -90,7 +91,7 @@ class Outcome(NamedTuple):
     module: Shapes | None = None
 
     @property
-    def model(self) -> Any:
+    def model(self) -> ModelT:
         """The trained model, of the type that `Task.init` returns; read from the run's folder in any process.
 
         For an object with `predict`, write `jd.load_model(outcome.folder)`. Warns if the run was stopped
