@@ -53,6 +53,14 @@ METRICS = {
         f"{EVERY}, if known",
         "Recorded for an optimizer made with `optax.inject_hyperparams`, or through `schedules`.",
     ),
+    "loss_scale": (
+        f"{EVERY}, with float16",
+        "The loss scale of the step, averaged over the workers.",
+    ),
+    "overflows": (
+        f"{EVERY}, with float16",
+        "The steps that a worker has skipped so far, on average.",
+    ),
     "NAME": (
         EVERY,
         "A scalar that the loss function or the algorithm reports. If the loss function uses a reserved "
