@@ -26,7 +26,7 @@ def shard_batch(batch: PyTree, workers: int) -> PyTree:
       workers: the number of workers.
 
     Raises:
-      Refused: the leaves differ in their number of examples, or the workers cannot share them evenly.
+      Refused: several workers cannot share the examples evenly, or the leaves differ in their number.
 
     Example:
       >>> batch = shard_batch({"x": np.zeros((8, 3)), "label": [0, 1, 2, 3, 4, 5, 6, 7], "scale": 0.5}, 2)
@@ -35,7 +35,7 @@ def shard_batch(batch: PyTree, workers: int) -> PyTree:
     """
     workers = check_count("workers", workers)
     batch = convert_tensors(batch)
-    examples = _count_examples(batch)
+    examples = _count_examples(batch, workers)
     if examples % workers or not examples:
         raise Refused(
             f"the batch has {examples} examples, which {workers} workers cannot share evenly; choose a "
@@ -45,7 +45,7 @@ def shard_batch(batch: PyTree, workers: int) -> PyTree:
     def shard(leaf: Any) -> Any:
         if _is_scalar(leaf):
             return _repeat(leaf, (workers,))
-        return leaf.reshape(workers, examples // workers, *leaf.shape[1:])
+        return leaf.reshape(workers, leaf.shape[0] // workers, *leaf.shape[1:])
 
     return jax.tree.map(shard, batch)
 
@@ -90,7 +90,7 @@ def _convert_leaf(leaf: Any) -> Any:
     return np.asarray(tensor.numpy())
 
 
-def _count_examples(batch: PyTree) -> int:
+def _count_examples(batch: PyTree, workers: int) -> int:
     counts = {}
     for path, leaf in jax.tree.leaves_with_path(batch):
         name = f"batch{jax.tree_util.keystr(path)}"
@@ -101,12 +101,13 @@ def _count_examples(batch: PyTree) -> int:
             )
         if not _is_scalar(leaf):
             counts[name] = leaf.shape[0]
-    if len(set(counts.values())) != 1:
+    # One worker gets every array whole, so their lengths may differ, as those of a graph do.
+    if not counts or (workers > 1 and len(set(counts.values())) > 1):
         raise Refused(
             f"the arrays of the batch have the lengths {counts}: expected one number of examples; add an "
             "array that all workers share afterwards, as np.stack([array] * workers)"
         )
-    return next(iter(counts.values()))
+    return max(counts.values())
 
 
 def _is_list_of_numbers(value: Any) -> bool:
