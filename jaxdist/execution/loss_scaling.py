@@ -27,6 +27,12 @@ from jaxdist.type_aliases import PyTree
 
 # The scale doubles after so many steps without an overflow.
 GROWTH_STEPS = 2000
+# The fixes for overflows that a smaller scale does not end.
+OVERFLOW_FIXES = (
+    "float16 ends at 65,504, so keep large entries of the batch in float32, or the weights before a "
+    "normalization, such as embeddings: jd.MixedPrecision(jnp.float16, keep_batch=NAME, keep=PATH); or use "
+    "bfloat16"
+)
 
 
 class Overflow(NamedTuple):

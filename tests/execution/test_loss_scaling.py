@@ -1,6 +1,7 @@
 """With float16, gradients equal those of float32, and a step that overflows leaves no trace."""
 
 import cases
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -197,3 +198,26 @@ def test_kept_entries_of_a_batch_are_exact(keep_batch):
 def test_an_invalid_option_is_named(options):
     with pytest.raises(jd.Refused, match=f"{next(iter(options))}="):
         train(make_trainer(DILOCO, dtype=jd.MixedPrecision(jnp.float16, **options)))
+
+
+def test_a_mask_whose_sum_overflows_gets_a_warning_whose_fix_works(standard_promotion):
+    def fit(reduce, **options):
+        def loss(w, batch):
+            return reduce(w.astype(jnp.float32) * batch["mask"]) / reduce(batch["mask"])
+
+        precision = jd.MixedPrecision(jnp.float16, **options)
+        trainer = make_trainer(jd.all_reduce(MOMENTUM), loss, workers=1, dtype=precision)
+        state, _ = trainer.step(trainer.init(0.0), {"mask": np.ones((1, 64, 1024), np.float32)})
+        return trainer.readout(state)
+
+    with pytest.warns(jd.ResultWarning, match="keep_batch='mask'"):
+        assert fit(jnp.sum) == 0
+    assert fit(jnp.sum, keep_batch="mask") == fit(jnp.mean) == -0.5
+
+
+def test_an_error_from_float32_noise_names_the_compute_dtype():
+    def loss(w, x, key):
+        return jax.lax.mul(w, jax.random.normal(key))
+
+    with pytest.raises(TypeError, match="compute_dtype casts the weights"):
+        train(make_trainer(DILOCO, loss))

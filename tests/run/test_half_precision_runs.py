@@ -108,3 +108,30 @@ def test_a_task_sees_differences_of_targets_that_bfloat16_would_hide(
         return trainer.step(state, batch | {target: targets})[1]["loss"]
 
     assert abs(compute_loss(rounded) - compute_loss(rounded * 1.001)) > 0
+
+
+@pytest.mark.medium
+def test_overflows_that_no_scale_ends_get_a_message_whose_fix_works(tmp_path, standard_promotion):
+    def train(steps, **options):
+        stream = jd.data.Stream({"price": np.float32([2e5])}, [[0]], batch_size=1, seed=0)
+        task = jd.tasks.Task(
+            lambda key: jnp.zeros(()),
+            lambda w, x: ((w - x["price"] / 1000 / 200) ** 2).mean(),
+            stream,
+        )
+        execution = jd.Execution(compute_dtype=jd.MixedPrecision(jnp.float16, **options))
+        experiment = jd.Experiment(
+            algorithm=jd.all_reduce(optax.sgd(0.5)),
+            task=task,
+            steps=steps,
+            workers=1,
+            writers=[],
+            execution=execution,
+        )
+        return jd.train(experiment, tmp_path, resume="overwrite", verbose=False)
+
+    with pytest.warns(jd.ResultWarning, match="5 of the 5 steps were skipped.*keep_batch"):
+        train(5)
+    with pytest.raises(FloatingPointError, match="step 16: .*no loss scale has helped.*keep_batch"):
+        train(20)
+    np.testing.assert_allclose(train(5, keep_batch="price").model, 1, rtol=1e-3)

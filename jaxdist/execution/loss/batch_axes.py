@@ -58,7 +58,7 @@ def mark_example_leaves(axes: PyTree, batch: PyTree) -> list[bool]:
         raise Refused(
             f"batch_axes={axes!r} where the batch is {jax.tree.structure(batch)}: expected 0 for leaves "
             "whose first axis counts examples, None for other leaves, or a dict or tuple of 0 and None "
-            "that matches the batch"
+            "that matches the batch; transpose time-major arrays, and transpose them back in the loss"
         )
     return [axes is not None] * len(jax.tree.leaves(batch))
 

@@ -1,6 +1,7 @@
 """Traces the loss and the gradient of one worker from shapes, as the step will call them."""
 
-from collections.abc import Collection, Mapping
+import contextlib
+from collections.abc import Collection, Iterator, Mapping
 from itertools import compress
 from typing import Any
 
@@ -11,6 +12,7 @@ from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
 from jaxdist.execution.loss.loss_trace import LossTrace, check_loss
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
+from jaxdist.execution.loss.overflowing_sums import warn_of_overflowing_sum
 from jaxdist.execution.loss.rounded_decay import warn_of_rounded_decay
 from jaxdist.execution.loss.split_batches import warn_of_split_batch
 from jaxdist.execution.sharding.state_sharding import mesh_of_worker
@@ -77,7 +79,8 @@ def check(
         # A loss may use the axes over which its worker is spread, as in the step.
         with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
             arguments = _cast_arguments(spec, params, batch)
-            trace = spec.traced.trace(*arguments)
+            with _explain_mixed_dtypes(spec):
+                trace = spec.traced.trace(*arguments)
             if spec.workers > 1 or spec.first:
                 legacy_keys.warn_of_legacy_keys(trace.program, *arguments)
             if execution.accumulate > 1:
@@ -94,7 +97,10 @@ def check(
     trace = loss_trace(spec, mesh, params, rows)
     updated = trace.result[1].get(UPDATED, {})
     if execution.compute_dtype is not None:
-        warn_of_rounded_decay(trace, loss_arguments(params, rows)[1].layout)
+        weights, inputs = loss_arguments(params, rows)
+        warn_of_rounded_decay(trace, inputs.layout)
+        if not spec.loss.is_private:
+            warn_of_overflowing_sum(trace, weights, rows)
     if execution.accumulate > 1:
         weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
         warn_of_averaged_state(trace, weights, inputs)
@@ -107,6 +113,20 @@ def check(
     is_changed = execution.accumulate > 1 or execution.compute_dtype is not None
     if is_changed and isinstance(rows, Mapping) and rows.keys() & aux.keys():
         batch_axes.check_returned(execution.batch_axes, rows, check_with_batch(rows))
+
+
+@contextlib.contextmanager
+def _explain_mixed_dtypes(spec: StepSpec) -> Iterator[None]:
+    try:
+        yield
+    except TypeError as error:
+        if spec.execution.compute_dtype is not None and "float32" in str(error):
+            error.add_note(
+                "compute_dtype casts the weights and the batch, but not the arrays that the loss makes, such "
+                "as noise or an initial state. Cast what goes into a layer: y.astype(x.dtype), where x is an "
+                "array of the batch or a weight."
+            )
+        raise
 
 
 def _warn_of_split_batch(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> None:

@@ -5,10 +5,12 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.loss_scale import get_loss_scale
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.errors import NotFinite
+from jaxdist.execution.loss_scaling import OVERFLOW_FIXES
 from jaxdist.execution.private_gradient import NON_FINITE
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.processes.context import RunContext
@@ -209,6 +211,8 @@ class Tracker:
         if self._bytes_metric:
             sent_bytes = int(metrics.get(self._bytes_metric, 0))
         metrics = self._drop_non_finite(step, metrics)
+        if step == self.run.experiment.steps and get_loss_scale(self.run.state) is not None:
+            _warn_of_overflows(metrics.get("overflows", 0), step)
 
         # A step that the optimizer skips may have no finite loss. Its record then repeats the previous loss.
         self._last_loss = metrics.get("loss", self._last_loss)
@@ -338,3 +342,11 @@ class Tracker:
         except NotFinite as error:
             error.args = (f"{error}{describe_replay(error, self.run.config, self.context.folder)}",)
             raise
+
+
+def _warn_of_overflows(overflows: float, steps: int) -> None:
+    if overflows > steps / 2:
+        warn_in_first_process(
+            f"{overflows:g} of the {steps} steps were skipped, because their gradients overflowed; begin "
+            f"with a smaller loss_scale; if that does not help: {OVERFLOW_FIXES}"
+        )

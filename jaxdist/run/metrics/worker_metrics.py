@@ -12,6 +12,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.errors import NotFinite
 from jaxdist.execution.gradient_report import SCHEDULE_COUNT
 from jaxdist.execution.loss import declared_metrics
+from jaxdist.execution.loss.mixed_precision import resolve_precision
+from jaxdist.execution.loss_scaling import OVERFLOW_FIXES
 from jaxdist.execution.private_gradient import SAMPLE_SIZE
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.memory import is_large
@@ -27,6 +29,10 @@ from jaxdist.type_aliases import PyTree
 
 # These describe the update of a worker, and are no means over its examples.
 OF_UPDATE = ("gradient_norm", "learning_rate", "skipped_steps")
+FIXES = (
+    "check the data of this step, use a smaller learning rate, or skip such steps: "
+    "optax.apply_if_finite(optimizer, 5)"
+)
 # The names that the run itself writes into its records.
 RESERVED_NAMES = frozenset((*ALWAYS, SENT, *MEASURED, DISTANCE)) - {"loss"}
 
@@ -82,7 +88,9 @@ def step_records(
             if not is_finite[row]:
                 finite = fetch_global(call.finite, trainer)
                 finite = finite.reshape(steps_per_call, *finite.shape[-2:])
-                check_finite(first_step + offset, finite[offset], params)
+                check_finite(
+                    first_step + offset, finite[offset], params, fixes=_suggest_fixes(trainer)
+                )
 
             record = {name: values[row] for name, values in means.items()}
             if is_private and not record[SAMPLE_SIZE]:
@@ -94,6 +102,12 @@ def step_records(
             if schedule_counts is not None:
                 counts = schedule_counts.value[row, is_active[row]].astype(int).tolist()
             yield first_step + offset, record | look_up_schedules(first_step + offset, counts)
+
+
+def _suggest_fixes(trainer: Trainer) -> str:
+    if resolve_precision(trainer.spec.execution.compute_dtype).loss_scale is None:
+        return FIXES
+    return f"no loss scale has helped: check the data and the learning rate; {OVERFLOW_FIXES}"
 
 
 def _split_off_declared(packed: np.ndarray, like: PyTree) -> tuple[PyTree, np.ndarray]:
@@ -190,7 +204,9 @@ def finite_check(trainer: Trainer, state: PyTree) -> Callable[[PyTree], jax.Arra
     return jax.jit(check) if is_large(trainer, state) else check
 
 
-def check_finite(step: int, finite: np.ndarray, params: PyTree, *, of: str = "gradient") -> None:
+def check_finite(
+    step: int, finite: np.ndarray, params: PyTree, *, of: str = "gradient", fixes: str = FIXES
+) -> None:
     """Raises an error if a value is NaN or infinite.
 
     Args:
@@ -198,6 +214,7 @@ def check_finite(step: int, finite: np.ndarray, params: PyTree, *, of: str = "gr
       finite: `metrics["finite"]`, bool `[workers, 1 + leaves]`, or without the column of the loss.
       params: parameters, for the names of the leaves.
       of: what the leaves are, for the message.
+      fixes: what the message suggests.
 
     Raises:
       NotFinite: names the step, the worker and the leaf.
@@ -212,8 +229,7 @@ def check_finite(step: int, finite: np.ndarray, params: PyTree, *, of: str = "gr
     worker, leaf = bad[0]
     raise NotFinite(
         f"step {step}: worker {worker} has a value that is not finite in its {names[leaf]} ({len(bad)} "
-        "such leaves in all workers); any checkpoints are kept; check the data of this step, use a "
-        "smaller learning rate, or skip such steps: optax.apply_if_finite(optimizer, 5)",
+        f"such leaves in all workers); any checkpoints are kept; {fixes}",
         step=step,
         worker=int(worker),
     )
