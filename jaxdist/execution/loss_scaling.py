@@ -29,9 +29,8 @@ from jaxdist.type_aliases import PyTree
 GROWTH_STEPS = 2000
 # The fixes for overflows that a smaller scale does not end.
 OVERFLOW_FIXES = (
-    "float16 ends at 65,504, so keep large entries of the batch in float32, or the weights before a "
-    "normalization, such as embeddings: jd.MixedPrecision(jnp.float16, keep_batch=NAME, keep=PATH); or use "
-    "bfloat16"
+    "float16 ends at 65,504, so standardize large inputs and targets, or keep them and the weights before a "
+    "normalization in float32, in a new run with jd.MixedPrecision(jnp.float16, keep_batch=NAME, keep=PATH)"
 )
 
 

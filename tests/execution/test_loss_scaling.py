@@ -200,19 +200,19 @@ def test_an_invalid_option_is_named(options):
         train(make_trainer(DILOCO, dtype=jd.MixedPrecision(jnp.float16, **options)))
 
 
-def test_a_mask_whose_sum_overflows_gets_a_warning_whose_fix_works(standard_promotion):
-    def fit(reduce, **options):
-        def loss(w, batch):
-            return reduce(w.astype(jnp.float32) * batch["mask"]) / reduce(batch["mask"])
+@pytest.mark.parametrize("dtype", [np.float32, bool])
+def test_a_mask_whose_sum_overflows_gets_a_warning_whose_fix_works(dtype, standard_promotion):
+    def fit(reduce):
+        def loss(w, mask):
+            return reduce(w * mask) / jnp.maximum(reduce(mask), 1)
 
-        precision = jd.MixedPrecision(jnp.float16, **options)
-        trainer = make_trainer(jd.all_reduce(MOMENTUM), loss, workers=1, dtype=precision)
-        state, _ = trainer.step(trainer.init(0.0), {"mask": np.ones((1, 64, 1024), np.float32)})
+        trainer = make_trainer(jd.all_reduce(MOMENTUM), loss, workers=1)
+        state, _ = trainer.step(trainer.init(0.0), np.ones((1, 64, 1024), dtype))
         return trainer.readout(state)
 
-    with pytest.warns(jd.ResultWarning, match="keep_batch='mask'"):
+    with pytest.warns(jd.ResultWarning, match=r"astype\(jnp.float32\) before you sum"):
         assert fit(jnp.sum) == 0
-    assert fit(jnp.sum, keep_batch="mask") == fit(jnp.mean) == -0.5
+    assert fit(lambda x: x.astype(jnp.float32).sum()) == fit(jnp.mean) == -0.5
 
 
 def test_an_error_from_float32_noise_names_the_compute_dtype():

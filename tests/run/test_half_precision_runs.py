@@ -135,3 +135,21 @@ def test_overflows_that_no_scale_ends_get_a_message_whose_fix_works(tmp_path, st
     with pytest.raises(FloatingPointError, match="step 16: .*no loss scale has helped.*keep_batch"):
         train(20)
     np.testing.assert_allclose(train(5, keep_batch="price").model, 1, rtol=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spread", [False, True])
+def test_a_transformer_in_float16_has_the_losses_of_float32(spread, tmp_path, standard_promotion):
+    def train(dtype):
+        model = jd.models.GPT(256, 16, 1, 2, 16)
+        experiment = jd.Experiment(
+            algorithm=jd.all_reduce(optax.sgd(0.5)),
+            task=jd.tasks.text(2, model=model, batch_size=2, test_windows=2),
+            steps=6,
+            workers=2,
+            writers=[],
+            execution=jd.Execution(compute_dtype=dtype, spread_examples=spread),
+        )
+        return jd.train(experiment, tmp_path, resume="overwrite", verbose=False).history["loss"]
+
+    np.testing.assert_allclose(train(jnp.float16), train(None), rtol=1e-3)

@@ -99,8 +99,7 @@ def check(
     if execution.compute_dtype is not None:
         weights, inputs = loss_arguments(params, rows)
         warn_of_rounded_decay(trace, inputs.layout)
-        if not spec.loss.is_private:
-            warn_of_overflowing_sum(trace, weights, rows)
+        warn_of_overflowing_sum(trace, weights)
     if execution.accumulate > 1:
         weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
         warn_of_averaged_state(trace, weights, inputs)

@@ -10,6 +10,7 @@
   out of bounds.
 - Matrix products that contract adjacent axes contract one merged axis instead. For the gradient of a dense
   layer with examples `[workers, examples, features]` XLA on CPU would first copy an operand.
+- JAX's attention in float16 asks for an algorithm that XLA lacks on CPU, and gets the default one there.
 - Large matrix products on CPU get the layout of XLA's fast kernels; see `cpu_products`.
 - Where results must not depend on the layout of the workers, products and quotients are rounded before
   anything else is done with them. XLA turns `a * b + c` into one operation that rounds once, and `a / b`
@@ -115,8 +116,11 @@ def rules(
         # With `reproducible` the workers of a device are computed one after the other.
         split = partial(_convolution, 1 if reproducible else lanes)
         chosen[primitives.conv_general_dilated_p] = split
+        chosen[primitives.dot_general_p] = _float16_product
     if on_cpu and not spread:
-        chosen[primitives.dot_general_p] = _product_over_one_axis
+        chosen[primitives.dot_general_p] = lambda *given: (
+            _float16_product(*given) or _product_over_one_axis(*given)
+        )
         chosen |= bfloat16_slices.rules()
     if spread:
         chosen[primitives.reshape_p] = lambda *given: _warn_of_ravel(layouts(), *given)
@@ -250,6 +254,12 @@ def _warn_of_ravel(layouts: Layouts, options: dict[str, Any], x: Any) -> None:
                 x.size * x.dtype.itemsize,
                 "leave out optax.flatten, and in your own code write jd.worker.flatten(x)",
             )
+
+
+def _float16_product(options: dict[str, Any], *_: Any) -> Any:
+    if options["precision"] != lax.DotAlgorithmPreset.F16_F16_F32:
+        return None
+    return partial(primitives.dot_general_p.bind, **{**options, "precision": None})
 
 
 def _product_over_one_axis(options: dict[str, Any], *_: Any) -> Any:
