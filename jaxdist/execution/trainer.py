@@ -23,7 +23,7 @@ from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import as_static_function
 from jaxdist.execution.loss import batch_axes as axes_of_batch
-from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.loss import declared_metrics, worker_traces
 from jaxdist.execution.page_advisor import PageAdvisor
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
@@ -403,10 +403,11 @@ class Trainer:
         checks.check_state(state)
         params = self.programs.readout(state)
         metric = as_static_function(metric, params, batch, axes=self.spec.axes)
-        return EvaluationResult(
+        result = EvaluationResult(
             readout=self.programs.metric_of_readout(metric, params, batch),
             workers=self.programs.metric_of_workers(metric, state, batch),
         )
+        return declared_metrics.unwrap(result)
 
     def _check_evaluation_batch(self, batch: PyTree) -> None:
         for path, x in jax.tree_util.tree_leaves_with_path(batch):

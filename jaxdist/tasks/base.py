@@ -65,6 +65,7 @@ class Evaluation(NamedTuple):
       measure: `measure(params, batch, key)` -> a pytree of arrays, for one model and one batch: with
         `merge="sum"` sums over the examples, with `merge="stack"` arrays `[examples, ...]`. The key depends
         only on the run's seed and the batch's position, so all workers and all evaluations use the same.
+        Values of `jd.metrics` are merged as they declare, and sites do not share such an evaluation.
       compute: `compute(merged)` -> a dict of metrics, from the merged results of `measure` as NumPy arrays.
         Names must not contain "/". Values that are not finite (an AUC without positives) are reported to the
         user and not recorded. The names are checked at the first evaluation.

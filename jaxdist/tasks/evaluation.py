@@ -11,6 +11,7 @@ import numpy as np
 from jaxdist.data.adapters import evaluation_loader
 from jaxdist.data.batches import convert_tensors
 from jaxdist.errors import Refused
+from jaxdist.execution.loss import declared_metrics
 from jaxdist.tasks import binary_metrics, evaluation_labels, pooling
 from jaxdist.tasks.base import Direction, Evaluation, Pooling
 from jaxdist.tasks.evaluation_labels import check_keys
@@ -388,6 +389,12 @@ def _are_arrays(examples: PyTree) -> bool:
 
 
 def _sum(name: str, value: jax.Array, weights: jax.Array | None) -> jax.Array:
+    if declared_metrics.is_declared(value):
+        raise Refused(
+            f"metric {name!r} of evaluation.mean is a value of jd.metrics: expected one number per example; "
+            "for declared metrics write jd.tasks.Evaluation(jd.tasks.evaluation.batched(examples, 256), "
+            "measure, compute=dict), where measure(params, batch, key) returns only such values"
+        )
     if value.ndim != 1:
         raise Refused(
             f"metric {name!r} of evaluation.mean has shape {value.shape} for a batch: expected one number "

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxdist.execution.loss import declared_metrics
 from jaxdist.tasks import binary_metrics
 from jaxdist.tasks.base import Evaluation, Pooling
 from jaxdist.type_aliases import PyTree
@@ -19,6 +20,9 @@ EDGES = 0.1 * np.sinh(np.linspace(-7, 7, 2047))
 def pooling_of(evaluation: Evaluation, merged: PyTree) -> Pooling | None:
     """How an evaluation is pooled, with its sums as a flat dict; None if it keeps single examples."""
     if evaluation.pooling is None and evaluation.merge != "sum":
+        return None
+    _, declared = declared_metrics.split(merged)
+    if declared:  # A maximum and rows are values of single examples, and means do not add up.
         return None
 
     @functools.cache

@@ -7,6 +7,7 @@ import optax
 import pytest
 
 import jaxdist as jd
+from jaxdist.tasks.pooling import pooling_of
 
 SGD = optax.sgd(0.0)
 # The first four examples are masked, so some workers and microbatches have a mean of NaN.
@@ -35,7 +36,7 @@ def assert_metrics_of(metrics, rows=slice(None)):
     np.testing.assert_allclose(metrics["columns"], x.sum(0), rtol=1e-6)
     np.testing.assert_allclose(metrics["masked"], x[mask].mean(), rtol=1e-6)
     np.testing.assert_array_equal(metrics["classes"][rows], x.argmax(-1))
-    assert metrics["classes"].dtype == metrics["tokens"].dtype == np.int32
+    assert metrics["classes"].dtype.kind == metrics["tokens"].dtype.kind == "i"
 
 
 def make_mesh(devices):
@@ -115,3 +116,40 @@ def test_a_wrong_declaration_gets_its_fix(loss, message):
     trainer = jd.execute(jd.all_reduce(SGD), loss, workers=2)
     with pytest.raises(jd.Refused, match=message):
         trainer.check(trainer.abstract_state(0.0), jd.data.shard_batch(X, 2))
+
+
+def measure(w, batch, key=None):
+    plain = jd.metrics.Mean(batch["x"].mean(), weight=len(batch["x"]))
+    return loss_fn(w, batch)[1] | {"plain": plain}
+
+
+def test_the_evaluation_of_a_trainer_returns_the_values():
+    trainer = jd.execute(jd.all_reduce(SGD), loss_fn, workers=2)
+    assert_metrics_of(jax.device_get(trainer.evaluate(trainer.init(0.0), measure, BATCH).readout))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("per_worker", [False, True])
+def test_an_evaluation_merges_uneven_batches_and_warns_of_a_nan(tmp_path, per_worker):
+    results = []
+
+    def compute(merged):
+        results.append(merged)
+        return {"undefined": np.nan}
+
+    examples = jd.data.shard_batch(BATCH, 2) if per_worker else BATCH
+    batches = jd.tasks.evaluation.batched(examples, 3, axis=int(per_worker))
+    evaluation = jd.tasks.Evaluation(batches, measure, compute, per_worker=per_worker)
+    stream = jd.data.from_iterable(lambda epoch: [BATCH], workers=2)
+    task = jd.tasks.Task(lambda key: jnp.zeros(()), loss_fn, stream, {"all": evaluation})
+    experiment = jd.Experiment(
+        algorithm=jd.all_reduce(SGD), task=task, steps=1, workers=2, writers=[]
+    )
+    with pytest.warns(jd.ResultWarning, match="all/undefined is nan"):
+        jd.train(experiment, tmp_path, verbose=False)
+    assert_metrics_of(results[-1])
+
+
+def test_sites_do_not_add_up_declared_metrics():
+    evaluation = jd.tasks.Evaluation(lambda: [BATCH], measure, dict)
+    assert pooling_of(evaluation, measure(0.0, BATCH)) is None

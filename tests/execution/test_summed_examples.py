@@ -90,6 +90,7 @@ def test_a_batch_without_an_axis_of_examples_gets_no_warning():
     ("metric", "kind"),
     [
         (lambda x: (x.argmax(1) == 0).sum(), jd.metrics.Sum),
+        (lambda x: x.mean(where=x > 0), jd.metrics.Mean),
         (lambda x: x.argmax(1), jd.metrics.Rows),
     ],
 )

@@ -53,6 +53,12 @@ def fill(tree: PyTree, values: Sequence[Any]) -> PyTree:
     return jax.tree.map(look_up, tree, is_leaf=is_placeholder) if values else tree
 
 
+def unwrap(tree: PyTree) -> PyTree:
+    """Replaces the declared metrics in a tree by their values."""
+    others, declared = split(tree)
+    return fill(others, [metric.value for metric in declared])
+
+
 def prepare(aux: PyTree) -> PyTree:
     """Gives the declared metrics in the aux of a loss the shapes and the dtypes in which they are merged."""
     others, declared = split(aux)

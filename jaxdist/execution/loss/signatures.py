@@ -23,7 +23,7 @@ def call_loss(loss_fn: Callable[..., Any], model: Any, batch: PyTree, key: Any, 
     """
     arguments, keywords = _select_arguments(loss_fn, key, step)
     result = loss_fn(model, batch, *arguments, **keywords)
-    if isinstance(result, jax.Array):
+    if isinstance(result, jax.Array) or declared_metrics.is_declared(result):
         return result, {}
     if not isinstance(result, tuple) or len(result) != 2:
         return result

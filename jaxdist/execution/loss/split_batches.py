@@ -70,6 +70,11 @@ def warn_of_split_batch(
             f"{trace.name} returns a sum over its examples in {', '.join(results.sums[:MOST_NAMED])}, but "
             f"{split}, whose results are averaged; return jd.metrics.Sum(value) for the total"
         )
+    if split and results.ratios:
+        warn(
+            f"{trace.name} returns a masked or weighted mean in {', '.join(results.ratios[:MOST_NAMED])}, "
+            f"but {split}, which count equally; return jd.metrics.Mean(value, weight=mask.sum())"
+        )
     split = _describe_split(workers if has_means else 1, microbatches)
     if split and results.rows and not spec.is_of_run:
         warn(

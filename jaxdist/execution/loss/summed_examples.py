@@ -21,6 +21,7 @@ from jaxdist.jaxprs.traversal import bodies, interpret, is_literal
 LINEAR = ("add", "sub", "neg", "convert_element_type", "reshape", "squeeze", "reduce_sum")
 # The mean of these functions of a mean is not that function of the whole mean.
 NONLINEAR = ("sqrt", "rsqrt", "log", "log1p", "exp", "pow", "integer_pow", "square")
+RATIO = "divides by a sum over its examples, such as that of a mask"
 
 
 class Value(NamedTuple):
@@ -48,12 +49,14 @@ class Results(NamedTuple):
       is_loss_summed: whether the loss is a sum.
       nonlinearity: that of the loss; see `Value`.
       sums: the names of the undeclared metrics that are sums.
+      ratios: those of the undeclared metrics that divide by a sum, as a masked mean does.
       rows: those of the undeclared metrics that have a row for each example.
     """
 
     is_loss_summed: bool = False
     nonlinearity: str = ""
     sums: Sequence[str] = ()
+    ratios: Sequence[str] = ()
     rows: Sequence[str] = ()
 
 
@@ -72,6 +75,7 @@ def classify_results(trace: LossTrace, weights: Weights, holds_examples: Sequenc
         is_loss_summed=loss.is_sum,
         nonlinearity=loss.nonlinearity,
         sums=[name for name, value in named.items() if value.is_sum],
+        ratios=[name for name, value in named.items() if value.nonlinearity == RATIO],
         rows=[name for name, value in named.items() if value.axes],
     )
 
@@ -98,7 +102,7 @@ def _follow_totals(equation: Any, operands: Sequence[Value], result: Value) -> V
     is_total = any(operand.is_total for operand in operands)
     nonlinearity = next((x.nonlinearity for x in operands if x.nonlinearity), "")
     if name == "div" and operands[1].is_total:
-        nonlinearity = "divides by a sum over its examples, such as that of a mask"
+        nonlinearity = RATIO
     elif name in NONLINEAR and is_total:
         nonlinearity = nonlinearity or f"takes the {name} of a mean or a sum over its examples"
     is_total = is_total or (name == "reduce_sum" and bool(operands[0].axes))

@@ -10,6 +10,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import worker
 from jaxdist.execution import frozen, worker_map
+from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.placement import local_workers, put_batch, rows_in
@@ -124,7 +125,8 @@ def measure_on(
 
     def keyed(params: Params, batch: PyTree, index: jax.Array) -> PyTree:
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), MEASURE), index)
-        return on_split_model(measure, axes)(params, split_uneven_examples(batch), key)
+        results = on_split_model(measure, axes)(params, split_uneven_examples(batch), key)
+        return declared_metrics.prepare(results)
 
     def over_workers(axis_of_params: int | None) -> Callable[..., PyTree]:
         mapped = worker_map.over_workers(

@@ -7,11 +7,16 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
+from jaxdist.execution.loss import declared_metrics
+from jaxdist.execution.loss.declared_metrics import Declared
+from jaxdist.execution.metrics import Rows
 from jaxdist.type_aliases import PyTree
 
 
 class MergedResults:
     """Adds up or concatenates the results of `measure`, batch after batch, in NumPy.
+
+    A value of `jd.metrics` is merged as it declares.
 
     Args:
       name: the name of the evaluation, for messages.
@@ -35,6 +40,9 @@ class MergedResults:
         self._is_sum = merge == "sum"
         self._axis = axis
         self._structure: Any = None
+        self._declared: list[
+            list[Declared]
+        ] = []  # For each metric its total, or the rows of each batch.
         self._shapes: list[tuple[int, ...]] = []
         self._parts: list[
             list[np.ndarray]
@@ -46,6 +54,7 @@ class MergedResults:
         Raises:
           Refused: it differs from the first one in structure or shapes.
         """
+        result, declared = declared_metrics.split(result)
         leaves, structure = jax.tree.flatten(result)
         arrays = [_widen(x) if self._is_sum else as_native(x) for x in leaves]
         shapes = [self._fixed_shape(x) for x in arrays]
@@ -53,6 +62,7 @@ class MergedResults:
             self._structure = structure
             self._shapes = shapes
             self._parts = [[] for _ in arrays]
+            self._declared = [[] for _ in declared]
         if (structure, shapes) != (self._structure, self._shapes):
             first = self._structure.unflatten(map(str, self._shapes))
             raise self._mismatch(first, structure.unflatten(map(str, shapes)))
@@ -62,6 +72,10 @@ class MergedResults:
                 parts[0] = parts[0] + x
             else:
                 parts.append(x)
+        for parts, metric in zip(self._declared, declared, strict=True):
+            parts.append(metric)
+            if not isinstance(metric, Rows):
+                parts[:] = [self._merge_declared(parts)]
         self.count += 1
 
     def check_structure(self, result: PyTree, expected: Any) -> None:
@@ -81,8 +95,17 @@ class MergedResults:
                 "call; write a generator function, or lambda: [batch]"
             )
         if self._is_sum:
-            return self._structure.unflatten([parts[0] for parts in self._parts])
-        return self._structure.unflatten([np.concatenate(x, self._axis) for x in self._parts])
+            leaves = [parts[0] for parts in self._parts]
+        else:
+            leaves = [np.concatenate(parts, self._axis) for parts in self._parts]
+        declared = [self._merge_declared(parts) for parts in self._declared]
+        return declared_metrics.fill(self._structure.unflatten(leaves), declared)
+
+    def _merge_declared(self, parts: list[Declared]) -> Declared:
+        if isinstance(parts[0], Rows):
+            return Rows(np.concatenate([as_native(x.value) for x in parts], self._axis))
+        stacked = jax.tree.map(lambda *arrays: _widen(np.stack(arrays)), *parts)
+        return declared_metrics.merge(stacked, numpy=np)
 
     def _fixed_shape(self, x: np.ndarray) -> tuple[int, ...]:
         """The part of a shape that must be the same in all batches."""
@@ -115,6 +138,9 @@ def _widen(x: Any) -> np.ndarray:
 
 def merge_workers(results: PyTree, merge: str) -> PyTree:
     """Adds up the sums of all workers, or concatenates their rows."""
+    results, declared = declared_metrics.split(results)
     if merge == "sum":
-        return jax.tree.map(lambda x: x.sum(0), results)
-    return jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), results)
+        merged = jax.tree.map(lambda x: x.sum(0), results)
+    else:
+        merged = jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), results)
+    return declared_metrics.fill(merged, [declared_metrics.merge(x, numpy=np) for x in declared])

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from jaxdist import worker
+from jaxdist.execution.loss import declared_metrics
 from jaxdist.processes.equal_values import digest
 from jaxdist.run.evaluation.eval_batches import BatchReader
 from jaxdist.run.evaluation.eval_step import Measure
@@ -179,4 +180,5 @@ class EvaluationRunner:
         return [jax.tree.map(lambda x, row=row: x[row], merged) for row in rows]
 
     def _compute(self, merged: PyTree) -> dict[str, float]:
-        return checked_metrics(self._name, self.evaluation, self.evaluation.compute(merged))
+        metrics = self.evaluation.compute(declared_metrics.unwrap(merged))
+        return checked_metrics(self._name, self.evaluation, metrics)
