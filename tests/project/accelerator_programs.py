@@ -14,9 +14,8 @@ import jax
 import numpy as np
 from stand_ins import emulated_cudnn
 
-from jaxdist.execution import frozen, program
+from jaxdist.execution import compiler_options, frozen, program
 from jaxdist.execution.rewrites import xla_rewrites
-from jaxdist.execution.sharding import state_sharding
 from jaxdist.models import planning
 from jaxdist.plan import target_names, targets
 from jaxdist.plan.chips import GPUS
@@ -31,8 +30,10 @@ def traces(devices, config, *options):
     """Yields the traced step, and each evaluation of the readout and of the workers' models."""
     with planning.shapes_only():
         run = config_file.read(config, options).experiment
-    mesh = state_sharding.default_mesh(run.workers, devices, model_axes=run.execution.model_axes)
+    mesh = experiment.make_experiment_mesh(run, devices)
     trainer, params = experiment.trainer_of(run, mesh=mesh), experiment.model_shapes(run)
+    # This compiles small programs to try each option, which the patch below would prevent.
+    compiler_options.choose_options(run.execution, mesh)
     # `Trainer.lower` would lower for the platform of the devices.
     with mock.patch.object(jax.stages.Traced, "lower", lambda traced: traced):
         step = trainer.lower(params, run.task.stream.batch(0))
