@@ -137,5 +137,5 @@ def check_share(examples: slice | None, batch_size: int, known_sizes: set[int]) 
         raise Refused(
             f"a worker's batches have {min(known_sizes)} to {max(known_sizes)} examples: expected the same "
             "number in all steps, because this process loads only a part of each batch; drop or pad the "
-            "short batches"
+            "short batches (drop_remainder=True, drop_last=True)"
         )

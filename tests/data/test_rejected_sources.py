@@ -126,7 +126,7 @@ BAD = [
     (lambda: batches(np.float32(1)).batch(0), "shape \\(\\): expected a multiple"),
     (
         lambda: [s.batch(t, examples=slice(1)) for s in [batches(TWO, TWO[:4])] for t in range(2)],
-        "of step 1 is .*\\(4, 2\\).*in step 0 it is .*\\(8, 2\\).*drop_remainder",
+        "have 1 to 2 examples.*drop_remainder",
     ),
     (
         lambda: [s.batch(t) for s in [batches(TWO, TWO.astype(int))] for t in range(2)],

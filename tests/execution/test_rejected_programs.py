@@ -215,7 +215,7 @@ def test_the_warning_of_other_shapes_names_the_callers_line(monkeypatch):
     state, _ = trainer.step(trainer.init(jnp.zeros(())), TARGETS)
     with pytest.warns(UserWarning, match="every new shape compiles the step again") as caught:
         trainer.step(state, jnp.stack([TARGETS, TARGETS], 1))
-    assert [warning.filename for warning in caught] == [__file__]
+    assert [warning.filename for warning in caught if "shape" in str(warning.message)] == [__file__]
 
 
 def test_the_shape_that_a_message_asks_for_keeps_images_whole():

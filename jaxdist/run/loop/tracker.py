@@ -208,7 +208,8 @@ class Tracker:
         """Writes the training metrics of a step, together with those of hooks and evaluations."""
         hook_metrics = self._pending_hook_metrics.pop(step, {})
         evaluation = self._pending_evaluations.pop(step, {})
-        evaluation = drop_non_finite(step, evaluation, warn_in_first_process, self._warned_metrics)
+        if self.context.log is log_nothing:  # Nothing else would say why a metric is missing.
+            drop_non_finite(step, evaluation, warn_in_first_process, self._warned_metrics)
         metrics = {**metrics, **hook_metrics, **evaluation}
         if self._bytes_metric:
             sent_bytes = int(metrics.get(self._bytes_metric, 0))
@@ -256,7 +257,7 @@ class Tracker:
             step_folders.discard(self.context.folder / saved_state.CHECKPOINTS / str(result.step))
 
     def _record_evaluation(self, step: int, metrics: Mapping[str, float]) -> None:
-        # The warning of a NaN waits for the record, since a divergence before this step would explain it.
+        # The message about a NaN waits for the record, since a divergence before this step would explain it.
         self._pending_evaluations[step] = metrics
         metrics = {name: value for name, value in metrics.items() if math.isfinite(value)}
         self._newest_evaluation = {step: metrics}

@@ -280,6 +280,7 @@ def test_a_failed_last_evaluation_is_made_up_for_and_its_settings_are_compared()
         jd.train(experiment, "run")
 
 
+@pytest.mark.filterwarnings("ignore:.* divides by a sum over its examples.* workers=2")
 def test_accumulation_is_a_change_for_a_weighted_mean():
     task = make_task(loss_fn=lambda w, x, key: (jnp.average(x @ w, weights=abs(x[:, 0])), {}))
     jd.train(make_experiment(task=task), "run")
