@@ -37,7 +37,7 @@ def run(
     from jaxdist.run import experiment
     from jaxdist.run.checks.evaluation_data import check_evaluation_data
     from jaxdist.run.checks.task import check_next_step, check_start
-    from jaxdist.run.config import config_file, data_summary, flag_names
+    from jaxdist.run.config import config_file, data_summary, flag_names, operational
     from jaxdist.run.identity import changed_runs
     from jaxdist.run.identity.existing_run import read_matching_record
     from jaxdist.run.loop.history import is_run_finished
@@ -94,7 +94,7 @@ def run(
     printing.row("bytes sent at step 0", "unknown" if sent is None else f"{sent:,} per worker")
     printing.row("devices", state_sharding.describe_devices(trainer.mesh))
     if idle := experiment.describe_unused_devices(planned, trainer.mesh):
-        printing.row("devices", flag_names.as_flags(idle, made.keywords))
+        printing.row("devices", flag_names.as_flags(idle, [*made.keywords, *operational.NAMES]))
     for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
         name = jax.tree_util.keystr(path, simple=True, separator="/")
         printing.row(f"batch {name}".rstrip(), f"{leaf.dtype}{list(leaf.shape)}")

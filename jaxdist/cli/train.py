@@ -32,7 +32,8 @@ def run(
     """Train a config, or resume its run.
 
     Args:
-      config: a config file, such as one created by jaxdist new; CONFIG --help shows its options
+      config: a config file, such as one created by jaxdist new; CONFIG --help shows its options, and
+        those that every config has, such as --save-every
       workdir: the run folder, which can be a gs://, s3:// or file:// URL (default: runs/CONFIG)
       resume: auto resumes if there is a checkpoint; must fails if there is none; never fails if there is
         one; overwrite replaces the run in the folder

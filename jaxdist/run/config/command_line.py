@@ -16,7 +16,7 @@ from tyro.constructors import ConstructorRegistry, PrimitiveConstructorSpec, Pri
 
 from jaxdist.errors import Refused
 from jaxdist.run.config import grouped_help
-from jaxdist.run.config.repeated_flags import merge_flags
+from jaxdist.run.config.repeated_flags import merge_flags, split_flags
 
 HELP = {"-h", "--help"}
 SHOWN = (tyro.conf.PositionalMetavarFromFieldName,)
@@ -113,6 +113,17 @@ def read(
     words = merge_flags(function, words, second_names)
     with _refused_in_one_line(words, program):
         return tyro.cli(_binding(function), args=words, prog=program, config=SHOWN, registry=TYPES)
+
+
+def find_unknown_flags(
+    function: Callable[..., Any], words: Sequence[str], *, program: str
+) -> set[str]:
+    """The names of the flags in a command line that are no options of a function."""
+    with _refused_in_one_line(words, program):
+        _, unknown = tyro.cli(
+            _binding(function), args=words, prog=program, registry=TYPES, return_unknown_args=True
+        )
+    return {flag.name for flag in split_flags(unknown)}
 
 
 def read_with_config(

@@ -1,6 +1,7 @@
 """Reads an experiment from a config file and a command line, or from the record of a run."""
 
 import contextlib
+import inspect
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -11,7 +12,7 @@ from typing import Any, NamedTuple
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.run import site_experiment
-from jaxdist.run.config import command_line, flag_names, recipes
+from jaxdist.run.config import command_line, flag_names, operational, recipes
 from jaxdist.run.config.config_module import load, source_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import (
@@ -36,7 +37,8 @@ class Config(NamedTuple):
 
     Attributes:
       experiment: the result of the config's function.
-      keywords: all options of the config with their values, including defaults, as JSON.
+      keywords: all options of the config with their values, including defaults, and the operational
+        options that were given, as JSON.
       source: the text of the file; empty if there is no file, see `jaxdist/run/identity/options.py`.
       path: the path of the file.
       modules: checksums of imported modules (`provenance.modules`) and of the files that the config reads.
@@ -63,7 +65,9 @@ class Config(NamedTuple):
 
 def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
     """A context in which a `Refused` names the options of the config as flags."""
-    return flag_names.of(config.function) if config.function else contextlib.nullcontext()
+    if config.function is None:
+        return contextlib.nullcontext()
+    return flag_names.of(config.function, config.keywords)
 
 
 def record_fields(config: Config) -> dict[str, Any]:
@@ -104,7 +108,7 @@ def read(
 
     Args:
       path: a Python file that defines `experiment(*, ...) -> Experiment` with typed keywords.
-      arguments: command-line options for these keywords: `["--workers", "16"]`.
+      arguments: command-line options for these keywords, and operational ones: `["--workers", "16"]`.
       keywords: values from the record of a run, which take precedence over `arguments`.
       data_version: the result of `read_data_version` for the run's folder.
 
@@ -136,40 +140,53 @@ def read(
             raise Refused(
                 f"{path} defines no experiment(); write def experiment(*, workers: int = 8)"
             )
-        recipe_for_help = {}
-        if command_line.HELP.intersection(arguments):
-            recipe_for_help = recipes.find_recipe(build, arguments)
-            print(OTHER_OPTIONS)
-        called = command_line.read(
-            build,
-            arguments,
-            program=f"jaxdist train {path}",
-            is_recorded=keywords is not None,
-            recipe=recipe_for_help,
-        ).arguments
-        called = recipes.apply_recipe(build, called, arguments)
-        if keywords is not None:
-            called = _as_recorded(called, keywords)
+        parameters = inspect.signature(build).parameters
+        called = _parse_options(build, path, arguments, keywords)
+        own, options = operational.split_keywords(called, parameters)
         # A user who did not write this command line has no flags to change.
-        with flag_names.of(build) if keywords is None else contextlib.nullcontext():
+        with flag_names.of(build, options) if keywords is None else contextlib.nullcontext():
             _check_values(path, called)
-            experiment = build(**recipes.omit_defaults(build, called, arguments))
-    if not isinstance(experiment, Experiment):
-        raise Refused(
-            f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"
-        )
-    modules = {**provenance.modules(file), **config_dependencies.checksums(opened, file)}
-    source = source_of(file)
+            experiment = build(**recipes.omit_defaults(build, own, arguments))
+            if not isinstance(experiment, Experiment):
+                raise Refused(
+                    f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"
+                )
+            experiment = operational.apply_options(experiment, options, parameters)
     share = site_experiment.share_of_site(experiment)
-    given = as_json(called), source, file, modules, tuple(arguments)
     return Config(
-        share,
-        *given,
+        experiment=share,
+        keywords=as_json(called),
+        source=source_of(file),
+        path=file,
+        modules={**provenance.modules(file), **config_dependencies.checksums(opened, file)},
+        arguments=tuple(arguments),
         function=build,
         stop=share.stop,
         data_version=version,
         warnings=tuple(warnings),
     )
+
+
+def _parse_options(
+    build: Callable[..., Any],
+    path: str,
+    arguments: Sequence[str],
+    keywords: Mapping[str, Any] | None,
+) -> dict[str, Any]:
+    """All options of the config, and the operational ones that were given; see `read`."""
+    program = f"jaxdist train {path}"
+    if command_line.HELP.intersection(arguments):
+        recipe = recipes.find_recipe(build, arguments)
+        print(OTHER_OPTIONS)
+        with contextlib.suppress(SystemExit):
+            command_line.read(build, arguments, program=program, recipe=recipe)
+        print(operational.format_help(build))
+        raise SystemExit(0)
+
+    words, options = operational.read_flags(build, arguments, program=program)
+    bound = command_line.read(build, words, program=program, is_recorded=keywords is not None)
+    called = recipes.apply_recipe(build, bound.arguments, words) | options
+    return called if keywords is None else _as_recorded(called, keywords)
 
 
 def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict[str, Any]:

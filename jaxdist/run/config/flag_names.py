@@ -20,11 +20,11 @@ _ARGUMENT = re.compile(
 
 
 @contextlib.contextmanager
-def of(function: Callable[..., Any]) -> Iterator[None]:
+def of(function: Callable[..., Any], more: Collection[str] = ()) -> Iterator[None]:
     """A context in which a `Refused` names the options of a command or a config as flags.
 
     The library does not know who calls it, so its messages name Python arguments. A user of the command line
-    sets the same values by flags, which have the names of the function's parameters.
+    sets the same values by flags, which have the names of the function's parameters, or `more`.
     """
     try:
         yield
@@ -33,7 +33,7 @@ def of(function: Callable[..., Any]) -> Iterator[None]:
         options = [x for x in listed if x.kind is not x.POSITIONAL_ONLY]
         switches = {x.name for x in options if x.annotation in (bool, "bool")}
         names = {x.name for x in options}
-        names |= {*aliases(names).values()}
+        names |= {*aliases(names).values(), *more}
         error.args = (as_flags(str(error), names, switches=switches),)
         raise
 

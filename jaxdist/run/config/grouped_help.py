@@ -7,7 +7,7 @@ import inspect
 import re
 import shutil
 import textwrap
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
@@ -60,12 +60,26 @@ def format_options(
 
     The values of the `recipe` are shown in place of the defaults.
     """
+    groups = describe_options(function, aliases, recipe)
+    return format_groups(f"{program} [OPTIONS]", read_summary(function), groups)
+
+
+def describe_options(
+    function: Callable[..., Any],
+    aliases: Mapping[str, str],
+    recipe: Mapping[str, Any],
+    *,
+    without: Collection[str] = (),
+) -> Groups:
+    """The usage and the description of each flag; see `format_options`."""
     parameters = inspect.signature(function).parameters
     hints = get_type_hints(function)
     groups: dict[str, dict[str, str]] = {}
     for title, entries in read_groups(function).items():
         groups[title] = {}
         for name, text in entries.items():
+            if name in without:
+                continue
             default = parameters[name].default
             description = text
             if name in recipe:
@@ -78,15 +92,21 @@ def format_options(
             groups[title][usage] = " ".join(
                 filter(None, [description, _format_default(default), earlier_name])
             )
-    return format_groups(f"{program} [OPTIONS]", read_summary(function), groups)
+    return groups
 
 
 def format_groups(usage: str, about: str, groups: Groups) -> str:
+    """A whole help text."""
+    summary = textwrap.fill(about, _measure_width())
+    return f"usage: {usage}\n\n{summary}\n{format_columns(groups)}"
+
+
+def format_columns(groups: Groups) -> str:
     """Lays the groups out in two columns that fit the terminal."""
-    width = min(max(shutil.get_terminal_size().columns, 60), WIDEST_LINE)
-    longest = max(len(name) for entries in groups.values() for name in entries)
+    width = _measure_width()
+    longest = max((len(name) for entries in groups.values() for name in entries), default=0)
     indent = " " * (min(longest, WIDEST_NAME) + 4)
-    lines = [f"usage: {usage}", "", textwrap.fill(about, width)]
+    lines = []
     for title, entries in groups.items():
         lines += ["", f"{title}:"]
         for name, text in entries.items():
@@ -98,6 +118,10 @@ def format_groups(usage: str, about: str, groups: Groups) -> str:
                 text, width, initial_indent=start, subsequent_indent=indent, break_on_hyphens=False
             )
     return "\n".join(lines)
+
+
+def _measure_width() -> int:
+    return min(max(shutil.get_terminal_size().columns, 60), WIDEST_LINE)
 
 
 def _format_type(hint: Any) -> str:

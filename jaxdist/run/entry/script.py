@@ -5,13 +5,15 @@ import dataclasses
 import os
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.config.config_file import read_data_version
+from jaxdist.run.config.operational import apply_options
 from jaxdist.run.entry import train as loop
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import handshake
@@ -37,6 +39,7 @@ def train(
     say: Callable[[str], None] = print,
     log: Callable[[str], None] | None = None,
     verbose: bool = True,
+    options: Mapping[str, Any] | None = None,
 ) -> Outcome[ModelT]:
     """Trains an experiment, or resumes it from the newest checkpoint in its folder. Ctrl-C saves and stops.
 
@@ -65,6 +68,8 @@ def train(
       log: called with each message for the user, on the first process. By default they are printed.
         Progress is shown by `Experiment.writers` instead.
       verbose: False shows neither messages nor progress. A `jd.ResultWarning` is shown in any case.
+      options: the operational options of `jaxdist train`, which replace what the experiment has:
+        `{"save_every": 50, "accumulate": 4}`.
 
     Returns:
       An `Outcome`: the last step, whether the run is finished, and the newest record with an evaluation. A
@@ -91,6 +96,7 @@ def train(
             "defines a function that returns one: write jd.train(experiment(), workdir)"
         )
 
+    experiment = apply_options(experiment, options or {})
     coordinator.check_connected("jd.train")
     log = log_of(log, say, verbose=verbose)
     if not coordinator.is_first():

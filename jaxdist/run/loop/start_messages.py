@@ -18,7 +18,7 @@ from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run import memory
 from jaxdist.run.batch_loading import redundant_reads
 from jaxdist.run.checks.task import Checked
-from jaxdist.run.config import data_summary, flag_names
+from jaxdist.run.config import data_summary, flag_names, operational
 from jaxdist.run.experiment import describe_unused_devices
 from jaxdist.run.loop.history import describe_unsaved_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
@@ -76,7 +76,7 @@ def _describe_task(run: PreparedRun, checked: Checked) -> Iterator[str]:
 
 def _get_flags(run: PreparedRun) -> Collection[str]:
     """The options that a message may name as flags; a run without a config file has none."""
-    return run.config.keywords if run.config.path else ()
+    return [*run.config.keywords, *operational.NAMES] if run.config.path else ()
 
 
 def warn_of_settings(run: PreparedRun) -> None:

@@ -1,5 +1,6 @@
 """`jd.sweep`: trains an experiment of a script or a notebook with several values and seeds."""
 
+import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, signals
 from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.run.config import operational
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.options import as_config
@@ -94,6 +96,7 @@ def sweep(
     log: Callable[[str], None] | None = None,
     verbose: bool = True,
     resume: SweepResume = "auto",
+    options: Mapping[str, Any] | None = None,
 ) -> Sweep:
     """Trains an experiment with all combinations of some values, and compares the results.
 
@@ -115,6 +118,8 @@ def sweep(
       log: called with each message for the user. By default they are printed.
       verbose: False shows neither messages nor progress. A `jd.ResultWarning` is shown in any case.
       resume: `"overwrite"` trains the runs again whose experiment has changed, and keeps the others.
+      options: keywords that are the same for all runs. These and `values` may also have the operational
+        options of `jaxdist train`, such as `save_every`, unless `experiment` takes that keyword itself.
 
     Returns:
       A `Sweep`, which prints as a table. With the extra `pandas`, its `results` are a frame with a row for
@@ -146,7 +151,7 @@ def sweep(
     runs = [member for member, _ in varied]
     version = of_configs.read_data_version(folder, runs)
     configs = [
-        _config(experiment, keywords, version)
+        _config(experiment, {**(options or {}), **keywords}, version)
         for _, keywords in with_progress(varied, "making the experiment of each run", log)
     ]
     with of_configs.sweep_lock(folder):
@@ -161,23 +166,36 @@ def sweep(
     return Sweep(folder, tuple(run.name for run in runs), finished, table)
 
 
+def _list_parameters(function: Callable[..., Any], keywords: Mapping[str, Any]) -> list[str]:
+    """The names that a function takes. One with `**keywords`, or without a signature, takes all of these."""
+    try:
+        parameters = inspect.signature(function).parameters
+    except (TypeError, ValueError):
+        return list(keywords)
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+        return [*parameters, *keywords]
+    return list(parameters)
+
+
 def _config(
     experiment: Callable[..., Experiment], keywords: Mapping[str, Any], data_version: int | None
 ) -> Config:
     """Builds the experiment with these options, which become part of its record."""
     keywords = nest_values(experiment, keywords)
+    parameters = _list_parameters(experiment, keywords)
+    own, options = operational.split_keywords(keywords, parameters)
     warnings: list[str] = []
     with (
         result_warnings.report_to(warnings.append),
         data_versions.use_version(data_version) as version,
     ):
-        made = experiment(**keywords)
+        made = experiment(**own)
     if not isinstance(made, Experiment):
         raise Refused(
             f"experiment() returned a {type(made).__name__}: expected a jd.Experiment; write def "
             "experiment(*, learning_rate=0.1): return jd.Experiment(...)"
         )
-    config = as_config(made)
+    config = as_config(operational.apply_options(made, options, parameters))
     return config._replace(
         keywords={**config.keywords, **as_json(dict(keywords))},
         warnings=tuple(warnings),
