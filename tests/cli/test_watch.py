@@ -12,6 +12,7 @@ import time
 
 import pytest
 import runs
+from stand_ins.manual_clock import ManualClock
 
 from jaxdist.cli import main, watch
 from jaxdist.errors import Refused
@@ -81,13 +82,14 @@ def test_a_run_that_nobody_trains_any_more_is_stopped(tmp_path):
     assert (run.phase, run.goes_on, run.seconds_left) == ("stopped", False, None)
 
 
-def test_the_phase_and_the_stragglers_of_a_run_are_shown(tmp_path, capsys):
+def test_the_phase_and_the_stragglers_of_a_run_are_shown(tmp_path, capsys, monkeypatch):
+    clock = ManualClock(monkeypatch, watch)
     write(tmp_path, 1)
     (tmp_path / "status").mkdir()
     for number, silent in enumerate((0, 60)):
         status = {
             "process": number, "processes": 2, "pid": 10 + number, "host": "h", "phase": "save",
-            "time": time.time() - silent, "step": 7, "lasted": 0.1, "steps_per_second": 2.0,
+            "time": clock.time() - silent, "step": 7, "lasted": 0.1, "steps_per_second": 2.0,
             "restarts": 0,
         }  # fmt: skip
         (tmp_path / "status" / f"{number}.json").write_text(json.dumps(status))

@@ -3,7 +3,7 @@
 import shutil
 import subprocess
 import sys
-import time
+import threading
 
 import numpy as np
 import pytest
@@ -224,13 +224,12 @@ def test_without_tensorflow_the_extra_is_named(tmp_path, monkeypatch):
         data.prepare("mnist", data_dir=tmp_path)
 
 
-def test_without_a_network_the_files_are_named_in_seconds(tmp_path, monkeypatch):
+def test_without_a_network_the_files_are_named_before_any_download(tmp_path, monkeypatch):
     monkeypatch.setattr(preparing.importlib.util, "find_spec", lambda name: name)
     monkeypatch.setenv("JAXDIST_OFFLINE", "1")
-    began = time.monotonic()
+    monkeypatch.setattr(preparing.socket, "getaddrinfo", lambda *_, **__: pytest.fail("a download"))
     with pytest.raises(ValueError, match="storage.googleapis.com does not answer") as error:
         data.prepare("mnist", data_dir=tmp_path)
-    assert time.monotonic() - began < 5
     assert str(tmp_path / "downloads" / "manual") in str(error.value)
     assert str(error.value).count("ubyte.gz (from https://") == 4
     # A file that is there is not asked for again.
@@ -246,14 +245,18 @@ def test_a_host_that_never_answers_is_given_up(monkeypatch):
     for name in ("JAXDIST_OFFLINE", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.delenv(name, raising=False)
 
+    released = threading.Event()
+    ended = threading.Event()
+
     def wait(*arguments, **keywords):
-        time.sleep(1)
+        released.wait(60)
+        ended.set()
         raise OSError
 
     monkeypatch.setattr(preparing.socket, "create_connection", wait)
-    began = time.monotonic()
     assert not preparing.reachable("nowhere.invalid", seconds=0.05)
-    assert time.monotonic() - began < 0.5
+    assert not ended.is_set()
+    released.set()
 
 
 def test_the_task_learns_from_a_prepared_mnist(mnist):

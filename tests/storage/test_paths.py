@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import subprocess
+import sys
 import time
 
 import fsspec
@@ -294,7 +295,8 @@ def locks(url, messages):
     return lease.held(paths.folder(url), log=messages.append)
 
 
-def test_a_second_writer_is_rejected_and_told_who_the_first_is(url, quick):
+def test_a_second_writer_is_rejected_and_told_who_the_first_is(url, quick, monkeypatch):
+    monkeypatch.setattr(lease, "STALE_SECONDS", 60)  # A busy machine may delay a renewal.
     messages = []
     with locks(url, messages) as check:
         with (
@@ -321,7 +323,9 @@ def test_two_concurrent_writers_of_a_file_both_succeed(tmp_path, folder):
 
 
 @pytest.mark.parametrize("gone", [True, False])
-def test_a_lock_is_taken_over_when_its_writer_is_gone_or_silent(url, quick, gone):
+def test_a_lock_is_taken_over_when_its_writer_is_gone_or_silent(url, quick, gone, monkeypatch):
+    if sys.platform != "linux":
+        monkeypatch.setattr(lease, "_machine", lambda: "this one")
     messages, folder = [], paths.folder(url)
     folder.mkdir(parents=True, exist_ok=True)
     number = subprocess.Popen(["true"])

@@ -4,9 +4,9 @@ import json
 import os
 import subprocess
 import sys
-import time
 
 import pytest
+from stand_ins.manual_clock import ManualClock
 
 from jaxdist.cli import main
 from jaxdist.processes.supervise.elastic import (
@@ -28,19 +28,27 @@ def launcher(token, **more):
     return launchers.Launcher(**{**fields, **more})
 
 
+NEEDS_LINUX = pytest.mark.skipif(not launchers.machine(), reason="needs the boot id of Linux")
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    return ManualClock(monkeypatch, launchers)
+
+
 @pytest.fixture
 def folder(tmp_path):
     attempts.rendezvous_dir(tmp_path).mkdir(parents=True)
     return tmp_path
 
 
-def test_a_launcher_of_another_host_is_alive_as_long_as_it_writes(folder):
+def test_a_launcher_of_another_host_is_alive_as_long_as_it_writes(folder, clock):
     look = launchers.watcher(folder)
     launchers.write(folder, launcher("far"))
     assert look(0.2) == {}, "it may be long gone"
     launchers.write(folder, launcher("far", beat=1))
     assert look(0.2) == {"far": launcher("far", beat=1)}
-    time.sleep(0.25)
+    clock.sleep(0.25)
     assert look(0.2) == {}
     assert [*look(10.0)] == ["far"]
     launchers.write(folder, launcher("far", beat=2))
@@ -49,16 +57,16 @@ def test_a_launcher_of_another_host_is_alive_as_long_as_it_writes(folder):
     assert look(0.2) == {}
 
 
-@pytest.mark.medium
-def test_a_launcher_that_was_paused_does_not_declare_others_lost(folder):
+def test_a_launcher_that_was_paused_does_not_declare_others_lost(folder, clock):
     look = launchers.watcher(folder)
     for beat in (0, 1):
         launchers.write(folder, launcher("far", beat=beat))
         look(1.0)
-    time.sleep(1.1)
+    clock.sleep(1.1)
     assert [*look(1.0)] == ["far"]
 
 
+@NEEDS_LINUX
 def test_liveness_of_a_local_launcher_comes_from_the_kernel(folder):
     process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
     local = launchers.machine()
@@ -75,6 +83,7 @@ def test_liveness_of_a_local_launcher_comes_from_the_kernel(folder):
 @pytest.mark.parametrize(
     "text", ["", "[]", '{"tok', '{"token": "a"}', '{"ranks": {"a": 3}}', "[" * 10**5, "\x00"]
 )
+@NEEDS_LINUX
 def test_damaged_files_are_ignored(folder, name, text):
     launchers.write(folder, launcher("b", machine=launchers.machine(), pid=os.getpid()))
     (attempts.rendezvous_dir(folder) / name).write_text(text)

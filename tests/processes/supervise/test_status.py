@@ -10,11 +10,19 @@ import time
 
 import pytest
 import runs
+from stand_ins.manual_clock import ManualClock
 
 from jaxdist.cli import main
 from jaxdist.processes.lifecycle import heartbeats, protocol, rates, watchdog
 from jaxdist.run.record import run_folder
 from jaxdist.storage import file_lock
+
+
+@pytest.fixture(autouse=True)
+def stopped_clock(request, monkeypatch):
+    """A quick test reads its records at the moment at which it has written them."""
+    if not any(map(request.node.get_closest_marker, ("medium", "slow"))):
+        ManualClock(monkeypatch, request.module, runs, runs.status_command)
 
 
 def written(folder, *processes, events=()):
