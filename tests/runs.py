@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import jax
+import psutil
 
 from jaxdist.cli import status as status_command
 from jaxdist.processes.supervise import status
@@ -258,16 +259,16 @@ def events(folder: Path) -> list[dict]:
 
 
 def state(pid: int) -> str:
-    """A letter of Linux: R runs, S sleeps, T is stopped, Z is a zombie; empty: there is none."""
+    """The status of a process, as psutil names it; empty if there is no such process."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0]
-    except OSError:
+        return psutil.Process(pid).status()
+    except psutil.NoSuchProcess:
         return ""
 
 
 def alive(pid: int) -> bool:
     """Whether a process runs; a zombie does not."""
-    return state(pid) not in ("", "Z")
+    return state(pid) not in ("", psutil.STATUS_ZOMBIE)
 
 
 def crowd() -> float:

@@ -43,6 +43,23 @@ jobs:
       - run: pip install -c constraints.txt '.[test]'
       - run: ${{ matrix.command }}
 
+  macos:
+    name: Tests on macOS
+    if: github.event_name != 'schedule'
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: pip install -c constraints.txt '.[test]'
+      - run: python -m pytest -n 2
+      - run: python -m pytest -m 'medium or slow' tests/processes/test_macos.py
+        if: ${{ !cancelled() }}
+
   newest:
     name: Tests with the newest JAX
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

@@ -2,7 +2,6 @@
 
 import contextlib
 import glob
-import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import tensorstore as ts
 
 from jaxdist.storage import scratch
+from jaxdist.utils import linux
 
 # Each process writes its part of the arrays into stores of its own. Their indexes are merged into one, which
 # refers to their data: the file INDEX, and small files in the folder NODES.
@@ -23,8 +23,7 @@ CONFIG = {"max_inline_value_bytes": 1024, "max_decoded_node_bytes": 100_000}
 def without_patterns(folder: Path) -> Iterator[Path]:
     """Yields a path to a folder without `glob` characters, using an alias if its own path has any.
 
-    Orbax looks for the parts of all processes with `glob`, and finds none below a folder like `seeds[1]`. The
-    alias is a file descriptor in /proc/self/fd, so it leaves nothing on the disk.
+    Orbax looks for the parts of all processes with `glob`, and finds none below a folder like `seeds[1]`.
 
     Args:
       folder: an existing local folder.
@@ -37,11 +36,8 @@ def without_patterns(folder: Path) -> Iterator[Path]:
     if glob.escape(str(folder)) == str(folder):
         yield folder
         return
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield Path(f"/proc/self/fd/{handle}")
-    finally:
-        os.close(handle)
+    with linux.alias_folder(folder) as alias:
+        yield alias
 
 
 @contextlib.contextmanager

@@ -2,7 +2,8 @@
 
 So the processes of a host import JAX only once, and restarted processes do not import it again, which takes
 seconds. JAX can be forked after its import, but not after it has initialized its devices. For a user's script
-nothing is imported, and the forked process executes it.
+nothing is imported, and the forked process executes it. On macOS that holds for every command, because its
+system libraries may crash in a forked process.
 
 The fork server of `multiprocessing` is not used, because its processes skip the `atexit` functions that a
 config, a logger or JAX has registered (measured with Python 3.11).
@@ -17,10 +18,12 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from multiprocessing.connection import Connection
 from typing import NoReturn
 
 from jaxdist.processes.lifecycle import protocol
 from jaxdist.processes.supervise import children
+from jaxdist.utils import linux
 
 
 def serve() -> None:
@@ -35,12 +38,14 @@ def serve() -> None:
     # SLURM signals every process of a job. The server must outlive its children, which save first.
     handlers = {x: signal.signal(x, signal.SIG_IGN) for x in (*protocol.STOPS, *protocol.WARNINGS)}
     command = sys.argv[1:]
+    if not linux.IS_LINUX and not children.is_script(command):
+        command = [sys.executable, "-m", "jaxdist", *command]
     if not children.is_script(command):
         # If an import fails, it fails again in the forked processes, which report it as usual.
         with contextlib.suppress(Exception):
             _import_jax()
     server = os.getpid()
-    with socket.socket(fileno=os.dup(sys.stdin.fileno())) as channel:
+    with Connection(os.dup(sys.stdin.fileno())) as channel:
         environment = _fork_on_request(channel)
     children.die_with(server)
     for number, handler in handlers.items():
@@ -92,35 +97,30 @@ def _import_jax() -> None:
     os.register_at_fork(after_in_child=np.random.seed)
 
 
-def _fork_on_request(channel: socket.socket) -> dict[str, str]:
+def _fork_on_request(channel: Connection) -> dict[str, str]:
     """Forks for each request, and returns the requested environment variables in the new process."""
-    channel.settimeout(children.LOOK_SECONDS)
     _report(channel, os.getpid(), None)
     while True:
-        try:
-            request = channel.recv(children.MESSAGE_BYTES)
-        except TimeoutError:
-            request = None
-        except ConnectionError:
-            request = b""
-        if request == b"":
-            sys.exit(0)  # the supervisor has closed the channel
-        if request:
+        if channel.poll(children.LOOK_SECONDS):
+            try:
+                request = channel.recv_bytes()
+            except (EOFError, ConnectionError):
+                sys.exit(0)  # the supervisor has closed the channel
             if not (pid := os.fork()):
                 os.setpgid(0, 0)  # a group of its own, which the supervisor can kill
                 return json.loads(request)
             # The group must exist before the report. A process that has executed a script has made it itself.
-            with contextlib.suppress(PermissionError):
+            with contextlib.suppress(PermissionError, ProcessLookupError):
                 os.setpgid(pid, pid)
             _report(channel, pid, None)
         for pid, code in _ended():
             _report(channel, pid, code)
 
 
-def _report(channel: socket.socket, pid: int, code: int | None) -> None:
+def _report(channel: Connection, pid: int, code: int | None) -> None:
     """Sends the exit code of a process, or None while it runs."""
     with contextlib.suppress(ConnectionError):
-        channel.send(json.dumps([pid, code]).encode())
+        channel.send_bytes(json.dumps([pid, code]).encode())
 
 
 def _ended() -> Iterator[tuple[int, int]]:

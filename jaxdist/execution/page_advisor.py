@@ -7,7 +7,6 @@ same for its arrays. The advice changes no data and no setting of malloc, and en
 """
 
 import contextlib
-import ctypes
 import re
 import threading
 import time
@@ -18,10 +17,11 @@ from typing import Any
 import jax
 from jax.core import Tracer
 
+from jaxdist.utils import linux
+
 MAPS = Path("/proc/self/maps")
 ANONYMOUS = re.compile(rb"\n(\w+)-(\w+) rw-p 0+ 00:00 0 *(?=\n)")
 LARGE_BYTES = 32 << 20  # glibc reuses smaller blocks.
-MADV_HUGEPAGE = 14  # Not every build of Python has it in `mmap`.
 POLL_SECONDS = 0.008
 BURST_FAULTS = 384
 # After so many steps without a large block, no step is watched. JAX dispatches up to 32 steps ahead.
@@ -91,10 +91,8 @@ class PageAdvisor:
             time.sleep(10 * (time.thread_time() - began))
 
     def _advise(self) -> None:
-        """Asks for huge pages. Linux skips the addresses that have been unmapped in the meantime."""
         for block in self._blocks:
-            address = ctypes.c_void_p(block.start)
-            ctypes.CDLL(None).madvise(address, ctypes.c_size_t(len(block)), MADV_HUGEPAGE)
+            linux.request_huge_pages(block)
             self._steps_left = PATIENCE_STEPS
 
 

@@ -1,11 +1,12 @@
 """The main memory that this process can still use, within the limits of its container or SLURM job."""
 
 import contextlib
-import ctypes
 from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
+
+from jaxdist.utils import linux
 
 GROUPS, MEMBERSHIPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 # By cgroup controller: the files of the memory limit and usage, and the memory.stat entries for the page
@@ -47,5 +48,4 @@ def _left_in_groups() -> Iterator[int]:
 
 def release() -> None:
     """Returns freed memory to the system, since glibc keeps blocks of up to 32 MB in per-thread arenas."""
-    with contextlib.suppress(AttributeError, OSError, TypeError):  # another C library
-        ctypes.CDLL(None).malloc_trim(0)
+    linux.trim_heap()

@@ -5,6 +5,7 @@ import os
 import jax
 
 from jaxdist.processes import coordinator
+from jaxdist.utils import linux
 
 # XLA reads it when JAX initializes its devices.
 VARIABLE = "NPROC"
@@ -18,10 +19,10 @@ def size_pool() -> None:
     Simulated devices of one process wait for each other on these threads, and may hang with fewer than two
     threads per device.
     """
-    # Only Linux has this function.
-    if os.environ.get(VARIABLE) or not hasattr(os, "sched_getaffinity"):
+    if os.environ.get(VARIABLE):
         return
-    cores, devices = len(os.sched_getaffinity(0)), max(jax.config.values["jax_num_cpu_devices"], 1)
+    cores = linux.count_allowed_cores()
+    devices = max(jax.config.values["jax_num_cpu_devices"], 1)
     processes = coordinator.rank_and_size()[1] if coordinator.on_one_host() else 1
     threads = max(cores // processes, 1 if devices == 1 else 2 * devices)
     if threads != cores:

@@ -24,6 +24,7 @@ from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import paths, retries
 from jaxdist.type_aliases import Log
+from jaxdist.utils import linux
 
 LOCK = "lock"
 RENEW_SECONDS, STALE_SECONDS, SETTLE_SECONDS = 7.0, 30.0, 1.0
@@ -156,11 +157,7 @@ def _read(file: Path) -> dict[str, Any]:
 
 def _machine() -> str:
     """Identifies the pid namespace of this boot; random if unknown, so that it never matches."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text("utf-8").strip()
-        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return secrets.token_hex(8)
+    return linux.identify_namespaces("pid") or secrets.token_hex(8)
 
 
 def _runs(pid: Any) -> bool:

@@ -2,13 +2,14 @@
 
 import math
 import mmap
-import os
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+
+from jaxdist.utils import linux
 
 COPIED_BYTES = 1 << 22  # at a time, which also keeps a transposition in the cache
 
@@ -24,8 +25,7 @@ def temporary(folder: Path | None, shape: Sequence[int], dtype: Any) -> np.ndarr
         return np.empty(shape, dtype)
     with tempfile.TemporaryFile(dir=folder) as file:
         # A full disk would otherwise end the process with SIGBUS when the array is written.
-        if hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(file.fileno(), 0, size)
+        linux.reserve_disk_space(file.fileno(), size)
         return np.memmap(file, dtype, mode="r+", shape=tuple(shape))
 
 

@@ -6,11 +6,13 @@ import os
 import signal
 import sys
 import threading
+import time
 import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from jaxdist.utils import linux
 from jaxdist.utils.job_signals import JOB_SIGNALS, block_job_signals
 
 POLL_SECONDS = 0.05
@@ -50,12 +52,13 @@ def iterate(loader: Any) -> Iterator[Any]:
 def _initialize_process(worker_init_fn: Callable[[int], None] | None, number: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
     threading.Thread(target=_exit_with_parent, name="jaxdist-parent", daemon=True).start()
+    threading.Thread(target=_exit_if_terminated, name="jaxdist-sigterm", daemon=True).start()
     if worker_init_fn is not None:
         worker_init_fn(number)
 
 
 def _exit_with_parent() -> None:
-    """Ends this process when its parent dies or terminates it.
+    """Ends this process when its parent dies.
 
     PyTorch notices a dead parent only after five idle seconds. A forked process would hold the lock of the
     run's folder for that long.
@@ -64,7 +67,14 @@ def _exit_with_parent() -> None:
     assert parent is not None
     first_parent_id = os.getppid()
     while parent.is_alive() and os.getppid() == first_parent_id:
-        received = signal.sigtimedwait([signal.SIGTERM], POLL_SECONDS)
-        if received is not None and received.si_pid == parent.pid:
-            break
+        time.sleep(POLL_SECONDS)
     os._exit(0)
+
+
+def _exit_if_terminated() -> None:
+    """Ends this process at a SIGTERM from its parent, or from an unknown sender."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    while True:
+        if linux.wait_for_signal(signal.SIGTERM) in (parent.pid, None):
+            os._exit(0)

@@ -6,12 +6,13 @@ killed run leaves nothing behind.
 
 import mmap
 import os
-import tempfile
 import weakref
 from multiprocessing import reduction
 from typing import Any, NamedTuple
 
 import numpy as np
+
+from jaxdist.utils import linux
 
 # This bounds the memory and the open files of a caller that keeps all of its batches.
 MOST_BUFFERS = 96
@@ -57,7 +58,7 @@ class SharedMemory:
     """Lends buffers, and reuses those that are free."""
 
     def __init__(self) -> None:
-        self._descriptor = _open_anonymous_file()
+        self._descriptor = linux.open_anonymous_file("jaxdist-batches")
         weakref.finalize(self, os.close, self._descriptor).atexit = False
         self.writer = Writer(self._descriptor)
         self._size = 0
@@ -93,10 +94,3 @@ class SharedMemory:
         self._size += size
         self._region_count += 1
         return region
-
-
-def _open_anonymous_file() -> int:
-    if hasattr(os, "memfd_create"):  # Only Linux has it.
-        return os.memfd_create("jaxdist-batches")
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())

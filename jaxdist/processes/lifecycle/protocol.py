@@ -14,6 +14,7 @@ This file only defines names. Each comment says who writes a value and who reads
 import signal
 
 from jaxdist.storage import retries
+from jaxdist.utils import linux
 
 # --- Environment variables: set by whoever starts a process, read by that process.
 
@@ -145,4 +146,4 @@ STOPS = (signal.SIGINT, signal.SIGTERM)
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 # Sent by the supervisor. Makes a process print the stacks of all threads, even while a library holds the
 # interpreter lock.
-STACKS = signal.SIGRTMIN
+STACKS = linux.SPARE_SIGNAL

@@ -12,7 +12,7 @@ from typing import Any
 
 import psutil
 
-from jaxdist.utils import compat
+from jaxdist.utils import compat, linux
 
 # Means over shorter windows are too noisy.
 MEAN_SECONDS, MEAN_STEPS = 2.0, 5
@@ -80,6 +80,8 @@ class Rates:
 
 def xla_clock() -> Callable[[], float]:
     """Returns `clock()`, the CPU seconds that all threads of XLA have computed so far."""
+    if not linux.IS_LINUX:  # The names of threads are in /proc.
+        return lambda: 0.0
     process, computes = psutil.Process(), dict[int, bool]()
 
     def clock() -> float:

@@ -1,21 +1,20 @@
-"""Starts a job's processes from a fork server. The kernel kills them all when the supervisor ends."""
+"""Starts a job's processes from a fork server. They are all killed when the supervisor ends."""
 
 import contextlib
-import ctypes
 import json
 import os
-import select
 import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from multiprocessing.connection import Connection, Pipe
 from typing import NamedTuple
 
 from jaxdist.processes.lifecycle import protocol
+from jaxdist.utils import linux
 
-PR_SET_PDEATHSIG = 1
-LOOK_SECONDS, MESSAGE_BYTES = 0.05, 2**16
+LOOK_SECONDS = 0.05
 
 
 class Server(NamedTuple):
@@ -23,13 +22,13 @@ class Server(NamedTuple):
 
     Attributes:
       process: the server process.
-      channel: a socket for requests and reports.
+      channel: the connection for requests and reports.
       codes: the exit codes of the server and its processes by process id, None while they run. The server is
         added when it has imported JAX.
     """
 
     process: subprocess.Popen[bytes]
-    channel: socket.socket
+    channel: Connection
     codes: dict[int, int | None]
 
 
@@ -56,7 +55,8 @@ class Child(NamedTuple):
 
     def kill(self) -> None:
         """Kills the process and its process group, and waits for it to exit."""
-        with contextlib.suppress(ProcessLookupError):
+        # macOS denies the permission if all processes of the group have ended already.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
         while self.poll() is None:
             _listen(self.server, LOOK_SECONDS)
@@ -97,7 +97,7 @@ def servers(command: Sequence[str], devices: int) -> Iterator[Callable[[], Serve
 
 def _serve(command: Sequence[str], devices: int) -> Server:
     given = {protocol.CPU_DEVICES: str(devices), protocol.FORK_SERVER: str(os.getpid())}
-    channel, stdin = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    channel, stdin = Pipe()
     with stdin:
         process = subprocess.Popen(
             [sys.executable, "-m", "jaxdist", *command],
@@ -120,7 +120,7 @@ def start(server: Server, environment: dict[str, str]) -> Child:
     known = set(server.codes)
     # if the server has died, the child reports the server's exit code
     with contextlib.suppress(OSError):
-        server.channel.send(json.dumps(environment).encode())
+        server.channel.send_bytes(json.dumps(environment).encode())
     while not (new := server.codes.keys() - known) and server.codes[server.process.pid] is None:
         _listen(server, LOOK_SECONDS)
     return Child(next(iter(new), server.process.pid), server)
@@ -128,13 +128,11 @@ def start(server: Server, environment: dict[str, str]) -> Child:
 
 def _listen(server: Server, seconds: float) -> None:
     """Reads all pending reports of the server, waiting up to `seconds` for the first one."""
-    while select.select([server.channel], [], [], seconds)[0]:
+    while server.channel.poll(seconds):
         try:
-            report = server.channel.recv(MESSAGE_BYTES)
-        except OSError:
-            report = b""
-        if not report:
-            # The server has exited, so the kernel has killed its children.
+            report = server.channel.recv_bytes()
+        except (EOFError, OSError):
+            # The server has exited, and its children die with it.
             running = [pid for pid, code in server.codes.items() if code is None]
             server.codes.update(dict.fromkeys(running, -signal.SIGKILL))
             server.codes[server.process.pid] = server.process.wait()
@@ -145,8 +143,8 @@ def _listen(server: Server, seconds: float) -> None:
 
 
 def die_with(parent: int) -> None:
-    """Makes the kernel kill this process when its parent ends, even by SIGKILL."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    """Has this process killed when its parent ends, even by SIGKILL."""
+    linux.die_with_parent(parent)
     if os.getppid() != parent:
         os._exit(protocol.FAILED)
 
@@ -169,7 +167,8 @@ def port(address: str = "127.0.0.1") -> Iterator[int]:
     """Reserves a port for the coordinator.
 
     The port is bound here without listening. The kernel then gives it to no program that asks for any free
-    port, but the coordinator can still bind it, because gRPC uses SO_REUSEPORT.
+    port, but the coordinator can still bind it, because gRPC uses SO_REUSEPORT. Other systems give that
+    option another meaning, so there the port is only chosen.
 
     Args:
       address: the local address; empty: all of this host.
@@ -178,4 +177,7 @@ def port(address: str = "127.0.0.1") -> Iterator[int]:
         for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
             held.setsockopt(socket.SOL_SOCKET, option, 1)
         held.bind((address, 0))
-        yield held.getsockname()[1]
+        number = held.getsockname()[1]
+        if not linux.IS_LINUX:
+            held.close()
+        yield number

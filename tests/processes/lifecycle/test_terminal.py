@@ -141,7 +141,7 @@ def test_nothing_more_is_written_to_a_terminal_that_is_gone():
         assert os.read(keyboard, 100) == b"heard\r\n"
         os.close(keyboard)
         terminal.print_line("not heard", stream)
-        assert os.readlink(f"/proc/self/fd/{screen}") == os.devnull
+        assert os.path.samestat(os.fstat(screen), os.stat(os.devnull))
         print("nor this", file=stream)
 
 

@@ -157,7 +157,7 @@ def test_a_kill_during_a_save_restores_the_previous_step(whole, tmp_path):
         """Only process 0 completes a save. So one that is unfinished once it is stopped stays unfinished."""
         if unfinished():
             os.kill(first, signal.SIGSTOP)
-            runs.until(lambda: runs.state(first) == "T")
+            runs.until(lambda: runs.state(first) == "stopped")
             if names := unfinished():
                 return names
             os.kill(first, signal.SIGCONT)
@@ -431,7 +431,7 @@ def test_a_process_that_stops_for_a_while_continues_and_a_frozen_one_is_replaced
     process = runs.launch(config, folder, plan="stop:1@data=9,stop:1@data=20,stop:0@data=30/1")
 
     def stopped():
-        return [s["pid"] for s in runs.statuses(folder) if runs.state(s["pid"]) == "T"]
+        return [s["pid"] for s in runs.statuses(folder) if runs.state(s["pid"]) == "stopped"]
 
     (pid,) = runs.until(stopped)
     time.sleep(5)

@@ -13,6 +13,7 @@ from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.processes.supervise import liveness
 from jaxdist.processes.supervise.elastic import attempts
 from jaxdist.storage import atomic, paths
+from jaxdist.utils import linux
 
 # After a failure, a launcher on another host counts as lost if it is silent for `ANSWER_SECONDS`; it may join
 # again. While the processes are training, the limit is `SILENT_SECONDS`.
@@ -78,10 +79,7 @@ KINDS = {
 
 def machine() -> str:
     """Identifies this host: two launchers with the same value see each other's processes and ports."""
-    with contextlib.suppress(OSError):
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text("utf-8").strip()
-        return " ".join([boot, *(os.readlink(f"/proc/self/ns/{kind}") for kind in ("pid", "net"))])
-    return ""
+    return linux.identify_namespaces("pid", "net")
 
 
 def write(folder: Path, launcher: Launcher) -> None:
