@@ -79,10 +79,10 @@ from .execution import metrics as metrics
 from .execution.execute import execute as execute
 from .execution.loss.mixed_precision import MixedPrecision as MixedPrecision
 from .execution.optax_loop import as_optax as as_optax
+from .execution.options import Execution as Execution
 from .execution.replay import Replay as Replay
 from .execution.resize import resize as resize
 from .execution.sharding.device_order import make_mesh as make_mesh
-from .execution.step import Execution as Execution
 from .execution.trainer import EvaluationResult as EvaluationResult
 from .execution.trainer import Trainer as Trainer
 from .plan import targets as targets

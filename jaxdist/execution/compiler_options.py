@@ -17,8 +17,8 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, SingleDeviceSharding
 
 from jaxdist.errors import Refused
+from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding.state_sharding import parameter_axes
-from jaxdist.execution.step import Execution
 from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.utils import error_texts
 from jaxdist.utils.any_mesh import under_any_mesh

@@ -16,7 +16,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import get_frozen_arrays, with_frozen
 from jaxdist.errors import NotFinite
 from jaxdist.execution import replay
-from jaxdist.execution.step import StepSpec
+from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import PyTree
 
 Step = Callable[[State, PyTree], tuple[State, dict[str, Any]]]

@@ -23,11 +23,12 @@ from jaxdist.execution.loss.after_update import find_teachers
 from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.signatures import bind_step, check_loss_signature, warn_of_default
 from jaxdist.execution.loss.traced_loss import TracedLoss
+from jaxdist.execution.options import Execution
 from jaxdist.execution.private_gradient import private_gradient
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.spreading import SpreadExamples
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.execution.step import Execution, StepSpec
+from jaxdist.execution.step_spec import StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import script
 from jaxdist.simulation.clock import Clock

@@ -5,8 +5,8 @@ import math
 import jax
 from jax.sharding import Mesh
 
+from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding.state_sharding import devices_per_worker
-from jaxdist.execution.step import Execution
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import ceil_div, round_up
 

@@ -17,16 +17,10 @@ from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.sharding import annotations as annotations_of
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import SPARE, Annotations
-from jaxdist.execution.step import (
-    StateSpec,
-    StepSpec,
-    dispatch_step,
-    evaluation_point,
-    gradient_point,
-    initial_state,
-    step_metrics,
-)
-from jaxdist.execution.variants import dispatch_in_place
+from jaxdist.execution.step import evaluation_point, gradient_point, initial_state
+from jaxdist.execution.step_metrics import step_metrics
+from jaxdist.execution.step_spec import StateSpec, StepSpec
+from jaxdist.execution.variants import dispatch_in_place, dispatch_step
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.result_warnings import ignore_warnings

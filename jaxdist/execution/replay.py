@@ -23,7 +23,7 @@ from jaxdist.execution import program, step
 from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.sharding import state_sharding
-from jaxdist.execution.step import StepSpec
+from jaxdist.execution.step_spec import StepSpec
 from jaxdist.jaxprs import non_finite
 from jaxdist.jaxprs.non_finite import Tracked
 from jaxdist.type_aliases import Params, PyTree

@@ -1,224 +1,30 @@
 """One training step of one worker, as pure functions."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax import lax
-from jax.sharding import Mesh
 
 from jaxdist import worker
-from jaxdist.adapter.roles import NOTHING, Untrained
-from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
+from jaxdist.algorithms.base import UPDATE, MeanUpdate, State
 from jaxdist.algorithms.features import compose, partition, statistics
 from jaxdist.communication import reduction
-from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.errors import Refused
 from jaxdist.execution import gradient_report, loss_scaling
-from jaxdist.execution.gradient import LocalLoss, where_active
-from jaxdist.execution.loss import after_update, batch_axes, counters, declared_metrics, legacy_keys
+from jaxdist.execution.gradient import where_active
+from jaxdist.execution.loss import after_update, counters, declared_metrics, legacy_keys
 from jaxdist.execution.loss.declared_metrics import Declared
 from jaxdist.execution.loss.microbatch_state import loss_scales
 from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
-from jaxdist.execution.loss.traced_loss import TracedLoss
-from jaxdist.execution.sharding import mirrors, state_sharding
-from jaxdist.execution.sharding.spreading import SpreadExamples, should_spread
-from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.processes import threads
-from jaxdist.simulation.clock import Clock
-from jaxdist.simulation.network import Network
+from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.step_metrics import StepOutputs
+from jaxdist.execution.step_spec import StateSpec, StepSpec, microbatch_shapes
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
-from jaxdist.utils.arguments import check_count, is_count
 from jaxdist.worker import layout
-from jaxdist.worker.shapes import ceil_div
-
-
-class Execution(NamedTuple):
-    """Execution options of an experiment, which do not depend on the algorithm; `jd.execute` takes them too.
-
-    Attributes:
-      accumulate: split each worker's examples into this many microbatches, computed one after the other.
-        Loss, aux and gradient are averaged over them in float32 or wider. A loss that divides by the sum of
-        its own mask needs weights to stay exact: `jd.data.mask_weights`.
-      compute_dtype: cast floating parameters and examples to this dtype inside the loss
-        (`jnp.bfloat16`); the state stays as it is. `jnp.float16` comes with dynamic loss scaling. A
-        `jd.MixedPrecision` exempts some arrays.
-      batch_axes: which leaves of a batch hold examples: a pytree prefix of the batch, like `in_axes` of
-        `jax.vmap`. 0 marks examples; None marks other leaves (class weights, running statistics), which
-        `accumulate` does not split and `compute_dtype` does not cast. Keys missing in a dict default to 0.
-      reproducible: give the same bits for any layout of workers on devices and processes. Replaces each
-        reduction over workers by a gather, and computes the workers of a device one after the other.
-      model_axes: further mesh axes with their sizes, over which one worker is spread: `(("fsdp", 4),)`.
-        Used by `jd.Experiment`; `jd.execute` takes the mesh itself.
-      sharding: how parameters are split over these axes: a function `(path, shape) -> PartitionSpec`, or a
-        pytree of `PartitionSpec` shaped like the parameters. None means the model's own annotations, else the
-        largest dimension over an axis named "fsdp".
-      overlap: compile a separate branch for each variant of a step, where the algorithm sends something
-        different from step to step (a fragment in turn, a time-varying graph). An accelerator then computes
-        the gradient while the message is in flight. The results are the same; compile time grows with the
-        number of variants. No effect if the message depends on the gradient. On GPUs a model that scans over
-        its layers needs it even if all steps are alike; see docs/overlap.md.
-      clock: simulated compute times, reported in `metrics["simulated_seconds"]` (see `jd.timed`). Algorithms
-        that take a clock themselves always report it.
-      network: simulated cost of messages in seconds; needs a clock.
-      bucket_bytes: leaves smaller than this are sent together. None means a default for the backend.
-      finite: report in `metrics["finite"]`, bool `[workers, 1 + leaves]`, whether each worker's loss
-        and each leaf of its gradient, in `jax.tree.leaves` order, is finite. Sends nothing. `"or skipped"`:
-        all are true as well if the optimizer skips such steps (`optax.apply_if_finite`), and the worker's
-        parameters stay finite.
-      gradient_norm: report the L2 norm of the gradient over all leaves: of the mean gradient if the algorithm
-        steps along it (`all_reduce`), otherwise of each worker's gradient.
-      learning_rate: report the learning rate of an optimizer made by `optax.inject_hyperparams`: that of the
-        worker's own optimizer if it has one, otherwise that of the shared optimizer.
-      metrics: `"mean"` reports loss and aux averaged over workers; this costs one small all-reduce per step,
-        at which workers wait for each other. `"workers"` reports each worker's values in
-        `metrics["workers"]`, leaves `[workers, ...]`, and sends nothing. If not all workers take part in
-        every step, `metrics["active"]`, bool `[workers]`, marks those that did; the others report zeros.
-        A value of `jd.metrics` keeps its wrapper there.
-      spread_examples: spread the examples of each worker over the devices that the workers leave idle, also
-        across hosts. They form the mesh axis "examples", along which the parameters are replicated. The loss
-        still sees the worker's whole batch, so results change only by rounding. `"auto"` spreads them on
-        accelerators and over several processes, unless `reproducible` is set.
-      compiler_options: options of XLA for the training step, as for `jax.jit`. They take precedence over
-        jaxdist's own defaults for GPUs, and the value None leaves an option at XLA's default.
-    """
-
-    accumulate: int = 1
-    compute_dtype: Any = None
-    batch_axes: Any = 0
-    reproducible: bool = False
-    model_axes: tuple[tuple[str, int], ...] = ()
-    sharding: Any = None
-    overlap: bool = False
-    clock: Clock | None = None
-    network: Network | None = None
-    bucket_bytes: int | None = None
-    finite: bool | Literal["or skipped"] = False
-    gradient_norm: bool = False
-    learning_rate: bool = False
-    metrics: Literal["mean", "workers"] = "mean"
-    spread_examples: SpreadExamples = False
-    compiler_options: Mapping[str, Any] | None = None
-
-    def make_mesh(
-        self,
-        workers: int,
-        *,
-        batch_size: int | None = None,
-        devices: Sequence[Any] | None = None,
-        by_process: bool = False,
-    ) -> Mesh:
-        """The mesh of a run with these options, for example to load pretrained weights onto it.
-
-        Args:
-          workers: the number of workers.
-          batch_size: the examples of a worker in a step. If it is known, `spread_examples` takes no more
-            devices than get examples.
-          devices: the devices to choose from. None means all.
-          by_process: whether each worker has to stay in the process that has its data, as with
-            `jd.data.ProcessLocal`.
-        """
-        threads.size_pool()  # This has to happen before JAX initializes its devices.
-        available = jax.devices() if devices is None else devices
-        is_spread = should_spread(self.spread_examples, available, reproducible=self.reproducible)
-        microbatch_size = None
-        if batch_size is not None:
-            microbatch_size = ceil_div(batch_size, check_count("accumulate", self.accumulate))
-        return state_sharding.default_mesh(
-            int(workers) if is_count(workers) else 1,  # `check_mesh` rejects an invalid number.
-            devices,
-            model_axes=self.model_axes,
-            by_process=by_process,
-            spread_examples=is_spread,
-            examples=microbatch_size,
-        )
-
-
-class StateSpec(Protocol):
-    """The fields of `StepSpec` that are needed to create, map and shard a state."""
-
-    @property
-    def algorithm(self) -> Algorithm:
-        """The distributed optimizer."""
-        ...
-
-    @property
-    def workers(self) -> int:
-        """The number of workers."""
-        ...
-
-    @property
-    def execution(self) -> Execution:
-        """The options of the run."""
-        ...
-
-    @property
-    def axes(self) -> WorkerAxes:
-        """The mesh axes of a worker."""
-        ...
-
-    @property
-    def untrained(self) -> Untrained:
-        """The arrays that are not trained."""
-        ...
-
-    @property
-    def first(self) -> int:
-        """The index of worker 0 among all sites."""
-        ...
-
-
-class StepSpec(NamedTuple):
-    """Everything that determines what a step computes.
-
-    Attributes:
-      algorithm: the distributed optimizer.
-      loss: loss and gradient of one worker.
-      workers: number of workers.
-      alone: whether no two workers share a device.
-      seed: seed of the random keys.
-      execution: the options of the run.
-      axes: the mesh axes over which a worker is spread.
-      traced: the trace of the user's loss, which `loss` evaluates.
-      untrained: the arrays of the model that are not trained; they are part of the algorithm's state.
-      first: the index of worker 0 among the workers of all sites that train one model.
-    """
-
-    algorithm: Algorithm
-    loss: LocalLoss
-    workers: int
-    alone: bool
-    seed: int
-    execution: Execution
-    axes: WorkerAxes
-    traced: TracedLoss
-    untrained: Untrained = NOTHING
-    first: int = 0
-
-    @property
-    def is_of_run(self) -> bool:
-        """Whether the step has the options with which a run gets the metrics for its records."""
-        return self.execution.finite == "or skipped" and self.execution.metrics == "workers"
-
-
-class StepOutputs(NamedTuple):
-    """What one worker reports after a step.
-
-    Attributes:
-      values: loss and aux; empty if their means are part of the report.
-      active: whether the worker took part in the step; (): all workers always do.
-      finite: whether the loss and each leaf of the gradient are finite; (): not requested.
-      declared: the metrics of `jd.metrics`, for which `values` or the report has placeholders.
-    """
-
-    values: dict[str, Any]
-    active: Any
-    finite: Any
-    declared: list[Declared]
 
 
 class Gradient(NamedTuple):
@@ -483,18 +289,6 @@ def _update_mutable(
     )
 
 
-def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
-    """The shapes with which the loss gets the batch of one worker."""
-    if spec.loss.is_private:
-        examples = rows.examples if isinstance(rows, PoissonBatch) else rows
-        return jax.tree.map(lambda x: jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype), examples)
-    if spec.execution.accumulate == 1:
-        return rows
-
-    has_examples = batch_axes.mark_example_leaves(spec.execution.batch_axes, rows)
-    return batch_axes.split_shapes(rows, parts=spec.execution.accumulate, held=has_examples)
-
-
 def _fold_worker_into_keys(
     spec: StepSpec, weights: Weights, inputs: Inputs
 ) -> tuple[Inputs, dict[int, jax.Array]]:
@@ -545,84 +339,3 @@ def _optional_metrics(
 
 def _without_mutable(aux: dict[str, Any]) -> dict[str, Any]:
     return {name: x for name, x in aux.items() if name != UPDATED}
-
-
-def dispatch_step(spec: StepSpec, state: State, batch: PyTree) -> Stepped:
-    """One step of one worker; with `overlap`, a `lax.switch` with one branch per variant of the step."""
-    variants = spec.algorithm.variants
-    if not spec.execution.overlap or variants is None:
-        return worker_step(spec, state, batch)
-
-    # Each branch sends and computes the gradient: XLA overlaps nothing across the border of a branch.
-    steps = [partial(worker_step, spec, branch=branch) for branch in range(variants.size)]
-    return lax.switch(variants.which(state.step), steps, state, batch)
-
-
-def step_metrics(
-    spec: StepSpec,
-    outputs: StepOutputs,
-    report: dict[str, Any],
-    batch: PyTree,
-    *,
-    over_workers: Callable[..., Any],
-    leading: int = 0,
-) -> dict[str, Any]:
-    """The metrics of one step, or of all steps of a scan.
-
-    Args:
-      spec: the step that was run.
-      outputs: leaves `[workers, ...]`, after a scan `[steps, workers, ...]`.
-      report: the algorithm's report.
-      batch: the batch of one step, or the stacked batches of several.
-      over_workers: maps a function of one worker over all workers.
-      leading: number of axes before the worker axis: 1 after a scan.
-    """
-    flags = {"finite": outputs.finite} if spec.execution.finite else {}
-    if spec.execution.metrics == "workers":
-        active = {} if spec.algorithm.active is None else {"active": outputs.active}
-        values = declared_metrics.fill(outputs.values, outputs.declared)
-        return {"workers": values, **report, **active, **flags}
-
-    merged = [
-        _merge_workers(spec, x, outputs.active, over_workers, leading) for x in outputs.declared
-    ]
-    if not outputs.values:
-        return declared_metrics.fill({**report, **flags}, merged)
-
-    # Averaging after the scan sends one message for all steps instead of one per step.
-    per_worker = (outputs.values, outputs.active)
-    per_worker = jax.tree.map(lambda x: jnp.moveaxis(x, leading, 0), per_worker)
-    average = partial(_average_over_active, counters.names(batch, outputs.values))
-    means = over_workers(average, (0, 0), None)(*per_worker)
-    return declared_metrics.fill({**means, **report, **flags}, merged)
-
-
-def _merge_workers(
-    spec: StepSpec, metric: Declared, active: Any, over_workers: Callable[..., Any], axis: int
-) -> jax.Array:
-    """The value of a declared metric for the whole batch, from those of the workers along an axis."""
-    if spec.execution.reproducible:  # The order of a sum over devices would depend on their number.
-        gather = over_workers(worker.all_gather, (0,), None)
-        metric, active = jax.tree.map(
-            lambda x: jnp.moveaxis(gather(jnp.moveaxis(x, axis, 0)), 0, axis), (metric, active)
-        )
-    where = True if isinstance(active, tuple) else active
-    return declared_metrics.merge(metric, axis, where=where).value
-
-
-def _average_over_active(
-    counter_names: Collection[str], values: dict[str, Any], active: Any
-) -> dict[str, Any]:
-    """The means over the active workers; `active` is () if all of them are."""
-    means = reduction.mean(values)
-    if isinstance(active, tuple):
-        return counters.with_integer_means(counter_names, values, means)
-
-    # Idle workers report zeros, so the mean over all workers divided by the active share is the mean wanted.
-    share = worker.mean(active.astype(means["loss"].dtype))
-
-    def rescale(mean: jax.Array) -> jax.Array:
-        return mean / jnp.expand_dims(share, range(share.ndim, mean.ndim)).astype(mean.dtype)
-
-    means = jax.tree.map(rescale, means)
-    return counters.with_integer_means(counter_names, values, means, active=active)

@@ -40,7 +40,7 @@ from jaxdist.execution.sharding.placement import (
     tree_signature,
 )
 from jaxdist.execution.sharding.sharded_init import TracedParams
-from jaxdist.execution.step import StepSpec
+from jaxdist.execution.step_spec import StepSpec
 from jaxdist.processes import equal_values, huge_pages
 from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh

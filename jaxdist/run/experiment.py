@@ -19,11 +19,11 @@ from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import warn_of_numbers
 from jaxdist.execution.execute import build_trainer
 from jaxdist.execution.idle_devices import describe_idle_devices
+from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding.placement import check_integers
 from jaxdist.execution.sharding.sharded_init import param_shapes, trace_params
 from jaxdist.execution.sharding.state_sharding import devices_per_worker
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.callback import Callback, check_callbacks
 from jaxdist.run.checks.privacy import check_privacy, get_clip_norm, hide_private_lines, records_of

@@ -11,7 +11,6 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main, plan_check, plan_job
-from jaxdist.execution import step
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan import costs, fit, predict, targets
@@ -318,7 +317,9 @@ def test_a_step_is_compiled_for_the_mesh_of_the_run(monkeypatch, table, command)
 
     monkeypatch.setattr(Trainer, "lower", lower)
     monkeypatch.setattr(targets, "devices", lambda target: jax.devices())
-    monkeypatch.setattr(step, "should_spread", lambda value, *_, **__: value == "auto")
+    monkeypatch.setattr(
+        "jaxdist.execution.options.should_spread", lambda value, *_, **__: value == "auto"
+    )
     name, *flags = command
     assert main.main([name, table, *flags, "--target", "h100:8", "--spread", "--fsdp", "2"]) == 0
     assert meshes == [{"worker": 2, "examples": 2, "fsdp": 2}]

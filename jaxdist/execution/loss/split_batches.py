@@ -7,7 +7,7 @@ from jaxdist.execution.loss.compared_examples import compares_examples
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import Weights
 from jaxdist.execution.loss.summed_examples import classify_results
-from jaxdist.execution.step import StepSpec
+from jaxdist.execution.step_spec import StepSpec
 from jaxdist.utils.result_warnings import warn
 
 MOST_NAMED = 5

@@ -16,7 +16,7 @@ from jaxdist.execution.loss.overflowing_sums import warn_of_overflowing_sum
 from jaxdist.execution.loss.rounded_decay import warn_of_rounded_decay
 from jaxdist.execution.loss.split_batches import warn_of_split_batch
 from jaxdist.execution.sharding.state_sharding import mesh_of_worker
-from jaxdist.execution.step import StepSpec, microbatch_shapes
+from jaxdist.execution.step_spec import StepSpec, microbatch_shapes
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys

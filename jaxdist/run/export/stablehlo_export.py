@@ -21,7 +21,7 @@ from jaxdist.execution import program
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.sharding.state_sharding import default_mesh
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.execution.step import StepSpec
+from jaxdist.execution.step_spec import StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned

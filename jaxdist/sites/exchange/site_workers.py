@@ -12,10 +12,11 @@ from jaxdist.adapter.roles import Untrained
 from jaxdist.algorithms.base import Algorithm, OuterStep, State
 from jaxdist.errors import Refused
 from jaxdist.execution import program
+from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding import mirrors, state_sharding
 from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.execution.step import Execution, gradient_point
+from jaxdist.execution.step import gradient_point
 from jaxdist.execution.trainer import Trainer
 from jaxdist.type_aliases import Params, PyTree
 

@@ -10,8 +10,8 @@ import numpy as np
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.loss_scale import with_loss_scale
 from jaxdist.execution import program
+from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding import state_sharding
-from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import ClosedJaxpr, digests
 from jaxdist.jaxprs.traversal import constants_in

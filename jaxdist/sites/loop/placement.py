@@ -17,11 +17,12 @@ from jaxdist.algorithms.features.compose import compose
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.execution import frozen, program
 from jaxdist.execution.checks.arguments import as_params
+from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding import mirrors, state_sharding
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.execution.step import Execution, initial_state
+from jaxdist.execution.step import initial_state
 from jaxdist.processes import equal_values, script
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.type_aliases import Params, PyTree

@@ -14,7 +14,7 @@ from jaxdist.algorithms.local_updates.schedule_state import (
     with_schedule_numbers,
 )
 from jaxdist.execution.execute import build_trainer
-from jaxdist.execution.step import Execution
+from jaxdist.execution.options import Execution
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.sites.identity.hyperparameter_fingerprint import digest_formulas

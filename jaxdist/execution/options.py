@@ -1,0 +1,116 @@
+"""`jd.Execution`: the options of a step that do not depend on the algorithm."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+import jax
+from jax.sharding import Mesh
+
+from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding.spreading import SpreadExamples, should_spread
+from jaxdist.processes import threads
+from jaxdist.simulation.clock import Clock
+from jaxdist.simulation.network import Network
+from jaxdist.utils.arguments import check_count, is_count
+from jaxdist.worker.shapes import ceil_div
+
+
+class Execution(NamedTuple):
+    """Execution options of an experiment, which do not depend on the algorithm; `jd.execute` takes them too.
+
+    Attributes:
+      accumulate: split each worker's examples into this many microbatches, computed one after the other.
+        Loss, aux and gradient are averaged over them in float32 or wider. A loss that divides by the sum of
+        its own mask needs weights to stay exact: `jd.data.mask_weights`.
+      compute_dtype: cast floating parameters and examples to this dtype inside the loss
+        (`jnp.bfloat16`); the state stays as it is. `jnp.float16` comes with dynamic loss scaling. A
+        `jd.MixedPrecision` exempts some arrays.
+      batch_axes: which leaves of a batch hold examples: a pytree prefix of the batch, like `in_axes` of
+        `jax.vmap`. 0 marks examples; None marks other leaves (class weights, running statistics), which
+        `accumulate` does not split and `compute_dtype` does not cast. Keys missing in a dict default to 0.
+      reproducible: give the same bits for any layout of workers on devices and processes. Replaces each
+        reduction over workers by a gather, and computes the workers of a device one after the other.
+      model_axes: further mesh axes with their sizes, over which one worker is spread: `(("fsdp", 4),)`.
+        Used by `jd.Experiment`; `jd.execute` takes the mesh itself.
+      sharding: how parameters are split over these axes: a function `(path, shape) -> PartitionSpec`, or a
+        pytree of `PartitionSpec` shaped like the parameters. None means the model's own annotations, else the
+        largest dimension over an axis named "fsdp".
+      overlap: compile a separate branch for each variant of a step, where the algorithm sends something
+        different from step to step (a fragment in turn, a time-varying graph). An accelerator then computes
+        the gradient while the message is in flight. The results are the same; compile time grows with the
+        number of variants. No effect if the message depends on the gradient. On GPUs a model that scans over
+        its layers needs it even if all steps are alike; see docs/overlap.md.
+      clock: simulated compute times, reported in `metrics["simulated_seconds"]` (see `jd.timed`). Algorithms
+        that take a clock themselves always report it.
+      network: simulated cost of messages in seconds; needs a clock.
+      bucket_bytes: leaves smaller than this are sent together. None means a default for the backend.
+      finite: report in `metrics["finite"]`, bool `[workers, 1 + leaves]`, whether each worker's loss
+        and each leaf of its gradient, in `jax.tree.leaves` order, is finite. Sends nothing. `"or skipped"`:
+        all are true as well if the optimizer skips such steps (`optax.apply_if_finite`), and the worker's
+        parameters stay finite.
+      gradient_norm: report the L2 norm of the gradient over all leaves: of the mean gradient if the algorithm
+        steps along it (`all_reduce`), otherwise of each worker's gradient.
+      learning_rate: report the learning rate of an optimizer made by `optax.inject_hyperparams`: that of the
+        worker's own optimizer if it has one, otherwise that of the shared optimizer.
+      metrics: `"mean"` reports loss and aux averaged over workers; this costs one small all-reduce per step,
+        at which workers wait for each other. `"workers"` reports each worker's values in
+        `metrics["workers"]`, leaves `[workers, ...]`, and sends nothing. If not all workers take part in
+        every step, `metrics["active"]`, bool `[workers]`, marks those that did; the others report zeros.
+        A value of `jd.metrics` keeps its wrapper there.
+      spread_examples: spread the examples of each worker over the devices that the workers leave idle, also
+        across hosts. They form the mesh axis "examples", along which the parameters are replicated. The loss
+        still sees the worker's whole batch, so results change only by rounding. `"auto"` spreads them on
+        accelerators and over several processes, unless `reproducible` is set.
+      compiler_options: options of XLA for the training step, as for `jax.jit`. They take precedence over
+        jaxdist's own defaults for GPUs, and the value None leaves an option at XLA's default.
+    """
+
+    accumulate: int = 1
+    compute_dtype: Any = None
+    batch_axes: Any = 0
+    reproducible: bool = False
+    model_axes: tuple[tuple[str, int], ...] = ()
+    sharding: Any = None
+    overlap: bool = False
+    clock: Clock | None = None
+    network: Network | None = None
+    bucket_bytes: int | None = None
+    finite: bool | Literal["or skipped"] = False
+    gradient_norm: bool = False
+    learning_rate: bool = False
+    metrics: Literal["mean", "workers"] = "mean"
+    spread_examples: SpreadExamples = False
+    compiler_options: Mapping[str, Any] | None = None
+
+    def make_mesh(
+        self,
+        workers: int,
+        *,
+        batch_size: int | None = None,
+        devices: Sequence[Any] | None = None,
+        by_process: bool = False,
+    ) -> Mesh:
+        """The mesh of a run with these options, for example to load pretrained weights onto it.
+
+        Args:
+          workers: the number of workers.
+          batch_size: the examples of a worker in a step. If it is known, `spread_examples` takes no more
+            devices than get examples.
+          devices: the devices to choose from. None means all.
+          by_process: whether each worker has to stay in the process that has its data, as with
+            `jd.data.ProcessLocal`.
+        """
+        threads.size_pool()  # This has to happen before JAX initializes its devices.
+        available = jax.devices() if devices is None else devices
+        is_spread = should_spread(self.spread_examples, available, reproducible=self.reproducible)
+        microbatch_size = None
+        if batch_size is not None:
+            microbatch_size = ceil_div(batch_size, check_count("accumulate", self.accumulate))
+        return state_sharding.default_mesh(
+            int(workers) if is_count(workers) else 1,  # `check_mesh` rejects an invalid number.
+            devices,
+            model_axes=self.model_axes,
+            by_process=by_process,
+            spread_examples=is_spread,
+            examples=microbatch_size,
+        )

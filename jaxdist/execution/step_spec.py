@@ -1,0 +1,94 @@
+"""Everything that determines what a step computes."""
+
+from typing import NamedTuple, Protocol
+
+import jax
+
+from jaxdist.adapter.roles import NOTHING, Untrained
+from jaxdist.algorithms.base import Algorithm
+from jaxdist.dp_sgd.sampling import PoissonBatch
+from jaxdist.execution.gradient import LocalLoss
+from jaxdist.execution.loss import batch_axes
+from jaxdist.execution.loss.traced_loss import TracedLoss
+from jaxdist.execution.options import Execution
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
+from jaxdist.type_aliases import PyTree
+
+
+class StateSpec(Protocol):
+    """The fields of `StepSpec` that are needed to create, map and shard a state."""
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The distributed optimizer."""
+        ...
+
+    @property
+    def workers(self) -> int:
+        """The number of workers."""
+        ...
+
+    @property
+    def execution(self) -> Execution:
+        """The options of the run."""
+        ...
+
+    @property
+    def axes(self) -> WorkerAxes:
+        """The mesh axes of a worker."""
+        ...
+
+    @property
+    def untrained(self) -> Untrained:
+        """The arrays that are not trained."""
+        ...
+
+    @property
+    def first(self) -> int:
+        """The index of worker 0 among all sites."""
+        ...
+
+
+class StepSpec(NamedTuple):
+    """Everything that determines what a step computes.
+
+    Attributes:
+      algorithm: the distributed optimizer.
+      loss: loss and gradient of one worker.
+      workers: number of workers.
+      alone: whether no two workers share a device.
+      seed: seed of the random keys.
+      execution: the options of the run.
+      axes: the mesh axes over which a worker is spread.
+      traced: the trace of the user's loss, which `loss` evaluates.
+      untrained: the arrays of the model that are not trained; they are part of the algorithm's state.
+      first: the index of worker 0 among the workers of all sites that train one model.
+    """
+
+    algorithm: Algorithm
+    loss: LocalLoss
+    workers: int
+    alone: bool
+    seed: int
+    execution: Execution
+    axes: WorkerAxes
+    traced: TracedLoss
+    untrained: Untrained = NOTHING
+    first: int = 0
+
+    @property
+    def is_of_run(self) -> bool:
+        """Whether the step has the options with which a run gets the metrics for its records."""
+        return self.execution.finite == "or skipped" and self.execution.metrics == "workers"
+
+
+def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
+    """The shapes with which the loss gets the batch of one worker."""
+    if spec.loss.is_private:
+        examples = rows.examples if isinstance(rows, PoissonBatch) else rows
+        return jax.tree.map(lambda x: jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype), examples)
+    if spec.execution.accumulate == 1:
+        return rows
+
+    has_examples = batch_axes.mark_example_leaves(spec.execution.batch_axes, rows)
+    return batch_axes.split_shapes(rows, parts=spec.execution.accumulate, held=has_examples)
