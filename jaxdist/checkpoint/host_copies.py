@@ -9,11 +9,11 @@ from typing import Any
 
 import jax
 
-from jaxdist.checkpoint import orbax_errors
+from jaxdist.checkpoint import root_logger
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, host_memory
 
-with orbax_errors.raised_only():  # The import would configure the root logger.
+with root_logger.leave_unconfigured():
     import orbax.checkpoint as ocp
 
 SWITCH = "JAXDIST_ASYNC_SAVES"

@@ -13,13 +13,13 @@ import jax.numpy as jnp
 from etils import epath
 from jax.sharding import make_single_device_sharding
 
-from jaxdist.checkpoint import chunk_shapes, host_copies, orbax_errors, orbax_folders
+from jaxdist.checkpoint import chunk_shapes, host_copies, orbax_folders, root_logger
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
 
-with orbax_errors.raised_only():  # The import would configure the root logger.
+with root_logger.leave_unconfigured():
     import orbax.checkpoint as ocp
 
 # The memory that Orbax may use in addition to a state: enough for all cores of a host, and at most 3 % of the
@@ -75,7 +75,7 @@ def targets_of(leaves: Mapping[int, Any]) -> dict[str, jax.ShapeDtypeStruct]:
     return targets
 
 
-@orbax_errors.raised_only()
+@root_logger.leave_unconfigured()
 def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | None = None) -> None:
     """Writes the shards that this process stores; process 0 also writes the names and types of all arrays.
 
@@ -144,7 +144,7 @@ def read(root: Path, step: int, targets: dict[str, jax.ShapeDtypeStruct]) -> dic
     with (
         orbax_folders.merged(root, step) as view,
         orbax_folders.without_patterns(view) as folder,
-        orbax_errors.raised_only(),
+        root_logger.leave_unconfigured(),
     ):
         state = epath.Path(folder / str(step) / "state")
         largest = _check_stored(state, targets)

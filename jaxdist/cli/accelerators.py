@@ -2,13 +2,12 @@
 
 import contextlib
 import glob
-import logging
 import os
 import pkgutil
 import sys
 from importlib import metadata, util
 
-from jaxdist.utils import compat, patches, terminal
+from jaxdist.utils import terminal
 
 # The device files that JAX looks for (jax/_src/hardware_utils.py), and those of TPU VMs.
 GPUS = ("/dev/nvidia0", "/dev/nvidiactl", "/dev/dxg", "/dev/kfd")
@@ -24,12 +23,24 @@ def use_cpu_without_chips() -> None:
 
     Otherwise JAX starts the plugins for these chips in every command, and they write pages of errors.
     """
+    if _list_plugins() <= COMPILERS and not _any_exists(GPUS + TPUS):
+        leave_accelerators_alone()
+
+
+def will_use_accelerators() -> bool:
+    """Whether this host has chips, JAX has a plugin for them, and `JAX_PLATFORMS` allows them."""
+    if os.environ.get("JAX_PLATFORMS") == "cpu":
+        return False
+    if _any_exists(TPUS) and util.find_spec("libtpu"):
+        return True
+    return _any_exists(GPUS) and bool(_list_plugins())
+
+
+def _list_plugins() -> set[str]:
     namespace = util.find_spec("jax_plugins")
     folders = (namespace.submodule_search_locations if namespace else None) or ()
     plugins = {module.name for module in pkgutil.iter_modules(folders, "jax_plugins.")}
-    plugins |= {entry.value for entry in metadata.entry_points(group="jax_plugins")}
-    if plugins <= COMPILERS and not _any_exists(GPUS + TPUS):
-        leave_accelerators_alone()
+    return plugins | {entry.value for entry in metadata.entry_points(group="jax_plugins")}
 
 
 def leave_accelerators_alone() -> None:
@@ -88,18 +99,3 @@ def choose_devices(*, use_accelerators: bool) -> bool:
 
     script.initialize()
     return False
-
-
-def short_plugin_errors() -> contextlib.AbstractContextManager[None]:
-    """Shortens JAX's log of a plugin that cannot start to one line.
-
-    JAX logs a traceback in every command if, for example, the CUDA plugin is installed and there is no GPU.
-    """
-    return patches.log_filter(compat.BACKEND_LOGGER, _without_traceback)
-
-
-def _without_traceback(record: logging.LogRecord) -> bool:
-    if record.exc_info:
-        error = " ".join(str(record.exc_info[1]).split())
-        record.msg, record.args, record.exc_info = f"{record.getMessage()}: {error}", (), None
-    return True

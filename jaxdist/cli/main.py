@@ -19,6 +19,7 @@ from jaxdist.cli import (
     inspect,
     key,
     launch,
+    library_logs,
     new,
     plan,
     predict,
@@ -108,9 +109,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = sys.argv[1:] if arguments is None else list(arguments)
     accelerators.use_cpu_without_chips()
     terminal.accept_all_text()
+    library_logs.install_filters()
     try:
         with (
-            accelerators.short_plugin_errors(),
             config_module.starting_processes(),
             result_warnings.show_as_lines(),
         ):

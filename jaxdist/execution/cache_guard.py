@@ -21,12 +21,12 @@ END_OF_COMPUTATION = "\n}"
 
 
 @functools.cache
-def guard_compilation_cache() -> None:
-    """Makes JAX compile such programs again, until this process ends.
+def guard_compilation_cache(platform: str) -> None:
+    """Makes JAX compile such programs again, until this process ends, if the platform of a step is the CPU.
 
     The patch cannot be limited to a block, because the user's own `jax.jit` may compile a step at any time.
     """
-    if jax.__version_info__ >= (0, 12, 1) or compat.compiler() is None:
+    if platform != "cpu" or jax.__version_info__ >= (0, 12, 1) or compat.compiler() is None:
         return
 
     consequence = "On several CPU devices, set JAX_ENABLE_COMPILATION_CACHE=0, or a step may crash."

@@ -235,8 +235,9 @@ def build_trainer(
     )
     checks.check_metrics(execution.metrics)
 
-    guard_compilation_cache()
     mesh = any_mesh.automatic(mesh)
+    if isinstance(mesh, Mesh):
+        guard_compilation_cache(mesh.devices.flat[0].platform)
     if isinstance(mesh, Mesh) and state_sharding.is_cpu_cluster(mesh):
         # With JAX 0.12 the collectives of CPU processes wait forever unless their programs have the same
         # source locations, and hosts may keep their files in different folders.

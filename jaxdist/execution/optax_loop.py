@@ -93,7 +93,6 @@ def as_optax(
         raise Refused(
             f"reduced={reduced!r}: expected 'sum' or 'mean'; leave it out for each worker's own gradient"
         )
-    guard_compilation_cache()
 
     def init(params: Params) -> Any:
         check_real(params)
@@ -111,6 +110,7 @@ def as_optax(
         value_fn: Any = None,
         **_: Any,
     ) -> tuple[Any, Any]:
+        guard_compilation_cache(jax.default_backend())
         if params is None:
             raise Refused(
                 "as_optax needs the parameters; write optimizer.update(grads, state, params)"

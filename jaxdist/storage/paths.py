@@ -76,8 +76,7 @@ def folder(text: str | os.PathLike[str]) -> Path:
         options = OPTIONS.get(scheme, {}) | time_limits.options_for_store(scheme)
         path = UPath(text, use_listings_cache=False, **options)
         if not retries.is_restarted():
-            with retries.without_logged_errors(path):
-                path.fs.exists(path.path)
+            path.fs.exists(path.path)
     except ImportError as error:
         package = PACKAGES.get(scheme)
         cure = f"run pip install {package}" if package else str(error)

@@ -1,6 +1,5 @@
 """Retries requests to an object store during an outage, or while it limits their rate."""
 
-import contextlib
 import contextvars
 import errno
 import functools
@@ -12,7 +11,7 @@ from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
 from jaxdist.errors import NoRoom
-from jaxdist.utils import error_texts, patches
+from jaxdist.utils import error_texts
 
 Rest = ParamSpec("Rest")
 Result = TypeVar("Result")
@@ -55,13 +54,6 @@ def _check_clock(error: Exception) -> None:
         ) from None
 
 
-def without_logged_errors(path: object) -> contextlib.AbstractContextManager[None]:
-    """Hides the tracebacks that gcsfs logs before it raises an error, which is then reported in one line."""
-    if getattr(path, "protocol", "") not in ("gs", "gcs"):
-        return contextlib.nullcontext()
-    return patches.log_filter("gcsfs", lambda record: not record.exc_info)
-
-
 def retried(
     may_fail: Callable[[Path], bool], function: Callable[Concatenate[Path, Rest], Result]
 ) -> Callable[Concatenate[Path, Rest], Result]:
@@ -89,8 +81,7 @@ def retried(
         end, pause = time.monotonic() + SECONDS.get(), FIRST_PAUSE_SECONDS
         while True:
             try:
-                with without_logged_errors(path):
-                    return function(path, *given, **named)
+                return function(path, *given, **named)
             except Exception as error:
                 _check_clock(error)
                 if isinstance(error, ANSWERS):

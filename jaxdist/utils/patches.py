@@ -6,7 +6,6 @@ docs/upgrading_jax.md lists what is patched.
 
 import contextlib
 import functools
-import logging
 import threading
 import warnings
 from collections.abc import Callable, Iterator
@@ -82,15 +81,3 @@ def spy_on(owner: Any, name: str, listener: Function) -> contextlib.AbstractCont
 
     consequence = "A loss that drops its updates of the model may go unnoticed."
     return replaced(owner, name, with_listener, consequence=consequence)
-
-
-def log_filter(
-    name: str, keep: Callable[[logging.LogRecord], bool]
-) -> contextlib.AbstractContextManager[None]:
-    """Filters a logger's records without changing its list of filters, which other threads may read."""
-    return replaced(logging.getLogger(name), "filter", _filtered_by(keep))
-
-
-@functools.lru_cache(maxsize=16)  # Overlapping blocks then ask for the same change.
-def _filtered_by(keep: Callable[[logging.LogRecord], bool]) -> Function:
-    return wrapper(lambda original, record: keep(record) and original(record))

@@ -1,16 +1,16 @@
 """Patches of other libraries leave nothing behind, however their blocks overlap."""
 
 import contextlib
-import gc
-import logging
 import math
 from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
+from unittest import mock
 
+import jax
 import pytest
 from flax import nnx
 
-from jaxdist.checkpoint import orbax_errors
+from jaxdist.execution import cache_guard
 from jaxdist.execution.loss.batch_stats import written_statistics
 from jaxdist.utils import patches
 
@@ -50,31 +50,9 @@ def test_a_missing_attribute_gives_a_warning_and_the_block_runs():
         assert not hasattr(math, "removed")
 
 
-def test_a_log_filter_ends_with_its_block_and_keeps_the_filters_of_others(caplog):
-    logger = logging.getLogger("a library")
-    with patches.log_filter(logger.name, lambda record: record.msg != "ours"):
-        logger.addFilter(lambda record: record.msg != "theirs")
-        for message in ("ours", "theirs", "other"):
-            logger.error(message)
-    for message in ("ours", "theirs"):
-        logger.error(message)
-    assert caplog.messages == ["other", "ours"]
-
-
-def test_late_reports_of_a_failed_save_are_hidden_until_its_error_is_gone(caplog, monkeypatch):
-    # The errors of other tests may keep the real loggers patched.
-    monkeypatch.setattr(orbax_errors, "LOGGERS", ["a writer"])
-
-    def reports_after_a_save():
-        with orbax_errors.raised_only():
-            pass
-        logging.getLogger("a writer").error("late", exc_info=ValueError("RESOURCE_EXHAUSTED: full"))
-        return len(caplog.messages)
-
-    assert reports_after_a_save() == 1
-    with pytest.raises(KeyError) as caught, orbax_errors.raised_only():
-        raise KeyError
-    assert reports_after_a_save() == 1
-    del caught
-    gc.collect()
-    assert reports_after_a_save() == 2
+@pytest.mark.skipif(jax.__version_info__ >= (0, 12, 1), reason="its cache needs no patch")
+@pytest.mark.parametrize("platform", ["cpu", "gpu", "tpu"])
+def test_the_compilation_cache_is_patched_only_for_cpus(platform):
+    with mock.patch.object(patches, "replaced") as replaced:
+        cache_guard.guard_compilation_cache.__wrapped__(platform)
+    assert replaced.called == (platform == "cpu")

@@ -2,13 +2,11 @@
 
 import asyncio
 import contextlib
-import gc
 import resource
 import shutil
 import subprocess
 import sys
 import threading
-from unittest.mock import Mock
 
 import jax
 import jax.numpy as jnp
@@ -168,52 +166,6 @@ def test_a_full_disk_is_reported_with_numbers_and_corrupts_nothing(tmp_path):
     checkpoint.save(tmp_path, 2, state)
     assert sorted(p.name for p in tmp_path.iterdir()) == ["1", "2"]
     assert bits(checkpoint.restore(tmp_path, state).state) == bits(state)
-
-
-@pytest.mark.medium
-def test_a_full_disk_gives_one_error_for_many_arrays(tmp_path, capfd, caplog):
-    draw = np.random.default_rng(0)
-    state = {f"w{i}": jnp.asarray(draw.normal(size=2**12), jnp.float32) for i in range(40)}
-    checkpoint.save(tmp_path, 1, state)
-    for _ in range(3):
-        with largest_file(2**10), pytest.raises(OSError, match="step 2 was not saved"):
-            checkpoint.save(tmp_path, 2, state)
-    gc.collect()
-    assert capfd.readouterr().err == ""
-    assert not [record for record in caplog.records if record.exc_info]
-
-
-@pytest.fixture
-def failed_save(tmp_path, monkeypatch):
-    failure = Mock(side_effect=KeyError)
-    monkeypatch.setattr("orbax.checkpoint.PyTreeCheckpointHandler.save", failure)
-    with pytest.raises(KeyError):
-        checkpoint.save(tmp_path, 1, {"w": jnp.ones(3)})
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize(
-    ("error", "logged"),
-    [(ValueError('OUT_OF_RANGE: Error writing "11/0"'), 0), (ValueError("a bug"), 1)],
-)
-def test_only_unawaited_writes_of_a_save_are_silenced(failed_save, caplog, error, logged):
-    loop = asyncio.new_event_loop()
-    future = loop.create_future()
-    future.set_exception(error)
-    del future
-    gc.collect()
-    loop.close()
-    assert len([record for record in caplog.records if record.exc_info]) == logged
-
-
-async def async_serialize_from_host():
-    """Named as that of Orbax."""
-
-
-@pytest.mark.medium
-def test_writes_that_had_not_begun_are_not_reported(failed_save):
-    async_serialize_from_host()  # a warning is an error here
-    gc.collect()
 
 
 def test_a_folder_that_is_removed_while_a_run_writes_to_it_ends_the_run(tmp_path):

@@ -2,7 +2,6 @@
 
 import dataclasses
 import errno
-import logging
 import types
 
 import huggingface_hub
@@ -88,17 +87,6 @@ def test_a_zonal_bucket_is_rejected():
         store._sync_lookup_bucket_type = {"rapid": gcs.BucketType.ZONAL_HIERARCHICAL}.get
     with pytest.raises(jd.Refused, match="zonal bucket .* choose a regional"):
         paths.check_store(types.SimpleNamespace(fs=store, path="rapid/run"))
-
-
-def test_gcsfs_prints_no_tracebacks_but_its_warnings(caplog):
-    def request(path):
-        logging.getLogger("gcsfs").error("out of retries", exc_info=OSError())
-        logging.getLogger("gcsfs").warning("slow")
-
-    retries.retried(bool, request)(types.SimpleNamespace(protocol="gs"))
-    assert caplog.messages == ["slow"]
-    request("a path of the user's own")
-    assert caplog.messages[1:] == ["out of retries", "slow"]
 
 
 def test_a_full_disk_of_the_hub_s_cache_is_named(monkeypatch):

@@ -76,7 +76,6 @@ def decode_dense(
     remaining = [leaf for leaf in leaves if not leaf.is_string]
 
     with contextlib.ExitStack() as stack:
-        stack.enter_context(features.silence_advice())
         stack.enter_context(paths.explain_os_errors(folder.cache, f"the arrays of {folder.name}"))
         writers = {
             leaf.name: ColumnWriter(stack.enter_context(_open_temporary_file(folder.cache)))
@@ -97,16 +96,15 @@ def decode_dense(
 def decode_objects(source: Any, leaves: Sequence[Leaf], *, folder: Folder) -> Arrays:
     """Decodes features of any kind into arrays with one Python object per example."""
     arrays = {leaf.name: np.empty(len(source), object) for leaf in leaves}
-    with features.silence_advice():
-        for row, fields in enumerate(_read_all(source, folder)):
-            for leaf in leaves:
-                try:
-                    arrays[leaf.name][row] = features.decode(leaf, fields)
-                except DECODING_ERRORS as error:
-                    raise Refused(
-                        f"{leaf.name!r} of example {row} of {folder.name} cannot be decoded "
-                        f"({_describe_error(error)}): leave it out of features="
-                    ) from None
+    for row, fields in enumerate(_read_all(source, folder)):
+        for leaf in leaves:
+            try:
+                arrays[leaf.name][row] = features.decode(leaf, fields)
+            except DECODING_ERRORS as error:
+                raise Refused(
+                    f"{leaf.name!r} of example {row} of {folder.name} cannot be decoded "
+                    f"({_describe_error(error)}): leave it out of features="
+                ) from None
     for array in arrays.values():
         array.setflags(write=False)
     return arrays
@@ -117,7 +115,7 @@ def decode_first_images(source: Any, leaves: Sequence[Leaf]) -> None:
     images = [leaf for leaf in leaves if leaf.is_image]
     if not images:
         return
-    with features.silence_advice(), contextlib.suppress(*DECODING_ERRORS):
+    with contextlib.suppress(*DECODING_ERRORS):
         for fields in features.read_fields(source, range(min(len(source), ROWS_AT_ONCE))):
             for leaf in images:
                 features.decode(leaf, fields)

@@ -4,10 +4,8 @@ TFDS's decoder for NumPy takes whole examples, and fails on sequences of images 
 So this module follows the nesting, and TFDS decodes the leaves.
 """
 
-import contextlib
 import io
 import itertools
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,7 +16,7 @@ from PIL import Image
 from tensorflow_datasets.proto import tf_example_pb2
 
 from jaxdist.data.tfds_reading.arrays import PIXEL_FAULT
-from jaxdist.utils import data_versions, patches
+from jaxdist.utils import data_versions
 from jaxdist.utils.data_versions import keeps_fault
 
 Fields = Mapping[str, Any]  # the lists of values in a `tf.train.Example`, by name
@@ -117,11 +115,6 @@ def decode_colors_in_sources(connector: Any) -> None:
         feature = leaf.connector
         if leaf.is_image and feature.np_dtype in (np.uint8, np.uint16):
             feature.decode_example_np = partial(_decode_in_source, feature)
-
-
-def silence_advice() -> contextlib.AbstractContextManager[None]:
-    """Silences a recommendation to install OpenCV, which TFDS logs when it decodes an image."""
-    return patches.log_filter("absl", lambda record: record.levelno >= logging.ERROR)
 
 
 def _read_items(fields: Fields, key: str, spec: Any) -> np.ndarray:
