@@ -8,6 +8,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jaxdist.data.example_axes import (
+    LeafAxes,
+    resolve_axes,
+)
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import check_count
@@ -15,7 +19,7 @@ from jaxdist.utils.arguments import check_count
 ARRAYS = (np.ndarray, jax.Array, jax.ShapeDtypeStruct)
 
 
-def shard_batch(batch: PyTree, workers: int) -> PyTree:
+def shard_batch(batch: PyTree, workers: int, *, batch_axes: PyTree = 0) -> PyTree:
     """Splits a global batch among the workers: leaves `[examples, ...]` become `[workers, examples, ...]`.
 
     Worker i gets the i-th of equal slices. Tensors of PyTorch and TensorFlow, and lists of numbers, become
@@ -24,6 +28,8 @@ def shard_batch(batch: PyTree, workers: int) -> PyTree:
     Args:
       batch: any pytree, such as what a data loader yields.
       workers: the number of workers.
+      batch_axes: as for `jd.execute`. With 1, `[time, examples]` becomes `[workers, time, examples]`. With
+        None, every worker gets the whole array.
 
     Raises:
       Refused: several workers cannot share the examples evenly, or the leaves differ in their number.
@@ -35,19 +41,23 @@ def shard_batch(batch: PyTree, workers: int) -> PyTree:
     """
     workers = check_count("workers", workers)
     batch = convert_tensors(batch)
-    examples = _count_examples(batch, workers)
+    axes = resolve_axes(batch_axes, batch)
+    examples = _count_examples(batch, axes, workers)
     if examples % workers or not examples:
         raise Refused(
             f"the batch has {examples} examples, which {workers} workers cannot share evenly; choose a "
             f"batch size that is a multiple of {workers}, and drop a short last batch (drop_last=True)"
         )
 
-    def shard(leaf: Any) -> Any:
-        if _is_scalar(leaf):
-            return _repeat(leaf, (workers,))
-        return leaf.reshape(workers, leaf.shape[0] // workers, *leaf.shape[1:])
+    def shard(leaf: Any, axis: int | None) -> Any:
+        if axis is None:
+            return _repeat(leaf, (workers, *np.shape(leaf)))
+        shape = leaf.shape
+        parts = leaf.reshape(*shape[:axis], workers, shape[axis] // workers, *shape[axis + 1 :])
+        return np.moveaxis(parts, axis, 0) if axis else parts
 
-    return jax.tree.map(shard, batch)
+    leaves, structure = jax.tree.flatten(batch)
+    return structure.unflatten(map(shard, leaves, axes))
 
 
 def convert_tensors(batch: PyTree) -> PyTree:
@@ -90,22 +100,22 @@ def _convert_leaf(leaf: Any) -> Any:
     return np.asarray(tensor.numpy())
 
 
-def _count_examples(batch: PyTree, workers: int) -> int:
+def _count_examples(batch: PyTree, axes: LeafAxes, workers: int) -> int:
     counts = {}
-    for path, leaf in jax.tree.leaves_with_path(batch):
+    for (path, leaf), axis in zip(jax.tree.leaves_with_path(batch), axes, strict=True):
         name = f"batch{jax.tree_util.keystr(path)}"
         if not (_is_scalar(leaf) or isinstance(leaf, ARRAYS)):
             raise Refused(
                 f"{name} is a {type(leaf).__name__}: expected an array, a tensor or numbers; leave it out of "
                 "the batch, or encode it"
             )
-        if not _is_scalar(leaf):
-            counts[name] = leaf.shape[0]
+        if axis is not None:
+            counts[name] = leaf.shape[axis]
     # One worker gets every array whole, so their lengths may differ, as those of a graph do.
     if not counts or (workers > 1 and len(set(counts.values())) > 1):
         raise Refused(
-            f"the arrays of the batch have the lengths {counts}: expected one number of examples; add an "
-            "array that all workers share afterwards, as np.stack([array] * workers)"
+            f"the arrays of the batch have the lengths {counts}: expected one number of examples; write "
+            "batch_axes={'NAME': None} for an array that all workers share, or 1 for a time-major one"
         )
     return max(counts.values())
 
@@ -121,10 +131,10 @@ def _is_scalar(leaf: Any) -> bool:
     return isinstance(leaf, numbers.Number | np.bool_) or (is_array and not leaf.shape)
 
 
-def _repeat(scalar: Any, shape: tuple[int, ...]) -> Any:
-    if isinstance(scalar, jax.Array):
-        return jnp.broadcast_to(scalar, shape)
-    return np.full(shape, scalar)
+def _repeat(value: Any, shape: tuple[int, ...]) -> Any:
+    if isinstance(value, jax.Array):
+        return jnp.broadcast_to(value, shape)
+    return np.full(shape, value)
 
 
 def check_share(examples: slice | None, batch_size: int, known_sizes: set[int]) -> None:

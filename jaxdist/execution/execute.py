@@ -85,7 +85,7 @@ def execute(
       accumulate: number of microbatches per step; only one is in memory at a time.
       compute_dtype: dtype of parameters and examples inside the loss, for example `jnp.bfloat16`.
         `jnp.float16` comes with dynamic loss scaling. A `jd.MixedPrecision` exempts some arrays.
-      batch_axes: which leaves of a batch hold examples, like `in_axes` of `jax.vmap`.
+      batch_axes: the axis of the examples in each leaf of a batch, or None, like `in_axes` of `jax.vmap`.
       reproducible: give the same bits on any number of devices.
       finite: report which losses and gradients are finite.
       gradient_norm: report the norm of the gradient.
@@ -205,11 +205,12 @@ def build_trainer(
     untrained: Untrained = NOTHING,
     first: int = 0,
     clipping: tuple[float, int] | None = None,
+    is_of_run: bool = False,
 ) -> Trainer:
     """`execute` with its options in one `Execution`, as `jd.Experiment` stores them.
 
     `first` is the index of worker 0 among the workers of all sites that train one model. `clipping` turns
-    on DP-SGD, with a clipping norm and the size of an average batch.
+    on DP-SGD, with a clipping norm and the size of an average batch. See `StepSpec` for `is_of_run`.
     """
     checks.check_algorithm(algorithm)
     check_loss_signature(loss_fn)
@@ -266,7 +267,7 @@ def build_trainer(
 
     spec = StepSpec(
         algorithm=algorithm,
-        loss=make_local_loss(traced, execution, untrained, private),
+        loss=make_local_loss(traced, execution, untrained, private, returns_rows=not is_of_run),
         workers=workers,
         alone=workers == mesh.shape[worker.AXIS],
         seed=seed,
@@ -275,6 +276,7 @@ def build_trainer(
         traced=traced,
         untrained=untrained,
         first=first,
+        is_of_run=is_of_run,
     )
     return Trainer(loss_fn, spec, mesh, program.build(spec, mesh))
 
@@ -291,17 +293,19 @@ def make_local_loss(
     execution: Execution,
     untrained: Untrained = NOTHING,
     private: Callable[..., Any] | None = None,
+    *,
+    returns_rows: bool = True,
 ) -> LocalLoss:
     """The loss and gradient of one worker with these options, from a function like `TracedLoss`."""
-    examples = partial(axes_of_batch.mark_example_leaves, execution.batch_axes)
     dtype, keep, keep_batch, _ = resolve_precision(execution.compute_dtype)
     return local_loss(
         loss,
         microbatches=execution.accumulate,
         dtype=dtype,
-        examples=examples,
+        find_axes=partial(axes_of_batch.find_axes, execution.batch_axes),
         keep_dtype=as_tuple("keep", keep),
         keep_batch=keep_batch,
         teachers=partial(find_teachers, None if dtype is None else untrained.after_update),
         private=private,
+        returns_rows=returns_rows and private is None,  # A sample has no fixed number of rows.
     )

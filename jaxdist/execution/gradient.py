@@ -9,6 +9,9 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import worker
+from jaxdist.data.example_axes import (
+    LeafAxes,
+)
 from jaxdist.execution.loss import counters, declared_metrics, exact_tables
 from jaxdist.execution.loss.mixed_precision import mark_kept_entries
 from jaxdist.execution.loss.model_calls import (
@@ -64,11 +67,12 @@ def local_loss(
     *,
     microbatches: int,
     dtype: Any,
-    examples: Callable[[PyTree], list[bool]],
+    find_axes: Callable[[PyTree], LeafAxes],
     keep_dtype: tuple[Any, ...] = (),
     keep_batch: Any = (),
     teachers: Callable[[Weights, Inputs], Collection[int]] = lambda *_: (),
     private: Callable[..., Any] | None = None,
+    returns_rows: bool = True,
 ) -> LocalLoss:
     """The loss and gradient of one worker, over the whole batch or accumulated over microbatches.
 
@@ -76,18 +80,21 @@ def local_loss(
       loss_of_inputs: `(weights, inputs, key) -> (loss, aux)`; see `TracedLoss`.
       microbatches: their number. Loss, aux and gradient are averaged over them in float32 or wider.
       dtype: dtype to which floating parameters and examples are cast; None: no cast.
-      examples: `examples(batch)` -> for each leaf whether it holds examples. Leaves without examples are
+      find_axes: `find_axes(batch)` -> the axis of the examples in each leaf. Leaves without examples are
         passed whole to every microbatch.
       keep_dtype: the selectors of the parameters that are not cast.
       keep_batch: the names of the entries of the batch that are not cast.
       teachers: returns the indices of the mutable arrays that are cast like parameters.
       private: `private(loss, weights, inputs, key)` replaces the gradient; see `private_gradient`.
+      returns_rows: whether aux keeps the values of `jd.metrics.Rows`, which hold all microbatches in memory.
     """
 
-    def mark_examples(inputs: Inputs) -> list[bool]:
-        """For each leaf of the inputs, whether it holds examples."""
+    def find_input_axes(inputs: Inputs, leading: int) -> LeafAxes:
+        shapes = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct(x.shape[leading:], x.dtype), inputs.batch
+        )
         other_leaves = jax.tree.leaves((inputs.mutable, inputs.step, inputs.loss_scale))
-        return examples(inputs.batch) + [False] * len(other_leaves)
+        return [*find_axes(shapes), *(None for _ in other_leaves)]
 
     def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
         inputs = inputs._replace(loss_scale=None)
@@ -95,9 +102,9 @@ def local_loss(
         teacher_indices = teachers(weights, inputs)
         weights, inputs = cast_weights(cast_array, weights, inputs, keep_dtype, teacher_indices)
         marks = zip(
-            examples(inputs.batch), mark_kept_entries(keep_batch, inputs.batch), strict=True
+            find_axes(inputs.batch), mark_kept_entries(keep_batch, inputs.batch), strict=True
         )
-        is_cast = [has_examples and not is_kept for has_examples, is_kept in marks]
+        is_cast = [axis is not None and not is_kept for axis, is_kept in marks]
         return weights, inputs._replace(batch=_map_marked(cast_array, inputs.batch, is_cast))
 
     @partial(jax.jit, inline=True)  # It is traced once, whoever calls it.
@@ -109,6 +116,8 @@ def local_loss(
             )
 
         aux = with_exact_teachers(aux, inputs, compute_inputs)
+        if not returns_rows:
+            aux = declared_metrics.drop_rows(aux)
         if microbatches > 1:
             aux = _cast_for_averaging(inputs.batch, aux)
         return upcast(loss), aux
@@ -126,7 +135,7 @@ def local_loss(
             partial(function, weights),
             inputs,
             key,
-            has_examples=mark_examples(inputs),
+            example_axes=find_input_axes(inputs, axis),
             count=microbatches,
             axis=axis,
         )

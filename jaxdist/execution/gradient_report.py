@@ -11,17 +11,15 @@ from jax.custom_batching import sequential_vmap
 from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features import partition, personal
-from jaxdist.algorithms.optax_tools.schedule_counts import find_counts
+from jaxdist.algorithms.optax_tools.schedule_counts import find_rate_counts
 from jaxdist.algorithms.optax_tools.skipped_steps import skips_non_finite
 from jaxdist.algorithms.optax_tools.spikes import find_skip_counts
-from jaxdist.execution.metrics import Max
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import scope
 from jaxdist.worker.precision import upcast
 
 RATE = "learning_rate"
-# The metric from which a run computes the applied learning rate. It is in no record.
-SCHEDULE_COUNT = "the count of the schedule"
+OUTER_RATE = "outer_learning_rate"
 
 
 def norm(grads: PyTree, *, sharded: bool = False) -> jax.Array:
@@ -41,15 +39,24 @@ def learning_rate(state: State, *, average: bool) -> dict[str, jax.Array]:
     return worker.mean(local_rate) if average else local_rate
 
 
-def schedule_count(state: State) -> dict[str, Max]:
-    """The count at which the optimizer will evaluate its schedule next; empty if it has none.
+def schedule_counts(state: State) -> dict[str, jax.Array]:
+    """The counts at which the optimizers will evaluate their schedules next, by the name of their rate.
 
-    As in `learning_rate`, a worker's own optimizer takes precedence. The count is a declared metric, so that
-    a run gets that of each worker.
+    As in `learning_rate`, a worker's own optimizer takes precedence for `RATE`.
     """
     state = personal.unwrap(partition.inner_state(state))
-    counts = [x for x in find_counts((state.local, state.shared)) if x.ndim == 0]
-    return {SCHEDULE_COUNT: Max(counts[0])} if counts else {}
+    nodes = jax.tree.leaves(state.shared, is_leaf=lambda x: hasattr(x, "outer"))
+    outer_states = [getattr(node, "outer", None) for node in nodes]
+
+    counts = {}
+    for name, optimizer_states in {
+        RATE: (state.local, state.shared),
+        OUTER_RATE: outer_states,
+    }.items():
+        scalars = [x for x in find_rate_counts(optimizer_states) if x.ndim == 0]
+        if scalars:
+            counts[name] = scalars[0]
+    return counts
 
 
 def skipped_steps(state: State, *, average: bool) -> dict[str, jax.Array]:

@@ -14,15 +14,18 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
+from jaxdist.algorithms.asynchronous.delayed import DelayedShared
 from jaxdist.algorithms.asynchronous.stale_workers import ServedShared
-from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
+from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features import skips
 from jaxdist.algorithms.features.loss_scale import LossScale, get_loss_scale, with_loss_scale
+from jaxdist.algorithms.features.shared_model import shares_model
 from jaxdist.algorithms.features.timed import Elapsed
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.optax_tools.local_skips import skip_local_updates
-from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
+from jaxdist.execution.gradient_report import norm
 from jaxdist.execution.loss.mixed_precision import LARGEST_SCALE
+from jaxdist.simulation.clock import Times
 from jaxdist.type_aliases import PyTree
 
 # The scale doubles after so many steps without an overflow.
@@ -39,11 +42,13 @@ class Overflow(NamedTuple):
 
     Attributes:
       has_occurred: bool, shape ().
+      is_in_loss: whether the loss itself is not finite, which the scale cannot have caused.
       is_shared: whether all workers decide together, because they share a model.
       scale: the factor of this step's loss.
     """
 
     has_occurred: jax.Array
+    is_in_loss: jax.Array
     is_shared: bool
     scale: jax.Array
 
@@ -66,21 +71,16 @@ def read_scale(state: State, initial: float | None) -> jax.Array | None:
 
 
 def detect_overflow(
-    algorithm: Algorithm, state: State, grads: PyTree, scale: jax.Array
+    algorithm: Algorithm, state: State, loss: jax.Array, grads: PyTree, scale: jax.Array
 ) -> Overflow:
     """Decides whether to skip a step. At a scale of 1, a gradient that is not finite is a divergence."""
-    has_occurred = ~all_finite(grads) & (scale > 1)
-    if not _shares_model(algorithm, state):
-        return Overflow(has_occurred, is_shared=False, scale=scale)
-    return Overflow(worker.sum(has_occurred.astype(jnp.int32)) > 0, is_shared=True, scale=scale)
-
-
-def _shares_model(algorithm: Algorithm, state: State) -> bool:
-    """Whether the gradients of all workers update the same parameters in every step."""
-    if isinstance(algorithm.update, MeanUpdate) or skips.find_nodes(state, ServedShared):
-        return True
-    shared_ids = set(map(id, jax.tree.leaves(state.shared)))
-    return any(id(x) in shared_ids for x in jax.tree.leaves(algorithm.gradient_at(state)))
+    # A sum of squares is cheaper than a test of every element.
+    flags = jnp.stack([~jnp.isfinite(norm(grads)) & (scale > 1), ~jnp.isfinite(loss)])
+    # The workers of a server have copies of their own, but no optimizer whose step they could skip.
+    is_shared = shares_model(algorithm, state) or bool(skips.find_nodes(state, ServedShared))
+    if is_shared:
+        flags = worker.sum(flags.astype(jnp.int32)) > 0
+    return Overflow(has_occurred=flags[0], is_in_loss=flags[1], is_shared=is_shared, scale=scale)
 
 
 def zero_gradient(overflow: Overflow, grads: PyTree) -> PyTree:
@@ -97,16 +97,19 @@ def skip_if_overflowed(overflow: Overflow, update: Callable[[], State], old: Sta
         with skip_local_updates(overflow.has_occurred):
             return update()
 
-    def is_time(node: Any) -> bool:
-        return isinstance(node, Elapsed)
+    def follows_step(node: Any) -> bool:
+        return isinstance(node, Elapsed | Times | DelayedShared)
 
     def select(old: Any, new: Any) -> Any:
-        if new is old or is_time(new):  # Frozen arrays are not copied, and simulated time passes.
+        # Frozen arrays are not copied, and simulated time passes.
+        if new is old or isinstance(new, Elapsed | Times):
             return new
+        if isinstance(old, DelayedShared):  # The step number selects the slot of the newest model.
+            old = old._replace(history=jax.tree.map(lambda x: jnp.roll(x, 1, axis=0), old.history))
         return optax.tree.where(overflow.has_occurred, old, new)
 
     new = update()
-    return jax.tree.map(select, old._replace(step=new.step), new, is_leaf=is_time)
+    return jax.tree.map(select, old._replace(step=new.step), new, is_leaf=follows_step)
 
 
 def adjust_scale(state: State, overflow: Overflow, active: jax.Array | None) -> State:
@@ -118,7 +121,10 @@ def adjust_scale(state: State, overflow: Overflow, active: jax.Array | None) -> 
     finite_steps = jnp.where(overflow.has_occurred, 0, scale.finite_steps + steps)
 
     grows = (finite_steps == GROWTH_STEPS) & (overflow.scale < LARGEST_SCALE)
-    exponent = scale.exponent - overflows + grows.astype(jnp.int32)
+    # One bad batch leaves the scale alone. Many in a row take it to 1, where they are a divergence.
+    is_bad_batch = overflow.is_in_loss & (scale.finite_steps > 0)
+    shrinks = overflow.has_occurred & ~is_bad_batch
+    exponent = scale.exponent - shrinks.astype(jnp.int32) + grows.astype(jnp.int32)
     scale = LossScale(exponent, finite_steps % GROWTH_STEPS, scale.overflows + overflows)
     return with_loss_scale(state, scale)
 

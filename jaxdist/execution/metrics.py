@@ -58,7 +58,8 @@ class Mean:
     Attributes:
       value: the mean over the examples that the loss has got. It is ignored where the weight is zero.
       weight: the number by which that mean has divided: one number, or an array like `value`. If all weights
-        are zero, the metric is NaN.
+        are zero, the metric is NaN. None means the number of examples; an evaluation takes the length of the
+        largest array of its batch.
 
     Example:
       >>> hits, mask = jax.numpy.array([1.0, 0.0, 1.0]), jax.numpy.array([True, True, False])
@@ -66,7 +67,7 @@ class Mean:
     """
 
     value: Any
-    weight: Any = 1.0
+    weight: Any = None
 
 
 @jax.tree_util.register_dataclass

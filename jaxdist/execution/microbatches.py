@@ -1,13 +1,15 @@
 """Gradient accumulation: averages a function over the microbatches of a batch, one after the other."""
 
 from collections.abc import Callable
-from itertools import compress
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import worker
+from jaxdist.data.example_axes import (
+    LeafAxes,
+)
 from jaxdist.execution.loss import counters, declared_metrics
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
@@ -22,7 +24,7 @@ def average_over_microbatches(
     batch: PyTree,
     key: jax.Array,
     *,
-    has_examples: list[bool],
+    example_axes: LeafAxes,
     count: int,
     axis: int = 0,
 ) -> PyTree:
@@ -30,21 +32,22 @@ def average_over_microbatches(
 
     Args:
       function: returns a pytree of arrays, and of declared metrics, which are merged in their own way.
-      batch: leaves with their examples along `axis`.
+      batch: the examples of one worker, or with `axis=1` of several.
       key: the key, or with `axis=1` one key per worker; folded with the number of the microbatch.
-      has_examples: for each leaf whether it holds examples. Other leaves go whole to every microbatch.
+      example_axes: those of one worker's leaves. Leaves without examples go whole to every microbatch.
       count: number of microbatches.
       axis: 0 for one worker, 1 for leaves `[workers, examples, ...]`.
     """
     leaves, structure = jax.tree.flatten(batch)
+    split_axes = {i: axis + x for i, x in enumerate(example_axes) if x is not None}
     if count == 1:
         if layout.EXAMPLES in layout.axes():
             # A batch that these devices cannot share evenly arrives whole on each of them.
-            for i in compress(range(len(leaves)), has_examples):
-                leaves[i] = layout.split_examples(leaves[i], axis)
+            for i, split_axis in split_axes.items():
+                leaves[i] = layout.split_examples(leaves[i], split_axis)
         return function(jax.tree.unflatten(structure, leaves), key)
 
-    split_leaves = {i: _split(x, count, axis) for i, x in enumerate(leaves) if has_examples[i]}
+    split_leaves = {i: _split(leaves[i], count, split_axis) for i, split_axis in split_axes.items()}
     microbatches = (split_leaves, jnp.arange(count))
     fold_in = jax.random.fold_in if axis == 0 else jax.vmap(jax.random.fold_in, (0, None))
 

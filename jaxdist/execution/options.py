@@ -25,9 +25,10 @@ class Execution(NamedTuple):
       compute_dtype: cast floating parameters and examples to this dtype inside the loss
         (`jnp.bfloat16`); the state stays as it is. `jnp.float16` comes with dynamic loss scaling. A
         `jd.MixedPrecision` exempts some arrays.
-      batch_axes: which leaves of a batch hold examples: a pytree prefix of the batch, like `in_axes` of
-        `jax.vmap`. 0 marks examples; None marks other leaves (class weights, running statistics), which
-        `accumulate` does not split and `compute_dtype` does not cast. Keys missing in a dict default to 0.
+      batch_axes: where the leaves of a worker's batch have their examples: a pytree prefix of the batch, like
+        `in_axes` of `jax.vmap`. It is 0 for `[examples, ...]` and 1 for `[time, examples, ...]`. None marks
+        leaves without examples (class weights, running statistics), which, like single numbers, `accumulate`
+        does not split and `compute_dtype` does not cast. Keys missing in a dict default to 0.
       reproducible: give the same bits for any layout of workers on devices and processes. Replaces each
         reduction over workers by a gather, and computes the workers of a device one after the other.
       model_axes: further mesh axes with their sizes, over which one worker is spread: `(("fsdp", 4),)`.

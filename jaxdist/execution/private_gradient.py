@@ -16,7 +16,6 @@ from jaxdist.dp_sgd.libraries import jax_privacy
 from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
-from jaxdist.execution.metrics import Rows
 from jaxdist.execution.private_noise import add_noise
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
@@ -69,10 +68,7 @@ def private_gradient(
     def example_loss(trained: Params, example: PyTree, key: jax.Array) -> Any:
         rows = jax.tree.map(lambda x: x[None], example)
         value, aux = loss(Weights(trained, weights.frozen), inputs._replace(batch=rows), key)
-        metrics, declared = declared_metrics.split({k: x for k, x in aux.items() if k != UPDATED})
-        # A sample has no fixed number of rows.
-        kept = [None if isinstance(x, Rows) else x for x in declared]
-        return value, declared_metrics.split(declared_metrics.fill(metrics, kept))
+        return value, declared_metrics.split({k: x for k, x in aux.items() if k != UPDATED})
 
     # `jax_privacy.clipped_grad` does the same, but its sum makes a step on a CPU several times as slow.
     def clipped_gradient(

@@ -219,12 +219,14 @@ def _call_eagerly(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Arr
     """Calls the user's loss with arrays of numbers, once for each microbatch."""
     microbatches = spec.execution.accumulate
     leaves, structure = jax.tree.flatten(inputs.batch)
-    holds_examples = batch_axes.mark_example_leaves(spec.execution.batch_axes, inputs.batch)
+    axes = batch_axes.find_axes(spec.execution.batch_axes, inputs.batch)
 
     for number in range(microbatches):
         microbatch = [
-            jnp.split(leaf, microbatches)[number] if is_split and microbatches > 1 else leaf
-            for leaf, is_split in zip(leaves, holds_examples, strict=True)
+            jnp.split(leaf, microbatches, axis)[number]
+            if axis is not None and microbatches > 1
+            else leaf
+            for leaf, axis in zip(leaves, axes, strict=True)
         ]
         microbatch_inputs = inputs._replace(batch=structure.unflatten(microbatch))
         microbatch_key = key if microbatches == 1 else jax.random.fold_in(key, number)

@@ -108,7 +108,9 @@ def worker_step(
     scale = inputs.loss_scale
     overflow = None
     if scale is not None:
-        overflow = loss_scaling.detect_overflow(algorithm, state, reduced.grads, scale)
+        overflow = loss_scaling.detect_overflow(
+            algorithm, state, gradient.loss, reduced.grads, scale
+        )
         reduced = reduced._replace(grads=loss_scaling.zero_gradient(overflow, reduced.grads))
 
     variant = {} if branch is None else {"branch": branch}
@@ -128,7 +130,7 @@ def worker_step(
         new_state = loss_scaling.adjust_scale(new_state, overflow, active)
     new_state = _update_mutable(spec, state, new_state, updated, active, batch)
 
-    optional_metrics = _optional_metrics(spec, state, new_state, reduced, scale)
+    optional_metrics = _optional_metrics(spec, new_state, reduced, scale)
     optional_metrics = where_active(lambda x: x, optional_metrics, active=active, alone=False)
     finite = _flag_finite(spec, new_state, gradient, reduced, (weights, inputs, loss_key))
     if overflow is not None and not isinstance(finite, tuple):
@@ -141,7 +143,12 @@ def worker_step(
         report = {**optional_metrics, **reduced.means, **report}
     else:
         values = {**optional_metrics, "loss": gradient.loss, **gradient.aux}
-    outputs = StepOutputs(values, () if active is None else active, finite, gradient.declared)
+    counts = {}
+    if spec.is_of_run and spec.execution.learning_rate:
+        counts = gradient_report.schedule_counts(state)
+    outputs = StepOutputs(
+        values, () if active is None else active, finite, gradient.declared, counts
+    )
 
     new_state = State(new_state.step, new_state.shared, worker.vary(new_state.local))
     return new_state, (worker.vary(outputs), report)
@@ -320,7 +327,7 @@ def _make_objective(
 
 
 def _optional_metrics(
-    spec: StepSpec, old: State, new: State, reduced: Reduced, scale: jax.Array | None
+    spec: StepSpec, new: State, reduced: Reduced, scale: jax.Array | None
 ) -> dict[str, Any]:
     """The optional metrics of a step. They are the same for all workers if the loss is already averaged."""
     execution = spec.execution
@@ -330,8 +337,6 @@ def _optional_metrics(
         metrics["gradient_norm"] = gradient_report.norm(reduced.grads, sharded=reduced.is_shard)
     if execution.learning_rate:
         metrics |= gradient_report.learning_rate(new, average=average)
-    if spec.is_of_run:
-        metrics |= gradient_report.schedule_count(old)
     if scale is not None:
         metrics |= loss_scaling.report_scale(new, scale, average=average)
     return metrics

@@ -11,6 +11,7 @@ from jaxdist import worker
 from jaxdist.communication import reduction
 from jaxdist.execution.loss import counters, declared_metrics
 from jaxdist.execution.loss.declared_metrics import Declared
+from jaxdist.execution.metrics import Rows
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import PyTree
 
@@ -23,12 +24,14 @@ class StepOutputs(NamedTuple):
       active: whether the worker took part in the step; (): all workers always do.
       finite: whether the loss and each leaf of the gradient are finite; (): not requested.
       declared: the metrics of `jd.metrics`, for which `values` or the report has placeholders.
+      schedule_counts: in a run, the result of `gradient_report.schedule_counts`; otherwise empty.
     """
 
     values: dict[str, Any]
     active: Any
     finite: Any
     declared: list[Declared]
+    schedule_counts: dict[str, jax.Array]
 
 
 def step_metrics(
@@ -54,7 +57,8 @@ def step_metrics(
     if spec.execution.metrics == "workers":
         active = {} if spec.algorithm.active is None else {"active": outputs.active}
         values = declared_metrics.fill(outputs.values, outputs.declared)
-        return {"workers": values, **report, **active, **flags}
+        counts = {"schedule_counts": outputs.schedule_counts} if outputs.schedule_counts else {}
+        return {"workers": values, **report, **active, **flags, **counts}
 
     merged = [
         _merge_workers(spec, x, outputs.active, over_workers, leading) for x in outputs.declared
@@ -74,7 +78,8 @@ def _merge_workers(
     spec: StepSpec, metric: Declared, active: Any, over_workers: Callable[..., Any], axis: int
 ) -> jax.Array:
     """The value of a declared metric for the whole batch, from those of the workers along an axis."""
-    if spec.execution.reproducible:  # The order of a sum over devices would depend on their number.
+    # The order of a sum over devices would depend on their number. Rows are only joined.
+    if spec.execution.reproducible and not isinstance(metric, Rows):
         gather = over_workers(worker.all_gather, (0,), None)
         metric, active = jax.tree.map(
             lambda x: jnp.moveaxis(gather(jnp.moveaxis(x, axis, 0)), 0, axis), (metric, active)

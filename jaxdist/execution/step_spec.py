@@ -63,6 +63,7 @@ class StepSpec(NamedTuple):
       traced: the trace of the user's loss, which `loss` evaluates.
       untrained: the arrays of the model that are not trained; they are part of the algorithm's state.
       first: the index of worker 0 among the workers of all sites that train one model.
+      is_of_run: whether the metrics go into the records of a run, which hold only numbers.
     """
 
     algorithm: Algorithm
@@ -75,11 +76,7 @@ class StepSpec(NamedTuple):
     traced: TracedLoss
     untrained: Untrained = NOTHING
     first: int = 0
-
-    @property
-    def is_of_run(self) -> bool:
-        """Whether the step has the options with which a run gets the metrics for its records."""
-        return self.execution.finite == "or skipped" and self.execution.metrics == "workers"
+    is_of_run: bool = False
 
 
 def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
@@ -90,5 +87,5 @@ def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
     if spec.execution.accumulate == 1:
         return rows
 
-    has_examples = batch_axes.mark_example_leaves(spec.execution.batch_axes, rows)
-    return batch_axes.split_shapes(rows, parts=spec.execution.accumulate, held=has_examples)
+    axes = batch_axes.find_axes(spec.execution.batch_axes, rows)
+    return batch_axes.resize_shapes(rows, axes, parts=spec.execution.accumulate)

@@ -14,6 +14,7 @@ from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
+from jaxdist.algorithms.features.shared_model import shares_model
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.deprecated import keep_arguments
@@ -483,12 +484,10 @@ class Trainer:
 
     def _batch_shardings(self, batch: PyTree, *, leading: int) -> PyTree:
         leaves, structure = jax.tree.flatten(batch)
-        example_flags = axes_of_batch.mark_example_leaves(self.spec.execution.batch_axes, batch)
+        axes = axes_of_batch.find_axes(self.spec.execution.batch_axes, batch, leading=leading + 1)
         shardings = [
-            examples_sharding(
-                x, mesh=self.mesh, leading=leading, spread=self._is_spread, examples=has_examples
-            )
-            for x, has_examples in zip(leaves, example_flags, strict=True)
+            examples_sharding(x, mesh=self.mesh, leading=leading, spread=self._is_spread, axis=axis)
+            for x, axis in zip(leaves, axes, strict=True)
         ]
         return jax.tree.unflatten(structure, shardings)
 
@@ -569,9 +568,8 @@ class Trainer:
     def _check_batch(self, batch: PyTree, *, leading: int) -> None:
         execution = self.spec.execution
         checks.check_batch(batch, workers=self.workers, leading=leading, held=self.local_workers)
-        cast = execution.compute_dtype is not None
         axes_of_batch.check(
-            execution.batch_axes, batch, leading=leading, parts=execution.accumulate, cast=cast
+            execution.batch_axes, batch, leading=leading, parts=execution.accumulate
         )
 
     def _reserved_metric_names(self, state: State) -> set[str]:
@@ -593,8 +591,26 @@ class Trainer:
         reserved = self._reserved_metric_names(state)
         is_private = bool(privacy.bounds(state.shared, state.local))
         worker_traces.check(
-            self.spec, self.mesh, params, rows, taken=reserved, is_private=is_private
+            self.spec,
+            self.mesh,
+            params,
+            rows,
+            taken=reserved,
+            is_private=is_private,
+            shares_model=partial(self._shares_model, state),
         )
+
+    def _shares_model(self, state: State) -> bool:
+        """Asks inside the map over workers, where alone the functions of an algorithm can be called."""
+        answers = []
+
+        def ask(state: State) -> jax.Array:
+            answers.append(shares_model(self.algorithm, state))
+            return state.step
+
+        over_workers = program.make_worker_map(self.spec, self.mesh)
+        jax.eval_shape(over_workers(ask, (program.STATE_AXES,), None), state)
+        return answers[0]
 
 
 def _leaf_shardings(state: State) -> tuple[NamedSharding, ...]:

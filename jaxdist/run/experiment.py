@@ -71,8 +71,8 @@ class Experiment(Generic[ModelT]):
         `(jd.writers.wandb(project="digits"), jd.writers.tensorboard())`. The default writes TensorBoard
         events if tensorboardX is installed. Writers run on the first process only.
       schedules: optax schedules to record, by name: `{"learning_rate": schedule}`. That one is evaluated at
-        the optimizer's own count, and the others at the step. The learning rate of an optimizer made by
-        `optax.inject_hyperparams` is recorded without this.
+        the optimizer's own count, `"outer_learning_rate"` at that of the outer optimizer, and the others at
+        the step. The rate of an optimizer made by `optax.inject_hyperparams` is recorded without this.
       profile: the first and the last step, counted from 1, to trace with JAX's profiler, into `profile/`.
       execution: precision, gradient accumulation, sharding of a worker over devices, and simulated clocks, as
         in `jd.execute`. The run sets `finite`, `gradient_norm`, `learning_rate` and `metrics` itself.
@@ -248,6 +248,7 @@ def trainer_of(
         untrained=experiment.task.untrained,
         first=first_worker(experiment),
         clipping=clipping,
+        is_of_run=True,
     )
 
 

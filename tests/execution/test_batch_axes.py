@@ -1,6 +1,7 @@
 """Leaves of a batch that hold no examples, and ids that do not fit: one trajectory, or refused by name."""
 
 from collections import OrderedDict
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import flax.linen as nn
@@ -12,7 +13,7 @@ import pytest
 from cases import sample
 
 import jaxdist as jd
-from jaxdist.execution.loss import batch_axes
+from jaxdist.data.example_axes import broadcast_axes
 
 W = 4
 
@@ -50,8 +51,74 @@ def test_class_weights_are_whole_in_every_microbatch(parts):
 def test_leaves_with_undeclared_batch_axes_are_rejected():
     with pytest.raises(jd.Refused, match=r"batch\['weights'\] \[4\].*batch_axes=\{'NAME': None\}"):
         trained(examples(), accumulate=2)
-    with pytest.raises(jd.Refused, match=r"compute_dtype casts .*batch\['decay'\] \[\]"):
-        trained({**examples(), "decay": np.full(W, 0.999)}, compute_dtype=jnp.bfloat16)
+
+
+@pytest.mark.parametrize("options", [{"accumulate": 2}, {"compute_dtype": jnp.bfloat16}])
+def test_a_single_number_is_neither_split_nor_cast(options):
+    def loss(w, batch):
+        return (w * batch["x"]).mean(), {"decay": batch["decay"]}
+
+    stream = jd.data.from_iterable([{"x": np.ones(32, np.float32), "decay": 0.999}], workers=16)
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=16, **options)
+    _, metrics = trainer.step(trainer.init(0.0), stream.batch(0))
+    np.testing.assert_allclose(metrics["decay"], 0.999, rtol=1e-6)
+
+
+SEQUENCES = {
+    "x": np.random.default_rng(0).normal(size=(4, 32, 3)).astype(np.float32),
+    "y": np.linspace(-1, 1, 32, dtype=np.float32),
+    "head": np.float32([1, 2, 3]),
+}
+TIME_MAJOR = {"x": 1, "head": None}
+START = np.eye(3, dtype=np.float32)
+
+
+def recur(w, batch):
+    last, _ = jax.lax.scan(lambda h, x: (jnp.tanh(h @ w + x), None), batch["x"][0], batch["x"])
+    return ((last @ batch["head"] - batch["y"]) ** 2).mean()
+
+
+@pytest.mark.parametrize("workers", [2, 16])
+def test_a_time_major_batch_gives_the_gradient_of_one_device(workers):
+    options = {"accumulate": 2, "spread_examples": True, "batch_axes": TIME_MAJOR}
+    trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), recur, workers=workers, **options)
+    batch = trainer.put_batch(jd.data.shard_batch(SEQUENCES, workers, batch_axes=TIME_MAJOR))
+    assert batch["x"].addressable_shards[0].data.shape[1] == len(SEQUENCES["x"])
+    state, _ = trainer.step(trainer.init(START), batch)
+    np.testing.assert_allclose(
+        START - trainer.readout(state), jax.grad(recur)(START, SEQUENCES), atol=1e-5
+    )
+
+
+@pytest.mark.medium
+def test_a_run_takes_time_major_batches_if_its_stream_and_its_step_agree(tmp_path):
+    stream = jd.data.from_iterable(lambda epoch: [SEQUENCES], workers=2, batch_axes=TIME_MAJOR)
+
+    def train(**options):
+        experiment = jd.Experiment(
+            algorithm=jd.all_reduce(optax.sgd(1.0)),
+            task=jd.tasks.Task(lambda key: START, recur, stream),
+            steps=1,
+            workers=2,
+            writers=[],
+            execution=jd.Execution(accumulate=2, **options),
+        )
+        return jd.train(experiment, tmp_path, verbose=False).model
+
+    with pytest.raises(jd.Refused, match="give it to both"):
+        train()
+    np.testing.assert_allclose(
+        START - train(batch_axes=TIME_MAJOR), jax.grad(recur)(START, SEQUENCES), atol=1e-5
+    )
+
+
+def test_a_loader_that_collates_time_major_batches_is_split_by_its_examples():
+    sequences = np.arange(12).reshape(4, 3)
+    loader = SimpleNamespace(
+        dataset=sequences, sampler=range(4), batch_size=4, collate_fn=np.column_stack
+    )
+    stream = jd.data.from_torch(loader, workers=2, batch_axes=1)
+    np.testing.assert_array_equal(stream.batch(0, workers=[1]), [sequences[2:].T])
 
 
 def step_in_bfloat16(loss, batch):
@@ -80,7 +147,8 @@ def test_a_loss_in_mixed_precision_may_return_its_labels():
     ("axes", "message"),
     [
         ({"weight": None}, r"batch_axes names \['weight'\], and the batch holds \['weights', 'x', 'y'\]"),
-        (1, "batch_axes=1 where the batch is .*: expected 0"),
+        (1, r"gives the axis 1 to batch\['weights'\]"),
+        (-1, "batch_axes=-1 where the batch is .*: expected 0"),
         ([0, None], r"batch_axes=\[0, None\] where the batch is"),
         ({"x": True}, "batch_axes=True where the batch is"),
     ],
@@ -92,15 +160,10 @@ def test_axes_that_the_batch_does_not_have_are_rejected(axes, message):
 
 def test_axes_are_a_prefix_of_any_pytree():
     batch = ((1.0, {"a": 2.0, "b": 3.0}), [4.0])
-    assert batch_axes.mark_example_leaves(0, batch) == [True] * 4
-    assert batch_axes.mark_example_leaves(((0, None), 0), batch) == [True, False, False, True]
-    assert batch_axes.mark_example_leaves(((0, {"b": None}), None), batch) == [
-        True,
-        True,
-        False,
-        False,
-    ]
-    assert batch_axes.mark_example_leaves(None, batch) == [False] * 4
+    assert broadcast_axes(0, batch) == [0] * 4
+    assert broadcast_axes(((0, None), 0), batch) == [0, None, None, 0]
+    assert broadcast_axes(((0, {"b": None}), None), batch) == [0, 0, None, None]
+    assert broadcast_axes(None, batch) == [None] * 4
 
 
 class Weighted(NamedTuple):
@@ -111,10 +174,10 @@ class Weighted(NamedTuple):
 def test_axes_follow_the_order_of_the_leaves():
     """JAX flattens a dict by its sorted keys, and every other node in the order of its entries."""
     entries = {"x": 1.0, "weights": {"b": 2.0, "a": 3.0}}
-    for kind, expected in ((dict, [False, False, True]), (OrderedDict, [True, False, False])):
-        assert batch_axes.mark_example_leaves({"weights": None}, kind(entries)) == expected
-    assert batch_axes.mark_example_leaves({"weights": None}, Weighted(1.0, 2.0)) == [True, False]
-    assert batch_axes.mark_example_leaves(Weighted(0, None), Weighted(1.0, 2.0)) == [True, False]
+    for kind, expected in ((dict, [None, None, 0]), (OrderedDict, [0, None, None])):
+        assert broadcast_axes({"weights": None}, kind(entries)) == expected
+    assert broadcast_axes({"weights": None}, Weighted(1.0, 2.0)) == [0, None]
+    assert broadcast_axes(Weighted(0, None), Weighted(1.0, 2.0)) == [0, None]
 
 
 @pytest.mark.medium

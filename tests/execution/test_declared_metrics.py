@@ -7,6 +7,7 @@ import optax
 import pytest
 
 import jaxdist as jd
+from jaxdist.run.experiment import trainer_of
 from jaxdist.tasks.pooling import pooling_of
 
 SGD = optax.sgd(0.0)
@@ -93,6 +94,24 @@ def test_a_run_records_the_metrics_of_the_whole_batch(tmp_path, standard_promoti
     np.testing.assert_allclose(history["plain"], X.mean(), rtol=1e-6)
 
 
+def loss_with_logits(w, x):
+    return ((x - w) ** 2).mean(), x * w
+
+
+def test_the_step_of_a_run_returns_no_rows():
+    stream = jd.data.from_iterable([X], workers=2)
+    task = jd.tasks.Task(lambda key: 0.0, loss_with_logits, stream)
+    trainer = trainer_of(jd.Experiment(algorithm=jd.all_reduce(SGD), task=task, steps=1, workers=2))
+    _, metrics = trainer.lower(0.0, stream.batch(0)).out_info
+    assert {x.shape for x in jax.tree.leaves(metrics["workers"])} == {(2,)}
+
+
+def test_a_reproducible_step_leaves_the_rows_on_their_devices():
+    trainer = jd.execute(jd.all_reduce(SGD), loss_with_logits, workers=2, reproducible=True)
+    _, metrics = trainer.step(trainer.init(0.0), jd.data.shard_batch(X, 2))
+    assert metrics["aux"].addressable_shards[0].data.shape == (8, 3)
+
+
 def test_arrays_after_the_loss_come_back_for_all_examples():
     def loss_with_outputs(w, x):
         return ((x - w) ** 2).mean(), (2 * x, x.mean())
@@ -119,7 +138,7 @@ def test_a_wrong_declaration_gets_its_fix(loss, message):
 
 
 def measure(w, batch, key=None):
-    plain = jd.metrics.Mean(batch["x"].mean(), weight=len(batch["x"]))
+    plain = jd.metrics.Mean(batch["x"].mean())
     return loss_fn(w, batch)[1] | {"plain": plain}
 
 

@@ -10,6 +10,7 @@ from trajectories import batch, mesh_of, problem
 
 import jaxdist as jd
 from jaxdist.execution import loss_scaling
+from jaxdist.execution.loss.mixed_precision import keep_targets
 
 MOMENTUM = optax.sgd(0.5, momentum=0.5)
 DILOCO = jd.diloco(MOMENTUM, optax.sgd(0.5), period=2)
@@ -91,6 +92,42 @@ def test_a_worker_of_diloco_skips_alone_and_takes_part_in_the_outer_step(devices
     assert trainer.readout(state).item() == z
     assert state.local.params.tolist() == [z] * 4
     assert np.log2(metrics["workers"]["loss_scale"][-1]).tolist() == [14, 15, 14, 15]
+
+
+def test_the_local_state_is_read_as_without_a_scale():
+    local = make_trainer(DILOCO).abstract_state(0.0).local
+    params, *others = local
+    assert params is local[0] is local.params is local._asdict()["params"]
+    assert len(local) == len(local._fields) == 1 + len(others)
+
+
+def test_the_clock_of_a_server_runs_during_a_skipped_step():
+    _, metrics = train(make_trainer(jd.downpour(MOMENTUM, clock=jd.clock.constant(4))))
+    assert metrics["simulated_seconds"].tolist() == [1, 2, 3, 4, 5, 6]
+    assert metrics["server_version"].tolist() == [4, 4, 8, 12, 12, 16]
+
+
+def test_a_skipped_step_does_not_take_a_delayed_model_back():
+    trainer = make_trainer(jd.delayed(optax.sgd(1.0), delay=2))
+    assert trainer.readout(train(trainer)[0]) == -GRADIENTS[[0, 2, 3, 5]].mean(1).sum()
+
+
+@pytest.mark.parametrize("algorithm", [jd.all_reduce(MOMENTUM), DILOCO], ids=["shared", "local"])
+def test_an_occasional_nan_batch_is_skipped_and_leaves_the_scale(algorithm):
+    trainer = make_trainer(algorithm)
+    state, metrics = train(trainer, np.where(GRADIENTS == 64, np.nan, GRADIENTS))
+    assert np.isfinite(trainer.readout(state))
+    assert metrics["loss_scale"].tolist() == [2**15] * 6
+
+
+def test_kept_entries_add_to_the_targets_of_a_task():
+    @keep_targets("y")
+    def loss(w, batch):
+        assert [x.dtype for x in batch.values()] == [jnp.float32, jnp.float32, jnp.bfloat16]
+        return w
+
+    trainer = make_trainer(DILOCO, loss, dtype=jd.MixedPrecision(jnp.bfloat16, keep_batch="x"))
+    trainer.check(trainer.abstract_state(0.0), dict.fromkeys("xyz", GRADIENTS.T))
 
 
 def test_local_steps_send_nothing_for_the_scale():

@@ -175,4 +175,5 @@ def test_state_that_is_no_mean_over_the_examples_is_named_under_accumulation():
     ):
         with pytest.warns(UserWarning, match="'state' is not a mean over the examples"):
             accumulate(update)
+    accumulate(lambda frames, x: frames + 2)  # A microbatch happens to have two examples.
     accumulate(lambda old, x: 0.9 * old + 0.1 * nn.softmax(x).var() + x.mean(where=x > 0))

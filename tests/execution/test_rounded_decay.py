@@ -36,6 +36,7 @@ def test_only_a_decay_that_the_dtype_rounds_to_one_gets_a_warning():
     check_running_mean(0.999, jnp.float16)
     check_running_mean(0.9, jnp.bfloat16)
     check_running_mean(1.0, jnp.float32)
+    check_running_mean(1.0, jnp.bfloat16)
 
 
 @pytest.mark.medium

@@ -1,5 +1,6 @@
 """A step warns of results that workers or microbatches would change, and of no mean."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -36,6 +37,8 @@ def take_mean(errors, mask):
 
 SUMS = {
     "plain": lambda errors, mask: errors.sum(),
+    "doubled": lambda errors, mask: 2 * errors.sum(),
+    "squared norm": lambda errors, mask: jnp.linalg.norm(errors) ** 2,
     "halved": lambda errors, mask: 0.5 * errors.mean(1).sum() + 1,
     "masked": lambda errors, mask: (errors.sum(1) * mask).sum(),
 }
@@ -44,6 +47,8 @@ MEANS = {
     "of sums": lambda errors, mask: errors.sum(1).mean(),
     "by the length": lambda errors, mask: errors.sum() * (1 / len(errors)),
     "of a data set": lambda errors, mask: errors.sum() * (60000 / len(errors)),
+    "squared norm": lambda errors, mask: jnp.linalg.norm(errors) ** 2 / len(errors),
+    "by the labels": lambda errors, mask: errors.sum() / jax.nn.one_hot(mask.astype(int), 5).sum(),
     "divided first": lambda errors, mask: (errors / errors.size).sum(),
     "weighted": lambda errors, mask: (errors.sum(1) * mask).mean(),
     "of norms": lambda errors, mask: jnp.sqrt(errors.sum(1)).mean(),
@@ -78,6 +83,17 @@ def test_a_summed_loss_gets_a_warning_where_gradients_are_averaged(reduce_errors
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_a_mean_gets_no_warning(reduce_errors, accumulate):
     check(reduce_errors, accumulate=accumulate)
+
+
+def test_class_weights_in_the_batch_do_not_hide_a_masked_mean():
+    def loss_fn(w, batch):
+        errors = (batch["x"] @ w) ** 2 @ batch["weights"]
+        return (errors * batch["mask"]).sum() / batch["mask"].sum()
+
+    trainer = jd.execute(ALL_REDUCE, loss_fn, workers=2)
+    batch = BATCH | {"weights": np.ones((2, 5), np.float32)}
+    with pytest.warns(jd.ResultWarning, match="divides by a sum"):
+        trainer.check(trainer.abstract_state(jnp.ones((4, 5))), batch)
 
 
 def test_a_batch_without_an_axis_of_examples_gets_no_warning():

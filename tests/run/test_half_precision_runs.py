@@ -130,9 +130,18 @@ def test_overflows_that_no_scale_ends_get_a_message_whose_fix_works(tmp_path, st
         )
         return jd.train(experiment, tmp_path, resume="overwrite", verbose=False)
 
-    with pytest.warns(jd.ResultWarning, match="5 of the 5 steps were skipped.*keep_batch"):
+    warns_of_loss = partial(
+        pytest.warns, jd.ResultWarning, match="step 1 was skipped.*loss is not finite"
+    )
+    with (
+        warns_of_loss(),
+        pytest.warns(jd.ResultWarning, match="5 of the 5 steps were skipped.*keep_batch"),
+    ):
         train(5)
-    with pytest.raises(FloatingPointError, match="step 16: .*no loss scale has helped.*keep_batch"):
+    with (
+        warns_of_loss(),
+        pytest.raises(FloatingPointError, match="step 16: .*no loss scale has helped.*keep_batch"),
+    ):
         train(20)
     np.testing.assert_allclose(train(5, keep_batch="price").model, 1, rtol=1e-3)
 

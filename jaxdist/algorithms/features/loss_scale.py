@@ -1,5 +1,6 @@
 """The part of a state that holds a worker's dynamic loss scale; `execution/loss_scaling.py` updates it."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
@@ -15,7 +16,7 @@ class LossScale(NamedTuple):
 
     Attributes:
       exponent: the scale is its initial value times 2 to this power.
-      finite_steps: the steps since the scale has last changed.
+      finite_steps: the steps since the last skipped one, or since the scale has grown.
       overflows: the steps that were skipped so far.
     """
 
@@ -38,8 +39,8 @@ class HiddenKey:
 class WithLossScale:
     """The whole local state, and a loss scale.
 
-    The other arrays keep their attributes and their paths, so that programs and checkpoints do not
-    depend on the compute dtype.
+    The other arrays keep their attributes, their items and their paths, so that programs and checkpoints do
+    not depend on the compute dtype.
     """
 
     def __init__(self, unscaled: PyTree, loss_scale: LossScale) -> None:
@@ -47,9 +48,18 @@ class WithLossScale:
         self.loss_scale = loss_scale
 
     def __getattr__(self, name: str) -> Any:
-        if name == "unscaled" or name.startswith("_"):
+        if name == "unscaled" or name.startswith("__"):
             raise AttributeError(name)
         return getattr(self.unscaled, name)
+
+    def __getitem__(self, key: Any) -> Any:
+        return self.unscaled[key]
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.unscaled)
+
+    def __len__(self) -> int:
+        return len(self.unscaled)
 
     def __repr__(self) -> str:
         return f"WithLossScale({self.unscaled!r}, {self.loss_scale!r})"

@@ -10,6 +10,8 @@ from jaxdist.type_aliases import PyTree
 
 # Optax does not export all of these classes.
 SCHEDULE_STATES = "ScaleByScheduleState", "WrappedScheduleState", "WeightDecaySchedule"
+# These optimizers evaluate a schedule themselves, at the count of their moments.
+SELF_SCHEDULED_STATES = "ProdigyState", "DAdaptAdamWState", "MomoState", "MomoAdamState"
 
 
 def find_counts(state: PyTree) -> list[jax.Array]:
@@ -21,6 +23,16 @@ def find_counts(state: PyTree) -> list[jax.Array]:
     """
     nodes = jax.tree.leaves(state, is_leaf=_is_schedule_state)
     return jax.tree.leaves([node for node in nodes if _is_schedule_state(node)])
+
+
+def find_rate_counts(state: PyTree) -> list[jax.Array]:
+    """`find_counts`, followed by the counts of optimizers that evaluate their schedules themselves."""
+
+    def is_self_scheduled(node: Any) -> bool:
+        return type(node).__name__ in SELF_SCHEDULED_STATES
+
+    nodes = filter(is_self_scheduled, jax.tree.leaves(state, is_leaf=is_self_scheduled))
+    return jax.tree.leaves([find_counts(state), [node.count for node in nodes]])
 
 
 def map_counts(function: Callable[..., jax.Array], state: PyTree, *others: PyTree) -> PyTree:

@@ -11,7 +11,7 @@ from jaxdist.errors import Refused
 NAME = "jd.data.from_iterable"
 
 
-def from_iterable(source: Any, *, workers: int | None = None) -> SourceStream:
+def from_iterable(source: Any, *, workers: int | None = None, batch_axes: Any = 0) -> SourceStream:
     """A stream from an iterable: its t-th element is the batch of step t.
 
     How a run resumes at a later step depends on the source:
@@ -37,6 +37,8 @@ def from_iterable(source: Any, *, workers: int | None = None) -> SourceStream:
       source: an iterable of batches, pytrees with leaves `[rows, ...]`, or a list of such iterables. For a
         Hugging Face data set write `.with_format("numpy").batch(rows, drop_last_batch=True)`.
       workers: how many workers share one source; None if `source` is a list with one source per worker.
+      batch_axes: the axis of the examples in each array, such as 1 for time-major ones. Give the same value
+        to `jd.Execution`.
 
     Returns:
       A stream.
@@ -54,7 +56,9 @@ def from_iterable(source: Any, *, workers: int | None = None) -> SourceStream:
       [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11]
     """
     given, parts = sources(source, workers, name=NAME)
-    return SourceStream([_reader(each) for each in given], parts=parts, name=NAME)
+    return SourceStream(
+        [_reader(each) for each in given], parts=parts, name=NAME, batch_axes=batch_axes
+    )
 
 
 def _reader(source: Any) -> Reader:

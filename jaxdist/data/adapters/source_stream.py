@@ -8,6 +8,12 @@ import jax
 import numpy as np
 
 from jaxdist.data.batches import check_share, convert_tensors
+from jaxdist.data.example_axes import (
+    LeafAxes,
+    move_examples_back,
+    move_examples_first,
+    resolve_axes,
+)
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import is_count
@@ -66,12 +72,14 @@ class SourceStream:
       parts: the number of workers that share the rows of one source.
       name: the name of the adapter, for messages.
       loaders: the DataLoader of each source, if they are PyTorch's, for checks and messages.
+      batch_axes: where the arrays of the sources have their rows.
     """
 
     reads: Sequence[Read]
     parts: int = field(kw_only=True)
     name: str = field(kw_only=True)
     loaders: Sequence[Any] = field(kw_only=True, repr=False, default=())
+    batch_axes: PyTree = field(kw_only=True, repr=False, default=0)
     _first: dict[int, Any] = field(init=False, repr=False, default_factory=dict)
     _batch_sizes: set[int] = field(init=False, repr=False, default_factory=set)
 
@@ -170,14 +178,27 @@ class SourceStream:
                 part = read.load([indices[i] for i in places.ravel().tolist()])
             else:
                 part = read.parallel_reader(step, share)
-            batch = arrays(part, step=step, name=self.name)
+            batch, axes = self._as_rows(part, step)
             self._check_shapes(batch, step, source, is_fixed, missing=len(indices) - places.size)
             check_share(examples, len(indices) // self.parts, self._batch_sizes)
-            return jax.tree.map(lambda x: _read_only(x.reshape(*places.shape, *x.shape[1:])), batch)
-        batch = arrays(read(step), step=step, name=self.name)
+            batch = jax.tree.map(
+                lambda x: _read_only(x.reshape(*places.shape, *x.shape[1:])), batch
+            )
+            return move_examples_back(batch, axes)
+
+        batch, axes = self._as_rows(read(step), step)
         self._check_shapes(batch, step, source, is_fixed)
         check_share(examples, len(jax.tree.leaves(batch)[0]) // self.parts, self._batch_sizes)
-        return jax.tree.map(lambda x: _read_only(self._cut(x)[taken]), batch)
+        batch = jax.tree.map(lambda x: _read_only(self._cut(x)[taken]), batch)
+        return move_examples_back(batch, axes)
+
+    def _as_rows(self, batch: PyTree, step: int) -> tuple[PyTree, LeafAxes]:
+        """The batch of a source with leaves `[rows, ...]`, and the axes that had these rows."""
+        batch = arrays(batch, step=step, name=self.name)
+        axes = resolve_axes(self.batch_axes, batch)
+        if all(axis is None for axis in axes):  # `_check_shapes` rejects a single example.
+            return batch, [0 for _ in axes]
+        return move_examples_first(batch, axes), axes
 
     @property
     def why_batches_may_differ(self) -> str:
@@ -303,7 +324,11 @@ def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:
         )
 
     def array(path: Any, leaf: Any) -> np.ndarray:
-        made = np.asarray(leaf) if isinstance(leaf, np.ndarray | np.generic | jax.Array) else None
+        made = (
+            np.asarray(leaf)
+            if isinstance(leaf, np.ndarray | np.generic | jax.Array | int | float)
+            else None
+        )
         if made is None or made.dtype.kind not in "biufcV":
             raise Refused(
                 f"{name}: batch{jax.tree_util.keystr(path)} of step {step} is {_short(leaf)}, a "

@@ -25,7 +25,7 @@ SEEDED = "let the sampler draw from its attribute generator=torch.Generator().ma
 MANUAL_SEED_LIMIT = 2**32
 
 
-def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
+def from_torch(loader: Any, *, workers: int | None = None, batch_axes: Any = 0) -> SourceStream:
     """An infinite stream of the examples of a PyTorch DataLoader.
 
     With a map-style data set, the stream does not iterate over the loader. It uses the loader's `dataset`,
@@ -58,6 +58,8 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
     Args:
       loader: a `torch.utils.data.DataLoader`, any object with the same attributes, or a list of these.
       workers: how many workers share one loader; None if `loader` is a list with one loader per worker.
+      batch_axes: the axis of the examples in each array, such as 1 for time-major ones. Give the same value
+        to `jd.Execution`.
 
     Returns:
       A stream. Tensors are converted to NumPy arrays, bfloat16 to JAX's bfloat16.
@@ -83,7 +85,7 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
         _read(each, source, workers=parts, is_only=is_only) for source, each in enumerate(given)
     ]
     loader_checks.warn_of_missing_ranks(given)
-    return SourceStream(reads, parts=parts, name=NAME, loaders=given)
+    return SourceStream(reads, parts=parts, name=NAME, loaders=given, batch_axes=batch_axes)
 
 
 def _read(loader: Any, source: int, *, workers: int, is_only: bool) -> Read:

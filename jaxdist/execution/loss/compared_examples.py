@@ -13,6 +13,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jaxdist.data.example_axes import (
+    LeafAxes,
+)
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import Weights
 from jaxdist.jaxprs import ClosedJaxpr
@@ -28,15 +31,15 @@ ExampleAxes = dict[int, int]
 _DIAGONALS = "diagonal", "trace"
 
 
-def compares_examples(trace: LossTrace, weights: Weights, holds_examples: Sequence[bool]) -> bool:
+def compares_examples(trace: LossTrace, weights: Weights, batch_axes: LeafAxes) -> bool:
     """Whether a loss compares the examples of its batch with each other.
 
     Args:
       trace: that of the loss for one microbatch.
       weights: the shapes of the parameters.
-      holds_examples: for each leaf of the batch, whether its first axis counts examples.
+      batch_axes: the axis of the examples in each leaf of the batch.
     """
-    input_axes, rows = mark_examples(trace, weights, holds_examples)
+    input_axes, rows = mark_examples(trace, weights, batch_axes)
     if rows < 2:  # An axis of length 1 cannot be followed through a reshape.
         return False
 
@@ -46,15 +49,15 @@ def compares_examples(trace: LossTrace, weights: Weights, holds_examples: Sequen
 
 
 def mark_examples(
-    trace: LossTrace, weights: Weights, holds_examples: Sequence[bool]
+    trace: LossTrace, weights: Weights, batch_axes: LeafAxes
 ) -> tuple[list[ExampleAxes], int]:
     """The axes of the examples in each argument of a traced loss, and the number of examples."""
     axes: list[ExampleAxes] = [{} for _ in trace.program.in_avals]
     rows = 0
-    for place, is_split in enumerate(holds_examples, start=len(jax.tree.leaves(weights))):
-        if is_split:
-            axes[place] = {0: 1}
-            rows = trace.program.in_avals[place].shape[0]
+    for place, axis in enumerate(batch_axes, start=len(jax.tree.leaves(weights))):
+        if axis is not None:
+            axes[place] = {axis: 1}
+            rows = trace.program.in_avals[place].shape[axis]
     return axes, rows
 
 

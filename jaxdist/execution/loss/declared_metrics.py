@@ -59,13 +59,20 @@ def unwrap(tree: PyTree) -> PyTree:
     return fill(others, [metric.value for metric in declared])
 
 
-def prepare(aux: PyTree) -> PyTree:
+def drop_rows(tree: PyTree) -> PyTree:
+    """Replaces the values of `Rows` in a tree by None."""
+    others, declared = split(tree)
+    without_rows = [None if isinstance(metric, Rows) else metric for metric in declared]
+    return fill(others, without_rows)
+
+
+def prepare(aux: PyTree, *, default_weight: int = 1) -> PyTree:
     """Gives the declared metrics in the aux of a loss the shapes and the dtypes in which they are merged."""
     others, declared = split(aux)
-    return fill(others, [_prepare_metric(metric) for metric in declared])
+    return fill(others, [_prepare_metric(metric, default_weight) for metric in declared])
 
 
-def _prepare_metric(metric: Declared) -> Declared:
+def _prepare_metric(metric: Declared, default_weight: int) -> Declared:
     if not jax.tree_util.all_leaves([metric.value]):
         raise Refused(
             f"jd.metrics.{type(metric).__name__} has a {type(metric.value).__name__}: expected one array; "
@@ -89,7 +96,7 @@ def _prepare_metric(metric: Declared) -> Declared:
     if not isinstance(metric, Mean):
         return type(metric)(value)
 
-    weight = jnp.asarray(metric.weight, value.dtype)
+    weight = jnp.asarray(default_weight if metric.weight is None else metric.weight, value.dtype)
     if weight.shape not in ((), value.shape):
         raise Refused(
             f"jd.metrics.Mean has a value of shape {value.shape} and a weight of shape {weight.shape}: "

@@ -6,6 +6,7 @@ over the examples, such as batch statistics.
 
 import enum
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import jax
@@ -72,22 +73,30 @@ def find_counts(trace: LossTrace, weights: Weights, inputs: Inputs) -> list[int]
     ]
 
 
-def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -> None:
-    """Warns of the mutable arrays whose updates are not means over the examples of this microbatch."""
+def warn_of_averaged_state(
+    trace: LossTrace,
+    weights: Weights,
+    inputs: Inputs,
+    *,
+    rows: int,
+    microbatches: int,
+    trace_whole_batch: Callable[[], LossTrace | None],
+) -> None:
+    """Warns of the mutable arrays whose updates are not means over the `rows` examples of a microbatch."""
     layout = inputs.layout
     if layout is None:
         return
-    rows = [x.shape[0] for x in jax.tree.leaves(inputs.batch) if x.shape and x.shape[0] > 1]
 
-    def rule(equation: Any, operands: Sequence[Dependence]) -> Dependence:
-        name = equation.primitive.name
-        if any(operands):
-            return _classify_primitive(name, operands)
-        numbers = [x.val for x in equation.invars if isinstance(x, Literal) and not np.ndim(x.val)]
-        counts_examples = name == "add" and any(float(np.real(x)) in rows for x in numbers)
-        return Dependence.TOTAL if counts_examples else Dependence.NONE
+    def classify(trace: LossTrace, rows: int) -> dict[int, Dependence]:
+        rule = partial(_classify_equation, rows=rows)
+        return _classify_updates(trace, weights, inputs, Dependence.MEAN, rule)
 
-    updates = _classify_updates(trace, weights, inputs, Dependence.MEAN, rule)
+    updates = classify(trace, rows)
+    # A counter may add a constant that only happens to be the number of rows.
+    whole_trace = trace_whole_batch() if Dependence.TOTAL in updates.values() else None
+    if whole_trace is not None:
+        of_whole_batch = classify(whole_trace, microbatches * rows)
+        updates = {i: min(x, of_whole_batch.get(i, x)) for i, x in updates.items()}
     spoiled = [
         repr(text_of(layout.entries[i].path)) for i, x in updates.items() if x > Dependence.MEAN
     ]
@@ -104,12 +113,20 @@ def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -
         for i, dependence in updates.items()
         if dependence == Dependence.MEAN and "var" in str(layout.entries[i].path[-1]).lower()
     ]
-    has_one_example = all(x.shape[:1] == (1,) for x in jax.tree.leaves(inputs.batch) if x.shape)
-    if variances and has_one_example:
+    if variances and rows == 1:
         warn(
             f"with accumulate, each microbatch has a single example, from which batch normalization "
             f"estimates {variances[0]}; write a smaller accumulate, or use a layer or group norm"
         )
+
+
+def _classify_equation(equation: Any, operands: Sequence[Dependence], *, rows: int) -> Dependence:
+    name = equation.primitive.name
+    if any(operands):
+        return _classify_primitive(name, operands)
+    numbers = [x.val for x in equation.invars if isinstance(x, Literal) and not np.ndim(x.val)]
+    counts_examples = name == "add" and rows > 1 and any(float(np.real(x)) == rows for x in numbers)
+    return Dependence.TOTAL if counts_examples else Dependence.NONE
 
 
 def _classify_primitive(name: str, operands: Sequence[Dependence]) -> Dependence:

@@ -22,8 +22,8 @@ class MixedPrecision(NamedTuple):
       dtype: the dtype of the other parameters, and of the examples, inside the loss.
       keep: the arrays of the model that are not cast, such as a noise schedule; see `frozen` of `jd.execute`.
       keep_batch: the entries of the batch that are not cast, such as the targets of a regression: a name, a
-        position in a tuple, a path such as `"labels/year"`, or a list of these. None means the targets of a
-        built-in task, and nothing for any other loss.
+        position in a tuple, a path such as `"labels/year"`, or a list of these. A built-in task also keeps
+        its targets, unless this is an empty list.
       loss_scale: the value at which the dynamic loss scale of float16 begins. None turns it off. Other dtypes
         need none, and a training with differential privacy has none, because it would depend on the data.
 
@@ -48,10 +48,13 @@ def resolve_precision(compute_dtype: Any, loss_fn: Any = None) -> MixedPrecision
     if precision.dtype is None:
         return precision._replace(keep_batch=(), loss_scale=None)
 
-    if precision.keep_batch is None:
-        precision = precision._replace(keep_batch=getattr(loss_fn, "jaxdist_targets", ()))
-    elif isinstance(precision.keep_batch, str | int):
-        precision = precision._replace(keep_batch=(precision.keep_batch,))
+    targets = getattr(loss_fn, "jaxdist_targets", ())
+    names = targets if precision.keep_batch is None else precision.keep_batch
+    if isinstance(names, str | int):
+        names = (names,)
+    if names:
+        names = dict.fromkeys((*names, *targets))
+    precision = precision._replace(keep_batch=tuple(names))
 
     scale = precision.loss_scale
     is_number = isinstance(scale, Real) and not isinstance(scale, bool)
@@ -73,13 +76,13 @@ def mark_kept_entries(names: Any, batch: PyTree) -> list[bool]:
     """
     leaves = jax.tree.leaves_with_path(batch)
     paths = [jax.tree_util.keystr(path, simple=True, separator="/") for path, _ in leaves]
-    kept = set()
+    kept_paths = set()
     for name in names:
         matches = {path for path in paths if f"{path}/".startswith(f"{name}/")}
         if not matches:
             raise Refused(f"keep_batch={name!r} is no entry of the batch: expected one of {paths}")
-        kept |= matches
-    return [path in kept for path in paths]
+        kept_paths |= matches
+    return [path in kept_paths for path in paths]
 
 
 def keep_targets(*names: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -88,9 +91,8 @@ def keep_targets(*names: str) -> Callable[[Callable[..., Any]], Callable[..., An
     def decorate(loss_fn: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(loss_fn)
         def with_exact_targets(*arguments: Any, **keywords: Any) -> Any:
-            with jax.numpy_dtype_promotion(
-                "standard"
-            ):  # The outputs take the dtype of the targets.
+            # The outputs take the dtype of the targets.
+            with jax.numpy_dtype_promotion("standard"):
                 return loss_fn(*arguments, **keywords)
 
         vars(with_exact_targets)["jaxdist_targets"] = names

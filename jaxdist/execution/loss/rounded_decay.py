@@ -1,5 +1,6 @@
 """Detects running statistics whose decay has become 1 in half precision, as in Haiku's BatchNorm."""
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -16,24 +17,34 @@ from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import bodies, interpret
 from jaxdist.utils.result_warnings import warn
 
-# What is known of a value: it is the constant 1, or it is computed from 1 - 1 in half precision.
-_OTHER, _ONE, _SPOILED = range(3)
+# What is known of a value: it is the constant 1, or it is computed from 1 - 1 in full or in half precision.
+_OTHER, _ONE, _EXACT, _SPOILED = range(4)
 
 
-def warn_of_rounded_decay(trace: LossTrace, layout: Layout | None) -> None:
+def warn_of_rounded_decay(
+    trace: LossTrace, layout: Layout | None, trace_uncast: Callable[[], LossTrace | None]
+) -> None:
     """Warns of a mutable array whose update uses `1 - decay`, where that is exactly 0 in half precision."""
     if layout is None or UPDATED not in trace.result[1]:
         return
-    arguments = [_OTHER] * len(trace.program.in_avals)
-    results = interpret(trace.program, arguments, _classify_results, _classify_constant)
-    updates = jax.tree.structure(trace.result).unflatten(results)[1][UPDATED]
-    paths = [text_of(layout.entries[i].path) for i, kind in updates.items() if kind == _SPOILED]
+    spoiled = _find_updates(trace, _SPOILED)
+    uncast_trace = trace_uncast() if spoiled else None
+    if uncast_trace is not None:  # A number that is 1 without the cast too has not been rounded.
+        spoiled -= _find_updates(uncast_trace, _EXACT)
+    paths = [text_of(layout.entries[i].path) for i in sorted(spoiled)]
     if paths:
         warn(
             f"the update of {paths[0]!r} uses a decay that is rounded to 1 in the half precision of "
             "compute_dtype, so these statistics never move or become NaN; give the layer float32 inputs, "
             "as in hk.BatchNorm(...)(x.astype(jnp.float32), is_training)"
         )
+
+
+def _find_updates(trace: LossTrace, kind: int) -> set[int]:
+    arguments = [_OTHER] * len(trace.program.in_avals)
+    results = interpret(trace.program, arguments, _classify_results, _classify_constant)
+    updates = jax.tree.structure(trace.result).unflatten(results)[1].get(UPDATED, {})
+    return {i for i in updates if updates[i] == kind}
 
 
 def _classify_constant(value: Any, aval: Any) -> int:
@@ -49,13 +60,13 @@ def _classify_results(equation: Any, operands: list[int]) -> list[int]:
         if name_of(equation) == "cond":
             return [max(kinds) for kinds in zip(*ends, strict=True)]
         return ends[-1]
-    if _SPOILED in operands:
-        return [_SPOILED] * len(equation.outvars)
+    if max(operands, default=_OTHER) > _ONE:
+        return [max(operands)] * len(equation.outvars)
 
     name = name_of(equation)
     if name == "sub" and operands == [_ONE, _ONE]:
         is_half = equation.outvars[0].aval.dtype in (jnp.bfloat16, jnp.float16)
-        return [_SPOILED if is_half else _OTHER]
+        return [_SPOILED if is_half else _EXACT]
     if name == "convert_element_type" and isinstance(equation.invars[0], Literal):
         return [_classify_constant(equation.invars[0].val, equation.outvars[0].aval)]
     return [_OTHER] * len(equation.outvars)

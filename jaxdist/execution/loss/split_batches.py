@@ -1,13 +1,17 @@
 """Warns of the results of a loss that change because its batch is split among workers or microbatches."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
-from jaxdist.algorithms.base import Algorithm, MeanUpdate
+import jax
+
+from jaxdist.data.example_axes import LeafAxes
+from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.loss.compared_examples import compares_examples
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import Weights
-from jaxdist.execution.loss.summed_examples import classify_results
+from jaxdist.execution.loss.summed_examples import classify_results, follow_results
 from jaxdist.execution.step_spec import StepSpec
+from jaxdist.type_aliases import PyTree
 from jaxdist.utils.result_warnings import warn
 
 MOST_NAMED = 5
@@ -17,9 +21,10 @@ def warn_of_split_batch(
     spec: StepSpec,
     trace: LossTrace,
     weights: Weights,
-    holds_examples: Sequence[bool],
+    rows: PyTree,
     *,
-    takes_global_batch: Callable[[], bool],
+    try_trace: Callable[[PyTree], LossTrace | None],
+    shares_model: Callable[[], bool],
 ) -> None:
     """Warns of a loss or a metric that is averaged, and is no mean over the examples.
 
@@ -27,20 +32,27 @@ def warn_of_split_batch(
       spec: the step.
       trace: that of the loss for one microbatch.
       weights: the shapes of the parameters.
-      holds_examples: for each leaf of the batch, whether its first axis counts examples.
-      takes_global_batch: whether the loss could get the examples of all workers at once. If not, a worker's
-        batch is no slice of a larger one.
+      rows: the shapes of one worker's batch.
+      try_trace: traces the loss for a batch of other shapes, if it can take them.
+      shares_model: whether a step stands for that of one device on the whole batch, and not for local steps.
     """
     microbatches = spec.execution.accumulate
     if spec.workers == microbatches == 1:
         return
-    results = classify_results(trace, weights, holds_examples)
-    is_contrastive = compares_examples(trace, weights, holds_examples)
+    axes = _select_examples(rows, batch_axes.find_axes(spec.execution.batch_axes, rows))
+    values = follow_results(trace, weights, axes)
+    results = classify_results(values, {})
+    is_contrastive = compares_examples(trace, weights, axes)
     if not any(results) and not is_contrastive:
         return
 
-    workers = spec.workers if microbatches > 1 or takes_global_batch() else 1
-    loss_workers = workers if _averages_gradients(spec.algorithm, spec.workers) else 1
+    whole_trace = try_trace(batch_axes.resize_shapes(rows, axes, times=spec.workers))
+    if whole_trace is not None:
+        results = classify_results(values, follow_results(whole_trace, weights, axes))
+    elif microbatches == 1:  # A worker's batch is no slice of a larger one.
+        return
+    workers = spec.workers
+    loss_workers = workers if shares_model() else 1
 
     split = _describe_split(loss_workers, microbatches)
     whole = _suggest_whole_batch(loss_workers, microbatches)
@@ -83,16 +95,13 @@ def warn_of_split_batch(
         )
 
 
-def _averages_gradients(algorithm: Algorithm, workers: int) -> bool:
-    """Whether a step stands for that of one device on the whole batch, and not for local steps."""
-    if isinstance(algorithm.update, MeanUpdate):
-        return True
-    synchronization = algorithm.synchronization
-    if synchronization is None or synchronization.period > 1:
-        return False
-    exchange = synchronization.exchange(0, workers)
-    waits_for_all = exchange is not None and exchange.listens is None
-    return waits_for_all and algorithm.outer_step is None and algorithm.bank is None
+def _select_examples(rows: PyTree, axes: LeafAxes) -> LeafAxes:
+    """Leaves out the arrays that have another length than the largest one, such as class weights."""
+    pairs = [*zip(jax.tree.leaves(rows), axes, strict=True)]
+    _, length = max(
+        ((x.size, x.shape[axis]) for x, axis in pairs if axis is not None), default=(0, 0)
+    )
+    return [axis if axis is not None and x.shape[axis] == length else None for x, axis in pairs]
 
 
 def _describe_split(workers: int, microbatches: int) -> str:

@@ -1,13 +1,16 @@
 """Traces the loss and the gradient of one worker from shapes, as the step will call them."""
 
 import contextlib
-from collections.abc import Collection, Iterator, Mapping
-from itertools import compress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.data.example_axes import (
+    list_lengths,
+)
 from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
 from jaxdist.execution.loss.loss_trace import LossTrace, check_loss
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
@@ -68,8 +71,9 @@ def check(
     *,
     taken: Collection[str],
     is_private: bool,
+    shares_model: Callable[[], bool],
 ) -> None:
-    """Rejects an invalid loss; the arguments are those of `loss_trace` and of `check_loss`."""
+    """Rejects an invalid loss; see `loss_trace`, `check_loss` and `warn_of_split_batch` for the arguments."""
     execution = spec.execution
     is_private = is_private or spec.loss.is_private
     if spec.loss.is_private:
@@ -96,15 +100,30 @@ def check(
 
     trace = loss_trace(spec, mesh, params, rows)
     updated = trace.result[1].get(UPDATED, {})
+    weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
+    try_trace = partial(_try_trace, spec, mesh, params)
     if execution.compute_dtype is not None:
-        weights, inputs = loss_arguments(params, rows)
-        warn_of_rounded_decay(trace, inputs.layout)
+        uncast = spec._replace(execution=execution._replace(compute_dtype=None))
+        warn_of_rounded_decay(
+            trace, inputs.layout, partial(_try_trace, uncast, mesh, params, inputs.batch)
+        )
         warn_of_overflowing_sum(trace, weights)
     if execution.accumulate > 1:
-        weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
-        warn_of_averaged_state(trace, weights, inputs)
+        length = max(
+            list_lengths(inputs.batch, batch_axes.find_axes(execution.batch_axes, rows)), default=0
+        )
+        warn_of_averaged_state(
+            trace,
+            weights,
+            inputs,
+            rows=length,
+            microbatches=execution.accumulate,
+            trace_whole_batch=partial(try_trace, rows),
+        )
     if not spec.loss.is_private:  # Its loss gets one example at a time.
-        _warn_of_split_batch(spec, mesh, params, rows)
+        warn_of_split_batch(
+            spec, trace, weights, rows, try_trace=try_trace, shares_model=shares_model
+        )
 
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
@@ -128,30 +147,13 @@ def _explain_mixed_dtypes(spec: StepSpec) -> Iterator[None]:
         raise
 
 
-def _warn_of_split_batch(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> None:
-    leaves, structure = jax.tree.flatten(rows)
-    marks = batch_axes.mark_example_leaves(spec.execution.batch_axes, rows)
-    holds_examples = [mark and x.ndim > 0 for mark, x in zip(marks, leaves, strict=True)]
-
-    def join_workers(x: Any, has_examples: bool) -> Any:
-        if not has_examples:
-            return x
-        return jax.ShapeDtypeStruct((spec.workers * x.shape[0], *x.shape[1:]), x.dtype)
-
-    def takes_global_batch() -> bool:
-        if len({x.shape[0] for x in compress(leaves, holds_examples)}) > 1:
-            return False
-        global_batch = structure.unflatten(map(join_workers, leaves, holds_examples))
-        try:
-            with ignore_warnings():
-                loss_trace(spec, mesh, params, global_batch)
-        except Exception:  # A loss may fail for other shapes in any way.
-            return False
-        return True
-
-    trace = loss_trace(spec, mesh, params, rows)
-    weights, _ = loss_arguments(params, rows)
-    warn_of_split_batch(spec, trace, weights, holds_examples, takes_global_batch=takes_global_batch)
+def _try_trace(spec: StepSpec, mesh: Mesh, params: Params, batch: PyTree) -> LossTrace | None:
+    """A trace that the step does not need, with which a check confirms a suspicion; None if it fails."""
+    try:
+        with ignore_warnings(), jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
+            return spec.traced.trace(*_cast_arguments(spec, params, batch))
+    except Exception:  # A loss may fail for other shapes or dtypes in any way.
+        return None
 
 
 def _make_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:

@@ -200,7 +200,7 @@ def put_global(x: Any, sharding: Any) -> jax.Array:
 
 
 def examples_sharding(
-    x: Any, mesh: Mesh, *, leading: int, spread: bool, examples: bool
+    x: Any, mesh: Mesh, *, leading: int, spread: bool, axis: int | None
 ) -> NamedSharding:
     """The sharding of a leaf `[..., workers, examples, ...]`: split over workers.
 
@@ -209,14 +209,14 @@ def examples_sharding(
       mesh: the devices.
       leading: number of axes before the worker axis.
       spread: whether a worker has several devices.
-      examples: whether the leaf holds examples, which are then also split over the devices of a worker.
+      axis: that of a worker's examples, which are also split over its devices; None if the leaf has none.
     """
     spec = [*[None] * leading, AXIS]
-    count = np.shape(x)[leading + 1] if np.ndim(x) > leading + 1 else 0
-    axes = layout.example_axes(mesh.shape, count)
-    if spread and examples and axes:
+    if spread and axis is not None:
         # Each device of a worker computes on its own share of the worker's examples.
-        spec.append(axes)
+        mesh_axes = layout.example_axes(mesh.shape, np.shape(x)[leading + 1 + axis])
+        if mesh_axes:
+            spec += [*[None] * axis, mesh_axes]
     return _sharding(mesh, PartitionSpec(*spec))
 
 

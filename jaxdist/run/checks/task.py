@@ -10,7 +10,11 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdist.adapter.split_model import trained_part
+from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.data.checks import check_batch, check_examples
+from jaxdist.data.example_axes import (
+    resolve_axes,
+)
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.loss.model_calls import on_split_model
@@ -107,6 +111,7 @@ def check_start(
         check_cohort(trainer.algorithm, task, is_new=is_new)
         only = local_only(task.stream, trainer)
         loaded = task.stream.batch(0, **only)
+        _check_batch_axes(task.stream, trainer.spec.execution.batch_axes, loaded)
         # A loss may mask values that are not finite. With privacy, no error would show that it does not.
         default_check = check_batch if trainer.spec.loss.is_private else check_examples
         (task.check or default_check)(loaded)
@@ -122,6 +127,19 @@ def check_start(
             jax.eval_shape(on_split_model(task.predict, axes), params, task.example)
     rows = held == trainer.workers, 0 in trainer.local_workers
     return Checked(params, trained_part(params), loaded, batch, initial, traced, *rows, trainer)
+
+
+def _check_batch_axes(stream: Any, batch_axes: PyTree, batch: PyTree) -> None:
+    """Rejects a stream and a step that would split an array along different axes."""
+    if not isinstance(stream, SourceStream) or (stream.parts == 1 and stream.batch_axes == 0):
+        return
+    of_stream = resolve_axes(stream.batch_axes, batch, leading=1)
+    of_step = resolve_axes(batch_axes, batch, leading=1)
+    if any(b is not None and a != b for a, b in zip(of_stream, of_step, strict=True)):
+        raise Refused(
+            f"the stream has batch_axes={stream.batch_axes!r}, and jd.Execution has {batch_axes!r}: expected "
+            "the same; give it to both jd.Execution and jd.data.from_iterable or jd.data.from_torch"
+        )
 
 
 def check_next_step(batch: Any, trainer: Trainer, state: Any) -> None:

@@ -1,5 +1,6 @@
 """Compiles the evaluation step, `Evaluation.measure`, for one model or for each worker's model."""
 
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -126,7 +127,9 @@ def measure_on(
     def keyed(params: Params, batch: PyTree, index: jax.Array) -> PyTree:
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), MEASURE), index)
         results = on_split_model(measure, axes)(params, split_uneven_examples(batch), key)
-        return declared_metrics.prepare(results)
+        shapes = [np.shape(x) for x in jax.tree.leaves(batch) if np.ndim(x)]
+        examples = max(shapes, key=math.prod, default=(1,))[0]
+        return declared_metrics.prepare(results, default_weight=examples)
 
     def over_workers(axis_of_params: int | None) -> Callable[..., PyTree]:
         mapped = worker_map.over_workers(

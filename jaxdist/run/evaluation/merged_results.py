@@ -40,13 +40,10 @@ class MergedResults:
         self._is_sum = merge == "sum"
         self._axis = axis
         self._structure: Any = None
-        self._declared: list[
-            list[Declared]
-        ] = []  # For each metric its total, or the rows of each batch.
+        # For each declared metric and each other leaf, these have its total, or the rows of each batch.
+        self._declared: list[list[Declared]] = []
+        self._parts: list[list[np.ndarray]] = []
         self._shapes: list[tuple[int, ...]] = []
-        self._parts: list[
-            list[np.ndarray]
-        ] = []  # For each leaf its sum, or the rows of each batch.
 
     def add(self, result: PyTree) -> None:
         """Merges the result of the next batch.

@@ -6,12 +6,10 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.loss_scale import get_loss_scale
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.errors import NotFinite
-from jaxdist.execution.loss_scaling import OVERFLOW_FIXES
 from jaxdist.execution.private_gradient import NON_FINITE
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.processes.context import RunContext
@@ -29,9 +27,10 @@ from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.memory import is_large
 from jaxdist.run.metrics import packed_metrics, worker_metrics
+from jaxdist.run.metrics.lost_steps import LostSteps
 from jaxdist.run.metrics.packed_metrics import Metrics, PackedMetrics, count_steps
 from jaxdist.run.metrics.recorder import Recorder, recording
-from jaxdist.run.metrics.schedules import ScheduleValues, describe_stalled_schedule
+from jaxdist.run.metrics.schedules import ScheduleValues
 from jaxdist.run.record.run_folder import IS_LAST
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
@@ -123,7 +122,9 @@ class Tracker:
             *evaluations,
         }
         self._schedule_values = ScheduleValues(run.experiment.schedules, run.experiment.steps)
-        self._has_checked_schedule = False
+        self._lost_steps = LostSteps(
+            run.trainer.algorithm, run.state, run.params, steps=run.experiment.steps
+        )
         self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
 
         # The training metrics that are on their way to the host.
@@ -213,9 +214,8 @@ class Tracker:
         metrics = {**metrics, **hook_metrics, **evaluation}
         if self._bytes_metric:
             sent_bytes = int(metrics.get(self._bytes_metric, 0))
+        self._lost_steps.check_record(step, metrics)
         metrics = self._drop_non_finite(step, metrics)
-        if step == self.run.experiment.steps and get_loss_scale(self.run.state) is not None:
-            _warn_of_overflows(metrics.get("overflows", 0), step)
 
         # A step that the optimizer skips may have no finite loss. Its record then repeats the previous loss.
         self._last_loss = metrics.get("loss", self._last_loss)
@@ -308,16 +308,10 @@ class Tracker:
             )
         return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned_metrics)
 
-    def _look_up_schedules(self, step: int, counts: Sequence[int]) -> dict[str, float]:
-        optimizer = self.run.trainer.algorithm.inner
-        counts_pushes = any(count > step for count in counts)
-        if counts_pushes and optimizer is not None and not self._has_checked_schedule:
-            self._has_checked_schedule = True
-            message = describe_stalled_schedule(
-                optimizer, self.run.params, self.run.experiment.steps
-            )
-            if message:
-                warn_in_first_process(message)
+    def _look_up_schedules(
+        self, step: int, counts: Mapping[str, Sequence[int]]
+    ) -> dict[str, float]:
+        self._lost_steps.check_counts(step, counts)
         return self._schedule_values.look_up(step, counts)
 
     def _fetch_records(self, packed: PackedMetrics) -> Iterator[StepRecord]:
@@ -346,11 +340,3 @@ class Tracker:
         except NotFinite as error:
             error.args = (f"{error}{describe_replay(error, self.run.config, self.context.folder)}",)
             raise
-
-
-def _warn_of_overflows(overflows: float, steps: int) -> None:
-    if overflows > steps / 2:
-        warn_in_first_process(
-            f"{overflows:g} of the {steps} steps were skipped, because their gradients overflowed; begin "
-            f"with a smaller loss_scale; if that does not help: {OVERFLOW_FIXES}"
-        )

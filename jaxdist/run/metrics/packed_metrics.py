@@ -21,7 +21,7 @@ from jaxdist.type_aliases import PyTree
 # have a leading axis of steps.
 Metrics = Mapping[str, Any]
 # The metrics with one entry per worker.
-PER_WORKER = ("workers", "active", "finite")
+PER_WORKER = ("workers", "active", "finite", "schedule_counts")
 # Integers are sent as two floats, because a float32 holds only 24 bits.
 HALF = 1 << 16
 # The time to compile a program grows faster than the number of its arguments.
@@ -32,6 +32,7 @@ class CallMetrics(NamedTuple):
     """The metrics of one call that go into records. After a scan, each has a leading axis of steps.
 
     Attributes:
+      counts: those of the optimizers' schedules, by the name of their rate: `[workers]`.
       declared: the scalar metrics that are no plain means, by name: leaves `[workers]`.
       shared: the scalars of the algorithm's report, by name.
       values: the scalar metrics of loss and aux, by name: `[workers]`.
@@ -39,6 +40,7 @@ class CallMetrics(NamedTuple):
       finite: whether each worker's loss and gradient are finite: `[workers, 1 + leaves]`.
     """
 
+    counts: dict[str, Any]
     declared: dict[str, Declared]
     shared: dict[str, Any]
     values: dict[str, Any]
@@ -52,8 +54,8 @@ class PackedMetrics(NamedTuple):
     Attributes:
       calls: the metrics of each call, by its first step.
       array: `[steps, workers, columns]` in every process, with further steps as padding. The columns are the
-        parts of `declared`, `shared` and `values`, each sorted by name, then `active`, and whether all is
-        finite.
+        parts of `counts`, `declared`, `shared` and `values`, each sorted by name, then `active`, and whether
+        all is finite.
     """
 
     calls: dict[int, CallMetrics]
@@ -86,7 +88,8 @@ def _select_scalars(metrics: Metrics) -> CallMetrics:
     scalars = scalar_metrics(metrics["workers"], axes=step_axes + 1)
     declared = {name: x for name, x in scalars.items() if is_declared(x)}
     values = {name: x for name, x in scalars.items() if name not in declared}
-    return CallMetrics(declared, shared, values, metrics.get("active"), metrics["finite"])
+    counts = metrics.get("schedule_counts", {})
+    return CallMetrics(counts, declared, shared, values, metrics.get("active"), metrics["finite"])
 
 
 def scalar_metrics(values: PyTree, *, axes: int = 1) -> dict[str, Any]:
@@ -173,10 +176,25 @@ def _pack_with(numpy: Any, calls: Sequence[CallMetrics]) -> Any:
     shared = [
         numpy.broadcast_to(x[:, None], is_finite.shape) for x in jax.tree.leaves(steps.shared)
     ]
-    arrays = jax.tree.leaves((steps.declared, shared, steps.values))
+    arrays = jax.tree.leaves((steps.counts, steps.declared, shared, steps.values))
     parts = [part for x in arrays for part in _split(x)]
     dtype = jnp.result_type(float)
     return numpy.stack([x.astype(dtype) for x in (*parts, is_active, is_finite)], axis=-1)
+
+
+def unpack(table: np.ndarray, like: PyTree) -> PyTree:
+    """Reads the leaves of a tree from the first columns of `[..., columns]`, in double precision."""
+    columns = iter(np.moveaxis(table, -1, 0))
+
+    def read(x: Any) -> np.ndarray:
+        column = next(columns).astype(np.float64)
+        if is_split(x):
+            return HALF * column + next(columns)
+        if jnp.iscomplexobj(x):
+            return np.stack([column, next(columns)], axis=-1).view(np.complex128)[..., 0]
+        return column
+
+    return jax.tree.map(read, like)
 
 
 def _split(x: Any) -> tuple[Any, ...]:

@@ -6,16 +6,11 @@ from collections.abc import Mapping, Sequence
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
-from jaxdist.algorithms.optax_tools.schedule_counts import map_counts
 from jaxdist.errors import Refused
-from jaxdist.execution.gradient_report import RATE, norm
-from jaxdist.type_aliases import PyTree, Schedule
+from jaxdist.type_aliases import Schedule
 
 BLOCK_STEPS = 1024
-# Below this share of its largest learning rate, a run hardly learns.
-STALLED_SHARE = 0.05
 
 
 def check_schedules(schedules: object) -> None:
@@ -52,76 +47,48 @@ def _check_number(name: str, schedule: Schedule) -> None:
     jax.eval_shape(value, jax.ShapeDtypeStruct((), jnp.int32))
 
 
-def describe_stalled_schedule(
-    optimizer: optax.GradientTransformation, params: PyTree, steps: int
-) -> str:
-    """A warning for an optimizer that counts pushes, if its schedule ends near zero within so many counts.
-
-    An optimizer hides its schedule, so this compares its updates of a tiny model at several counts.
-    """
-
-    def measure_update(count: jax.Array) -> jax.Array:
-        ones = jax.tree.map(lambda x: jnp.ones((2,) * x.ndim, x.dtype), params)
-        state = map_counts(lambda old: count.astype(old.dtype), optimizer.init(ones))
-        updates, _ = optimizer.update(ones, state, ones)
-        return norm(updates)
-
-    counts = np.append(np.linspace(0, steps, 17), min(8 * steps, 2**31 - 1)).astype(np.int32)
-    try:
-        with jax.transfer_guard("allow"):
-            *earlier, last, later = np.asarray(jax.jit(jax.vmap(measure_update))(counts))
-    except Exception:  # An optimizer that was made for certain shapes may raise any exception.
-        return ""
-    if last != later or not last < STALLED_SHARE * max(earlier):
-        return ""
-    return (
-        f"the learning rate schedule ends near zero within {steps:,} updates, but a parameter server counts "
-        "an update for each push of any worker, so the model stops learning before the run ends; give the "
-        'algorithm schedule_unit="steps"'
-    )
-
-
 class ScheduleValues:
     """The values of the schedules of a run, which are computed for many steps at once.
 
     Example:
       >>> values = ScheduleValues({"learning_rate": lambda count: 1.0 / (1 + count)}, steps=9)
-      >>> values.look_up(4), values.look_up(4, counts=[1])
+      >>> values.look_up(4), values.look_up(4, {"learning_rate": [1]})
       ({'learning_rate': 0.25}, {'learning_rate': 0.5})
     """
 
     def __init__(self, schedules: Mapping[str, Schedule], steps: int) -> None:
         self._schedules = schedules
         self._last_count = steps - 1
-        self._counts_per_step = 1.0
+        self._counts_per_step = dict.fromkeys(schedules, 1.0)
         # The values of each schedule for `BLOCK_STEPS` counts of updates, by the number of that block.
         self._blocks: dict[tuple[str, int], jax.Array | np.ndarray] = {}
 
     def prefetch(self, step: int) -> None:
         """Dispatches the programs for the steps around this one, so that a report need not start any."""
         for name in self._schedules:
-            count = max(step - 1, 0)
-            if name == RATE:
-                count = round(count * self._counts_per_step)
+            count = round(max(step - 1, 0) * self._counts_per_step[name])
             self._start_block(name, count // BLOCK_STEPS)
 
-    def look_up(self, step: int, counts: Sequence[int] = ()) -> dict[str, float]:
+    def look_up(
+        self, step: int, counts: Mapping[str, Sequence[int]] | None = None
+    ) -> dict[str, float]:
         """The value of each schedule at a step.
 
         Args:
           step: counted from 1, as in the metrics of a run; optax counts updates from 0.
-          counts: those of the workers' optimizers before the step, at which they have evaluated the learning
-            rate. Without any, the learning rate follows the step too.
+          counts: by the name of a schedule, those at which the workers' optimizers have evaluated it in this
+            step. Any other schedule follows the step.
         """
-        if counts and max(counts) > self._last_count:  # A parameter server counts further.
-            self._last_count = np.iinfo(np.int32).max
-            self._blocks.clear()
-        if counts and step > 1:
-            self._counts_per_step = max(counts) / (step - 1)
-
+        counts = counts or {}
         values = {}
         for name in self._schedules:
-            uses = Counter(counts if name == RATE and counts else [step - 1])
+            uses = Counter(counts.get(name) or [step - 1])
+            if max(uses) > self._last_count:  # A parameter server counts further.
+                self._last_count = np.iinfo(np.int32).max
+                self._blocks.clear()
+            if step > 1:
+                self._counts_per_step[name] = max(uses) / (step - 1)
+
             shares = {count: workers / uses.total() for count, workers in uses.items()}
             values[name] = sum(share * self._read(name, count) for count, share in shares.items())
         return values

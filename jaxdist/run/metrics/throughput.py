@@ -6,11 +6,11 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-import jax
-import numpy as np
-
 from jaxdist.audit import attention
 from jaxdist.audit.jaxpr_flops import flops
+from jaxdist.data.example_axes import (
+    list_lengths,
+)
 from jaxdist.execution.loss import batch_axes, worker_traces
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.chips import peak_of
@@ -127,9 +127,8 @@ def meter(
 
 def examples_in(trainer: Trainer, batch: PyTree) -> int:
     """The number of examples of all workers in a batch with leaves `[workers, examples, ...]`."""
-    held = batch_axes.mark_example_leaves(trainer.spec.execution.batch_axes, batch)
-    shapes = [np.shape(x) for x, of in zip(jax.tree.leaves(batch), held, strict=True) if of]
-    return max((math.prod(shape[:2]) for shape in shapes), default=trainer.workers)
+    axes = batch_axes.find_axes(trainer.spec.execution.batch_axes, batch, leading=1)
+    return trainer.workers * max(list_lengths(batch, axes, leading=1), default=1)
 
 
 def traced_gradient(trainer: Trainer, params: PyTree, batch: PyTree) -> Any:

@@ -10,7 +10,6 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.errors import NotFinite
-from jaxdist.execution.gradient_report import SCHEDULE_COUNT
 from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss_scaling import OVERFLOW_FIXES
@@ -18,11 +17,11 @@ from jaxdist.execution.private_gradient import SAMPLE_SIZE
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.memory import is_large
 from jaxdist.run.metrics.packed_metrics import (
-    HALF,
     PackedMetrics,
     count_columns,
     count_steps,
     is_split,
+    unpack,
 )
 from jaxdist.storage.metric_records import ALWAYS, DISTANCE, MEASURED, SENT
 from jaxdist.type_aliases import PyTree
@@ -43,7 +42,9 @@ def step_records(
     params: PyTree,
     *,
     taken: Collection[str] = RESERVED_NAMES,
-    look_up_schedules: Callable[[int, Sequence[int]], dict[str, float]] = lambda step, counts: {},
+    look_up_schedules: Callable[
+        [int, Mapping[str, Sequence[int]]], dict[str, float]
+    ] = lambda step, counts: {},
 ) -> Iterator[tuple[int, dict[str, float]]]:
     """Reads packed metrics, and yields a record for each step.
 
@@ -68,12 +69,11 @@ def step_records(
     is_finite = np.all(array[..., -1] > 0, axis=1)
     is_active = array[..., -2] > 0
 
-    declared, array = _split_off_declared(array, example.declared)
-    schedule_counts = declared.pop(SCHEDULE_COUNT, None)
+    unaveraged = example.counts, example.declared
+    schedule_counts, declared = unpack(array, unaveraged)
+    array = array[..., count_columns(jax.tree.leaves(unaveraged)) :]
     shared_columns = count_columns(example.shared.values())
-    shared = _join_parts(
-        array[:, 0, :shared_columns].astype(np.float64), example.shared, array.dtype
-    )
+    shared = _name_columns(array[:, 0, :shared_columns], example.shared, array.dtype)
     is_private = trainer.spec.loss.is_private
     average = _weigh_samples if is_private else _means
     means = average(array[..., shared_columns:], example.values)
@@ -98,9 +98,10 @@ def step_records(
                     name: x for name, x in record.items() if name in (*OF_UPDATE, SAMPLE_SIZE)
                 }
             record |= {name: values[row] for name, values in shared.items()}
-            counts = []
-            if schedule_counts is not None:
-                counts = schedule_counts.value[row, is_active[row]].astype(int).tolist()
+            counts = {
+                name: x[row, is_active[row]].astype(int).tolist()
+                for name, x in schedule_counts.items()
+            }
             yield first_step + offset, record | look_up_schedules(first_step + offset, counts)
 
 
@@ -108,17 +109,6 @@ def _suggest_fixes(trainer: Trainer) -> str:
     if resolve_precision(trainer.spec.execution.compute_dtype).loss_scale is None:
         return FIXES
     return f"no loss scale has helped: check the data and the learning rate; {OVERFLOW_FIXES}"
-
-
-def _split_off_declared(packed: np.ndarray, like: PyTree) -> tuple[PyTree, np.ndarray]:
-    """The declared metrics, leaves float64 `[steps, workers]`, and the other columns of a packed array."""
-    columns = iter(np.moveaxis(packed, -1, 0))
-
-    def read(x: Any) -> np.ndarray:
-        column = next(columns).astype(np.float64)
-        return HALF * column + next(columns) if is_split(x) else column
-
-    return jax.tree.map(read, like), packed[..., count_columns(jax.tree.leaves(like)) :]
 
 
 def _means(packed: np.ndarray, values: Mapping[str, Any]) -> dict[str, list[float]]:
@@ -130,21 +120,20 @@ def _means(packed: np.ndarray, values: Mapping[str, Any]) -> dict[str, list[floa
     """
     active = packed[..., -2] > 0
     totals = np.where(active[..., None], packed[..., :-2], 0).sum(1, dtype=np.float64)
-    return _join_parts(totals / np.maximum(active.sum(1), 1)[:, None], values, packed.dtype)
+    return _name_columns(totals / np.maximum(active.sum(1), 1)[:, None], values, packed.dtype)
 
 
-def _join_parts(
+def _name_columns(
     table: np.ndarray, values: Mapping[str, Any], dtype: np.dtype
 ) -> dict[str, list[float]]:
-    """Names the columns of `[steps, columns]`, joins the halves of integers, and rounds the others."""
-    columns = iter(table.T)
+    """Names the columns of `[steps, columns]`, and rounds all but those of integers."""
     metrics: dict[str, np.ndarray] = {}
-    for name in sorted(values):
-        if is_split(values[name]):
-            metrics[name] = HALF * next(columns) + next(columns)
-            continue
-        for part in (".real", ".imag") if jnp.iscomplexobj(values[name]) else ("",):
-            metrics[f"{name}{part}"] = next(columns).astype(dtype)
+    for name, column in unpack(table, dict(values)).items():
+        if np.iscomplexobj(column):
+            metrics[f"{name}.real"] = column.real.astype(dtype)
+            metrics[f"{name}.imag"] = column.imag.astype(dtype)
+        else:
+            metrics[name] = column if is_split(values[name]) else column.astype(dtype)
     return {name: column.tolist() for name, column in metrics.items()}
 
 
