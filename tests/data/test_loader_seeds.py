@@ -141,6 +141,25 @@ def test_an_evaluation_that_draws_random_numbers_without_processes_gets_a_warnin
         assert len(list(jd.tasks.evaluation.batched(loader)())) == 2
 
 
+def test_an_evaluation_may_draw_numbers_that_change_nothing(torch):
+    def always_flip(rows):
+        return np.flip(rows) if torch.rand(1) < 1 else np.array(rows)
+
+    loader = torch.utils.data.DataLoader(range(4), 2, collate_fn=always_flip)
+    np.testing.assert_array_equal(list(jd.tasks.evaluation.batched(loader)()), [[1, 0], [3, 2]])
+
+
+def test_drop_last_gets_a_warning_only_if_an_iterable_data_set_has_a_rest(torch):
+    class Examples(list, torch.utils.data.IterableDataset):
+        pass
+
+    jd.tasks.evaluation.batched(torch.utils.data.DataLoader(Examples(range(8)), 4, drop_last=True))
+    with pytest.warns(jd.ResultWarning, match="drop_last=False"):
+        jd.tasks.evaluation.batched(
+            torch.utils.data.DataLoader(Examples(range(9)), 4, drop_last=True)
+        )
+
+
 def test_a_loader_under_a_global_seed_says_when_it_repeats_its_batches(torch):
     torch.manual_seed(0)
     stream = jd.data.from_torch(torch.utils.data.DataLoader(range(8), 4, shuffle=True), workers=2)

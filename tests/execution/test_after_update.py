@@ -100,3 +100,11 @@ def test_a_changed_python_number_of_a_module_is_rejected():
     state = trainer.abstract_state(nnx.BatchNorm(2, rngs=nnx.Rngs(0)))
     with pytest.raises(jd.Refused, match="'momentum', a Python number"):
         trainer.check(state, jnp.ones((1, 4, 2)))
+
+
+def test_a_target_network_may_have_a_constant():
+    def copy(model):
+        return model | {"target": model["target"] | {"w": model["w"]}}
+
+    trainer = jd.execute(SGD, lambda m, x: m["w"], workers=2, mutable="target", after_update=copy)
+    trainer.check(trainer.abstract_state({"w": 1.0, "target": {"w": 0.0, "positions": 2.0}}), X[0])

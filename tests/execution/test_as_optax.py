@@ -369,6 +369,7 @@ def test_transformations_that_spoil_an_exchange_from_outside_are_named():
 
     local = jd.as_optax(jd.local_sgd(SGD, period=2))
     trace(optax.chain(optax.clip(1.0), local))
+    trace(optax.chain(local, optax.zero_nans()))
     trace(optax.chain(jd.as_optax(jd.all_reduce(SGD)), optax.scale(0.1)))
     with pytest.warns(UserWarning, match="chain changes the updates"):
         trace(optax.chain(local, optax.scale(0.1)))

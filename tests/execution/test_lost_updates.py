@@ -1,5 +1,6 @@
 """State is not trained, and whatever a loss changes is applied exactly or named in a warning."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -41,6 +42,11 @@ def copy_to_target(net):
     nnx.update(net.target, nnx.state(net.online))
 
 
+def advance_carry(net):
+    net.carry = net.online(jnp.ones(2) if net.carry is None else net.carry)
+    return {"output": net.carry.mean()}
+
+
 ONES = np.ones(2, np.float32)
 LOST = {
     "'b' to float32, but it began as int32": (
@@ -53,7 +59,7 @@ LOST = {
         lambda m: {"b": m["w"]},
         {"mutable": "b"},
     ),
-    "sets 'carry' of its module": (Net, lambda net: setattr(net, "carry", jnp.ones(())), {}),
+    "sets 'carry' of its module": (Net, advance_carry, {}),
     "sets 'calls' of its module": (Net, lambda net: setattr(net, "calls", 1), {}),
     "sets 'net/new' of its module": (
         lambda: {"net": Net()},
@@ -133,6 +139,29 @@ def test_a_loss_may_write_back_the_state_of_a_functional_call():
     check(Net(), call)
 
 
+def test_a_module_may_store_an_array_that_the_next_step_would_not_read():
+    def attend(net):
+        net.carry = nn.softmax(net.online(jnp.ones(2)))
+        return {"output": net.carry.mean()}
+
+    check(Net(), attend)
+
+
+def test_a_metric_of_one_weight_may_have_its_name():
+    check({"mix": ONES}, lambda m: {"mix": nn.softmax(m["mix"])})
+    with pytest.warns(jd.ResultWarning, match="returns a value for 'target'"):
+        check({"w": ONES, "target": 2 * ONES}, lambda m: {"target": (m["target"] + m["w"]) / 2})
+
+
+def test_a_linen_collection_of_adapters_or_under_params_is_trained_without_a_warning():
+    dropout = nn.Dropout(0.0, deterministic=True)
+    check({"params": {"w": ONES}, "lora": {"a": 2 * ONES}}, lambda m: dropout.apply(m, None))
+    check(
+        {"params": {"codes": {"table": ONES}}},
+        lambda m: Codebook().apply({"codes": m["params"]["codes"]}),
+    )
+
+
 def test_an_unsigned_counter_may_add_a_signed_count():
     def count(model):
         return {"seen": model["seen"] + (model["w"] > 0).sum()}
@@ -177,3 +206,19 @@ def test_state_that_is_no_mean_over_the_examples_is_named_under_accumulation():
             accumulate(update)
     accumulate(lambda frames, x: frames + 2)  # A microbatch happens to have two examples.
     accumulate(lambda old, x: 0.9 * old + 0.1 * nn.softmax(x).var() + x.mean(where=x > 0))
+
+
+@pytest.mark.parametrize("options", [{"workers": 3}, {"workers": 1, "accumulate": 2}])
+def test_a_fixed_key_in_a_module_gets_a_warning_whose_fix_works(options):
+    def loss(net, x):
+        return net.online(x @ jax.random.normal(net.carry, (2, 2))).mean()
+
+    def check_features(**roles):
+        net = Net()
+        net.carry = jax.random.PRNGKey(0)
+        trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, **options, **roles)
+        trainer.check(trainer.abstract_state(net), X[: trainer.workers])
+
+    with pytest.warns(jd.ResultWarning, match="write frozen='carry'"):
+        check_features()
+    check_features(frozen="carry")

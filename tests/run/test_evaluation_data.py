@@ -300,3 +300,10 @@ def test_file_names_in_a_data_frame_are_compared_with_their_folder(tmp_path):
     start_on_datasets(training_set, Photos("test", range(20)))
     with pytest.warns(jd.ResultWarning, match="at least 10 examples of the evaluation"):
         start_on_datasets(training_set, Photos("train", range(20, 40)))
+
+
+def test_unknown_ids_are_no_hidden_labels():
+    training = make_examples(0, 140) | {"user": np.arange(140, dtype=np.int32)}
+    examples = make_examples()
+    examples["user"] = np.full(len(examples["x"]), -1, np.int32)
+    start_run(examples, training=training)

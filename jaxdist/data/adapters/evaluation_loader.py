@@ -2,6 +2,7 @@
 
 import itertools
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from functools import partial
 from typing import Any
@@ -9,13 +10,13 @@ from typing import Any
 import jax
 
 from jaxdist.data.adapters import loader_checks, loader_processes
+from jaxdist.data.adapters.reading import fingerprint
 from jaxdist.data.adapters.source_stream import arrays
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import result_warnings
 
 NAME = "the loader of an evaluation"
-END = object()  # stands for the batch after the last
 
 
 def is_loader(examples: Any) -> bool:
@@ -38,24 +39,36 @@ def make_batches(loader: Any) -> Callable[[], Iterator[PyTree]]:
         _warn_of_unused_examples(loader)
         loader = _copy_without_shuffling(loader)
         if not loader.num_workers:
-            check = loader_checks.RandomnessCheck(_read_next, loader_checks.RANDOM_EVALUATION)
-            return partial(_read_batches, loader, read_next=check)
+            return partial(_read_and_check_once, loader, is_checked=threading.Event())
     return partial(_read_batches, loader)
 
 
-def _read_next(batches: Iterator[Any]) -> Any:
-    return next(batches, END)
+def _read_and_check_once(loader: Any, *, is_checked: threading.Event) -> Iterator[PyTree]:
+    """Warns in the first pass if a batch draws random numbers, and differs when it is read again."""
+    batches = _read_batches(loader)
+    if not is_checked.is_set():
+        is_checked.set()
+        states = loader_checks.read_generator_states()
+        first = [*itertools.islice(batches, 1)]
+        if first and loader_checks.read_generator_states() != states:
+            digest = fingerprint(first, name=NAME)
+            batches = _read_batches(loader)
+            first = [*itertools.islice(batches, 1)]
+            if fingerprint(first, name=NAME) != digest:
+                result_warnings.warn(
+                    "the DataLoader of an evaluation draws random numbers, which are not seeded with "
+                    "num_workers=0, so its metrics differ from one pass to the next; write "
+                    "DataLoader(..., num_workers=1)"
+                )
+        yield from first
+    yield from batches
 
 
-def _read_batches(loader: Any, *, read_next: Callable[[Any], Any] = _read_next) -> Iterator[PyTree]:
+def _read_batches(loader: Any) -> Iterator[PyTree]:
     if loader_processes.is_data_loader(loader):
         # This seeds the worker processes alike at every pass, and leaves the user's generators alone.
         loader.generator = sys.modules["torch"].Generator().manual_seed(0)
-    batches = loader_processes.iterate(loader)
-    for number in itertools.count():
-        batch = read_next(batches)
-        if batch is END:
-            return
+    for number, batch in enumerate(loader_processes.iterate(loader)):
         yield arrays(batch, step=number, name=NAME)
 
 
@@ -88,7 +101,9 @@ def _warn_of_unused_examples(loader: Any) -> None:
             f"{type(sampler).__name__}",
             stacklevel=5,
         )
-    if loader.drop_last and (not isinstance(sampler, Sized) or len(sampler) % loader.batch_size):
+    # Several processes each end their part of an IterableDataset with a batch of unknown size.
+    examples = sampler if isinstance(sampler, Sized) or loader.num_workers > 1 else loader.dataset
+    if loader.drop_last and (not isinstance(examples, Sized) or len(examples) % loader.batch_size):
         result_warnings.warn(
             f"{NAME} leaves out the examples of a short last batch; write drop_last=False",
             stacklevel=5,

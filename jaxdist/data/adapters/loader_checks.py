@@ -18,10 +18,6 @@ RANDOM_TRAINING = (
     "batches cannot be repeated and this run may not resume; write DataLoader(..., num_workers=1), and start "
     "a new run"
 )
-RANDOM_EVALUATION = (
-    "the DataLoader of an evaluation draws random numbers, which are not seeded with num_workers=0, so its "
-    "metrics differ from one pass to the next; write DataLoader(..., num_workers=1)"
-)
 
 
 def warn_of_missing_ranks(loaders: Sequence[Any]) -> None:
@@ -92,9 +88,8 @@ class RandomnessCheck:
     These generators cannot be seeded for each example here, because all threads of the program share them.
     """
 
-    def __init__(self, load: Callable[[Any], Any], warning: str) -> None:
+    def __init__(self, load: Callable[[Any], Any]) -> None:
         self._load = load
-        self._warning = warning
         self._is_checked = False
 
     def __call__(self, source: Any) -> Any:
@@ -102,15 +97,16 @@ class RandomnessCheck:
         if self._is_checked:
             return self._load(source)
 
-        states = _read_generator_states()
+        states = read_generator_states()
         batch = self._load(source)
         self._is_checked = True
-        if _read_generator_states() != states:
-            warn(self._warning)
+        if read_generator_states() != states:
+            warn(RANDOM_TRAINING)
         return batch
 
 
-def _read_generator_states() -> tuple[object, ...]:
+def read_generator_states() -> tuple[object, ...]:
+    """The states of the global generators of PyTorch, NumPy and `random`, to compare."""
     torch_state = sys.modules["torch"].get_rng_state().numpy().tobytes()
     numpy_state = jax.tree.leaves(np.random.mtrand.get_state(legacy=False))
     return random.getstate(), [np.asarray(x).tolist() for x in numpy_state], torch_state

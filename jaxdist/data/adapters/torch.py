@@ -309,7 +309,7 @@ def _indexed(loader: Any, indices: Callable[[int], list[Any]], *, seed: Sequence
 
     load = partial(_collated, loader)
     if loader_processes.is_data_loader(loader) and not loader.num_workers:
-        load = loader_checks.RandomnessCheck(load, loader_checks.RANDOM_TRAINING)
+        load = loader_checks.RandomnessCheck(load)
 
     torch: Any = sys.modules.get("torch.utils.data")
     if loader.collate_fn in (np.stack, getattr(torch, "default_collate", np.stack)):

@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
@@ -32,7 +33,12 @@ def _find_callers(*names: str) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _has_later_transformation(chain_variables: dict[str, Any]) -> bool:
-    return chain_variables.get("fn") in chain_variables.get("update_fns", ())[:-1]
+    """Whether a chain continues with more than `optax.zero_nans`, which changes no finite update."""
+    functions = chain_variables.get("update_fns", ())
+    if chain_variables.get("fn") not in functions:
+        return False
+    later_states = chain_variables.get("state", ())[functions.index(chain_variables["fn"]) + 1 :]
+    return not all(isinstance(state, optax.ZeroNansState) for state in later_states)
 
 
 def warn_if_chained() -> None:

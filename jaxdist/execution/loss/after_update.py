@@ -12,7 +12,7 @@ import optax
 from jaxdist import worker
 from jaxdist.adapter import manual_axes
 from jaxdist.adapter.leaves import text_of
-from jaxdist.adapter.split_model import SplitModel, merge
+from jaxdist.adapter.split_model import Layout, SplitModel, merge
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features import partition
@@ -109,15 +109,25 @@ def check(
             "some; name them, as in mutable='target'"
         )
 
-    for i, entry in enumerate(params.layout.entries):
+    # A target network has constants too, so it is enough that something in the same subtree changes.
+    layout = params.layout
+    changing = {_name_subtree(layout, i) for i in (*changed, *updated)}
+    for i, entry in enumerate(layout.entries):
         is_named = entry.is_optional and not entry.is_state
-        if is_named and i not in changed and i not in updated:
+        if is_named and _name_subtree(layout, i) not in changing:
             warn(
                 f"{text_of(entry.path)!r} is mutable, but neither the loss nor after_update changes it; "
                 "return its update in aux under that path, or name it in frozen=",
                 stacklevel=2,
             )
             return
+
+
+def _name_subtree(layout: Layout, index: int) -> str:
+    """The path in `mutable=` that has selected an array, or else the first part of its own path."""
+    path = text_of(layout.entries[index].path)
+    names = [name for name in layout.named if f"{path}/".startswith(f"{name}/")]
+    return max(names, key=len, default=path.partition("/")[0])
 
 
 def _collect_changes(

@@ -16,6 +16,7 @@ from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.patches import spy_on
+from jaxdist.utils.result_warnings import warn
 
 
 @contextlib.contextmanager
@@ -42,7 +43,7 @@ def written_statistics() -> Iterator[list[Any]]:
 
 
 def check_returned(name: str, written: list[Any], preserved: PyTree, trained: PyTree) -> None:
-    """Rejects statistics that the loss `name` has written, unless they are kept.
+    """Warns of statistics that the loss `name` has written, unless they are kept.
 
     Args:
       name: the name of the loss function, for messages.
@@ -62,7 +63,7 @@ def check_returned(name: str, written: list[Any], preserved: PyTree, trained: Py
         return any(_is_slice(jnp.shape(x), shape) for shape in preserved_shapes)
 
     if not all(is_preserved(x) for x in jax.tree.leaves(written)):
-        raise Refused(
+        warn(
             f"{name} updates the running statistics of a BatchNorm, and drops them, so that evaluations "
             f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '
             "under this name; if the model nests them, use their whole path for both (docs/models.md). "

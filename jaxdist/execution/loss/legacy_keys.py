@@ -21,6 +21,8 @@ from jaxdist.utils import keys
 from jaxdist.utils.keys import is_key, may_be_raw_key
 from jaxdist.utils.result_warnings import warn
 
+FIXED = "for fixed numbers, such as random features, write frozen={!r}"
+
 
 def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[int, jax.Array]:
     """The bits that this worker flips in each such key, by its index in the model; worker 0 flips none."""
@@ -87,7 +89,7 @@ def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
         warn(
             f"the loss draws from {path!r}, a key of uint32 as from jax.random.PRNGKey, so all workers "
             "draw the same numbers; begin with jax.random.key(seed), which each worker folds with its "
-            "index, or draw from the key that the loss is given",
+            f"index, or draw from the key that the loss is given; {FIXED.format(path)}",
             stacklevel=2,
         )
 
@@ -108,9 +110,10 @@ def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -
 
     drawn = _find_drawn_sources(program, arguments)
     if drawn:
+        path = text_of(layout.entries[min(drawn)].path)
         warn(
-            f"the loss draws from {text_of(layout.entries[min(drawn)].path)!r}, so with accumulate all "
-            "microbatches of a step draw the same numbers; draw from the key that the loss is given",
+            f"the loss draws from {path!r}, so with accumulate all microbatches of a step draw the same "
+            f"numbers; draw from the key that the loss is given; {FIXED.format(path)}",
             stacklevel=2,
         )
 

@@ -2,8 +2,10 @@
 
 import contextlib
 import functools
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from itertools import compress
 from typing import Any
 
 import jax
@@ -14,10 +16,13 @@ from jaxdist.adapter.linen_collections import STATISTICS, WEIGHTS
 from jaxdist.adapter.split_model import Layout
 from jaxdist.adapter.structure import Flat, Role, flatten
 from jaxdist.execution.loss.state_updates import by_path, is_update
+from jaxdist.jaxprs.editing import pruned
 from jaxdist.utils.patches import spy_on
 from jaxdist.utils.result_warnings import warn
 
 UNSEEN = "so the next step does not see it"
+# Linen collections with these names hold weights.
+ADAPTERS = re.compile("lora|adapter")
 
 
 def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callable[..., Any]:
@@ -33,18 +38,43 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
         with _watch_nnx_writes() as written, _watch_linen_collections() as collections:
             result = loss_fn(model, *args, **options)
 
-        aux = result[-1] if isinstance(result, tuple) and result else None
-        returned = by_path(aux) if isinstance(aux, Mapping) else {}
+        call = functools.partial(loss_fn, **options)
+        aux = _get_aux(result)
+        after = list_attributes(modules)
         messages = [
-            *_describe_arrays(flat, written, collections, returned),
+            *_describe_arrays(flat, written, collections),
+            *_describe_returned_weights(flat, aux, call, args),
             *_describe_returned_module_state(flat, model, layout, aux),
-            *_describe_attributes(before, list_attributes(modules)),
+            *_describe_attributes(before, after, model, call, args),
         ]
         if messages:
             warn(messages[0], stacklevel=2)
         return result
 
     return loss
+
+
+def _get_aux(result: Any) -> Mapping[Any, Any]:
+    aux = result[-1] if isinstance(result, tuple) and result else None
+    return aux if isinstance(aux, Mapping) else {}
+
+
+def _find_sources(function: Callable[..., Any], flat: Flat, args: Any) -> set[str] | None:
+    """The paths of the arrays on which `function(model, *args)` depends, and "" for any of the `args`.
+
+    This traces the function again, so it only confirms a suspicion. The result is None if that fails.
+    """
+
+    def call(arrays: list[Any], args: Any) -> Any:
+        return function(flat.structure.merge(arrays), *args)
+
+    try:
+        program = jax.make_jaxpr(call)([leaf.value for leaf in flat.leaves], args)
+    except Exception:  # A loss may fail in any way for a module that it has changed.
+        return None
+    _, is_needed = pruned(program)
+    paths = [text_of(entry.path) for entry in flat.entries] + [""] * len(jax.tree.leaves(args))
+    return set(compress(paths, is_needed))
 
 
 @contextlib.contextmanager
@@ -88,14 +118,14 @@ def _watch_linen_collections() -> Iterator[list[tuple[str, Any]]]:
 
 
 def _describe_arrays(
-    flat: Flat, written: set[int], collections: list[tuple[str, Any]], returned: Mapping[str, Any]
+    flat: Flat, written: set[int], collections: list[tuple[str, Any]]
 ) -> Iterator[str]:
     # If nothing is trained under "params", the other collections are trained on purpose, as with LoRA.
     has_weights = any(WEIGHTS in x.path and x.role != Role.FROZEN for x in flat.entries)
     kinds = {
         id(x): f"in the Linen collection {name!r}"
         for name, x in collections
-        if has_weights and name != WEIGHTS
+        if has_weights and name != WEIGHTS and not ADAPTERS.search(name)
     }
 
     for entry, leaf in zip(flat.entries, flat.leaves, strict=True):
@@ -117,24 +147,50 @@ def _describe_arrays(
         if entry.role == Role.FROZEN:
             continue
 
-        # A scalar under the name of a weight is usually a metric, such as a temperature.
-        new = returned.get(path, leaf.value)
-        if new is not leaf.value and getattr(new, "shape", ()) == jnp.shape(leaf.value) != ():
-            yield f"the loss returns a value for {path!r}, which is trained, {UNSEEN}; {fix}"
-
-        kind = kinds.get(id(leaf.value))
+        kind = None if WEIGHTS in entry.path else kinds.get(id(leaf.value))
+        as_weight = f"keep it under {WEIGHTS!r}, and take it from there in the loss"
         is_variable = is_instance(leaf.box, "flax.nnx", "Variable")
         if is_variable and not is_instance(leaf.box, "flax.nnx", "Param"):
             kind = f"a {type(leaf.box).__name__} and not an nnx.Param"
+            as_weight = "make it one"
         if kind:
-            yield f"{path!r} is trained, although it is {kind}; {fix}, and if it is constant, frozen={path!r}"
+            yield (
+                f"{path!r} is trained, although it is {kind}; if it is a weight, {as_weight}; {fix}, and if "
+                f"it is constant, frozen={path!r}"
+            )
+
+
+def _describe_returned_weights(
+    flat: Flat, aux: Mapping[Any, Any], loss_fn: Callable[..., Any], args: Any
+) -> Iterator[str]:
+    """Finds the trained arrays for which the loss seems to return an update."""
+
+    def compute_metric(path: str, *arguments: Any) -> Any:
+        return by_path(_get_aux(loss_fn(*arguments)))[path]
+
+    returned = by_path(aux)
+    for entry, leaf in zip(flat.entries, flat.leaves, strict=True):
+        path = text_of(entry.path)
+        new = returned.get(path, leaf.value)
+        if new is leaf.value or entry.role in (Role.MUTABLE, Role.FROZEN) or entry.is_state:
+            continue
+        # A scalar is a metric, and so is a function of the weight alone, such as its softmax.
+        has_its_shape = getattr(new, "shape", ()) == jnp.shape(leaf.value) != ()
+        if has_its_shape and _find_sources(functools.partial(compute_metric, path), flat, args) != {
+            path
+        }:
+            yield (
+                f"the loss returns a value for {path!r}, which is trained, {UNSEEN}; if the loss is to "
+                f"update it, write mutable={path!r}, and if it is a metric, give it another name"
+            )
+            return
 
 
 def _describe_returned_module_state(
-    before: Flat, model: Any, layout: Layout | None, aux: Any
+    before: Flat, model: Any, layout: Layout | None, aux: Mapping[Any, Any]
 ) -> Iterator[str]:
     """Finds the mutable arrays of NNX modules that the loss leaves unchanged, and returns as metrics."""
-    if layout is None or not isinstance(aux, Mapping):
+    if layout is None:
         return
     metrics = by_path({name: x for name, x in aux.items() if not is_update(layout, name, x)})
     candidates = []
@@ -187,12 +243,24 @@ def list_attributes(modules: dict[str, Any]) -> dict[str, Any]:
     return {path.lstrip("/"): x for path, x in attributes.items()}
 
 
-def _describe_attributes(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
-    for path, value in after.items():
-        is_new_array = value is None and path not in before
-        if is_new_array or before.get(path, value) != value:
-            yield (
-                f"the loss sets {path!r} of its module, which was not an array at the start, {UNSEEN}; "
-                "create it in __init__, as in nnx.Variable(jnp.zeros(shape)), or, if only this step reads "
-                "it, assign nnx.Intermediate(value)"
-            )
+def _describe_attributes(
+    before: Mapping[str, Any],
+    after: Mapping[str, Any],
+    model: Any,
+    loss_fn: Callable[..., Any],
+    args: Any,
+) -> Iterator[str]:
+    changed = {path for path, value in after.items() if before.get(path, value) != value}
+    added = {path for path, value in after.items() if value is None and path not in before}
+    if added:
+        # An array that the next step would only overwrite, such as an attention map, is no state.
+        flat = flatten(model)
+        sources = _find_sources(loss_fn, flat, args)
+        if sources is not None:
+            added -= {text_of(leaf.path) for leaf in flat.leaves if leaf.box is None} - sources
+
+    for path in sorted(changed | added):
+        yield (
+            f"the loss sets {path!r} of its module, which was not an array at the start, {UNSEEN}; "
+            "create it in __init__, as in nnx.Variable(jnp.zeros(shape))"
+        )

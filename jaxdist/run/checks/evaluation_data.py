@@ -25,6 +25,8 @@ from jaxdist.utils.result_warnings import warn
 
 Arrays = dict[str, np.ndarray]
 WEIGHT = re.compile("weight|mask|valid")
+# The paths of labels. Other integers may be ids, where -1 stands for an unknown one.
+LABEL = re.compile(r"label|target|class|\b(y|\d+)$", re.IGNORECASE)
 COMPARED_SHARDS = 4096
 # These tasks compare their records when they read them.
 SELF_CHECKING = (
@@ -146,7 +148,12 @@ def find_counted_rows(examples: Arrays) -> np.ndarray:
 
 def _warn_of_hidden_labels(name: str, examples: Arrays, rows: np.ndarray, training: Arrays) -> None:
     for key, labels in examples.items():
-        if key not in training or labels.ndim != 1 or labels.dtype.kind != "i":
+        if (
+            key not in training
+            or not LABEL.search(key)
+            or labels.ndim != 1
+            or labels.dtype.kind != "i"
+        ):
             continue
         # Labels of -1 and 1 are two classes.
         are_classes_from_zero = (training[key] >= 0).all() and (training[key] != 1).any()
