@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.storage import paths
+from jaxdist.storage import appended_files, paths
 from jaxdist.type_aliases import Log
 
 METRICS = "metrics.jsonl"
@@ -68,9 +68,8 @@ def read_blocks(folder: Path, start: int = 0) -> Iterator[bytes]:
     """
     file = folder / METRICS
     try:
-        if paths.is_remote(folder):
-            # A request for a range past the last byte fails.
-            handle = io.BytesIO(paths.read(file, start=max(start - 1, 0))[bool(start) :])
+        if paths.is_remote(folder) or appended_files.has_parts(file):
+            handle = io.BytesIO(appended_files.read(file, start))
         else:
             handle = file.open("rb")
             handle.seek(start)

@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from jaxdist.storage import atomic, paths
+from jaxdist.storage import appended_files, atomic, paths
 from jaxdist.storage.metric_records import (
     BEGIN,
     METRICS,
@@ -32,7 +32,11 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
     Raises:
       OSError: the file could not be written.
     """
-    file, size = folder / METRICS, _size_up_to(folder, step, began)
+    file = folder / METRICS
+    with paths.explain_os_errors(folder, file.name):
+        appended_files.merge(file)
+
+    size = _size_up_to(folder, step, began)
     # If the lines up to the step are intact, only those after it are parsed.
     first = step if size else began
     end, present, again, damaged = size, bytearray(step - first), set(), []

@@ -114,8 +114,9 @@ A file exists only if the run uses the feature that writes it.
 {table(["path", "contents"], files)}
 
 If the folder is in object storage (`gs://`, `s3://`), then `events/`, `wandb/`, `profile/` and `error.json`
-are not written. `status/` and `compiled/` stay on the host of the processes, `metrics.jsonl` is updated at
-each save, and the lock also shows what process 0 is doing.
+are not written. `status/` and `compiled/` stay on the host of the processes, and the lock also shows what
+process 0 is doing. Metrics are uploaded at each save. While a run trains, or after it was killed, the files
+in `metrics.jsonl.parts/` continue `metrics.jsonl`.
 
 Before you publish a run, remove `status/`, `errors/`, `events/` and `compiled/`, because they may name hosts
 and files.

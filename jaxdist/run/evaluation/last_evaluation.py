@@ -9,7 +9,7 @@ from pathlib import Path
 import jax
 
 from jaxdist.run.experiment import Experiment
-from jaxdist.storage import paths
+from jaxdist.storage import appended_files, paths
 from jaxdist.storage.metric_records import DISTANCE, METRICS, stream_metrics
 
 
@@ -23,6 +23,7 @@ def lacks_last_evaluation(experiment: Experiment, folder: Path) -> bool:
 
 def add_to_last_record(folder: Path, metrics: Mapping[str, float]) -> None:
     """Adds the finite ones of some metrics to the last record of a run."""
+    appended_files.merge(folder / METRICS)
     earlier, newline, last = paths.read(folder / METRICS).rstrip().rpartition(b"\n")
     record = json.loads(last) | {name: x for name, x in metrics.items() if math.isfinite(x)}
     paths.replace(folder / METRICS, earlier + newline + json.dumps(record).encode() + b"\n")

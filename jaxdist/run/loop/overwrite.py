@@ -45,7 +45,11 @@ WRITTEN = {
     "profile": r"plugins|process_\d+",
     MEMORY: r".*\.json",
     "": "|".join(
-        [r"metrics\.jsonl(\.damaged-\d+)?", r"config\.\d+\.py\.txt", *map(re.escape, _FILES)]
+        [
+            r"metrics\.jsonl(\.damaged-\d+|\.parts)?",
+            r"config\.\d+\.py\.txt",
+            *map(re.escape, _FILES),
+        ]
     ),
 }
 

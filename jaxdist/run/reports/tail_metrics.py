@@ -10,7 +10,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import protocol
 from jaxdist.processes.supervise import status
 from jaxdist.run.reports.sample import Sample
-from jaxdist.storage import metric_records, paths
+from jaxdist.storage import appended_files, metric_records, paths
 
 STORE_SECONDS = 30.0  # The time between two polls of an object store, whose requests cost money.
 
@@ -89,11 +89,8 @@ def _continues(folder: Path, size: int, last: bytes) -> bool:
     """
     file = folder / metric_records.METRICS
     try:
-        if paths.is_remote(folder):
-            # A request for a range past the last byte fails.
-            return paths.size(file) >= size > 0 and paths.read(
-                file, start=size - len(last)
-            ).startswith(last)
+        if paths.is_remote(folder) or appended_files.has_parts(file):
+            return size > 0 and appended_files.read(file, size - len(last)).startswith(last)
         with file.open("rb") as handle:
             handle.seek(size - len(last))
             return handle.read(len(last)) == last

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from jaxdist.errors import NoRoom
 from jaxdist.run.writers.base import Run, Writer
-from jaxdist.storage import paths
+from jaxdist.storage import appended_files, paths
 from jaxdist.storage.metric_records import METRICS
 from jaxdist.type_aliases import MetricsRecord
 
@@ -17,23 +17,38 @@ from jaxdist.type_aliases import MetricsRecord
 WAIT_SECONDS = 0.2
 
 
+def jsonl(run: Run) -> contextlib.AbstractContextManager[Writer]:
+    """Appends lines; in object storage they are uploaded at each `sync`."""
+    return _append_in_store(run) if paths.is_remote(run.folder) else _append_on_disk(run)
+
+
 @contextlib.contextmanager
-def jsonl(run: Run) -> Iterator[Writer]:
-    """Appends lines; in object storage the whole file is written again at each `sync`."""
+def _append_in_store(run: Run) -> Iterator[Writer]:
+    appender = appended_files.Appender(run.folder / METRICS)
+    waiting: list[str] = []
+
+    def sync() -> None:
+        run.check()
+        with paths.explain_os_errors(run.folder, METRICS):
+            appender.append("".join(waiting).encode())
+        waiting.clear()
+
+    is_writable = True
+    try:
+        yield Writer(lambda step, line: waiting.append(as_text(step, line)), sync)
+    except OSError:
+        is_writable = False
+        raise
+    finally:
+        if is_writable and appender.has_parts:
+            with contextlib.suppress(OSError):  # Nothing is lost if the parts stay.
+                run.check()
+                appender.merge()
+
+
+@contextlib.contextmanager
+def _append_on_disk(run: Run) -> Iterator[Writer]:
     file = run.folder / METRICS
-    if paths.is_remote(run.folder):
-        # Object stores cannot append to a file.
-        stored = []
-        with contextlib.suppress(FileNotFoundError):
-            stored.append(paths.read(file).decode("utf-8"))
-
-        def store_all() -> None:
-            run.check()
-            with paths.explain_os_errors(run.folder, file.name):
-                paths.write(file, "".join(stored))
-
-        yield Writer(lambda step, line: stored.append(as_text(step, line)), store_all)
-        return
     waiting: list[str] = []
     wrote = -math.inf
     # Unbuffered, so that an error is raised by the write that caused it, and not again on close.
