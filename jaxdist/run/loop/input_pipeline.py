@@ -15,12 +15,12 @@ from jaxdist import data
 from jaxdist.data import aligned_arrays
 from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes import coordinator
 from jaxdist.run import batch_loading
 from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop.failed_loading import Parts, prefetch_together
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.type_aliases import PyTree
-
-Parts = list[tuple[range, PyTree]]  # see `batch_loading.batches_of`
 
 
 @contextlib.contextmanager
@@ -32,6 +32,7 @@ def batches(
     resident: bool = False,
     loaded: Callable[[float], None] = lambda seconds: None,
     observe: Callable[[Parts], None] = lambda parts: None,
+    common_end: int | None = None,
 ) -> Iterator[Iterator[tuple[range, Any]]]:
     """Prefetches the batches of a run onto its devices.
 
@@ -43,9 +44,10 @@ def batches(
         are the same, bit for bit.
       loaded: called with the seconds that each batch took to load.
       observe: called with the batches of each call while they are on the host.
+      common_end: the number of steps of a run whose processes stop together if a loader fails.
 
     Yields:
-      An infinite iterator over the steps and the batches of each call, see `batch_loading.batches_of`.
+      An iterator over the steps and the batches of each call, see `batch_loading.batches_of`.
 
     Example:
       >>> import jaxdist as jd, optax
@@ -64,8 +66,12 @@ def batches(
         return placed
 
     if not resident:
-        loader = LocalLoader(stream, trainer, observe)
-        with data.prefetch(partial(load, loader.load), 0) as placed:
+        load_call = partial(load, LocalLoader(stream, trainer, observe).load)
+        if common_end is None:
+            prefetcher = data.prefetch(load_call, 0)
+        else:
+            prefetcher = prefetch_together(load_call, call, end=common_end)
+        with prefetcher as placed:
             yield itertools.chain.from_iterable(placed)
         return
 
@@ -93,6 +99,7 @@ def batches_of_run(
     experiment = run.experiment
     size = run.cadence.steps_per_call
     stream = stream or experiment.task.stream
+    stops_together = coordinator.rank_and_size()[1] > 1 and experiment.joint is None
 
     def observe(parts: Parts) -> None:
         run.batch_digests.add(parts)
@@ -113,6 +120,7 @@ def batches_of_run(
                     resident=experiment.resident,
                     loaded=loaded,
                     observe=observe,
+                    common_end=experiment.steps if stops_together else None,
                 )
             )
 

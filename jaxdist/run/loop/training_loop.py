@@ -15,6 +15,7 @@ from jaxdist.processes.context import RunContext
 from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop.failed_loading import LoadingStopped
 from jaxdist.run.loop.garbage_collection import freeze_live_objects
 from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
@@ -77,7 +78,7 @@ class TrainingLoop:
             while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
                 profiler.before_step(self.step, self.state)
                 watch.enter("data", self.step)
-                with self._save_on_error("the next batch could not be loaded"):
+                with self._save_on_error("data", "the next batch could not be loaded"):
                     steps, batch = next(batches)
 
                 watch.enter("step" if self.step > first_step else "compile", self.step)
@@ -128,24 +129,38 @@ class TrainingLoop:
             self._save()
 
     @contextlib.contextmanager
-    def _save_on_error(self, problem: str) -> Iterator[None]:
+    def _save_on_error(self, phase: str, problem: str) -> Iterator[None]:
         """Saves the state if a block fails that leaves it intact, so that a bad example costs no training.
 
-        Several processes, sites and the stacked runs of a sweep must save together, so they skip this save.
+        Several processes save only if they have stopped together. Sites and stacked runs skip this save.
         """
         try:
             yield
-        except Exception as error:
+        except LoadingStopped as stopped:
+            note = self._try_to_save(phase, str(stopped))
+            error = stopped.wait_for_error()
+        except Exception as own_error:
             is_alone = jax.process_count() == 1 and self.run.experiment.joint is None
-            if is_alone and isinstance(self.trainer, Trainer) and self.step > self.run.first_step:
-                try:
-                    self._save()
-                    self.tracker.wait_for_saves()
-                except Exception as failure:  # The first error is the one to show.
-                    error.add_note(f"Step {self.step} could not be saved: {failure}")
-                else:
-                    self.context.log(f"step {self.step} is saved, but {problem}")
-            raise
+            note = self._try_to_save(phase, problem) if is_alone else ""
+            error = own_error
+        else:
+            return
+        if note:
+            error.add_note(note)
+        raise error
+
+    def _try_to_save(self, phase: str, problem: str) -> str:
+        """Saves after an error. If that fails too, it returns a note for the first error."""
+        if not isinstance(self.trainer, Trainer) or self.step == self.run.first_step:
+            return ""
+        try:
+            self._save()
+            self.tracker.wait_for_saves()
+            self.context.log(f"step {self.step} is saved, but {problem}")
+            self._barrier(phase)  # No process ends before the first has completed the checkpoint.
+        except Exception as failure:
+            return f"Step {self.step} could not be saved: {failure}"
+        return ""
 
     def _rehearse_evaluations(self) -> None:
         """Tries the evaluations of a large model at once, because a host without memory kills the process."""
@@ -160,7 +175,7 @@ class TrainingLoop:
         names = evaluations_due(self.run.evaluator, steps, self.run.experiment.steps)
         if names is not None:
             self._barrier("evaluate")
-            with self._save_on_error("its evaluation has failed"):
+            with self._save_on_error("evaluate", "its evaluation has failed"):
                 evaluate = partial(self.tracker.evaluate, self.state, self.step, names)
                 reason = memory.shortage(evaluate)
             if reason:

@@ -99,7 +99,7 @@ def test_a_loader_that_dies_is_an_error_and_the_run_resumes(tmp_path):
     (failed,) = [e for e in runs.events(folder) if e["event"] == "failed"]
     assert failed["time"] - float(died.read_text()) <= 5
     assert "[process 1] concurrent.futures.process.BrokenProcessPool" in err
-    assert "BrokenProcessPool in phase data of step 13; restart 1 from step 7" in err
+    assert "BrokenProcessPool in phase data of step 13; restart 1 from step 13" in err
     assert runs.lines(folder)[-1]["step"] == 40
 
 

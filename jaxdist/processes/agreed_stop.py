@@ -1,0 +1,105 @@
+"""Lets all processes stop before a step that one of them cannot take, such as one without a batch.
+
+JAX's agreement after SIGTERM cannot do that: it notices a request late, and then chooses a step after those
+that have begun. Here a thread of each process waits for a notice, so a step costs no message.
+"""
+
+import contextlib
+import threading
+from typing import NamedTuple, Self
+
+from jaxdist.processes import coordinator
+from jaxdist.processes.lifecycle import exits
+from jaxdist.utils import error_texts
+
+ANSWER_SECONDS = 60.0
+LISTEN_MILLISECONDS = 3_600_000
+REQUESTED = "requested"
+CLOSED = "closed"
+
+
+class Stop(NamedTuple):
+    """The number of steps after which all processes stop, and the process that has asked for it."""
+
+    step: int
+    process: int
+
+
+class StopAgreement:
+    """A context that all processes enter at the same step."""
+
+    def __init__(self, step: int) -> None:
+        self._key = coordinator.unique_key("agreed stop")
+        self._thread = threading.Thread(target=self._listen, name="jaxdist-stop", daemon=True)
+        # It guards all fields below, and no step begins while the processes negotiate.
+        self._changed = threading.Condition()
+        self._begun_steps = step
+        self._requested_step: int | None = None
+        self._round = 0
+        self._is_closed = False
+        self._stop: Stop | None = None
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and exits.runtime_failed(error):  # The coordinator may be gone.
+            return
+        with self._changed:
+            while not self._is_closed:
+                self._start_round(CLOSED)
+
+    def request(self, step: int) -> None:
+        """Asks all processes to stop after so many steps, and waits for their answers."""
+        with self._changed:
+            self._requested_step = step
+            if not self._is_closed:
+                self._start_round(REQUESTED)
+
+    def begin(self, steps: range) -> Stop | None:
+        """Notes that this process takes these steps, unless it returns the stop that comes before them."""
+        with self._changed:
+            if self._stop is not None and self._stop.step == steps.start:
+                return self._stop
+            self._begun_steps = steps.stop
+            return None
+
+    def _start_round(self, notice: str) -> None:
+        number = self._round
+        with contextlib.suppress(RuntimeError):  # The first notice of a round counts.
+            coordinator.client().key_value_set(f"{self._key}/{number}", notice)
+        if not self._changed.wait_for(
+            lambda: self._is_closed or self._round > number, ANSWER_SECONDS
+        ):
+            self._is_closed = True
+
+    def _listen(self) -> None:
+        # The training itself reports a lost coordinator.
+        with contextlib.suppress(RuntimeError):
+            while self._wait_for_notice() == REQUESTED:
+                with self._changed:
+                    self._stop = self._negotiate()
+                    self._round += 1
+                    self._changed.notify_all()
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+
+    def _wait_for_notice(self) -> str:
+        key = f"{self._key}/{self._round}"
+        while True:
+            try:
+                return coordinator.client().blocking_key_value_get(key, LISTEN_MILLISECONDS)
+            except RuntimeError as error:
+                if not error_texts.search(error_texts.TIMEOUT, error):
+                    raise
+
+    def _negotiate(self) -> Stop | None:
+        """The earliest request; None if a process is already past it, or does not answer."""
+        position = [self._begun_steps, self._requested_step]
+        positions = coordinator.all_gather_json(self._key, position, seconds=ANSWER_SECONDS)
+        if None in positions:
+            return None
+        stop = min(Stop(step, i) for i, (_, step) in enumerate(positions) if step is not None)
+        return stop if all(begun <= stop.step for begun, _ in positions) else None
