@@ -323,12 +323,13 @@ def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:
             "leaves gaps, filter before the batches are formed (grain: .to_iter_dataset().filter(...))"
         )
 
+    # A single number is accepted next to arrays. Numbers alone are an example, and no batch.
+    has_rows = any(getattr(leaf, "shape", ()) for leaf in jax.tree.leaves(batch))
+
     def array(path: Any, leaf: Any) -> np.ndarray:
-        made = (
-            np.asarray(leaf)
-            if isinstance(leaf, np.ndarray | np.generic | jax.Array | int | float)
-            else None
-        )
+        if has_rows and isinstance(leaf, int | float):
+            return np.asarray(leaf)
+        made = np.asarray(leaf) if isinstance(leaf, np.ndarray | np.generic | jax.Array) else None
         if made is None or made.dtype.kind not in "biufcV":
             raise Refused(
                 f"{name}: batch{jax.tree_util.keystr(path)} of step {step} is {_short(leaf)}, a "
