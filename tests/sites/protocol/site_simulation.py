@@ -159,8 +159,8 @@ class Site:
         self.life = self.life + 1
         self.is_up = False
 
-    def _live(self):
-        config = self.config
+    def boot(self):
+        """Gives a new process its empty memory, its clock and its checkpoint."""
         draw = self.world.draw
         self.has_started = True
         self.pending_exchanges = {}
@@ -170,6 +170,12 @@ class Site:
         self.memory = defaultdict(dict)
         self.busy = 0
         self.clock = draw.uniform(-1e5, 1e5), draw.uniform(0.99, 1.01)
+        self._restore(self.saved)
+
+    def _live(self):
+        config = self.config
+        draw = self.world.draw
+        self.boot()
         if not config.wait_for_restart:
             yield from self._carry_out(observers.request_join(config))
         yield self.start_seconds
@@ -557,8 +563,9 @@ class Site:
 
     def Load(self, number, sites):
         files = [self.world.files[SNAPSHOTS, site].get(number) for site in sites]
-        if None in files:
-            return Summed(headers=files[: files.index(None)], fault="it is missing")
+        for index, file in enumerate(files):
+            if file is None or file.damage:
+                return Summed(headers=files[:index], fault="it is damaged or missing")
         self.next = files[-1].value if files else self.outer
         self.loaded_count = files[0].schedule_count if files else None
         return Summed([TOLERANCE, *self.next])
