@@ -16,6 +16,7 @@ writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and tw
 """
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 import jax
@@ -101,6 +102,7 @@ def experiment(
     recipe: Literal["fine_tuning", "pre_training"] | None = None,
     spread_examples: bool | Literal["auto"] = "auto",
     evaluate_workers: bool = True,
+    restart_schedule: bool = False,
 ) -> jd.Experiment:
     """Pre-trains or fine-tunes a language model on texts, chats or token shards.
 
@@ -123,6 +125,7 @@ def experiment(
       evaluate_every: the steps between two evaluations
       evaluate_workers: also evaluate the workers' own models, where they differ from the global one
       save_every: the steps between two checkpoints
+      restart_schedule: begin the schedule of the learning rate again at --continue-at
       keep_every: also keep the checkpoints of the multiples of this step, to go back to
       peak_flops: the FLOP/s of one device, for the MFU (default: known for TPUs and common GPUs)
 
@@ -228,7 +231,8 @@ def experiment(
             note += ", with the adapter's own rank"
         task = task._replace(read=[note, *task.read])
     steps = schedule.count_steps(task, period=period, sites=site.jobs)
-    learning_rates = schedule.make_learning_rate(learning_rate, steps)
+    make_rates = partial(schedule.make_learning_rate, learning_rate)
+    learning_rates = site.make_schedule(make_rates, steps, restart=restart_schedule)
     optimizer = make_optimizer(inner, learning_rates, momentum)
     optimizer = optax.chain(optax.clip_by_global_norm(1.0), optimizer)
     if skip_spikes:

@@ -33,7 +33,7 @@ def run(
 
     Args:
       config: a config file, such as one created by jaxdist new; CONFIG --help shows its options, and
-        those that every config has, such as --save-every
+        those that every config has, such as --save-every; --options FILE reads them from a TOML file
       workdir: the run folder, which can be a gs://, s3:// or file:// URL (default: runs/CONFIG)
       resume: auto resumes if there is a checkpoint; must fails if there is none; never fails if there is
         one; overwrite replaces the run in the folder

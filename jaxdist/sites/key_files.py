@@ -1,21 +1,30 @@
 """Reads a site's signing key and the file of members, which hold keys in the formats of OpenSSH."""
 
 import os
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from jaxdist.data.readers.toml_options import read_options
 from jaxdist.errors import Refused
 from jaxdist.sites import sealing
 from jaxdist.sites.signing import Signer, SiteIdentity
 from jaxdist.storage import home, paths
 
 if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import (
+        Ed25519PrivateKey,
+        Ed25519PublicKey,
+    )
 
 KEY_VARIABLE = "JAXDIST_SIGNING_KEY_FILE"
 MEMBERS_VARIABLE = "JAXDIST_MEMBERS_FILE"
 MEMBERS_ADVICE = "put the line that jaxdist key FILE --site N prints for each site into it"
+MEMBERS = "members"  # The table of a consortium file.
+MEMBERS_TABLE = re.compile(rf"""[\s\["']*{MEMBERS}\b""")
+CONSORTIUM_ADVICE = f"put the lines that jaxdist key FILE --name NAME prints below [{MEMBERS}]"
 
 File = str | os.PathLike[str]
 
@@ -91,7 +100,7 @@ def read_signer(
         raise Refused(
             f"{members_file} lists {len(members)} keys for sites={sites}: {MEMBERS_ADVICE}"
         )
-    private_key = _read_private_key(key_file, site)
+    private_key = _read_private_key(key_file, f"--site {site}")
     if private_key.public_key() != members[site].public_key:
         raise Refused(
             f"{key_file} is not the key that {members_file} lists for site {site}: give this site its own "
@@ -100,29 +109,90 @@ def read_signer(
     return Signer(members, site, private_key)
 
 
-def read_members(file: File) -> list[SiteIdentity]:
-    """Parses lines such as `0 ssh-ed25519 AAAA... north`, in any order. A comment begins with `#`."""
-    serialization, ed25519 = _import_cryptography()
-    from cryptography.exceptions import UnsupportedAlgorithm
+def find_site(key_file: File, members: Sequence[SiteIdentity], members_file: File) -> int:
+    """The number of the member that has a signing key."""
+    check_path("signing_key_file", key_file)
+    public_key = _read_private_key(key_file, "--name NAME").public_key()
+    for site, member in enumerate(members):
+        if member.public_key == public_key:
+            return site
+    names = ", ".join(member.name for member in members)
+    raise Refused(
+        f"{key_file} is the key of no member of {members_file} ({names}): name the key of this site, or let "
+        f"all sites add the line in {key_file}.pub to [{MEMBERS}]"
+    )
 
+
+def read_consortium(file: File) -> dict[str, Any]:
+    """The entries of a consortium file; empty for a plain file of members."""
+    text = _read_public_text(file)
+    if not any(MEMBERS_TABLE.match(line) for line in text.splitlines()):
+        return {}
+    entries = read_options(file)
+    if not (isinstance(entries.get(MEMBERS), Mapping) and entries[MEMBERS]):
+        raise Refused(f"{file} has no members: {CONSORTIUM_ADVICE}")
+    return entries
+
+
+def read_members(file: File) -> list[SiteIdentity]:
+    """The members in the order of their numbers, which in a consortium file is that of their lines."""
+    entries = read_consortium(file)
+    if not entries:
+        return _read_numbered_members(file)
+
+    members: list[SiteIdentity] = []
+    for name, text in entries[MEMBERS].items():
+        public_key = _parse_public_key(str(text).strip())
+        if public_key is None:
+            raise Refused(
+                f"the member {name} in {file} has no public Ed25519 key: {CONSORTIUM_ADVICE}, and the "
+                "options above the first table"
+            )
+        if any(public_key == member.public_key for member in members):
+            raise Refused(f"the member {name} in {file} repeats a key: give each site its own")
+        members.append(SiteIdentity(public_key, name))
+    return members
+
+
+def _read_public_text(file: File) -> str:
     text = sealing.read_text(home.expanded(os.fspath(file)), advice=MEMBERS_ADVICE)
     if "PRIVATE KEY" in text:
         raise Refused(
             f"{file} holds a private key, which must be replaced if it has left its site: expected the "
             "lines of the .pub files"
         )
+    if sealing.contains_key(text):
+        raise Refused(
+            f"{file} holds the secret key of the sites: expected only the path of its file"
+        )
+    return text
+
+
+def _parse_public_key(text: str) -> "Ed25519PublicKey | None":
+    serialization, ed25519 = _import_cryptography()
+    from cryptography.exceptions import UnsupportedAlgorithm
+
+    try:
+        public_key: Any = serialization.load_ssh_public_key(text.encode())
+    except (ValueError, UnsupportedAlgorithm):
+        return None
+    return public_key if isinstance(public_key, ed25519.Ed25519PublicKey) else None
+
+
+def _read_numbered_members(file: File) -> list[SiteIdentity]:
+    """Parses lines such as `0 ssh-ed25519 AAAA... north`, in any order. A comment begins with `#`."""
     members: dict[int, SiteIdentity] = {}
-    for line_number, line in enumerate(text.splitlines(), start=1):
+    for line_number, line in enumerate(_read_public_text(file).splitlines(), start=1):
         words = line.lstrip("\ufeff").split()
         if not words or words[0].startswith("#"):
             continue
         try:
             number, kind, encoded, *name = words
             site = int(number)
-            public_key: Any = serialization.load_ssh_public_key(f"{kind} {encoded}".encode())
-        except (ValueError, UnsupportedAlgorithm):
+        except ValueError:
             raise _make_line_error(file, line_number) from None
-        if not isinstance(public_key, ed25519.Ed25519PublicKey):
+        public_key = _parse_public_key(f"{kind} {encoded}")
+        if public_key is None:
             raise _make_line_error(file, line_number)
         if site in members or any(public_key == x.public_key for x in members.values()):
             raise Refused(
@@ -144,11 +214,11 @@ def _make_line_error(file: File, line_number: int) -> Refused:
     )
 
 
-def _read_private_key(file: File, site: int) -> "Ed25519PrivateKey":
+def _read_private_key(file: File, flag: str) -> "Ed25519PrivateKey":
     serialization, ed25519 = _import_cryptography()
     from cryptography.exceptions import UnsupportedAlgorithm
 
-    advice = f"name the file that jaxdist key FILE --site {site} has written"
+    advice = f"name the file that jaxdist key FILE {flag} has written"
     text = sealing.read_text(home.expanded(os.fspath(file)), advice=advice)
     try:
         key: Any = serialization.load_ssh_private_key(text.encode(), password=None)

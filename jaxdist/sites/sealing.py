@@ -56,11 +56,16 @@ def read_key(file: str | os.PathLike[str] | None) -> bytes | None:
     return key
 
 
+def contains_key(text: str) -> bool:
+    """Whether a text has a shared key anywhere in it."""
+    return bool(_KEY.search(text))
+
+
 def check_name(file: Any) -> None:
     """Rejects a `key_file` that is not a path, especially the key itself, which a run would record."""
     if not isinstance(file, str | os.PathLike) or not os.fspath(file):
         raise Refused('key_file is not a path; write key_file="sites.key", or None for no key')
-    if _KEY.search(os.fsdecode(file)):
+    if contains_key(os.fsdecode(file)):
         raise Refused(
             f'key_file is a key: expected the path of its file; write key_file="sites.key", or set {VARIABLE}'
         )

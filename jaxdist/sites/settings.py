@@ -91,7 +91,8 @@ class Joint:
         none does. None means the sum of its `client_weights` or `Task.worker_weights`, or else equal weights.
       min_sites: no round has fewer sites. While too few are there, the others wait; after
         `deadline_seconds` they save and end with an error, and can be resumed. None means 1, or what a robust
-        aggregator needs: 3 for a median, and its whole `quorum`.
+        aggregator needs: 3 for a median, and its whole `quorum`. A site with `jd.DPSGD` then needs one
+        partner, so that it does not spend its budget alone, unless `quorum` or `initial_sites` is 1.
       share_metrics: whether this site shares the sums and counts of its evaluations. All sites then record
         the metrics of the pooled examples of those that do, as `NAME/pooled_METRIC`.
       min_examples: an evaluation with fewer examples at this site is not shared.
@@ -109,7 +110,8 @@ class Joint:
       signing_key_file: the file with this site's own key, made by `jaxdist key FILE --site N`. None means the
         file that `JAXDIST_SIGNING_KEY_FILE` names, if that is set. It needs the extra `sealed`.
       members_file: the file with the public keys of all sites, of which each has a copy. None means the file
-        that `JAXDIST_MEMBERS_FILE` names, or no signatures if that is not set.
+        that `JAXDIST_MEMBERS_FILE` names, or no signatures if that is not set. It may be a consortium file
+        (docs/consortium.md), whose limits on privacy then hold.
       continue_from: the workdir that this site had in an earlier training, which this one continues in a new
         shared folder and workdir. The members, keys, period, delay and compressor may differ. A site that is
         new leaves it out, and gets the model from the others.

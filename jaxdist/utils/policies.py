@@ -28,6 +28,7 @@ SHAPES, FIXED, MODEL = "shapes", "frozen and plain arrays", "initial model"
 NORM, INITIAL = "norm", "initial arrays"
 FIRST_STEP = "continue_at"
 EARLIER_TRAINING = "earlier training"
+TERMS = "consortium file"
 
 
 class Policy(NamedTuple):
@@ -104,6 +105,7 @@ POLICIES: dict[Kind, dict[str, Policy]] = {
         f"{FORMULA}*": Policy(may_differ=(LONGER,)),
         "min_sites": Policy(may_differ=(MEMBER,)),
         "keep.best": Policy(may_differ=(MEMBER,)),
+        TERMS: Policy(may_differ=(MEMBER,), differs=None),  # `sites/consortium.py` compares them.
         # These may differ on purpose, which `run/sites/registration.py` decides.
         PROBE: Policy(differs=None),
         STOP: Policy(differs=None),

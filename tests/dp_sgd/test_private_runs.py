@@ -93,7 +93,7 @@ def lose_the_run(root):
 
 def site(root, number, sites, budget=(), **options):
     options["privacy"] = privacy(ledger=root / f"{number}.ledger", **dict(budget))
-    joint = jd.Joint(root / "shared", site=number, sites=sites)
+    joint = jd.Joint(root / "shared", site=number, sites=sites, min_sites=1)
     return train(root / str(number), algorithm=FEDERATED, joint=joint, **options)
 
 

@@ -23,14 +23,15 @@ from support.pages import Block, assert_shown, blocks, outputs, sections
 from support.source_tree import ROOT
 
 from jaxdist.cli import main
+from jaxdist.run.config import operational
 from jaxdist.run.config.command_line import ALIASES
 
 sys.path.append(str(ROOT / "docs" / "site"))
 import contents
 
 PARTS = ("Start", "Training", "Algorithms", "Scale", "Sites")
-# The first has a test of its own, and the others are indexes and tables that programs print.
-OTHERS = {"docs/tutorial", "examples/README", "docs/plan"}
+# The first two have tests of their own, and the others are indexes and tables that programs print.
+OTHERS = {"docs/tutorial", "docs/consortium", "examples/README", "docs/plan"}
 GUIDES = [page for part in PARTS for page in contents.HEADINGS[part] if page not in OTHERS]
 GUIDES += ["docs/migrating", "docs/combining", "docs/limits"]  # Reference pages with programs.
 # tests/processes/test_two_sites.py and tests/tasks/tables/test_table_sites.py run the configs of these.
@@ -145,6 +146,7 @@ def test_the_commands_on_the_pages_have_their_options(capsys):
             for config in (a for a in arguments if a.startswith("configs/")):
                 function = runpy.run_path(str(ROOT / config))["experiment"]
                 keywords |= set(inspect.signature(function).parameters)
+            keywords |= {*operational.NAMES} if command in ("train", "launch", "sweep") else set()
             keywords |= {new for x in ALIASES for old, new in x.items() if old in keywords}
             known = helps[command] + (helps["train"] if "--" in arguments else "")
             unknown += [

@@ -41,16 +41,16 @@ class Block(NamedTuple):
             return importlib.util.find_spec(self.note.removeprefix("needs ")) is not None
         if self.language == "python":
             return not self.note.startswith("skip")
-        return self.note == "run"
+        return self.note == "run" or self.note.startswith("save as ")
 
 
 def blocks(page: str) -> list[Block]:
-    """The Python and shell blocks of a page."""
+    """The Python and shell blocks of a page, and the files that it saves."""
     fenced = [*FENCED.findall(page), ("", "", "")]
     return [
         Block(language, code, note, after[2] if after[1] == "text" else "")
         for (note, language, code), after in pairwise(fenced)
-        if language in ("python", "bash")
+        if language in ("python", "bash") or note.startswith("save as ")
     ]
 
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.run import site_experiment
-from jaxdist.run.config import command_line, flag_names, operational, recipes
+from jaxdist.run.config import command_line, flag_names, operational, options_file, recipes
 from jaxdist.run.config.config_module import load, source_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import (
@@ -28,7 +28,8 @@ from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import data_versions, package_versions, result_warnings
 
 OTHER_OPTIONS = (
-    "These are the config's options. jaxdist train --help lists --workdir, --resume and others.\n"
+    "These are the config's options, which can also stand in a TOML file: --options FILE.\n"
+    "jaxdist train --help lists --workdir, --resume and others.\n"
 )
 
 
@@ -42,12 +43,14 @@ class Config(NamedTuple):
       source: the text of the file; empty if there is no file, see `jaxdist/run/identity/options.py`.
       path: the path of the file.
       modules: checksums of imported modules (`provenance.modules`) and of the files that the config reads.
-      arguments: the command line of the options, from which they can be parsed again with their types.
+      arguments: the command line of the options, from which they can be parsed again with their types. The
+        flags of a file stand in place of `--options`.
       function: the function of the file, whose parameters are the flags; None if there is no file.
       stop: the stopping criterion as the user wrote it. A sweep may add another one to `experiment.stop`.
       data_version: the version with which its data were read; see `jaxdist/utils/data_versions.py`.
       warnings: the result warnings that were issued while the experiment was made.
       defaults: the other parameters of a `jd.sweep`'s function, as JSON. They only label the run.
+      agreed_options: the options whose values come from a consortium file.
     """
 
     experiment: Experiment
@@ -61,6 +64,7 @@ class Config(NamedTuple):
     data_version: int = data_versions.NEWEST
     warnings: tuple[str, ...] = ()
     defaults: Mapping[str, Any] = MappingProxyType({})
+    agreed_options: tuple[str, ...] = ()
 
 
 def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
@@ -141,7 +145,14 @@ def read(
                 f"{path} defines no experiment(); write def experiment(*, workers: int = 8)"
             )
         parameters = inspect.signature(build).parameters
-        called = _parse_options(build, path, arguments, keywords)
+        expansion = options_file.Expansion(arguments)
+        if keywords is None:
+            opened_before = len(opened)
+            expansion = options_file.expand(build, arguments)
+            del opened[opened_before:]  # The record gets these options, and no checksum of a key.
+        arguments = expansion.words
+        with options_file.naming_file(expansion):
+            called = _parse_options(build, path, arguments, keywords)
         own, options = operational.split_keywords(called, parameters)
         # A user who did not write this command line has no flags to change.
         with flag_names.of(build, options) if keywords is None else contextlib.nullcontext():
@@ -152,6 +163,8 @@ def read(
                     f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"
                 )
             experiment = operational.apply_options(experiment, options, parameters)
+    with flag_names.of(build):
+        options_file.check_site(expansion, experiment)
     share = site_experiment.share_of_site(experiment)
     return Config(
         experiment=share,
@@ -164,6 +177,7 @@ def read(
         stop=share.stop,
         data_version=version,
         warnings=tuple(warnings),
+        agreed_options=expansion.names if expansion.has_members else (),
     )
 
 

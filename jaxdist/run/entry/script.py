@@ -111,7 +111,7 @@ def train(
     with contextlib.chdir("."):
         task = restore_task(experiment.task, data_version)
         if task is not experiment.task:
-            experiment = dataclasses.replace(experiment, task=task)
+            experiment = dataclasses.replace(experiment, task=task, workers=task.stream.workers)
         config = as_config(share_of_site(experiment))._replace(data_version=data_version)
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
 

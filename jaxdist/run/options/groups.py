@@ -16,6 +16,9 @@ from jaxdist.run.config.recipes import ATTRIBUTE, OPTION, Recipes, format_flags,
 from jaxdist.run.options.defaults import is_built_in, replace_defaults
 from jaxdist.run.options.schedule import Schedule, warn_of_ignored_steps
 
+# The groups of release 0.5 lacked these fields, so a config may have its own options of these names.
+ADDED_FIELDS = "signing_key_file", "members_file"
+
 
 class _Option(NamedTuple):
     """A keyword of the flat function, which sets an argument of the original one, or a field of that."""
@@ -154,7 +157,13 @@ def _list_options(
                 f"the group {name} has a default: expected none; to change the default of a field, derive a "
                 f"frozen dataclass from {hint.__name__}"
             )
-    return options
+    return [option for option in options if not _gives_way(option, options, hints)]
+
+
+def _gives_way(option: _Option, options: list[_Option], hints: Mapping[str, Any]) -> bool:
+    if option.field not in ADDED_FIELDS or not is_built_in(hints[option.argument]):
+        return False
+    return [other.parameter.name for other in options].count(option.parameter.name) > 1
 
 
 def _list_fields(argument: str, group: type, rename: Mapping[str, str]) -> list[_Option]:

@@ -1,7 +1,10 @@
 """The options that make a run one of several sites."""
 
 import dataclasses
+from collections.abc import Callable
 from typing import Literal
+
+import optax
 
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
@@ -19,7 +22,7 @@ class Site:
       jobs: the number of sites
       folder: the folder or bucket through which the sites exchange their updates
       key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
-      min_sites: no outer step has fewer sites (default: 1)
+      min_sites: no outer step has fewer sites (default: 1, or 2 at a private site)
       quorum: the number of sites that an outer step waits for (default: all)
       deadline_seconds: how long a site waits for another at an outer step
       round_seconds: let a round last this long, instead of a fixed number of steps
@@ -30,6 +33,8 @@ class Site:
       share_metrics: also record the metrics of the test data of all sites together
       continue_from: the workdir of this site in an earlier training, which this one continues
       continue_at: the step of that training with which all sites begin, also new ones
+      signing_key_file: the key with which this site signs, from `jaxdist key FILE --name NAME`
+      members_file: the public keys of all sites, unless --options has them
     """
 
     job: int = 0
@@ -46,6 +51,8 @@ class Site:
     share_metrics: bool = False
     continue_from: str | None = None
     continue_at: int | None = None
+    signing_key_file: str | None = None
+    members_file: str | None = None
 
     @property
     def is_alone(self) -> bool:
@@ -77,6 +84,25 @@ class Site:
 
         options = {field.name: getattr(self, field.name) for field in dataclasses.fields(Site)}
         return Joint(compressor=compressor, **options)
+
+    def make_schedule(
+        self, make: Callable[[int], optax.Schedule], steps: int, *, restart: bool
+    ) -> optax.Schedule:
+        """Returns `make(steps)`, or with `restart` a whole schedule for the steps after `continue_at`.
+
+        >>> make = lambda steps: optax.linear_schedule(1.0, 0.0, steps)
+        >>> schedule = Site(continue_at=400).make_schedule(make, 480, restart=True)
+        >>> float(schedule(400)), float(schedule(440))
+        (1.0, 0.5)
+        """
+        if not restart:
+            return make(steps)
+        if self.continue_at is None or self.continue_at >= steps:
+            raise Refused(
+                "--restart-schedule is for a continued training: write --continue-at STEP, and more --steps"
+            )
+        schedules = [optax.constant_schedule(0.0), make(steps - self.continue_at)]
+        return optax.join_schedules(schedules, [self.continue_at])
 
     def _reject_unused(self, fix: str) -> None:
         # The fields that a derived class adds may have a meaning without sites.

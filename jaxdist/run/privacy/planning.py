@@ -94,10 +94,11 @@ def name_start(experiment: Experiment) -> str:
 def describe_repeated_noise(experiment: Experiment) -> Iterator[str]:
     """Yields a line if fewer workers would give the same guarantee with less noise."""
     if experiment.workers > 1 and not isinstance(experiment.algorithm.update, MeanUpdate):
+        batch = f"with {experiment.workers} times the batch size"
         if experiment.joint:
-            fix = "give each site one worker"
+            fix = f"give each site one worker {batch}"
         else:
-            fix = "write --workers 1, or use all_reduce"
+            fix = f"write --workers 1 {batch}, or use all_reduce"
         yield f"each of the {experiment.workers} workers here adds the whole noise; to learn more, {fix}"
 
 

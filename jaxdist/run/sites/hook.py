@@ -30,7 +30,7 @@ from jaxdist.sites.identity import site_facts
 from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.member import Outcome
 from jaxdist.sites.settings import RUN_FILES, Agreed, Joint, find_earlier_folder, read_keys
-from jaxdist.storage import manifest, paths, scratch
+from jaxdist.storage import manifest, paths, privacy_status, scratch
 from jaxdist.type_aliases import PyTree, StopRequested
 
 
@@ -51,6 +51,9 @@ def open_site_hook(
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
+    check = partial(_check_consortium, joint, config, context.folder)
+    first_process.on_first_process(context.heartbeat, check)
+
     protocol = protocol_setup.make_protocol_config(config.experiment, joint)
     choose_step = partial(
         _choose_earlier_step, joint, protocol, context.folder, overwrites=overwrites
@@ -78,6 +81,26 @@ def open_site_hook(
             )
             hook.earlier_run = EarlierRun(earlier, restore)
         yield hook
+
+
+def _check_consortium(joint: Joint, config: Config, folder: Path) -> None:
+    """Also rejects a site that has been stricter than its file, and now lacks that flag."""
+    privacy = config.experiment.privacy
+    site_facts.check_consortium(joint, privacy, folder)
+    status = privacy_status.read(folder).get(privacy_status.PRIVACY)
+    if privacy is None or not status:
+        return
+    earlier_limits = {
+        "epsilon": status["planned_epsilon"],
+        "total_epsilon": status["total_epsilon"],
+    }
+    for name, earlier in earlier_limits.items():
+        limit = getattr(privacy, name)
+        if name in config.agreed_options and earlier < limit:
+            raise Refused(
+                f"the run in {folder} has been stricter than its consortium file: write {name}={earlier:g} "
+                f"again, or, if these data may reveal more, {name}={limit:g}"
+            )
 
 
 def describe_start(experiment: Experiment, folder: Path | None) -> str:

@@ -14,6 +14,7 @@ from jaxdist.run import site_experiment
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import run_folder
+from jaxdist.sites import consortium
 from jaxdist.sites.folder import agreement, summaries
 from jaxdist.sites.identity.site_facts import open_shared_folder
 from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
@@ -81,6 +82,16 @@ def _summarize_alone(experiment: Experiment) -> summaries.Agreed:
     return stages
 
 
+def _begin_training(joint: Joint) -> None:
+    """Names the training, and compares the consortium files before any summary leaves this site."""
+    keys = read_keys(joint)
+    terms = consortium.describe_terms(joint)
+    agreement.begin(joint.root, keys, terms)
+    consortium.compare_terms(
+        joint.root, agreement.read_facts(joint.root, keys), terms, is_member=False
+    )
+
+
 def _exchange_summaries(
     experiment: Experiment, joint: Joint, context: RunContext
 ) -> summaries.Agreed:
@@ -89,7 +100,7 @@ def _exchange_summaries(
     The summaries are recorded as agreed only if one encoding fits them all.
     """
     heartbeat = context.heartbeat
-    on_first_process(heartbeat, lambda: agreement.begin(joint.root, read_keys(joint)).training)
+    on_first_process(heartbeat, lambda: _begin_training(joint))
     shared = open_shared_folder(joint)
     heartbeats = [
         heartbeat

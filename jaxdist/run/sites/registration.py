@@ -102,7 +102,7 @@ def write(
         recorded = fact_checks.record(joint.root, facts, keys=keys, is_member=is_member)
 
         if run.origin == "other run":
-            _warn_of_other_schedule(joint, facts)
+            _warn_of_other_schedule(joint, facts, run.config.keywords)
         if is_initial and STOP in recorded:
             _warn_of_other_stop(recorded[STOP], facts[STOP])
         if PROBE in model_facts:
@@ -124,6 +124,8 @@ def _describe_model(run: PreparedRun, joint: Joint, *, is_initial: bool) -> dict
     OuterPrograms(workers, joint.compressor).trace_message(run.state)
 
     facts = model_record.describe(workers, run.state, is_initial=is_initial)
+    if _count_merged_workers(run.experiment) > 1:
+        facts = model_record.omit_worker_facts(facts)
     is_newcomer = run.origin == "init" and joint.continue_at is not None
     if (is_initial or is_newcomer) and joint.sites > 1:
         facts[PROBE] = model_probe.probe(run)
@@ -132,25 +134,36 @@ def _describe_model(run: PreparedRun, joint: Joint, *, is_initial: bool) -> dict
     return facts
 
 
+def _count_merged_workers(experiment: Experiment) -> int:
+    """How many workers of the other sites each of this one stands for; see `jd.tasks.table`."""
+    return experiment.task.metadata.get("merged_workers", 1)
+
+
 def _describe_optimizers(run: PreparedRun) -> dict[str, Any]:
     # Other versions of JAX or optax may compute the same with other constants, so each has its own entry.
     versions = f"JAX {jax.__version__} and optax {optax.__version__}"
+    merged = _count_merged_workers(run.experiment)
     return {
         f"{NUMBERS} of {versions}": find_optimizer_constants(run.trainer, run.state),
-        **name_formulas(digest_formulas(run.trainer, run.state)),
+        **name_formulas(digest_formulas(run.trainer, run.state, merged=merged)),
     }
 
 
-def _warn_of_other_schedule(joint: Joint, facts: Mapping[str, Any]) -> None:
+def _warn_of_other_schedule(
+    joint: Joint, facts: Mapping[str, Any], options: Mapping[str, Any]
+) -> None:
     earlier = find_earlier_folder(joint)
-    if earlier is None:
+    if earlier is None or options.get("restart_schedule"):
         return
     old_facts = agreement.read_own_facts(earlier)
     changed = [name for name, value in facts.items() if old_facts.get(name, value) != value]
     if "steps" in changed and any(name.startswith(NUMBERS) for name in changed):
+        advice = ""
+        if "restart_schedule" in options:
+            advice = "; with --restart-schedule, a continuation gets a whole schedule instead of its tail"
         warn_in_first_process(
             f"the optimizers have other hyperparameters than in {earlier}. If that comes from a schedule "
-            f"that depends on the steps, it jumps after step {joint.continue_at:,}"
+            f"that depends on the steps, it jumps after step {joint.continue_at:,}{advice}"
         )
 
 
@@ -231,7 +244,9 @@ def describe_site(experiment: Experiment, joint: Joint, params: Params) -> dict[
     facts = collect_common_facts(
         joint, protocol, experiment.algorithm, params, describe_meaning(task)
     )
-    facts[agreement.WORKERS] = joint.workers
+    facts[agreement.WORKERS] = (joint.workers or experiment.workers) * _count_merged_workers(
+        experiment
+    )
     facts["seed"] = experiment.seed
     facts["personal"] = sorted(
         x if isinstance(x, str) else "a filter" for x in task.untrained.personal

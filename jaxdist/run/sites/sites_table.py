@@ -11,6 +11,7 @@ from rich.filesize import decimal
 from jaxdist.errors import Refused
 from jaxdist.run.reports.tail_metrics import STORE_SECONDS
 from jaxdist.sites.folder import overview
+from jaxdist.sites.folder.declarations import Guarantee
 from jaxdist.sites.folder.overview import SiteStatus
 from jaxdist.storage import manifest
 from jaxdist.utils.terminal import printable
@@ -82,8 +83,12 @@ def format_table(status: dict[str, Any]) -> str:
     title = printable(f"sites in {status['folder']}")
     if not status.get("parts"):
         return printable(f"{title}: {status.get('error', 'the folder has no training')}")
-    rows = [_format_cells(SiteStatus(**part)) for part in status["parts"]]
-    return f"{title}\n{aligned([COLUMNS, *rows], numbers=range(1, len(COLUMNS)))}"
+    sites = [SiteStatus(**part) for part in status["parts"]]
+    rows = [COLUMNS, *map(_format_cells, sites)]
+    if any(site.epsilon for site in sites):
+        cells = ["declared privacy", *map(_format_privacy, sites)]
+        rows = [(*row, cell) for row, cell in zip(rows, cells, strict=True)]
+    return f"{title}\n{aligned(rows, numbers=range(1, len(COLUMNS)))}"
 
 
 def format_html_section(trainings: Iterable[dict[str, Any]]) -> str:
@@ -92,6 +97,12 @@ def format_html_section(trainings: Iterable[dict[str, Any]]) -> str:
         f'<div class="table"><pre>{html.escape(format_table(x))}</pre></div>' for x in trainings
     )
     return f"<h2>Sites</h2>\n{tables}" if tables else ""
+
+
+def _format_privacy(site: SiteStatus) -> str:
+    if site.epsilon is None or site.delta is None:
+        return "none"
+    return str(Guarantee(site.epsilon, site.delta))
 
 
 def _format_cells(site: SiteStatus) -> Sequence[str]:

@@ -57,7 +57,7 @@ class Driver:
         self._budget = budget
         self._stop: StopRequested = lambda: False
 
-        self._pool = concurrent.futures.ThreadPoolExecutor(2, "upkeep")
+        self._pool = concurrent.futures.ThreadPoolExecutor(3, "upkeep")
         self._tasks: dict[str, concurrent.futures.Future[Any]] = {}
         self._exchange_pool = concurrent.futures.ThreadPoolExecutor(1, "exchange")
         self._exchanges: dict[int, concurrent.futures.Future[Any]] = {}
@@ -86,7 +86,7 @@ class Driver:
             requests.Load: arrays.load,
             requests.Adopt: arrays.adopt,
             requests.StoreSnapshot: self._store_snapshot,
-            requests.Flush: self._wait,
+            requests.Flush: self.wait,
             requests.Evaluate: self._evaluate,
         }
         self._handlers = {kind.__name__: function for kind, function in handlers.items()}
@@ -99,7 +99,7 @@ class Driver:
             if coordinator.is_first():
                 self._transport.prepare()
             yield
-            self._wait()
+            self.wait()
         finally:
             self._is_cancelled.set()
             # With several processes a thread may be waiting for one that has died.
@@ -166,7 +166,7 @@ class Driver:
     def start_unless_busy(self, kind: str, task: Callable[[], None]) -> None:
         """Starts a task in the background, unless the previous one of its kind is still running."""
         if kind not in self._tasks or self._tasks[kind].done():
-            self._wait(kind)
+            self.wait(kind)
             self._tasks[kind] = self._pool.submit(task)
 
     def _launch(self, number: int) -> None:
@@ -204,11 +204,11 @@ class Driver:
     def _store_snapshot(
         self, number: int, version: str, parts: Sequence[int], has_schedules: bool
     ) -> None:
-        self._wait("snapshot")  # The host holds only one copy at a time.
+        self.wait("snapshot")  # The host holds only one copy at a time.
         write = self._arrays.prepare_snapshot(number, version, parts, has_schedules)
         self._tasks["snapshot"] = self._pool.submit(write)
 
-    def _wait(self, *kinds: str) -> None:
+    def wait(self, *kinds: str) -> None:
         """Waits for the background tasks of these kinds, or for all, and raises their errors."""
         for kind in kinds or [*self._tasks]:
             task = self._tasks.pop(kind, None)

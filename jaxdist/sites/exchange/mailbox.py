@@ -13,10 +13,13 @@ from typing import Any
 import numpy as np
 
 from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.sites.exchange.message_programs import Message
 from jaxdist.sites.exchange.slicing import SliceFormat, SliceMean, errors_like
 from jaxdist.sites.folder import host_arrays, messages
+from jaxdist.sites.folder.attestations import attest
+from jaxdist.sites.folder.declarations import Guarantee
 from jaxdist.sites.folder.host_arrays import HostArray, HostArrays
 from jaxdist.sites.folder.message_headers import message_folder, sign_update
 from jaxdist.sites.folder.shared_folder import Shared
@@ -66,6 +69,7 @@ class Mailbox:
     Attributes:
       rounds: the mail of each open round. Only one thread at a time works on a round.
       errors: the residual of the second compression, by fragment and slice.
+      guarantee: the differential privacy of this site, which it signs with each message.
     """
 
     def __init__(
@@ -78,6 +82,7 @@ class Mailbox:
     ) -> None:
         self.rounds: dict[int, Mail] = defaultdict(Mail)
         self.errors: dict[int, dict[int, HostArrays]] = {}
+        self.guarantee: Guarantee | None = None
         self._config = config
         self._shared = shared
         self._context = context
@@ -100,7 +105,12 @@ class Mailbox:
             size_bytes=size_bytes(self._message_like(number)), time=time.time()
         )
         prepared = messages.prepare(mail.message, header, mail.outgoing)
-        prepared = prepared._replace(header=sign_update(self._shared, number, prepared.header))
+        if (
+            self._shared.signer is not None and coordinator.is_first()
+        ):  # It alone writes the header.
+            attestation = attest(self._shared, number, header.version, self.guarantee)
+            signed = sign_update(self._shared, number, prepared.header, attestation)
+            prepared = prepared._replace(header=signed)
 
         with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
             write = self.make_writer(message_folder(config.site), number, prepared)

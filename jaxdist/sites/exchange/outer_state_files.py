@@ -3,6 +3,7 @@
 They have the format of a snapshot, and are numbered by their step.
 """
 
+from collections.abc import Callable
 from pathlib import Path
 
 from jaxdist.algorithms.base import State
@@ -40,7 +41,7 @@ def is_due(config: ProtocolConfig, before: int, after: int) -> bool:
     return config.applied_at(after) // interval > config.applied_at(before) // interval
 
 
-def write(
+def prepare_write(
     arrays: SiteArrays,
     programs: OuterPrograms,
     *,
@@ -48,14 +49,18 @@ def write(
     position: Position,
     context: RunContext,
     keep: int,
-) -> None:
-    """Stores the outer state of the newest round, and removes old ones. All processes call this function."""
+) -> Callable[[], None] | None:
+    """Copies the outer state of the newest round to the host. All processes call this function.
+
+    Returns:
+      A function that stores it and removes old ones, in any thread; None if it is stored already.
+    """
     context = context._replace(folder=context.folder / OUTER_STATES)
     store = Shared(context.folder)
     # A state that was stored at its own step also has the local model of that step.
     stored = on_first_process(context.heartbeat, lambda: read_header(store, FOLDER, position.start))
     if stored and Header(*stored).version == position.version:
-        return
+        return None
     if config.has_feedback:
         residual_files.write(arrays, position.start, context, keep + 1)
 
@@ -63,13 +68,17 @@ def write(
     if config.is_streaming:
         tree["local"] = partition.inner_state(arrays.state).local
     header = Header(position.version, step=arrays.step)
-    with messages.use_channel(" of outer states"):  # A snapshot may be on its way.
-        messages.write(store, FOLDER, position.start, messages.prepare(tree, header))
+    prepared = messages.prepare(tree, header)
 
     def find_oldest() -> int:
         return min(store.list_numbers(FOLDER, messages.HEAD)[-keep:])
 
-    prune_on_all_hosts(store, FOLDER, find_oldest, context.heartbeat)
+    def write() -> None:
+        with messages.use_channel(" of outer states"):  # A snapshot may be on its way.
+            messages.write(store, FOLDER, position.start, prepared)
+            prune_on_all_hosts(store, FOLDER, find_oldest, context.heartbeat)
+
+    return write
 
 
 def read(

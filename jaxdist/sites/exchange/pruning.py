@@ -3,8 +3,7 @@
 import contextlib
 from collections.abc import Callable
 
-from jaxdist.processes import coordinator
-from jaxdist.processes.first_process import on_first_process
+from jaxdist.processes import coordinator, keepalive
 from jaxdist.sites.folder import messages
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.storage import paths
@@ -18,13 +17,13 @@ def prune_on_all_hosts(
     Only the first process calls `find_oldest`, because it alone writes headers. It also prunes first, so on
     a common disk the others find nothing left.
     """
-
-    def prune_first_host() -> int:
+    processes = keepalive.exchange(f"prune{messages.CHANNEL.get()}", heartbeat)
+    processes.collect(None)
+    oldest = 0
+    if coordinator.is_first():
         oldest = find_oldest()
         messages.prune(store, folder, oldest, assert_lock_held=lambda: None)
-        return oldest
-
-    oldest = on_first_process(heartbeat, prune_first_host)
+    oldest = processes.announce(oldest)
     if not coordinator.is_first() and not paths.is_remote(store.root):
         with contextlib.suppress(
             OSError

@@ -29,16 +29,24 @@ from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.round_timer import RoundTimer
 from jaxdist.sites.exchange.site_arrays import SiteArrays
 from jaxdist.sites.exchange.site_workers import SiteWorkers
-from jaxdist.sites.folder import agreement, presence, round_history, traffic, transport
+from jaxdist.sites.folder import (
+    agreement,
+    declarations,
+    presence,
+    round_history,
+    traffic,
+    transport,
+)
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.protocol import observers, snapshots
 from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.protocol.member import Member, Outcome
 from jaxdist.sites.protocol.records import EvaluationResult
 from jaxdist.sites.protocol.requests import Procedure
+from jaxdist.sites.protocol.round_logger import format_sites
 from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.type_aliases import StopRequested
-from jaxdist.utils.result_warnings import route_warnings
+from jaxdist.utils.result_warnings import WarningMessage, route_warnings
 from jaxdist.worker.shapes import size_bytes
 
 
@@ -143,6 +151,13 @@ class SiteExchange:
         self._arrays = SiteArrays(config, shared, self._programs, self._fragments, context, reseed)
         if keeps_pending:
             self._arrays.on_encode = partial(residual_files.write_pending, context)
+        if budget is not None:
+            epsilon = budget.seen[budget.start].planned_epsilon
+            self._arrays.mailbox.guarantee = declarations.Guarantee(epsilon, budget.ledger.delta)
+        self._looks_for_private_sites = (
+            budget is None and joint.sites > 1 and coordinator.is_first()
+        )
+        self._exchanges = 0
         self._driver = Driver(self._store, self._arrays, evaluation, context.heartbeat, budget)
         self._timer = RoundTimer(
             joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
@@ -151,9 +166,13 @@ class SiteExchange:
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """When this block ends, the work in the background is done, and a finished training is tidied."""
+        if coordinator.is_first():
+            declarations.declare(self._shared, self._config.site, self._arrays.mailbox.guarantee)
+        self._warn_of_private_sites()
         with self._driver.running():
             yield
             if on_first_process(self._context.heartbeat, self._has_folder):
+                self._warn_of_private_sites()
                 self._driver.run(self._member.finish(), lambda: False)
 
         if self._keeps_records and self._has_folder():
@@ -204,6 +223,11 @@ class SiteExchange:
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Sends and applies what is due; donates the state."""
+        self._exchanges += 1
+        if (
+            self._exchanges.bit_count() == 1
+        ):  # Most sites start early, and each look costs a request.
+            self._warn_of_private_sites()
         return self._run(self._member.exchange(step), state, step, stop)
 
     def store_residual(self, step: int) -> None:
@@ -215,8 +239,9 @@ class SiteExchange:
             residual_files.remove_pending(self._context, self._position.taken)
 
     def store_outer_state(self, keep: int) -> None:
-        """Writes the outer state of a loop to its private folder, which keeps so many."""
-        outer_state_files.write(
+        """Begins to write the outer state of a loop to its private folder, which keeps so many."""
+        self.await_outer_state()  # The host holds only one copy at a time.
+        write = outer_state_files.prepare_write(
             self._arrays,
             self._programs,
             config=self._config,
@@ -224,6 +249,26 @@ class SiteExchange:
             context=self._context,
             keep=keep,
         )
+        if write is not None:
+            self._driver.start_unless_busy(outer_state_files.OUTER_STATES, write)
+
+    def await_outer_state(self) -> None:
+        """Returns when the outer state of `store_outer_state` is written, or raises its error."""
+        self._driver.wait(outer_state_files.OUTER_STATES)
+
+    def _warn_of_private_sites(self) -> None:
+        if not self._looks_for_private_sites:
+            return
+        private_sites = declarations.read_guarantees(self._shared)
+        if private_sites:
+            self._looks_for_private_sites = False
+            self._log(
+                WarningMessage(
+                    f"this site sends its updates without differential privacy, unlike "
+                    f"{format_sites(private_sites)}; unless that is intended, stop it, and begin a new "
+                    "training with --epsilon or jd.DPSGD"
+                )
+            )
 
     def _restore_residual(self, step: int) -> None:
         config = self._config

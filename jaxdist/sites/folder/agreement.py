@@ -25,7 +25,7 @@ from jaxdist.sites.signing import Signer
 from jaxdist.storage import paths
 
 # This file names a training whose sites exchange summaries before they know their model, and so have no facts
-# to record yet.
+# to record yet but the terms of their consortium file.
 EARLY_RECORD = "training.json"
 # A `jd.Site` knows no workers and no local optimizer. If it has written the record, the first site that has
 # an experiment adds these facts in another file, so that later ones are compared with it.
@@ -148,10 +148,12 @@ def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None
             str(stored[MEMBERS]).split(" "), signer.fingerprints.split(" ")
         )
         different = [site for site, (recorded, own) in enumerate(pairs) if recorded != own]
+        names = [member.name for member in signer.members[different[0] :]]
+        first = f", first for {names[0]}" if names and names[0] else ""
         raise Refused(
             f"the training in {folder} has another key for {format_sites(different)} than this file of "
-            "members: if this file is outdated, use the one that the training began with; to change the "
-            "members, write continue_from= with a new shared folder and new workdirs"
+            f"members{first}: if this file is outdated, use the one that the training began with; to change "
+            "the members, write continue_from= with a new shared folder and new workdirs"
         )
 
 
@@ -183,13 +185,13 @@ def _check_sealing(root: Path, *, is_sealed: bool, has_key: bool) -> None:
         )
 
 
-def begin(root: Path, keys: Keys) -> Shared:
-    """Opens the shared folder, and gives its training a name if it has none."""
+def begin(root: Path, keys: Keys, early_facts: Mapping[str, Any] | None = None) -> Shared:
+    """Opens the shared folder, and gives its training a name and its first facts if it has none."""
     shared = open_folder(root, keys)
     if not shared.training and not shared.has_checkpoints:
         paths.make(root)
         named = dataclasses.replace(shared, training=secrets.token_hex(8))
-        paths.create(root / EARLY_RECORD, _serialize_record(named, {}, EARLY_RECORD))
+        paths.create(root / EARLY_RECORD, _serialize_record(named, early_facts or {}, EARLY_RECORD))
     return open_folder(root, keys)  # Another site may have named it first.
 
 

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 from jaxdist.errors import Refused
+from jaxdist.sites import consortium
 from jaxdist.sites.folder import agreement
 from jaxdist.sites.key_files import NO_KEYS, Keys
 from jaxdist.utils import policies
@@ -38,6 +39,7 @@ def check(
       fix: what to suggest if the initial or the frozen arrays differ.
     """
     shared, recorded = agreement.load_training(root, keys)
+    consortium.compare_terms(root, recorded, facts, is_member=is_member)
     if "jobs" in recorded:
         check_first_step(root, recorded, facts.get(FIRST_STEP))
     if recorded.keys() <= BLANK:

@@ -50,11 +50,11 @@ def list_rounds(shared: Shared, folder: str) -> list[int]:
     return sorted({*shared.list_numbers(folder, HEAD), *old})
 
 
-def sign_update(shared: Shared, number: int, header: Header) -> Header:
+def sign_update(shared: Shared, number: int, header: Header, attestation: bytes = b"") -> Header:
     """Adds the short signature by which the record of a round proves that this site has sent an update."""
     if shared.signer is None:
         return header
-    signature = shared.signer.sign(b"", _describe_update(shared, number, header))
+    signature = shared.signer.sign(attestation, _describe_update(shared, number, header))
     return header._replace(signature=signature.hex())
 
 

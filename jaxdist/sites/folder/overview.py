@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.sites import sealing
-from jaxdist.sites.folder import agreement, message_headers, presence, rounds
+from jaxdist.sites.folder import agreement, declarations, message_headers, presence, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.records import Round
@@ -33,6 +33,8 @@ class SiteStatus(NamedTuple):
       total_examples: the examples in these steps.
       late: the number of its updates that have counted in a later round.
       ignored: the number of its updates that were invalid, or started from another model.
+      epsilon: that of the differential privacy which it declares; None if it declares none.
+      delta: that of the same declaration.
     """
 
     job: int
@@ -49,6 +51,8 @@ class SiteStatus(NamedTuple):
     total_examples: int | None = None
     late: int | None = None
     ignored: int | None = None
+    epsilon: float | None = None
+    delta: float | None = None
 
 
 def find_shared_folder(folder: Path) -> Path | None:
@@ -86,6 +90,9 @@ def read_statuses(root: Path, *, now: float, key: bytes | None = None) -> list[S
         statuses = _summarize_totals(newest)
     else:
         statuses = _summarize_recent_rounds(shared, numbers, facts.get("jobs", 0))
+    for site, guarantee in declarations.read_guarantees(shared).items():
+        if site < len(statuses):
+            statuses[site] = statuses[site]._replace(**guarantee._asdict())
     newest_round = max(numbers, default=0)
     return [_add_last_update(status, shared, newest_round, now) for status in statuses]
 

@@ -2,13 +2,13 @@
 
 import contextlib
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.sites.folder import agreement, message_headers, rounds
+from jaxdist.sites.folder import agreement, attestations, message_headers, rounds
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
-from jaxdist.sites.protocol.records import Round
+from jaxdist.sites.protocol.records import MessageId, Round
 from jaxdist.sites.protocol.requests import ROUNDS
 from jaxdist.sites.settings import SIGNED_ROUNDS
 from jaxdist.sites.signing import Signer
@@ -75,8 +75,8 @@ def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
     """Yields the records of a run, from the first round on, or from the opening record of a continuation.
 
     Raises:
-      Refused: a record is missing, is not signed by a member, does not continue the one before it, or counts
-        an update that its site has not signed.
+      Refused: a record is missing, is not signed by a member, does not continue the one before it, counts an
+        update that its site has not signed, or is not the record that a later update attests.
     """
     training = agreement.read(run)
     shared = Shared(run, training=str(training.get(agreement.TRAINING)), signer=signer)
@@ -88,6 +88,8 @@ def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
     agreement.check_members(run, training, signer)
 
     version = ""
+    hashes: dict[int, str] = {}
+    counted: set[MessageId] = set()
     for number in range(_find_first_round(shared, run, numbers[0]), numbers[-1] + 1):
         file = run / SIGNED_ROUNDS / str(number)
         try:
@@ -101,5 +103,23 @@ def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
         for update in record.deliveries:
             if not message_headers.is_update_signed(shared, update.site, update.number, update):
                 raise Refused(f"{file} counts an update that site {update.site} has not signed")
+            if update.number > number or update.message_id in counted:
+                raise Refused(f"{file} counts an update of site {update.site} from another round")
+            if update.weight and update.steps:
+                counted.add(update.message_id)
+        _check_attestations(run, record, hashes)
+        hashes[number] = attestations.hash_record(record)
         version = record.version
         yield record
+
+
+def _check_attestations(run: Path, record: Round, hashes: Mapping[int, str]) -> None:
+    for update in record.deliveries:
+        attestation = attestations.read_attestation(update)
+        previous = update.number - 1
+        if attestation and attestation.previous not in ("", hashes.get(previous)):
+            raise Refused(
+                f"{run / SIGNED_ROUNDS / str(previous)} is not the record that site {update.site} has seen, "
+                "so the history was rewritten, or that site has signed a false hash: verify the workdirs of "
+                "the other sites"
+            )

@@ -46,22 +46,26 @@ def find_optimizer_constants(trainer: Trainer, state: State) -> list[float]:
     return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})
 
 
-def digest_formulas(trainer: Trainer, state: State) -> dict[str, str]:
+def digest_formulas(trainer: Trainer, state: State, *, merged: int = 1) -> dict[str, str]:
     """Digests of what each optimizer computes.
 
     Unlike the sorted constants, they notice swapped hyperparameters.
 
-    They are traced for one device and the first site, so that they are the same at every site.
+    They are traced for one device and the first site, so that they are the same at every site. For the
+    same reason, a worker that stands for `merged` workers of the other sites is traced as that many.
     """
     state = with_loss_scale(state, None)
     workers = SiteWorkers.from_trainer(trainer)
     are_keys = optimizer_keys.mark_keys(workers, state)
     params = _drop_shardings(jax.eval_shape(trainer.programs.readout, state))
-    on_one_device = _move_to_one_device(workers, trainer.workers)
+    count = trainer.workers * merged
+    on_one_device = _move_to_one_device(workers, count)
+    local = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct((count, *x.shape[1:]), x.dtype), state.local
+    )
+    shapes = _drop_shardings(state)._replace(local=local)
     try:
-        init, update = _trace_local_optimizer(
-            on_one_device, params, _drop_shardings(state), are_keys
-        )
+        init, update = _trace_local_optimizer(on_one_device, params, shapes, are_keys)
     except NotImplementedError:  # Some operations cannot be mapped over the workers of one device.
         return {}
 

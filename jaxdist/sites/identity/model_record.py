@@ -69,3 +69,8 @@ def describe_initial_params(workers: SiteWorkers, state: State) -> dict[str, Any
         INITIAL: dict(zip(names, stacked.tolist(), strict=True)),
         MODEL: dict(zip(names, mean.tolist(), strict=True)),
     }
+
+
+def omit_worker_facts(facts: Mapping[str, Any]) -> dict[str, Any]:
+    """The result of `describe` without what depends on the number of workers."""
+    return {name: value for name, value in facts.items() if name not in (NORM, INITIAL)}

@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.algorithms.base import Algorithm
+from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.jaxprs import digests
 from jaxdist.jaxprs.digests import shapes_text
 from jaxdist.processes import barriers
+from jaxdist.sites import checks, consortium
 from jaxdist.sites.exchange import earlier_training, protocol_config
 from jaxdist.sites.folder import agreement
 from jaxdist.sites.folder.shared_folder import Shared
@@ -20,12 +22,29 @@ from jaxdist.sites.settings import FACTS, Joint, read_keys
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Params
 from jaxdist.utils.policies import FORMULA, MEANING
+from jaxdist.utils.result_warnings import warn
 
 
 def open_shared_folder(joint: Joint) -> Shared:
     """Opens the shared folder in all processes, which all raise `Refused` if one lacks the right key."""
     with barriers.refusing_together("key"):
         return agreement.open_folder(joint.root, read_keys(joint))
+
+
+def check_consortium(joint: Joint, privacy: DPSGD | None, workdir: Path | None) -> None:
+    """Holds a site to its consortium file, and compares that with the training's. It writes nothing."""
+    keys = read_keys(joint)
+    if keys.signer is None:
+        return
+    consortium.check_protection(joint, privacy)
+    change = consortium.compare_terms(
+        joint.root,
+        agreement.read_facts(joint.root, keys),
+        consortium.describe_terms(joint),
+        is_member=workdir is not None and agreement.has_joined(joint.root, workdir),
+    )
+    if change:
+        warn(change)
 
 
 def collect_common_facts(
@@ -54,9 +73,11 @@ def collect_common_facts(
         "topology": repr(joint.topology),
         "quorum below jobs or round_seconds": not joint.is_lockstep,
         "round_seconds given": joint.round_seconds is not None,
-        "min_sites": config.min_sites,
+        # A private site may need more for itself, and still trains with the others.
+        "min_sites": joint.min_sites or checks.choose_min_sites(joint, outer),
         "weight given": bool(config.weight),
         "client_weights": digests.of_texts([repr(outer.weights)]) if outer.weights else None,
+        **consortium.describe_terms(joint),
         **earlier_training.describe_origin(joint),
         **protocol_config.describe_route(joint, outer, params, recorded),
     }

@@ -17,10 +17,8 @@ from jaxdist.storage import paths
 from jaxdist.type_aliases import Log, PyTree
 from jaxdist.utils.policies import (
     FORMULA,
-    INITIAL,
     MEANING,
     MODEL,
-    NORM,
 )
 
 FIX = (
@@ -67,8 +65,7 @@ class LoopRecord(NamedTuple):
         joint = self.joint
         is_initial = not self.step and joint.continue_at is None
         arrays = model_record.describe(self.workers, state, is_initial=is_initial)
-        # These two depend on the number of workers.
-        arrays = {name: x for name, x in arrays.items() if name not in (NORM, INITIAL)}
+        arrays = model_record.omit_worker_facts(arrays)
 
         def record() -> None:
             facts = self.describe(state) | arrays

@@ -84,7 +84,7 @@ class Site:
       stop: returns whether the loop has to save and end, for example after SIGTERM. The first process asks it
         when it rejoins, at each exchange and while it waits. The site then closes, and the iteration ends.
       keep_outer_states: how many outer states the `workdir` keeps, from which another training can continue.
-        One is stored every `snapshot_periods` periods, after a `stop`, and at the end.
+        One is written in the background every `snapshot_periods` periods, after a `stop`, and at the end.
 
     Attributes:
       step: the number of steps that the model has taken, including skipped ones.
@@ -430,6 +430,7 @@ class Site:
             self._stored_step = outcome.position.start
 
     def _interrupt(self, outcome: Outcome) -> None:
+        self._exchange.await_outer_state()
         if outcome.error:
             raise Refused(outcome.error)
         self._close_after_stop()
@@ -514,6 +515,9 @@ class Site:
                 "a site that signs needs a private folder for the records of the rounds; write "
                 f'jd.Site(..., workdir="runs/site{joint.site}")'
             )
+        on_first_process(
+            lambda: None, partial(site_facts.check_consortium, joint, None, self._workdir)
+        )
         if step:
             checkpoint_state.check_training(self._loop_state, shared)
 

@@ -24,7 +24,8 @@ class Header(NamedTuple):
       weight: the weight that the site declares; 0 if it declares none.
       evaluate_every: the intervals in steps at which the site wants to evaluate together with the others.
       parts: the parts of a snapshot that this site has stored; empty for a whole one.
-      signature: the site's signature of the round, the token and the steps; empty if the sites do not sign.
+      signature: the site's signature of the round, the token and the steps, followed by its signed
+        attestation; empty if the sites do not sign.
     """
 
     version: str = ""

@@ -23,6 +23,7 @@ from jaxdist.utils.arguments import is_count
 # A range is scaled as if its values were spread evenly, so its ends are this many deviations from its middle.
 ENDS = math.sqrt(3)
 EXAMPLE = 'age = {min = 0, max = 100} or ward = ["north", "south"]'
+COLUMN_FIELDS = {"categories", "min", "max", "missing", "unit", "person", "rows"}
 PERSON_ROWS = 16
 MOST_PERSON_ROWS = 4096
 
@@ -93,7 +94,8 @@ def _as_json_value(value: Any, text: str) -> Any:
 def _read(name: str | os.PathLike[str]) -> Any:
     try:
         text = as_text(limits.file_bytes(home.expanded(os.fspath(name))), str(name))
-        return json.loads(text) if text.lstrip().startswith("{") else tomllib.loads(text)
+        text = text.replace("\r\n", "\n").replace("\r", "\n")
+        entries = json.loads(text) if text.lstrip().startswith("{") else tomllib.loads(text)
     except OSError as error:
         raise Refused(f"the schema {name} cannot be read: {error.strerror}") from None
     except (json.JSONDecodeError, tomllib.TOMLDecodeError, RecursionError) as error:
@@ -101,6 +103,12 @@ def _read(name: str | os.PathLike[str]) -> Any:
             f"the schema {name} is neither TOML nor JSON ({error}); write lines such as {EXAMPLE}, and put "
             "quotes around a name with spaces"
         ) from None
+    return entries["schema"] if _is_table_of_columns(entries.get("schema")) else entries
+
+
+def _is_table_of_columns(entry: Any) -> bool:
+    """Tells the table `[schema]` of a file of options from a column of that name."""
+    return isinstance(entry, Mapping) and not entry.keys() <= COLUMN_FIELDS
 
 
 def _feature(name: str, declared: Any) -> Feature:

@@ -27,6 +27,7 @@ from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.persons import Persons, make_person_loss, read_persons
 from jaxdist.tasks.tables.report import report
 from jaxdist.type_aliases import Params
+from jaxdist.utils import data_versions
 from jaxdist.utils.arguments import check_count
 from jaxdist.utils.result_warnings import warn
 
@@ -56,6 +57,7 @@ def table(
     class_weights: bool = False,
     sites: int = 1,
     schema: Any = None,
+    merge_workers: bool = False,
 ) -> Task:
     """Predicts a column of a table from the others: classes, or a number.
 
@@ -125,6 +127,8 @@ def table(
         the only evaluation is `train`. The model predicts its labels as the schema writes them. With
         `"patient": {"person": True}`, the rows with the same value in that column are one example, which
         `jd.DPSGD` protects as a whole. `batch_size` then counts persons, and batches have an axis of rows.
+      merge_workers: whether one worker takes the batches of all `workers`, if there is a schema. With
+        `jd.DPSGD` and local steps, the noise is then added only once. Other sites need not do the same.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -161,9 +165,16 @@ def table(
         _check_declared(
             how._asdict() | {"categories": categories, "files_of_process": files_of_process}
         )
-        return _of_schema(
+        merged = _count_merged_workers(reading["workers"]) if merge_workers else 1
+        reading["workers"] //= merged
+        if batch_size is not None:
+            how = how._replace(batch_size=merged * check_count("batch_size", batch_size))
+        task = _of_schema(
             declared.load(files, label, schema, **reading), how, sites, has_test=test is not None
         )
+        if merged == 1:
+            return task
+        return task._replace(metadata={**task.metadata, "merged_workers": merged})
     known = None if trained is None else _known(trained)
     read = partial(dataset.load, files, label, by=by, known=known, **reading)
     if files_of_process and coordinator.rank_and_size()[1] > 1:
@@ -189,6 +200,13 @@ class _Training(NamedTuple):
     personal: bool
     trained: Any
     class_weights: bool
+
+
+def _count_merged_workers(workers: int) -> int:
+    fault = f"they are split over {workers} workers, each of which adds the whole noise"
+    if workers == 1 or data_versions.keeps_fault(fault, corrected_in=3):
+        return 1
+    return workers
 
 
 def _check_declared(options: Mapping[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """Sites that sign ignore a forged message, and each can prove later whose data are in the model."""
 
 import dataclasses
+import json
 import shutil
 from functools import partial
 
@@ -12,8 +13,9 @@ from support import joint_jobs
 import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.sites.exchange.message_programs import Message
-from jaxdist.sites.folder import overview
+from jaxdist.sites.folder import attestations, message_headers, overview, rounds
 from jaxdist.sites.identity.site_facts import open_shared_folder
+from jaxdist.sites.signing import strip_signature
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 
@@ -39,10 +41,10 @@ def train(joint, *, after_join=lambda: None, log=lambda line: None, **options):
     return float(model[0])
 
 
-def verify(joint, capsys):
+def verify(joint, capsys, *flags):
     capsys.readouterr()
     run = joint.root.parent / f"run{joint.site}"
-    code = main(["verify", str(run), "--members-file", str(joint.members_file)])
+    code = main(["verify", str(run), "--members-file", str(joint.members_file), *flags])
     return code, " ".join("".join(capsys.readouterr()).split())
 
 
@@ -81,3 +83,39 @@ def test_a_forged_message_is_ignored_and_a_late_site_still_gets_all_records(join
     assert any(line.endswith("signed by site 0 in the name of site 1") for line in lines)
     assert train(joints[1]) == 20
     assert verify(joints[1], capsys)[1].endswith("site1 0 of 10 rounds 0.0 % 0")
+
+
+@pytest.mark.parametrize("signs_again", [False, True])
+def test_a_member_cannot_remove_another_from_its_copy_unnoticed(
+    joints, tmp_path, capsys, signs_again
+):
+    joint_jobs.together(*(partial(train, joint) for joint in joints))
+    honest = verify(joints[1], capsys)[1]
+    assert verify(joints[0], capsys)[1] == honest
+    assert "could have rewritten 1 of these rounds" in honest
+    shared = open_shared_folder(joints[0])
+
+    def remove_site_1(number, previous_hash):
+        file = tmp_path / f"run0/joint_rounds/{number}"
+        fields = json.loads(strip_signature(file.read_bytes()))
+        update = rounds.from_json(fields, number).deliveries[0]
+        if signs_again:
+            attestation = json.dumps({"previous": previous_hash, "guarantee": None}).encode()
+            update = message_headers.sign_update(shared, number, update, attestation)
+        fields |= {"by": 0, "jobs": [0], "deliveries": [update]}
+        file.write_bytes(shared.seal(f"members/{number}", json.dumps(fields).encode()))
+        return attestations.hash_record(rounds.from_json(fields, number))
+
+    previous_hash = ""
+    for number in range(1, 10):
+        previous_hash = remove_site_1(number, previous_hash)
+    code, output = verify(joints[0], capsys)
+    assert code == 2
+    assert "the history was rewritten" in output
+
+    # Without any signature of the other site, only the hash can tell.
+    remove_site_1(10, previous_hash)
+    code, output = verify(joints[0], capsys)
+    assert ("could have rewritten 10 of these rounds" in output) == (code == 0) == signs_again
+    history_hash = honest.partition("history hash")[2].split()[0]
+    assert [verify(x, capsys, "--history-hash", history_hash)[0] for x in joints] == [2, 0]

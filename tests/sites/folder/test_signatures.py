@@ -55,7 +55,15 @@ WRITERS = {
 
 @pytest.mark.parametrize("writer", WRITERS)
 @pytest.mark.parametrize(
-    "name", ["messages/1/3.head", "snapshots/1/arrays/3/a", "reports/1/3", "inputs/1", "members/3"]
+    "name",
+    [
+        "messages/1/3.head",
+        "snapshots/1/arrays/3/a",
+        "reports/1/3",
+        "inputs/1",
+        "privacy/1",
+        "members/3",
+    ],
 )
 def test_only_a_site_itself_can_write_its_files(sites, writer, name):
     sites[1].write_json(name, {"by": 1})
@@ -116,7 +124,9 @@ def test_a_member_cannot_invent_the_work_of_another(
         ["verify", str(tmp_path / "run"), "--members-file", str(key_options[0]["members_file"])]
     )
     assert code == (0 if claimed_steps == 4 else 2)
-    assert ("that site 1 has not signed" in capsys.readouterr().err) == bool(code)
+    output = capsys.readouterr()
+    assert ("that site 1 has not signed" in output.err) == bool(code)
+    assert ("updates of jaxdist 0.5 prove" in output.out) == (code == 0)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

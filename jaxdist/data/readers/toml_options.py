@@ -1,0 +1,33 @@
+"""Reads a TOML file of options, as any editor saves it."""
+
+import os
+import tomllib
+from typing import Any
+
+from jaxdist import limits
+from jaxdist.data.readers.text_files import as_text
+from jaxdist.errors import Refused
+from jaxdist.storage import home
+
+
+def read_options(file: str | os.PathLike[str]) -> dict[str, Any]:
+    """The entries of a local file. As in a flag, `-` and `_` in the name of an option are the same."""
+    if "://" in str(file):
+        raise Refused(f"{file}: expected a local file of options; download it, and read it first")
+    try:
+        text = as_text(limits.file_bytes(home.expanded(os.fspath(file))), str(file))
+        entries = tomllib.loads(text.replace("\r\n", "\n").replace("\r", "\n"))
+    except OSError as error:
+        raise Refused(f"the options in {file} cannot be read: {error.strerror}") from None
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        raise Refused(
+            f'{file} is not TOML ({error}): write lines such as steps = 400 or label = "ill"'
+        ) from None
+
+    options = {}
+    for key, value in entries.items():
+        name = key.replace("-", "_")
+        if name in options:
+            raise Refused(f"{file} has {name} twice: remove one")
+        options[name] = value
+    return options

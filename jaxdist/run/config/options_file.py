@@ -1,0 +1,212 @@
+"""Replaces `--options FILE` by the flags that this TOML file stands for, so that both get the same checks."""
+
+import contextlib
+import inspect
+import os
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, get_args, get_type_hints
+
+from jaxdist.data.readers.toml_options import read_options
+from jaxdist.errors import Refused
+from jaxdist.run.config import command_line, operational
+from jaxdist.run.config.repeated_flags import Flag, split_flags
+from jaxdist.run.experiment import Experiment
+from jaxdist.sites import consortium, key_files
+
+OPTION = "options"
+SCHEMA = "schema"
+# A flag cannot replace any other entry of a consortium file.
+CHOSEN_BY_SITE = (
+    *consortium.LOCAL_OPTIONS,
+    *consortium.PRIVACY_LIMITS,
+    *operational.NAMES,
+    "deadline_seconds",
+)
+
+
+class Expansion(NamedTuple):
+    """A command line without `--options`.
+
+    Attributes:
+      words: its own words, and the flags of the file.
+      file: the path of the file; empty if there is none.
+      has_members: whether it is a consortium file.
+      names: the options whose values come from the file.
+    """
+
+    words: Sequence[str]
+    file: str = ""
+    has_members: bool = False
+    names: tuple[str, ...] = ()
+
+
+def expand(function: Callable[..., Any], words: Sequence[str]) -> Expansion:
+    """Adds the entries of the file to the command line of a config's function, whose own flags win.
+
+    Raises:
+      Refused: the file is invalid, or it has members, and a flag contradicts it or the key is no member's.
+    """
+    parameters = inspect.signature(function).parameters
+    flags = split_flags(words)
+    files = [flag.values for flag in flags if flag.name == OPTION]
+    if not files or OPTION in parameters or command_line.HELP.intersection(words):
+        return Expansion(words)
+    if len(files) > 1 or len(files[0]) != 1:
+        raise Refused("--options takes one TOML file: write --options options.toml")
+    ((file,),) = files
+    flags = [flag for flag in flags if flag.name != OPTION]
+
+    entries = read_options(file)
+    members = entries.get(key_files.MEMBERS)
+    has_members = isinstance(members, Mapping) and key_files.MEMBERS not in parameters
+    if has_members:
+        entries = _replace_members(file, entries, flags, parameters)
+    if isinstance(entries.get(SCHEMA), Mapping) and not _has_fields(function, SCHEMA):
+        entries[SCHEMA] = file  # The reader of schemas finds this table there.
+
+    typed = {_identify_option(flag, parameters): flag for flag in flags if flag.name}
+    expanded = [word for flag in flags for word in flag.words]
+    names = []
+    for entry in _make_flags(file, entries, function):
+        name = _identify_option(entry, parameters)
+        if name not in typed:
+            expanded += entry.words
+            names.append(name)
+        elif has_members and name not in CHOSEN_BY_SITE and not _agree(typed[name], entry):
+            raise Refused(
+                f"{' '.join(typed[name].words)} contradicts {file}, which gives {' '.join(entry.words)}: "
+                "leave out the flag, or change the file at all sites"
+            )
+    return Expansion(expanded, file, has_members, tuple(names))
+
+
+@contextlib.contextmanager
+def naming_file(expansion: Expansion) -> Iterator[None]:
+    """A context in which a `Refused` says where the flags come from that the user has not typed."""
+    try:
+        yield
+    except Refused as error:
+        if expansion.file:
+            error.args = (f"with the options in {expansion.file}: {error}",)
+        raise
+
+
+def check_site(expansion: Expansion, experiment: Experiment) -> None:
+    """Rejects a config that has dropped the members or the privacy of a consortium file."""
+    if not expansion.has_members:
+        return
+    joint = experiment.joint
+    if joint is None or joint.members_file is None:
+        raise Refused(
+            f"{expansion.file} has members, and this experiment is no site that signs: add the shared folder "
+            "to the file, and give the experiment joint=site.make_joint() of jd.options.Site"
+        )
+    consortium.check_protection(joint, experiment.privacy)
+
+
+def _replace_members(
+    file: str, entries: Mapping[str, Any], flags: Sequence[Flag], parameters: Collection[str]
+) -> dict[str, Any]:
+    """The entries with the options of this site in place of the table of members."""
+    members = key_files.read_members(file)
+    if "signing_key_file" not in parameters or "members_file" not in parameters:
+        raise Refused(
+            f"{file} has members, and the config lacks the options signing_key_file and members_file: give "
+            "it the group jd.options.Site"
+        )
+    for name in entries.keys() & {"site", "sites", "job", "jobs", "members_file"}:
+        raise Refused(f"{file} has {name}, which follows from its members: remove it")
+
+    key_file = entries.get("signing_key_file") or os.environ.get(key_files.KEY_VARIABLE)
+    for flag in flags:
+        if flag.name == "signing_key_file" and flag.values:
+            key_file = flag.values[0]
+    if not key_file:
+        raise Refused(
+            f"the members of {file} sign what they write: write --signing-key-file FILE with the key of this "
+            "site, from jaxdist key FILE --name NAME"
+        )
+
+    reserved = key_files.MEMBERS, consortium.ENCRYPTED
+    options = {name: value for name, value in entries.items() if name not in reserved}
+    site = key_files.find_site(key_file, members, file)
+    return options | {"site": site, "sites": len(members), "members_file": file}
+
+
+def _make_flags(
+    file: str, entries: Mapping[str, Any], owner: Any, prefix: str = ""
+) -> Iterator[Flag]:
+    """The flag of each entry. `owner` is the function, or the type or the default of a nested option."""
+    for key, value in entries.items():
+        name = key.replace("-", "_")
+        if not re.fullmatch(r"\w[\w.]*", name) or name == "help" or name.startswith("tyro"):
+            raise Refused(f"{file} has {prefix + key!r}: expected the name of an option")
+        hint, default = _describe_option(owner, name)
+        if isinstance(value, Mapping):
+            inner = default if isinstance(default, Mapping) else hint
+            yield from _make_flags(file, value, inner, f"{prefix}{name}.")
+            continue
+
+        flag = f"--{prefix}{name}".replace("_", "-")
+        if isinstance(value, list):
+            words = [flag, *_format_values(file, name, value, hint)]
+        elif hint is bool and isinstance(default, bool) and isinstance(value, bool):
+            words = [flag if value else f"--{prefix}no-{name}".replace("_", "-")]
+        else:
+            words = [f"{flag}={_format_value(value, hint)}"]
+        yield split_flags(words)[1]
+
+
+def _format_values(file: str, name: str, values: Sequence[Any], hint: Any) -> Iterator[str]:
+    for value in values:
+        if isinstance(value, list):
+            yield from _format_values(file, name, value, hint)
+        elif isinstance(value, Mapping) or re.match(r"--|-h$", str(value)):
+            raise Refused(
+                f"{file} has {value!r} in {name}: expected a number, or a text that is no flag"
+            )
+        else:
+            yield _format_value(value, hint)
+
+
+def _format_value(value: Any, hint: Any) -> str:
+    """TOML reads 1e3 as a float, which the flag of an integer accepts only in that spelling."""
+    takes_floats = any(kind in (float, str) for kind in (hint, *get_args(hint)))
+    if isinstance(value, float) and value.is_integer() and not takes_floats:
+        return str(int(value))
+    return str(value)
+
+
+def _describe_option(owner: Any, name: str) -> tuple[Any, Any]:
+    """The type and the default of an option; None if it is unknown, which the parser then reports."""
+    if isinstance(owner, Mapping):
+        return type(owner.get(name)), owner.get(name)
+    try:
+        parameter = inspect.signature(owner).parameters[name]
+    except (KeyError, TypeError, ValueError):
+        return None, None
+    hints = get_type_hints(getattr(owner, "func", owner))
+    return hints.get(name, type(parameter.default)), parameter.default
+
+
+def _has_fields(function: Callable[..., Any], name: str) -> bool:
+    hint, default = _describe_option(function, name)
+    is_record = hasattr(hint, "__dataclass_fields__") or hasattr(hint, "_fields")
+    return is_record or isinstance(default, Mapping)
+
+
+def _identify_option(flag: Flag, parameters: Collection[str]) -> str:
+    """One name for all flags of an option, such as `--resident` and `--no-resident`."""
+    name = flag.name
+    if name not in parameters and not flag.values:
+        name = re.sub(r"(^|\.)no_(\w+)$", r"\1\2", name)
+    return command_line.aliases(parameters).get(name, name)
+
+
+def _agree(first: Flag, second: Flag) -> bool:
+    if not first.values and not second.values:
+        return first.name == second.name
+    with contextlib.suppress(ValueError):
+        return list(map(float, first.values)) == list(map(float, second.values))
+    return first.values == second.values

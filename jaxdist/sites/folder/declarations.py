@@ -1,0 +1,38 @@
+"""What the sites say about their differential privacy. Nobody can check that a site does as it says."""
+
+import contextlib
+from typing import NamedTuple
+
+from jaxdist.sites.folder.shared_folder import Invalid, Shared
+from jaxdist.storage import paths
+
+FOLDER = "privacy"
+
+
+class Guarantee(NamedTuple):
+    """The most that a site spends in a training."""
+
+    epsilon: float
+    delta: float
+
+    def __str__(self) -> str:
+        return f"epsilon {self.epsilon:g}, delta {self.delta:g}"
+
+
+def declare(shared: Shared, site: int, guarantee: Guarantee | None) -> None:
+    """Publishes the guarantee of a site, or withdraws that of an earlier start."""
+    name = f"{FOLDER}/{site}"
+    if guarantee is not None:
+        shared.write_json(name, guarantee._asdict())
+    elif site in shared.list_numbers(FOLDER):
+        paths.unlink(shared.path(name), missing_ok=True)
+
+
+def read_guarantees(shared: Shared) -> dict[int, Guarantee]:
+    """The guarantee of each site that has a valid declaration."""
+    guarantees = {}
+    for site in shared.list_numbers(FOLDER):
+        with contextlib.suppress(Invalid, KeyError, TypeError, ValueError):
+            fields = shared.read_json(f"{FOLDER}/{site}")
+            guarantees[site] = Guarantee(float(fields["epsilon"]), float(fields["delta"]))
+    return guarantees

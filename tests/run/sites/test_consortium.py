@@ -1,0 +1,257 @@
+"""Sites agree on one file, and neither a forgotten flag nor a default costs their privacy."""
+
+import contextlib
+import dataclasses
+import json
+import runpy
+import shlex
+import shutil
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from runs import CONFIGS, ROOT
+from stand_ins import object_stores
+from support import joint_jobs, pages
+
+import jaxdist as jd
+from jaxdist.cli.main import main
+from jaxdist.run.config import config_file
+from jaxdist.run.entry.train import train
+from jaxdist.sites import consortium
+from jaxdist.sites.folder import agreement
+from jaxdist.sites.identity.site_facts import check_consortium
+from jaxdist.sites.settings import read_keys
+from jaxdist.utils import data_versions
+
+pytestmark = [
+    pytest.mark.usefixtures("standard_promotion"),
+    # The step silences this warning of jax-privacy, but sites in threads share their filters.
+    pytest.mark.filterwarnings("ignore:.*global_norm:DeprecationWarning"),
+]
+TABLE = str(CONFIGS / "table.py")
+FILE = """folder = "shared"
+key_file = "sites.key"
+label = "ill"
+steps = 40
+epsilon = 3
+
+[schema]
+ill = [0, 1]
+age = {min = 0, max = 80}
+
+[members]
+"""
+WITHOUT_FILE = (
+    "--file a.csv --label ill --schema all.toml --steps 40 --batch-size 5 --sites 2 --folder shared"
+)
+
+
+@pytest.fixture
+def _hospitals(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("a.csv").write_text("age,ill\n" + "".join(f"{age},{age // 40}\n" for age in range(80)))
+    assert main(["key", "sites.key"]) == 0
+    for file, name in {"north": "north", "south": "St. Luke's", "west": "west"}.items():
+        assert main(["key", file, "--name", name]) == 0
+    members = Path("north.pub").read_text() + Path("south.pub").read_text()
+    Path("all.toml").write_text(FILE + members)
+
+
+def read(flags="--signing-key-file south", old="", new=""):
+    Path("own.toml").write_text(Path("all.toml").read_text().replace(old, new))
+    return config_file.read(TABLE, f"--options own.toml --file a.csv {flags}".split())
+
+
+def begin_training():
+    joint = read("--signing-key-file north").experiment.joint
+    agreement.create(joint.root, read_keys(joint), consortium.describe_terms(joint))
+    return joint
+
+
+def train_without_file(site, flags=""):
+    config = config_file.read(TABLE, f"{WITHOUT_FILE} --site {site} {flags}".split())
+    return partial(train, config, Path(f"run{site}"))
+
+
+@pytest.mark.usefixtures("_hospitals")
+def test_a_site_gets_its_number_from_its_key_and_may_be_stricter():
+    config = read("--signing-key-file south --epsilon 2 --steps 4e1 --save-every 20")
+    joint = config.experiment.joint
+    assert (joint.site, joint.sites, config.experiment.privacy.epsilon) == (1, 2, 2)
+    assert read_keys(joint).signer.members[1].name == "St. Luke's"
+    assert not any(name.endswith(("south", "sites.key")) for name in config.modules)
+
+
+@pytest.mark.usefixtures("_hospitals")
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--epsilon 4", "allows at most 3"),
+        ("--epsilon None", "demands differential privacy"),
+        ("--delta 1e-3", "allows at most 1e-05"),
+        ("--key-file None", "this one has no key"),
+        ("--members-file None", "contradicts"),
+        ("--job 0", "contradicts"),
+        ("--steps 20", "contradicts"),
+        ("--signing-key-file west", "the key of no member"),
+    ],
+)
+def test_a_flag_cannot_loosen_or_contradict_the_file(flags, message):
+    with pytest.raises(jd.Refused, match=message):
+        read(f"--signing-key-file south {flags}")
+
+
+@pytest.mark.usefixtures("_hospitals")
+def test_a_forgotten_key_a_secret_and_a_misplaced_option_are_named():
+    with pytest.raises(jd.Refused, match="write --signing-key-file"):
+        read("")
+    with pytest.raises(jd.Refused, match="holds the secret key"):
+        read(old="sites.key", new=Path("sites.key").read_text().strip())
+    with pytest.raises(jd.Refused, match="above the first table"):
+        read(old="[members]", new="[members]\nseed = 1")
+    assert read(old='key_file = "sites.key"', new="encrypted = false").experiment.joint.key is None
+
+
+@pytest.mark.usefixtures("_hospitals")
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("epsilon = 3", "epsilon = 8", "another value for epsilon"),
+        ("epsilon = 3", "", "it lacks epsilon"),
+        ("steps", "penalty = 0.1\nsteps", "it adds penalty"),
+        ("max = 80", "max = 90", "another value for schema.age"),
+        ("north =", "nord =", "another value for members"),
+    ],
+)
+def test_a_site_with_another_file_writes_nothing(old, new, message):
+    begin_training()
+    files = set(Path("shared").rglob("*"))
+    with pytest.raises(jd.Refused, match=message):
+        train(read(old=old, new=new), Path("run"))
+    assert set(Path("shared").rglob("*")) == files
+    assert not Path("run/experiment.json").exists()
+
+
+@pytest.mark.usefixtures("_hospitals")
+def test_a_member_may_edit_its_file_but_not_its_privacy():
+    joint = begin_training()
+    Path("run").mkdir()
+    agreement.join(joint.root, Path("run"), taken=0, version="")
+
+    def check(old, new, workdir):
+        experiment = read(old=old, new=new).experiment
+        check_consortium(experiment.joint, experiment.privacy, workdir)
+
+    check("epsilon = 3", 'epsilon = 3.0 # agreed\nledger = "mine"', None)
+    with pytest.warns(jd.ResultWarning, match="another value for steps"):
+        check("steps = 40", "steps = 60", Path("run"))
+    with pytest.raises(jd.Refused, match="another value for epsilon"):
+        check("steps = 40\nepsilon = 3", "steps = 60\nepsilon = 4", Path("run"))
+
+
+@pytest.mark.usefixtures("_hospitals")
+def test_neither_a_loop_nor_a_plain_file_of_members_escapes_the_limit():
+    joint = begin_training()
+    diloco = jd.diloco(optax.identity(), optax.sgd(1.0), period=2)
+    with pytest.raises(jd.Refused, match="demands differential privacy"):
+        jd.Site(joint, diloco, steps=4, workdir="run").join(jnp.zeros(2))
+
+    keys = [Path(f"{name}.pub").read_text().split('"')[-2] for name in ("north", "south")]
+    Path("members.txt").write_text(f"0 {keys[0]}\n1 {keys[1]}")
+    with pytest.raises(jd.Refused, match="have agreed on a consortium file"):
+        check_consortium(dataclasses.replace(joint, members_file="members.txt"), None, None)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_hospitals")
+def test_a_stricter_site_does_not_resume_with_the_epsilon_of_the_file():
+    with pytest.raises(jd.Refused, match="min_sites=2"):
+        train(read("--signing-key-file south --epsilon 1 --deadline-seconds 0"), Path("run"))
+    with pytest.raises(jd.Refused, match="write epsilon=1 again"):
+        train(read("--signing-key-file south --deadline-seconds 0"), Path("run"))
+
+
+@pytest.mark.usefixtures("_hospitals")
+def test_a_continuation_can_begin_its_schedule_again():
+    with mock.patch.object(optax, "sgd", wraps=optax.sgd) as sgd:
+        read("--signing-key-file south --continue-at 20 --restart-schedule")
+    schedule = next(call.args[0] for call in sgd.call_args_list if callable(call.args[0]))
+    assert [float(schedule(step)) for step in (20, 30)] == pytest.approx([0.1, 0.05])
+    with pytest.raises(jd.Refused, match="is for a continued training"):
+        read("--signing-key-file south --restart-schedule")
+
+
+def test_a_config_may_have_its_own_flags_for_signing():
+    @jd.options.flatten
+    def experiment(*, members_file: str = "", site: jd.options.Site):
+        return members_file, site.members_file
+
+    assert experiment(members_file="mine") == ("mine", None)
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.usefixtures("_hospitals")
+def test_a_private_site_waits_for_a_partner_which_is_told_that_it_has_no_privacy(capsys):
+    private = "--epsilon 1 --ledger a.ledger"
+    with pytest.raises(jd.Refused, match="min_sites=2"):
+        train_without_file(0, f"{private} --deadline-seconds 0")()
+    status = json.loads(Path("run0/privacy.json").read_text())
+    assert status["steps"] == 20
+    assert status["mechanisms"][0]["sampling_rate"] == 4 * 5 / 80
+    assert "1 worker on" in capsys.readouterr().out
+
+    with pytest.warns(jd.ResultWarning, match="without differential privacy, unlike site 0"):
+        first, second = joint_jobs.together(train_without_file(0, private), train_without_file(1))
+    assert first.finished
+    kernels = [jd.load_model(x.folder).params["Dense_0"]["kernel"] for x in (first, second)]
+    np.testing.assert_allclose(*kernels, rtol=1e-6)
+    assert main(["status", "shared"]) == 0
+    *_, private_row, open_row = capsys.readouterr().out.splitlines()
+    assert private_row.endswith("epsilon 1, delta 1e-05")
+    assert open_row.endswith("none")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_hospitals")
+def test_a_stored_private_table_keeps_its_workers():
+    options = {
+        "file": ("a.csv",),
+        "label": "ill",
+        "schema": "all.toml",
+        "epsilon": 1.0,
+        "steps": 20,
+    }
+    experiment = partial(runpy.run_path(TABLE)["experiment"], **options)
+    with pytest.warns(jd.ResultWarning, match="over 4 workers"), data_versions.use_version(2):
+        jd.train(experiment(), "run")
+    assert experiment().workers == 1
+    with pytest.warns(jd.ResultWarning, match="over 4 workers"):
+        assert jd.train(experiment(), "run").finished
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", [pytest.param("folder", marks=pytest.mark.essential), "s3"])
+def test_the_walkthrough_ends_with_a_signed_private_model(tmp_path, store):
+    page = (ROOT / "docs/consortium.md").read_text("utf-8")
+    shutil.copy(TABLE, tmp_path)
+    with contextlib.ExitStack() as stack:
+        if store == "s3":
+            environment = stack.enter_context(object_stores.serving("s3"))
+            variables = shlex.join(f"{name}={value}" for name, value in environment.items())
+            page = page.replace("```bash\n", f"```bash\nexport {variables}\n")
+            page = page.replace("../shared1", f"{object_stores.fresh('s3')}/shared1")
+        for block, output in pages.outputs(page, tmp_path):
+            pages.assert_shown(output, block.shown)
+
+    history_hash = output.partition("history hash")[2].split()[0]
+    verify = f"verify {tmp_path}/north/runs/second --members-file {tmp_path}/consortium2.toml"
+    assert main([*verify.split(), "--history-hash", history_hash]) == 0
+    model = jd.load_model(tmp_path / "model")
+    assert list(model.predict({"age": [30, 80], "ward": ["a", "b"]})) == ["no", "yes"]
+    assert "at delta 1e-05" in model.privacy

@@ -1,0 +1,91 @@
+"""The options of any config can stand in a TOML file, with the same checks as flags."""
+
+from pathlib import Path
+
+import pytest
+import runs
+
+import jaxdist as jd
+from jaxdist.run.config import config_file
+
+GROUP = """
+import dataclasses
+
+@dataclasses.dataclass(frozen=True)
+class Sgd:
+    momentum: float = 0.0
+    nesterov: bool = True
+"""
+PARAMETERS = (
+    "*, sgd: Sgd = Sgd(), files: tuple[str, ...] = (), shuffled: bool = False, "
+    "day_first: bool | None = None, method: str = 'a', "
+)
+OPTIONS = """
+steps = 1e2
+files = ["a b", "é"]
+shuffled = true
+day-first = false
+algorithm = "--b"
+save_every = 5
+spread_examples = true
+
+[sgd]
+momentum = 0.5
+nesterov = false
+"""
+
+
+@pytest.fixture(autouse=True)
+def _config(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("mine.py").write_text(GROUP + runs.SMALL.replace("*, ", PARAMETERS))
+
+
+def read(text, *flags, encoding="utf-8"):
+    Path("a.toml").write_text(text, encoding, newline="\r\n")
+    return config_file.read("mine.py", [*flags, "--options", "a.toml"])
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_equals_its_flags_and_is_not_needed_afterwards(encoding):
+    flags = (
+        "--steps 100 --shuffled --day-first False --algorithm=--b --save-every 5 --spread-examples "
+        "--sgd.momentum 0.5 --sgd.no-nesterov --files"
+    )
+    config = read(OPTIONS, encoding=encoding)
+    assert config.keywords == config_file.read("mine.py", [*flags.split(), "a b", "é"]).keywords
+    Path("a.toml").unlink()
+    assert config.keywords == config_file.read("mine.py", config.arguments).keywords
+
+
+def test_a_flag_replaces_an_entry_in_any_spelling():
+    flags = "--files c --no-shuffled --method c --sgd.nesterov --no-spread-examples"
+    keywords = read(OPTIONS, *flags.split()).keywords
+    assert (keywords["files"], keywords["method"]) == (["c"], "c")
+    assert keywords["shuffled"] is keywords["spread_examples"] is False
+    assert keywords["sgd"] == {"momentum": 0.5, "nesterov": True}
+    assert read('files = "a"').keywords["files"] == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("stepps = 3", "a.toml: Unrecognized options: --stepps"),
+        ("steps = 1.5", "a.toml: .*--steps"),
+        ("steps = 0", "--steps 0"),
+        ("rate = nan", "not a number"),
+        ('shuffled = "no"', "a.toml: .*(--shuffled|no)"),
+        ('files = ["a", "--steps", "3"]', "no flag"),
+        ("help = true", "the name of an option"),
+        ("steps: 3", "is not TOML .*line 1"),
+        ("save_every = 1\nsave-every = 2", "twice"),
+    ],
+)
+def test_a_mistake_in_the_file_is_named(text, message):
+    with pytest.raises(jd.Refused, match=message):
+        read(text)
+
+
+def test_a_config_keeps_its_own_option_of_that_name():
+    Path("mine.py").write_text(runs.SMALL.replace("*, ", "*, options: str = '', "))
+    assert read("steps = 3").keywords["options"] == "a.toml"
