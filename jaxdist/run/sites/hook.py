@@ -87,8 +87,11 @@ def _check_consortium(joint: Joint, config: Config, folder: Path) -> None:
     """Also rejects a site that has been stricter than its file, and now lacks that flag."""
     privacy = config.experiment.privacy
     site_facts.check_consortium(joint, privacy, folder)
+    if privacy is None or not config.agreed_options:
+        return
+
     status = privacy_status.read(folder).get(privacy_status.PRIVACY)
-    if privacy is None or not status:
+    if not status:
         return
     earlier_limits = {
         "epsilon": status["planned_epsilon"],

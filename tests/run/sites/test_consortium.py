@@ -245,7 +245,7 @@ def test_the_walkthrough_ends_with_a_signed_private_model(tmp_path, store):
             environment = stack.enter_context(object_stores.serving("s3"))
             variables = shlex.join(f"{name}={value}" for name, value in environment.items())
             page = page.replace("```bash\n", f"```bash\nexport {variables}\n")
-            page = page.replace("../shared1", f"{object_stores.fresh('s3')}/shared1")
+            page = page.replace("../exchange1", f"{object_stores.fresh('s3')}/exchange1")
         for block, output in pages.outputs(page, tmp_path):
             pages.assert_shown(output, block.shown)
 
