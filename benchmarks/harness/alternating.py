@@ -1,40 +1,17 @@
-"""Times programs in turn, so that whatever else the machine does affects all of them alike."""
+"""Times warm programs in turn, and formats the ratios of such timings."""
 
-import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
-
-def seconds(programs: Mapping[str, Callable[[], Any]], rounds: int) -> dict[str, np.ndarray]:
-    """The seconds that each program took in each round. A round more runs first, which compiles.
-
-    Args:
-      programs: each returns when its work is done: end with `jax.block_until_ready`.
-      rounds: how often each program is timed. Another one begins each round.
-
-    Example:
-      >>> measured = seconds({"short": lambda: time.sleep(0.001), "long": lambda: time.sleep(0.02)}, 3)
-      >>> bool((measured["long"] > measured["short"]).all()), len(measured["long"])
-      (True, 3)
-    """
-    names = [*programs]
-    measured: dict[str, list[float]] = {name: [] for name in names}
-    for number in range(rounds + 1):
-        turn = number % len(names)
-        for name in names[turn:] + names[:turn]:
-            began = time.perf_counter()
-            programs[name]()
-            if number:
-                measured[name].append(time.perf_counter() - began)
-    return {name: np.array(values) for name, values in measured.items()}
+from jaxdist.utils.timing import time_in_turns
 
 
 def seconds_when_warm(
     programs: Mapping[str, Callable[[], Any]], rounds: int
 ) -> dict[str, np.ndarray]:
-    """Like `seconds`, but each timed turn follows an untimed one of the same program, as in a long training.
+    """Like `time_in_turns`, but each timed turn follows an untimed one of the same program, as in training.
 
     A virtual machine returns free memory to its host within seconds. A program that has waited for the
     others must first get that back, which can take a fifth as long as a step.
@@ -42,7 +19,7 @@ def seconds_when_warm(
     measured: dict[str, list[float]] = {name: [] for name in programs}
     for _ in range(rounds):
         for name, program in programs.items():
-            measured[name].extend(seconds({name: program}, 1)[name])
+            measured[name].extend(time_in_turns({name: program}, 1)[name])
     return {name: np.array(values) for name, values in measured.items()}
 
 

@@ -12,6 +12,7 @@ from benchmarks.harness import alternating, environments, program_process
 from benchmarks.language_models.language_model import HUGE_PAGES, peak_bytes
 from benchmarks.programs.private_workloads import WORKLOADS
 from jaxdist.utils.arguments import check_choice
+from jaxdist.utils.timing import time_in_turns
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 
@@ -44,7 +45,7 @@ def measure(*, models: tuple[str, ...] = tuple(WORKLOADS), rounds: int = 9) -> s
                 stack.callback(program_process.stop, programs[mode])
                 # Losses differ by their noise, so the programs answer with their numbers of parameters.
                 sizes.add(program_process.answer(programs[mode])["loss"])
-            seconds = alternating.seconds(
+            seconds = time_in_turns(
                 {k: partial(program_process.turn, x) for k, x in programs.items()}, rounds
             )
             peaks = {mode: peak_bytes(program) for mode, program in programs.items()}

@@ -14,6 +14,7 @@ from benchmarks.harness import alternating, environments, program_process
 from benchmarks.harness.program_process import Program
 from benchmarks.programs.workloads import WORKLOADS
 from jaxdist.errors import Refused
+from jaxdist.utils.timing import time_in_turns
 
 ROOT = Path(__file__).resolve().parents[2]
 ADAM = "mlp-32", "mlp-512", "mlp-4096", "convnet"
@@ -164,7 +165,7 @@ def timed(
         print(f"{workload}: measuring", file=sys.stderr, flush=True)
         busy = waiting(programs.values())
         turns = {title: partial(program_process.turn, x) for title, x in programs.items()}
-        return Timed(alternating.seconds(turns, rounds), losses, busy)
+        return Timed(time_in_turns(turns, rounds), losses, busy)
 
 
 def rate(workload: str, seconds: np.ndarray) -> float:

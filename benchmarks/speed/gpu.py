@@ -12,19 +12,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-import jaxdist as jd
-from benchmarks.harness import alternating
-from benchmarks.language_models import gpt_steps
-from benchmarks.language_models.gpt_steps import METHODS, PERIOD, WORKERS
 from benchmarks.speed import hand_written
 from jaxdist.audit import jaxpr_flops
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.state_sharding import default_mesh
 from jaxdist.models import GPT
 from jaxdist.plan.chips import peak_of
+from jaxdist.testing.speed import workloads
+from jaxdist.testing.speed.baselines import BASELINES, PERIOD
+from jaxdist.testing.speed.comparison import Training
 
-# The losses of the two programs after the first steps: bfloat16 rounds them differently.
-ROUNDING = 0.02
+WORKERS = 2
 
 
 def matmul_flops(model: GPT, params: Any, tokens: np.ndarray) -> int:
@@ -36,56 +34,26 @@ def matmul_flops(model: GPT, params: Any, tokens: np.ndarray) -> int:
     >>> matmul_flops(model, params, np.zeros((5, 9), int)) == 6 * (weights + attention) * 5 * 8
     True
     """
-    plain = partial(gpt_steps.loss, model.clone(attention="xla"))
+    plain = partial(workloads.next_token_loss, model.clone(attention="xla"))
     return jaxpr_flops.flops(jax.make_jaxpr(jax.grad(plain))(params, tokens))
 
 
-def turn(step: Any, state: Any, batches: list[Any], value: Any, losses: list[float]) -> Any:
-    """What is timed: one step for each batch. The last loss of each turn is appended to `losses`."""
-    states = [state]
-
-    def run() -> None:
-        for batch in batches:
-            states[0], reported = step(states[0], batch)
-        losses.append(float(value(reported)))  # waits for the devices
-
-    return run
-
-
-def row(name: str, model: GPT, params: Any, *, batch: int, rounds: int) -> str:
+def row(name: str, model: GPT, workload: workloads.Workload, *, rounds: int) -> str:
     """A row of the table: an algorithm of jaxdist, and its hand-written baseline, timed twice."""
-    pair = METHODS[name](partial(gpt_steps.loss, model))
     device = jax.devices()[0]
-    trainer = jd.execute(
-        pair.algorithm,
-        lambda params, tokens, key: (gpt_steps.loss(model, params, tokens), {}),
-        workers=WORKERS,
-        mesh=default_mesh(WORKERS, [device]),
-    )
-    shape = (PERIOD, WORKERS, batch, model.context + 1)
-    tokens = np.random.default_rng(0).integers(0, model.vocabulary, shape).astype(np.int32)
-    by_hand = jax.jit(pair.step, donate_argnums=0)
-    losses: dict[str, list[float]] = {"hand": [], "again": [], "ours": []}
+    training = Training(workload, name, WORKERS, default_mesh(WORKERS, [device]))
+    programs = {
+        "the baseline": training.compile_baseline(),
+        "its copy": training.compile_baseline(),
+        "jaxdist": training.compile_with_jaxdist(),
+    }
+    baseline, again, ours = map(np.median, training.measure_rates(programs, rounds).values())
 
-    def hand(name: str) -> Any:
-        state = jax.tree.map(jnp.copy, pair.init(params))  # donated
-        return turn(by_hand, state, [*jax.device_put(tokens)], lambda loss: loss, losses[name])
-
-    placed = [trainer.put_batch(part) for part in tokens]
-    ours = turn(trainer.step, trainer.init(params), placed, lambda m: m["loss"], losses["ours"])
-    measured = alternating.seconds(
-        {"hand": hand("hand"), "again": hand("again"), "ours": ours}, rounds
-    )
-    first = [losses[name][0] for name in ("hand", "ours")]
-    if not np.isclose(*first, rtol=ROUNDING):
-        raise AssertionError(f"{name}: the losses of the two programs are {first}")
-    seconds = {name: float(np.median(measured[name])) for name in ("hand", "ours")}
-    flops = PERIOD * WORKERS * matmul_flops(model, params, tokens[0, 0])
+    flops = matmul_flops(model, workload.params, workload.make_examples((1,))) / model.context
     peak = peak_of(device.device_kind)
-    cells = [f"{tokens[..., 1:].size / of:,.0f}" for of in seconds.values()]
-    cells += [f"{flops / of / peak:.1%}" if peak else "unknown" for of in seconds.values()]
-    cells += [f"{tokens[..., 1:].size / np.median(measured['again']):,.0f}"]
-    return f"| `{name}` | {' | '.join(cells)} |"
+    cells = [f"{rate:,.0f}" for rate in (baseline, ours)]
+    cells += [f"{flops * rate / peak:.1%}" if peak else "unknown" for rate in (baseline, ours)]
+    return f"| `{name}` | {' | '.join(cells)} | {again:,.0f} |"
 
 
 def check_platform(platform: str) -> None:
@@ -101,7 +69,7 @@ def check_platform(platform: str) -> None:
 
 def measure(
     *,
-    methods: tuple[str, ...] = (*METHODS,),
+    methods: tuple[str, ...] = (*BASELINES,),
     layers: int = 12,
     heads: int = 12,
     width: int = 768,
@@ -126,21 +94,21 @@ def measure(
       rounds: how often each program is timed
       platform: the device that must be there
     """
-    if unknown := sorted({*methods} - {*METHODS}):
-        raise Refused(f"methods has {', '.join(unknown)}: expected some of {', '.join(METHODS)}")
+    if unknown := sorted({*methods} - {*BASELINES}):
+        raise Refused(f"methods has {', '.join(unknown)}: expected some of {', '.join(BASELINES)}")
     check_platform(platform)
     parts = []
     if mlp_batches:
         parts.append(hand_written.table(mlp_batches, (1,), rounds))
     if methods:
         model = GPT(vocabulary, context, layers, heads, width, dtype=jnp.bfloat16)
-        params = jax.jit(model.init)(jax.random.key(0), np.zeros((1, context), np.int32))["params"]
+        workload = workloads.make_transformer(model, batch_size=batch)
         head = "| algorithm | tokens/s: hand-written | jaxdist | MFU: hand-written | jaxdist | "
         lines = [f"{head}tokens/s: hand-written, timed again |", "|---" * 6 + "|"]
         for name in methods:
-            lines.append(row(name, model, params, batch=batch, rounds=rounds))
+            lines.append(row(name, model, workload, rounds=rounds))
             print(lines[-1], file=sys.stderr, flush=True)  # in case the next row does not end
-        size = sum(x.size for x in jax.tree.leaves(params))
+        size = sum(x.size for x in jax.tree.leaves(workload.params))
         parts.append(
             about(model, size=size, batch=batch, rounds=rounds) + "\n\n" + "\n".join(lines)
         )

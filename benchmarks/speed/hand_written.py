@@ -23,6 +23,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 import jaxdist as jd
 from benchmarks.harness import alternating
 from jaxdist.execution.sharding.state_sharding import default_mesh
+from jaxdist.utils.timing import time_in_turns
 
 WORKERS, WIDTHS, STEPS = 2, (784, 64, 10), 50
 RULE = optax.adam(1e-3)
@@ -134,7 +135,7 @@ def row(batch: int, devices: int, rounds: int) -> tuple[str, list[float]]:
         made = {name: PROGRAMS[name](batch, mesh) for name in names[first:] + names[:first]}
         for which, measured in enumerate(kinds):
             programs = {name: both[which] for name, both in made.items()}
-            for name, seconds in alternating.seconds(programs, rounds).items():
+            for name, seconds in time_in_turns(programs, rounds).items():
                 measured[name].append(seconds)
     cells, copies = [], []
     for measured in kinds:

@@ -17,6 +17,7 @@ from jaxdist.run.config.config_file import read
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.loop.call_sizes import choose_cadence
 from jaxdist.storage.metric_records import read_metrics
+from jaxdist.utils.timing import time_in_turns
 
 CONFIGS = Path(__file__).resolve().parents[2] / "configs"
 # The first steps of a run wait for compilation.
@@ -49,7 +50,7 @@ def of_steps(experiment: jd.Experiment) -> Any:
 
     calls = (experiment.steps - 3 * FIRST) // size
     return lambda: (
-        calls * size / alternating.seconds({"": lambda: [call() for _ in range(calls)]}, 1)[""][0]
+        calls * size / time_in_turns({"": lambda: [call() for _ in range(calls)]}, 1)[""][0]
     )
 
 

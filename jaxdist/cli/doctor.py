@@ -1,29 +1,19 @@
-"""jaxdist doctor: shows the environment of a run: versions, devices, disk, network, data sets."""
+"""jaxdist doctor: describes a host, runs checks on its devices, and writes a report."""
 
-import itertools
-import os
-import platform
-import shutil
-import socket
 import tempfile
-from collections.abc import Iterator
+import textwrap
+import traceback
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Annotated
 
-from jaxdist.cli import accelerators, printing
-from jaxdist.cli.types import FOLDER_OR_URL, LOCAL_FOLDER
-from jaxdist.errors import Refused
+from jaxdist.cli import accelerators, doctor_host, doctor_report, printing
+from jaxdist.cli.doctor_report import FAILED, Check
+from jaxdist.cli.types import FILE, FOLDER_OR_URL, LOCAL_FOLDER
+from jaxdist.errors import NoRoom, Refused
 
-# The host of most TFDS data sets.
-HOST = "storage.googleapis.com"
-SECONDS = 3.0
-VARIABLES = (
-    "JAX_PLATFORMS",
-    "JAX_NUM_CPU_DEVICES",
-    "NPROC",
-    "XLA_FLAGS",
-    "JAX_COORDINATOR_ADDRESS",
-)
+# Hosts may need very different times for a check without collectives.
+WAIT_SECONDS = 600.0
 
 
 def run(
@@ -33,6 +23,8 @@ def run(
     train: bool = False,
     checkpoints: Annotated[Path | None, FOLDER_OR_URL] = None,
     use_accelerators: bool = False,
+    speed: bool = False,
+    report: Annotated[Path | None, FILE] = None,
 ) -> int:
     """Show versions, devices, ports, disk space and data sets, and optionally test training on the devices.
 
@@ -46,105 +38,114 @@ def run(
         the temporary folder)
       use_accelerators: open TPUs, and GPUs that are in use, as --train does; on a TPU slice, run the command
         on all hosts
+      speed: also time a transformer and a convolutional network on all devices against hand-written JAX, the
+        compiler options and the input pipeline; this takes a few minutes, and must run on every host of a job
+      report: a file for the results in Markdown, without the names of hosts, users and paths
 
     Returns:
-      The exit code: 1 if a check of --train has failed.
+      The exit code: 1 if a check of --train or --speed has failed.
     """
     if checkpoints and not train:
         printing.refuse("--checkpoints is for the run that --train makes: write --train as well")
-    if not train:
-        accelerators.choose_devices(use_accelerators=use_accelerators)
-        for name, value in examine(workdir, network=network):
-            printing.row(name, value)
+    accelerators.choose_devices(use_accelerators=use_accelerators or train or speed)
+
+    examination = Examination(report, folders=[workdir, checkpoints or workdir])
+    examination.save("the command ended while it opened the devices")
+    for name, value in doctor_host.examine(workdir, network=network):
+        examination.add("Host", name, value)
+    if not train and not speed:
+        examination.finish("no checks were run; write --train --speed")
         return 0
-    from jaxdist.processes import coordinator, script
 
-    script.initialize()
-    from jaxdist.cli import doctor_train
-
-    results = {}
-    if (devices := dict(_devices())["devices"]).startswith("none"):
+    devices = examination.sections["Host"]["devices"]
+    if devices.startswith("none"):
+        examination.finish(f"{FAILED}: JAX finds no devices")
         raise Refused(f"there is nothing to train on; JAX reports{devices.removeprefix('none')}")
-    checks = doctor_train.examine(checkpoints or Path(tempfile.gettempdir()))
-    for name, value in itertools.chain(examine(workdir, network=network), checks):
-        results[name] = value
-        if coordinator.is_first():
-            printing.row(name, value)
-    failed, left = (
-        ", ".join(name for name, result in results.items() if result.startswith(word))
-        for word in (doctor_train.FAILED, f"{doctor_train.NOT_TRIED}:")
-    )
-    verdict = f"FAILED: {failed}" if failed else "all checks passed"
-    if coordinator.is_first():
-        except_for = f"; not tried: {left}" if left else ""
-        print(f"\n{verdict}{except_for}. Paste this whole report into an issue.")
-    return int(bool(failed))
+
+    examination.save("the command ended while it imported its checks")
+    if train:
+        from jaxdist.cli import doctor_train
+
+        parent = checkpoints or Path(tempfile.gettempdir())
+        examination.run_checks("Correctness", doctor_train.list_checks(parent))
+    if speed:
+        from jaxdist.cli import doctor_speed
+
+        examination.run_checks("Speed", doctor_speed.list_checks())
+
+    summary = doctor_report.summarize(examination.sections)
+    examination.finish(summary)
+    if examination.is_first:
+        advice = f"Paste {report} into an issue" if report else "For an issue, add --report FILE"
+        print(f"\n{summary}. {advice}.")
+    return int(summary.startswith(FAILED))
 
 
-def examine(workdir: Path, *, network: bool = False) -> Iterator[tuple[str, str]]:
-    """Yields rows of a name and a value; changes nothing.
+class Examination:
+    """Collects results in all processes. The first one prints them, and keeps the report up to date."""
 
-    Args:
-      workdir: the folder of a run, which may not exist yet.
-      network: whether to try `HOST`; nothing else leaves this host.
-    """
-    from jaxdist.data import preparing, tfds
-    from jaxdist.run.record import run_folder
+    def __init__(self, report: Path | None, *, folders: list[Path]) -> None:
+        from jaxdist.processes import coordinator
 
-    yield "python", f"{platform.python_version()} on {platform.platform()}"
-    yield from run_folder.versions().items()
-    yield from _devices()
-    yield "cpu cores", str(os.cpu_count())
-    yield from ((name, os.environ[name]) for name in VARIABLES if name in os.environ)
-    yield "port", _port()
-    existing = next(p for p in (workdir, *workdir.absolute().parents) if p.exists())
-    writable = "" if os.access(existing, os.W_OK) else ", not writable"
-    yield "free disk", f"{_size(shutil.disk_usage(existing).free)} in {existing}{writable}"
-    yield "run folder", _run(workdir)
-    if network:
-        answers = preparing.reachable(HOST, seconds=SECONDS)
-        yield "network", f"{HOST} {'answers' if answers else 'does not answer'}"
-    else:
-        yield "network", f"not tried; --network connects to {HOST}"
+        self.sections: dict[str, dict[str, str]] = {}
+        self.is_first = coordinator.is_first()
+        self._report = report
+        of_hosts = coordinator.all_gather_json(
+            "doctor names", doctor_report.list_private_names(*folders)
+        )
+        self._private_names = sorted({name for names in of_hosts for name in names or ()})
+
+    def add(self, title: str, name: str, result: str) -> None:
+        """Adds a result to a section."""
+        self.sections.setdefault(title, {})[name] = result
+        if self.is_first:
+            printing.row(name, result)
+
+    def run_checks(self, title: str, checks: Iterable[Check]) -> None:
+        """Runs all checks of a section. One fails if it fails in any process."""
+        from jaxdist.processes import coordinator
+
+        for name, check in checks:
+            self.save(f'the command ended during the check "{name}"')  # A driver may abort it.
+            answers = coordinator.all_gather_json("doctor check", _try(check), seconds=WAIT_SECONDS)
+            results = [answer or f"{FAILED}: a process has not answered" for answer in answers]
+            self.add(title, name, next((x for x in results if x.startswith(FAILED)), results[0]))
+
+    def save(self, summary: str) -> None:
+        """Writes the results so far."""
+        if self.is_first:
+            self._write(self._format(summary))
+
+    def finish(self, summary: str) -> None:
+        """Writes the same report on every host, because any host of a slice may have the first process."""
+        from jaxdist.processes import coordinator
+
+        self._write(coordinator.broadcast_json("doctor report", self._format(summary)))
+
+    def _format(self, summary: str) -> str:
+        return doctor_report.format_markdown(
+            self.sections, summary, private_names=self._private_names
+        )
+
+    def _write(self, text: str) -> None:
+        if self._report is None:
+            return
+        try:
+            self._report.parent.mkdir(parents=True, exist_ok=True)
+            self._report.write_text(text, "utf-8", errors="replace")
+        except OSError as error:
+            raise Refused(
+                f"--report {self._report}: {error.strerror}; choose another file"
+            ) from None
+
+
+def _try(check: Callable[[], str]) -> str:
+    """Runs a check, and turns an exception into a failed result. Unexpected errors print a traceback."""
     try:
-        yield "data sets", ", ".join(tfds.prepared()) or "none prepared"
-        yield "  in", str(tfds.directory())
-    except Refused as error:  # TFDS_DATA_DIR may name a bucket that does not answer.
-        yield "data sets", str(error)
-
-
-def _devices() -> Iterator[tuple[str, str]]:
-    import jax
-
-    try:
-        first = jax.local_devices()[0]
-    except RuntimeError as error:
-        yield "devices", f"none: {' '.join(str(error).split())}"
-        return
-    yield "devices", f"{jax.device_count()} x {first.device_kind}"
-    yield "backend", first.platform
-    yield "processes", str(jax.process_count())
-    if memory := first.memory_stats():
-        yield "memory of a device", _size(memory.get("bytes_limit", 0))
-
-
-def _port() -> str:
-    """Whether processes on this host can listen on a port, to connect to each other."""
-    try:
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            return f"can listen on loopback (tried {server.getsockname()[1]})"
-    except OSError as error:
-        return f"cannot listen on loopback: {error.strerror}"
-
-
-def _run(folder: Path) -> str:
-    from jaxdist.run.record import run_folder
-
-    try:
-        return f"{folder} is a run of {run_folder.read_record(folder)['config']}"
-    except ValueError:
-        return f"{folder} is not a run"
-
-
-def _size(count: int) -> str:
-    return f"{count / 2**30:.1f} GiB"
+        return check()
+    except Exception as error:
+        if not isinstance(error, Refused | NoRoom):
+            traceback.print_exc()
+        # Half of a private name would not be recognized, so only whole words are left out.
+        message = textwrap.shorten(str(error), 400, break_on_hyphens=False)
+        return f"{FAILED}: {type(error).__name__}: {message}"

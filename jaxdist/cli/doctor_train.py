@@ -4,9 +4,8 @@ import contextlib
 import secrets
 import statistics
 import time
-import traceback
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist import worker
 from jaxdist.cli import doctor_llama
-from jaxdist.errors import NoRoom, Refused
+from jaxdist.cli.doctor_report import FAILED, NOT_TRIED, Check
 from jaxdist.execution.program import detect_link
 from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
@@ -29,54 +28,43 @@ from jaxdist.tasks.base import Task
 from jaxdist.testing import references
 from jaxdist.utils.result_warnings import ResultWarning
 
-FAILED, NOT_TRIED = "FAILED", "not tried"
 LEAST_WORKERS, REPEATS = 4, 5
 # The bytes that each device sends: enough that the latency does not count.
 CPU_BYTES, ACCELERATOR_BYTES = 8 << 20, 256 << 20
 
 
-def examine(parent: Path) -> Iterator[tuple[str, str]]:
-    """Yields the name and the result of each check; all processes must call this function.
+def list_checks(parent: Path) -> Iterator[Check]:
+    """Yields the checks; all processes must run them in this order.
 
     Args:
       parent: a folder or URL, in which a small run is made and removed.
     """
     workers = -(-LEAST_WORKERS // jax.device_count()) * jax.device_count()
-    yield "workers", str(workers)
+    yield "workers", lambda: str(workers)
     cases = references.cases(workers)
     for name, case in cases.items():
-        yield name, _tried(lambda case=case: _compared(case.error(workers)))
-    yield "save and resume", _tried(partial(_resumed, cases["diloco"], workers, parent))
+        yield name, lambda case=case: _compared(case.error(workers))
+    yield "save and resume", partial(_resumed, cases["diloco"], workers, parent)
     yield from _language_model()
     for name in ("all-reduce", "ring"):
-        yield f"bandwidth, {name}", _tried(partial(_bandwidth, name))
+        yield f"bandwidth, {name}", partial(_bandwidth, name)
 
 
-def _language_model() -> Iterator[tuple[str, str]]:
+def _language_model() -> Iterator[Check]:
     count = jax.device_count()
-    yield "attention", _tried(lambda: _like_xla(doctor_llama.attention()))
-    yield "Llama, 2 per device", _tried(lambda: _like_xla(doctor_llama.llama(workers=2 * count)))
+    yield "attention", lambda: _like_xla(doctor_llama.attention())
+    yield "Llama, 2 per device", lambda: _like_xla(doctor_llama.llama(workers=2 * count))
     if count == 1:
-        yield "Llama with FSDP", f"{NOT_TRIED}: there is one device"
+        yield "Llama with FSDP", lambda: f"{NOT_TRIED}: there is one device"
         return
     fsdp = next(size for size in range(2, count + 1) if count % size == 0)
     spread = partial(doctor_llama.llama, workers=count // fsdp, fsdp=fsdp)
-    yield "Llama with FSDP", _tried(lambda: _like_xla(spread()))
+    yield "Llama with FSDP", lambda: _like_xla(spread())
 
 
 def _like_xla(comparison: doctor_llama.Comparison) -> str:
     verdict = "ok" if comparison.error <= doctor_llama.TOLERANCE else FAILED
     return f"{verdict}: differs from XLA in float32 by {comparison.error:.0e}; {comparison.kernel}"
-
-
-def _tried(check: Callable[[], str]) -> str:
-    """Runs a check, and turns an exception into a failed result. Unexpected errors print a traceback."""
-    try:
-        return check()
-    except Exception as error:
-        if not isinstance(error, Refused | NoRoom):
-            traceback.print_exc()
-        return f"{FAILED}: {type(error).__name__}: {' '.join(str(error).split())[:300]}"
 
 
 def _compared(error: float) -> str:

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 import jaxdist as jd
-from benchmarks.language_models import gpt_steps
 from benchmarks.speed import gpu
 from jaxdist.errors import Refused
 from jaxdist.models import GPT
+from jaxdist.testing.speed import baselines, workloads
 
 TINY = dict(layers=1, heads=1, width=8, context=4, vocabulary=8)
 
@@ -23,7 +23,7 @@ def measured(methods):
 
 @pytest.mark.slow
 def test_a_tiny_transformer_is_measured(standard_promotion):
-    name = next(iter(gpt_steps.METHODS))
+    name = next(iter(baselines.BASELINES))
     (cells,) = measured((name,))
     assert cells[0] == f"| `{name}`"
     assert all(float(cell.replace(",", "")) > 0 for cell in cells[1:3])
@@ -43,14 +43,15 @@ def test_the_doctests_pass():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", gpt_steps.METHODS)
-def test_baseline_steps_equal_those_of_jaxdist(name, standard_promotion):
+@pytest.mark.parametrize("name", baselines.BASELINES)
+@pytest.mark.parametrize("workers", [2, 4])
+def test_baseline_steps_equal_those_of_jaxdist(name, workers, standard_promotion):
     model = GPT(**TINY)
-    loss = partial(gpt_steps.loss, model)
-    pair = gpt_steps.METHODS[name](loss)
-    tokens = np.random.default_rng(0).integers(0, 8, (9, 2, 3, 5)).astype(np.int32)
+    loss = partial(workloads.next_token_loss, model)
+    pair = baselines.BASELINES[name](loss, workers)
+    tokens = np.random.default_rng(0).integers(0, 8, (9, workers, 3, 5)).astype(np.int32)
     params = jax.jit(model.init)(jax.random.key(0), tokens[0, 0, :, 1:])["params"]
-    trainer = jd.execute(pair.algorithm, lambda p, x, key: (loss(p, x), {}), workers=2)
+    trainer = jd.execute(pair.algorithm, lambda p, x, key: (loss(p, x), {}), workers=workers)
     state, by_hand, step = trainer.init(params), pair.init(params), jax.jit(pair.step)
     for batch in tokens:
         state, _ = trainer.step(state, batch)
@@ -59,5 +60,5 @@ def test_baseline_steps_equal_those_of_jaxdist(name, standard_promotion):
     jax.tree.map(
         lambda x, y: np.testing.assert_allclose(x, np.broadcast_to(y, x.shape), atol=2e-5),
         reached,
-        pair.points(by_hand),
+        (by_hand.local or by_hand.shared).params,
     )

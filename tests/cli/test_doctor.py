@@ -4,7 +4,7 @@ import pytest
 import runs
 from stand_ins import emulated_cudnn
 
-from jaxdist.cli import doctor, doctor_llama, doctor_train, main
+from jaxdist.cli import doctor_host, doctor_llama, doctor_train, main
 from jaxdist.data import preparing
 from jaxdist.models import cudnn_attention
 from jaxdist.testing import references
@@ -14,15 +14,15 @@ from jaxdist.testing import references
     ("options", "answers", "words"),
     [
         ([], True, "not tried; --network connects to"),
-        (["--network"], True, f"{doctor.HOST} answers"),
-        (["--network"], False, f"{doctor.HOST} does not answer"),
+        (["--network"], True, f"{doctor_host.HOST} answers"),
+        (["--network"], False, f"{doctor_host.HOST} does not answer"),
     ],
 )
 def test_the_network_is_tried_only_on_request(capsys, monkeypatch, options, answers, words):
     asked = []
     monkeypatch.setattr(preparing, "reachable", lambda host, seconds: asked.append(host) or answers)
     assert main.main(["doctor", *options]) == 0
-    assert asked == [doctor.HOST] * len(options)
+    assert asked == [doctor_host.HOST] * len(options)
     assert words in capsys.readouterr().out
 
 
@@ -37,7 +37,7 @@ def test_two_processes_pass_every_check_and_leave_nothing(tmp_path):
     (first, _), (second, _) = runs.together(shorter + program)
     assert first.count("ok: differs from NumPy") == len(references.cases(4)) + 1
     assert first.count("GB/s from each device") == 2
-    assert first.endswith("all checks passed. Paste this whole report into an issue.\n")
+    assert first.endswith("all checks passed. For an issue, add --report FILE.\n")
     assert "NumPy" not in second
     assert not [*tmp_path.iterdir()]
 
@@ -61,7 +61,7 @@ def test_a_wrong_result_and_an_error_fail_their_own_checks(monkeypatch, capsys, 
     assert main.main(["doctor", "--train", "--checkpoints", str(tmp_path / "file" / "x")]) == 1
     out = capsys.readouterr().out
     assert "FAILED: differs from NumPy" in out
-    assert "\nFAILED: diloco, save and resume, attention, Llama with FSDP. Paste" in out
+    assert "\nFAILED: diloco, save and resume, attention, Llama with FSDP. " in out
     assert out.count("GB/s from each device") == 2
 
 

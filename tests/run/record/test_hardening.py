@@ -12,7 +12,7 @@ import pytest
 import runs
 
 from jaxdist import checkpoint
-from jaxdist.cli import doctor, main
+from jaxdist.cli import doctor_host, main
 from jaxdist.data import check_batch, preparing
 from jaxdist.processes import coordinator, folder_lock
 from jaxdist.run.config import config_file
@@ -43,10 +43,10 @@ def test_no_file_of_a_run_holds_what_the_environment_held(finished):
 
 
 def test_doctor_shows_named_variables_only(monkeypatch, tmp_path):
-    assert not [name for name in doctor.VARIABLES if re.search("KEY|TOKEN|SECRET|PASS", name)]
+    assert not [name for name in doctor_host.VARIABLES if re.search("KEY|TOKEN|SECRET|PASS", name)]
     monkeypatch.setenv("MY_TOKEN", SECRET)
     monkeypatch.setattr(preparing, "reachable", lambda *host, **named: False)
-    shown = dict(doctor.examine(tmp_path))
+    shown = dict(doctor_host.examine(tmp_path))
     assert shown["NPROC"] == os.environ["NPROC"]
     assert SECRET not in str(shown)
 

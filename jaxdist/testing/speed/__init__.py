@@ -1,0 +1,1 @@
+"""Compares jaxdist with hand-written JAX, for `jaxdist doctor --speed` and the benchmarks."""
