@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -74,7 +75,12 @@ class Training(NamedTuple):
         replicated = NamedSharding(self.mesh, PartitionSpec())
         shardings = self._shard_state(jax.eval_shape(baseline.init, self.workload.params))
         init = jax.jit(baseline.init, out_shardings=shardings)
-        step = jax.jit(baseline.step, donate_argnums=0, out_shardings=(shardings, replicated))
+
+        @partial(jax.jit, donate_argnums=0, out_shardings=(shardings, replicated))
+        def step(state: State, batch: PyTree) -> tuple[State, jax.Array]:
+            # A model needs the mesh to keep its activations split by examples under FSDP.
+            with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):
+                return baseline.step(state, batch)
 
         state = init(_put(self.workload.params, replicated))
         by_examples = NamedSharding(self.mesh, PartitionSpec(*self.mesh.axis_names))
