@@ -1,12 +1,13 @@
 """The script for TPU VMs as text: it prints what a shell would run, and runs nothing when told not to."""
 
-import importlib.util
 import re
 import shlex
 import subprocess
 
 import pytest
 import runs
+import tpu_vm
+from tpu_launcher import checks
 
 from jaxdist.cli import main
 
@@ -21,15 +22,13 @@ GIVEN = [
 @pytest.fixture
 def script(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    spec = importlib.util.spec_from_file_location("tpu_vm", SCRIPT)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
+    monkeypatch.setattr(checks, "check_config_options", lambda options: None)
 
     def never(*arguments, **keywords):
         raise AssertionError(f"ran {arguments}")
 
-    monkeypatch.setattr(module.subprocess, "Popen", never)
-    return module
+    monkeypatch.setattr(subprocess, "Popen", never)
+    return tpu_vm
 
 
 def printed(script, capsys, *more, given=GIVEN):
@@ -48,7 +47,7 @@ def job_in(commands):
     (start,) = (
         x for x in remote_commands(commands) if x.startswith("python3 jaxdist-job.py start")
     )
-    return shlex.split(start)[6:]
+    return shlex.split(start)[7:]
 
 
 def test_a_dry_run_prints_every_command_and_runs_none(script, capsys):
@@ -65,10 +64,10 @@ def test_a_dry_run_prints_every_command_and_runs_none(script, capsys):
     assert commands[1] == [
         "gcloud", "compute", "tpus", "queued-resources", "create", "demo", "--node-id=demo",
         "--zone=europe-west4-b", "--accelerator-type=v5litepod-8",
-        "--runtime-version=v2-alpha-tpuv5-lite", "--labels=created-by=jaxdist",
+        "--runtime-version=v2-alpha-tpuv5-lite", "--labels=created-by=jaxdist", "--valid-until-duration=6h",
     ]  # fmt: skip
     installation = "pip install --quiet -c constraints.txt -e '.[tpu,stores,pretrained]' gcsfs"
-    assert any(x.endswith(installation) for x in remote_commands(commands))
+    assert any(f"{installation} && " in x for x in remote_commands(commands))
     assert job_in(commands) == ["jaxdist", "train", "configs/digits_gossip.py", *GIVEN[:2]]
     *of_tpu, make, fetch = commands
     assert all("--zone=europe-west4-b" in x for x in of_tpu)
@@ -119,9 +118,9 @@ def assert_fine_tunes_on_two_slices(commands, job):
     assert not any(word.startswith("--node-id") for word in create)  # gcloud takes only one of both
     assert all({"--node=all", "--worker=all"} <= {*x} for x in queued if x[0] in ("ssh", "scp"))
     assert any(",pretrained]" in x for x in remote_commands(queued))
-    assert ["scp", options[options.index("--file") + 1], "chat:jaxdist-checkout/"] in [
-        x[:3] for x in queued
-    ]
+    data = options[options.index("--file") + 1]
+    targets = [x[6].removesuffix(":jaxdist-checkout/") for x in commands if x[4:6] == ["scp", data]]
+    assert targets == ["chat-0", "chat-1"]
     assert queued[-1][0] == "delete"
 
 
@@ -143,14 +142,16 @@ def test_the_page_streams_imagenet_from_a_bucket(script, capsys):
     assert "--data-dir gs://BUCKET/tensorflow_datasets --streaming" in " ".join(job)
 
 
-def test_the_commands_without_the_script_do_the_same(tmp_path):
-    section = PAGE.read_text().split("## Without the script")[1]
-    stubs = r"""git() { :; }; gcloud() { printf '%s\0' gcloud "$@"; printf '\0'; }; """
-    code = stubs + "".join(re.findall(r"```bash\n(.*?)```", section, re.S))
+def test_the_page_begins_with_three_commands_for_a_vm_that_exists(tmp_path):
+    stubs = r"""NAME=a ZONE=b URL=c; gcloud() { printf '%s\0' "$@"; printf '\0'; }; """
+    code = stubs + re.search(r"```bash\n(.*?)```", PAGE.read_text(), re.S)[1]
     calls = subprocess.check_output(["bash", "-euc", code], cwd=tmp_path, text=True).split("\0\0")
     commands = [call.split("\0") for call in calls if call]
-    job = remote_commands(commands)[-1].partition(".venv/bin/")[2].split()
-    assert_fine_tunes_on_two_slices(commands, job)
+    assert all("--worker=all" in x for x in commands[:2])
+    install, doctor = remote_commands(commands)
+    assert "jaxdist[tpu,stores] @ git+c" in shlex.split(install)
+    assert doctor.endswith("/jaxdist doctor --train --speed --report report.md")
+    assert commands[2][3:5] == ["scp", "a:report.md"]
 
 
 def test_launch_addresses_several_slices_like_the_script(script, capsys):
@@ -172,6 +173,7 @@ def test_launch_addresses_several_slices_like_the_script(script, capsys):
         (["--data", "missing.jsonl"], "expected a file or a folder"),
         (["--script", "missing.py"], "expected a Python file"),
         (["--dry-run", "--data", "en/train.txt", "de/train.txt"], "both would have the same name"),
+        (["--accelerator", "v6e-8"], "write --runtime v2-alpha-tpuv6e"),
         (["--hf-token"], "there is no token here"),
         (["--", "--workdir", "runs/a"], "write it before --"),
     ],
@@ -198,3 +200,34 @@ def test_a_spot_tpu_without_a_bucket_gets_a_warning(script, capsys):
     assert not capsys.readouterr().err
     script.main([*GIVEN[2:], "--spot", "--dry-run"])
     assert "a preemption deletes the disks" in capsys.readouterr().err
+
+
+def test_further_flags_reach_their_commands_of_gcloud(script, capsys):
+    flags = "--create-flags=--labels team=a --reserved --valid-until-duration=2d"
+    options = [flags, "--ssh-flags=--tunnel-through-iap", "--track", "alpha"]
+    _, commands = printed(script, capsys, *options, given=GIVEN[2:])
+    assert commands[1][-3:] == [
+        "--labels=created-by=jaxdist,team=a",
+        "--reserved",
+        "--valid-until-duration=2d",
+    ]
+    for command in (x for x in commands if x[0] == "gcloud"):
+        assert command[1] == "alpha"
+        assert ("--tunnel-through-iap" in command) == (command[5] in ("ssh", "scp"))
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+def test_the_options_of_a_config_are_checked_without_building_it(tmp_path, capsys):
+    config = tmp_path / "mine.py"
+    config.write_text("def experiment(*, steps: int = 1):\n    raise SystemExit('built')\n")
+    command = [*GIVEN, "--config", str(config), "--dry-run", "--"]
+    with pytest.raises(SystemExit, match="--stpes"):
+        tpu_vm.main([*command, "--stpes", "3"])
+    assert not capsys.readouterr().out
+    assert tpu_vm.main([*command, "--steps", "3", "--resume", "must", "--save-every", "2"]) == 0
+    assert not capsys.readouterr().err
+
+    config.write_text("import only_on_the_hosts")
+    assert tpu_vm.main([*command, "--steps", "3"]) == 0
+    assert "cannot be checked here" in capsys.readouterr().err

@@ -1,6 +1,5 @@
 """The script for TPU VMs really runs its jobs, on a stand-in for gcloud, and survives a lost connection."""
 
-import importlib.util
 import json
 import os
 import signal
@@ -9,7 +8,9 @@ import sys
 
 import pytest
 import runs
+import tpu_vm
 from stand_ins import gcloud
+from tpu_launcher import pipeline
 
 SCRIPT = runs.ROOT / "examples" / "tpu_vm.py"
 TPU = ["--name", "demo", "--zone", "here", "--runtime", "image"]
@@ -47,19 +48,16 @@ def cloud(tmp_path, monkeypatch):
 
 @pytest.fixture
 def script(monkeypatch):
-    spec = importlib.util.spec_from_file_location("tpu_vm", SCRIPT)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    monkeypatch.setattr(module, "POLL_SECONDS", 0)
-    monkeypatch.setattr(module, "FAILURE_SECONDS", 0)
+    monkeypatch.setattr(pipeline, "POLL_SECONDS", 0)
+    monkeypatch.setattr(pipeline, "FAILURE_SECONDS", 0)
     # Most jobs need nothing of the checkout, which takes a second to send.
-    list_files = module.list_files_to_send
+    list_files = pipeline.list_files_to_send
     monkeypatch.setattr(
-        module,
+        pipeline,
         "list_files_to_send",
         lambda options: {k: x for k, x in list_files(options).items() if k.startswith("user/")},
     )
-    return module
+    return tpu_vm
 
 
 def job_command(cloud, *options, hosts=TWO_HOSTS, words=()):
@@ -314,3 +312,23 @@ def test_data_replace_what_a_failed_job_has_written_only_on_request(cloud, scrip
     assert run("--stages", "train")[0] == ["step ++"]
     run("--stages", "data")
     assert run()[0] == ["step +"]
+
+
+@pytest.mark.parametrize("word", ["tar ", pytest.param("job.py start", marks=pytest.mark.slow)])
+def test_a_slice_that_gcloud_skips_is_noticed_and_the_same_command_continues(
+    cloud, script, capfd, word
+):
+    (cloud / "skip").write_text(word)
+    command = job_command(cloud, "--slices", "2", hosts=ONE_HOST)
+    assert script.main(command) == 1
+    assert "only 1 of 2 hosts have answered" in capfd.readouterr().err
+    assert (cloud / "tpu.json").exists()
+    assert script.main(command) == 0
+    assert starts(cloud) == ["demo-0-w-0", "demo-1-w-0"]
+
+
+@pytest.mark.slow
+def test_a_job_has_a_compilation_cache(cloud, script, capfd, tmp_path):
+    (tmp_path / "job.py").write_text("import os; print(os.environ['JAX_COMPILATION_CACHE_DIR'])")
+    assert script.main(job_command(cloud, hosts=ONE_HOST)) == 0
+    assert f"{cloud}/hosts/demo-w-0/jaxdist-compiled" in capfd.readouterr().out.splitlines()

@@ -9,6 +9,7 @@ over loopback. The bucket gs://NAME is the folder FOLDER/buckets/NAME, for `gclo
 These files in FOLDER plant faults:
 
     drop     each line is a word; the next ssh command with that word loses its connection after 0.5 s
+    skip     each line is a word; the next ssh command with that word skips the last host, and succeeds
     states   each line is a state of the TPU; `describe` takes one at a time, and keeps the last
 """
 
@@ -104,12 +105,16 @@ def describe(state, flags):
 
 
 def select_homes(state, node, flags):
-    if flags["worker"] == "all":
+    if flags.get("node") == "all":
         return sorted(state.glob("hosts/*"))
+    if flags["worker"] == "all":
+        return sorted(state.glob(f"hosts/{node}-w-*"))
     return [state / "hosts" / f"{node}-w-{flags['worker']}"]
 
 
 def ssh(state, homes, command):
+    if take_line(state / "skip", lambda word: word in command):
+        homes = homes[:-1]
     drops = take_line(state / "drop", lambda word: word in command)
 
     def run_on_host(index):
@@ -157,6 +162,9 @@ def main(state, arguments):
         return create(state, name, flags)
     if not (state / "tpu.json").exists():
         sys.exit(f"ERROR: NOT_FOUND: {name}")
+    if words[2:4] == ["tpu-vm", "describe"]:
+        endpoints = [{"ipAddress": "127.0.0.1"} for _ in state.glob(f"hosts/{name}-w-*")]
+        return print(json.dumps({"networkEndpoints": endpoints}))
     if action == "describe":
         return describe(state, flags)
     if action == "delete":

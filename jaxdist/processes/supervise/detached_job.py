@@ -215,19 +215,21 @@ def write_atomically(file: Path, text: str) -> None:
 
 
 def main(action: str, *arguments: str) -> None:
-    """Carries out an action.
+    """Carries out an action, and confirms that with a last record.
 
-    These are `status`, `start ID VERSION FOLDER COMMAND...`, `follow ID`, `stop SECONDS`, `close ID`,
+    These are `status`, `start ID VERSION CACHE FOLDER COMMAND...`, `follow ID`, `stop SECONDS`, `close ID`,
     `list-outputs NAME...` and `remove-data FOLDER NAME...`.
     """
     if action == "status":
         send_status(CURRENT)
     elif action == "start":
-        job_id, version, folder, *command = arguments
+        job_id, version, cache, folder, *command = arguments
+        os.environ["JAX_COMPILATION_CACHE_DIR"] = os.path.expanduser(cache)
         start(job_id, version, folder, command)
         send_status(JOBS / job_id)
     elif action == "supervise":
         supervise(JOBS / arguments[0], Path(arguments[1]))
+        return  # Its output is the log of the job.
     elif action == "follow":
         follow(JOBS / arguments[0])
     elif action == "stop":
@@ -242,6 +244,7 @@ def main(action: str, *arguments: str) -> None:
         remove_data(Path.home() / folder, names)
     else:
         sys.exit(f"{action}: expected an action that main() of {__file__} names")
+    send(is_last=True)
 
 
 if __name__ == "__main__":

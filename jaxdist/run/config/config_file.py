@@ -181,6 +181,11 @@ def read(
     )
 
 
+def check_options(build: Callable[..., Any], path: str, arguments: Sequence[str]) -> None:
+    """Rejects unknown options and invalid values as `read` does, but does not call the config's function."""
+    _check_values(path, _parse_options(build, path, arguments, None))
+
+
 def _parse_options(
     build: Callable[..., Any],
     path: str,

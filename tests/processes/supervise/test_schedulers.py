@@ -1,6 +1,5 @@
 """What `jaxdist launch --on SITE --dry-run` prints: text that a shell and Kubernetes read as meant."""
 
-import importlib.util
 import itertools
 import json
 import re
@@ -11,6 +10,7 @@ from unittest import mock
 
 import pytest
 import runs
+import tpu_vm
 
 from jaxdist.cli import accelerators, main
 from jaxdist.processes.lifecycle import protocol
@@ -40,14 +40,10 @@ def test_a_tpu_vm_gets_the_command_that_the_example_script_runs(capsys):
     assert words[7] == "--worker=all"
     inside = words[8].removeprefix("--command=")
     assert shlex.split(inside.split(" && ")[-1]) == ["jaxdist", *NASTY]
-    path = runs.ROOT / "examples" / "tpu_vm.py"
-    spec = importlib.util.spec_from_file_location("tpu_vm", path)
-    script = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(script)
     given = ["--name", "demo", "--zone", "here", "--accelerator", "a", "--runtime", "r"]
     given += ["--stages", "train", "--dry-run"]
     given += ["--config", "c.py", "--workdir", "d"]
-    assert script.main([*given, "--", "--steps", "3"]) == 0
+    assert tpu_vm.main([*given, "--", "--steps", "3"]) == 0
     calls = [shlex.split(line, comments=True) for line in capsys.readouterr().out.splitlines()]
     (start,) = (call for call in calls if call and " start " in call[-1])
     assert start[:8] == words[:8]
