@@ -74,6 +74,8 @@ jobs:
           python-version: "3.13"
       - run: pip install '.[test]'
       - run: python -m pytest -n 2
+      - run: .ci/notebooks
+        if: ${{ !cancelled() }}
 
   full:
     name: Every case, part ${{ matrix.part }}

@@ -17,7 +17,8 @@ EXAMPLES = runs.ROOT / "examples"
 # The first prints its devices and its time, so test_readme.py checks it. The second has test_tpu_vm.py.
 TESTED_ELSEWHERE = {"digits_gossip", "tpu_vm"}
 SCRIPTS = {path.stem: path for path in EXAMPLES.glob("*.py") if path.stem not in TESTED_ELSEWHERE}
-NOTEBOOKS = sorted(EXAMPLES.glob("*.ipynb"))
+# .ci/notebooks runs the report.
+NOTEBOOKS = sorted({*EXAMPLES.glob("*.ipynb")} - {EXAMPLES / "hardware_report.ipynb"})
 QUICK = {"quickstart"}
 NUMBER = r"\d+(?:\.\d+)?(?:e-?\d+)?"
 
