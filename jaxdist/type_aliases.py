@@ -23,8 +23,9 @@ Schedule = Callable[[Any], Any]
 StrPath = str | os.PathLike[str]
 # Shows one message to the user.
 Log = Callable[[str], None]
-# Whether a run may, must or must not resume from a checkpoint, or replaces the run in its folder.
-Resume = Literal["auto", "must", "never", "overwrite"]
+# Whether a run may, must or must not resume from a checkpoint, replaces the run in its folder, or
+# continues it with a change of its result.
+Resume = Literal["auto", "must", "never", "overwrite", "force"]
 # Whether a sweep rejects or replaces the runs whose experiment has changed.
 SweepResume = Literal["auto", "overwrite"]
 # The metrics of one step by their names, as in a line of metrics.jsonl.

@@ -38,8 +38,7 @@ def run(
     from jaxdist.run.checks.evaluation_data import check_evaluation_data
     from jaxdist.run.checks.task import check_next_step, check_start
     from jaxdist.run.config import config_file, data_summary, flag_names, operational
-    from jaxdist.run.identity import changed_runs
-    from jaxdist.run.identity.existing_run import read_matching_record
+    from jaxdist.run.identity import comparison, messages
     from jaxdist.run.loop.history import is_run_finished
     from jaxdist.run.loop.unused_steps import describe_unused_steps
     from jaxdist.run.privacy.planning import fill_in_clip_norm
@@ -63,17 +62,13 @@ def run(
         check_next_step(batch, trainer, state)
         trainer.compiled.lower(state, trainer.put_batch(batch))
         if workdir:
-            record = read_matching_record(made, workdir)
-            differences = changed_runs.compare_in_all_processes(
-                made,
-                workdir,
-                record,
-                checked,
-                has_begun=True,
-                is_finished=lambda: is_run_finished(planned, workdir),
+            start = comparison.read_start(made, workdir)
+            compared = comparison.compare_with_run(
+                start, checked, lambda: is_run_finished(planned, workdir)
             )
-            if differences.describe_result():
-                warn(f"the run would continue with a change: {differences.describe_result()}")
+            changed = messages.describe_result(compared.differences)
+            if changed:
+                warn(f"the run would continue with a change: {changed}")
         statement = preview_statement(made, workdir)
     unused_steps = describe_unused_steps(planned)
     if unused_steps:

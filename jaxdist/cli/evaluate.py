@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from jaxdist.cli import accelerators, predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.processes.lifecycle import watchdog
-from jaxdist.processes.supervise import status
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.utils import terminal
 
 
@@ -67,7 +67,7 @@ def run(
             print(
                 "recorded by jd.train; to evaluate it again, write --config FILE with the same experiment"
             )
-            printing.row("step", f"{line['step']} of {status.steps_of(folder)}")
+            printing.row("step", f"{line['step']} of {StoredRun.observe(folder).steps}")
             printing.rows(line)
             return
         watch.enter("restore", 0)

@@ -89,7 +89,8 @@ def run(
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
     from jaxdist.run.export import exported_model, model_folder
-    from jaxdist.run.record.run_folder import FIELDS, read_record
+    from jaxdist.run.record.run_folder import read_record
+    from jaxdist.storage.run_files import FIELDS
 
     if not _is_file(to) and not (transformers or adapter or bfloat16):
         model_folder.check_folder(to)

@@ -105,6 +105,8 @@ def _trace(folder: Path, steps: int, process: int) -> None:
 def rows(seen: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Converts the status of a run to rows of a name and a value."""
     yield "run folder", seen["run_folder"]
+    if "state" in seen:
+        yield "state", seen["state"]
     if (last := seen.get("supervisor")) and last["event"] != "start":
         event, cause = last["event"], last.get("cause")
         yield "supervisor", f"{event}: {cause}" if cause and cause != event else event

@@ -36,9 +36,9 @@ def run(
         those that every config has, such as --save-every; --options FILE reads them from a TOML file
       workdir: the run folder, which can be a gs://, s3:// or file:// URL (default: runs/CONFIG)
       resume: auto resumes if there is a checkpoint; must fails if there is none; never fails if there is
-        one; overwrite replaces the run in the folder
+        one; overwrite replaces the run in the folder; force continues it with a changed experiment
       init_from: start from the checkpoint of another run, which may have other workers or another algorithm
-      init_config: the config of that run, as for jaxdist eval --config
+      init_config: the config of that run, if it has moved and its model is too large for one host
       arguments: the options of the config
 
     Returns:

@@ -9,7 +9,7 @@ from typing import Annotated
 
 from jaxdist.cli.types import FILE, FOLDERS_OR_URLS
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle import goodput
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.processes.supervise import server
 from jaxdist.run.reports import progress, tail_metrics
 from jaxdist.utils import terminal
@@ -104,7 +104,6 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
       text: the address.
       key_file: see `run`.
     """
-    from jaxdist.run.record import run_folder
     from jaxdist.run.reports import comparison, live_page
 
     host, port = server.read_address(text)
@@ -120,9 +119,9 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
         if followed is not known[0][0]:
             for path, lines in followed.values():
                 with contextlib.suppress(Refused):  # Its processes are still starting.
-                    record = run_folder.read_record(path)
+                    stored = StoredRun.read(path)
                     if lines:
-                        made[str(path)] = comparison.Run(lines, record, goodput.read_goodput(path))
+                        made[str(path)] = comparison.make_run(stored, lines)
             known[0] = followed, made
         return known[0][1]
 

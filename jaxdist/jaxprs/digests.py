@@ -63,13 +63,18 @@ def of_array(x: Any) -> str:
     """
     array = on_host(x)
     digest = hashlib.sha256()
-    if array.nbytes <= WHOLE_BYTES:
-        digest.update(array.tobytes())
-    else:  # The array may be memory-mapped from a file of terabytes.
-        size = WHOLE_BYTES // BLOCKS // array.itemsize
-        for start in np.linspace(0, array.size - size, BLOCKS).astype(int).tolist():
-            digest.update(array.flat[start : start + size].tobytes())
+    for block in sample_blocks(array):
+        digest.update(block.tobytes())
     return of_texts([array.dtype, np.shape(x), digest.hexdigest()])
+
+
+def sample_blocks(array: np.ndarray) -> list[np.ndarray]:
+    """All values of a small array, or evenly spaced blocks of one that may be a file of terabytes."""
+    if array.nbytes <= WHOLE_BYTES:
+        return [array.reshape(-1)]
+    size = WHOLE_BYTES // BLOCKS // array.itemsize
+    starts = np.linspace(0, array.size - size, BLOCKS).astype(int).tolist()
+    return [array.flat[start : start + size] for start in starts]
 
 
 def of_all_values(arrays: Sequence[Any]) -> str | None:

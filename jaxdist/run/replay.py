@@ -14,13 +14,14 @@ from jaxdist.data.stream import Stream
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.execution.replay import Replay, check_worker, silence_loss, without_nan_checks
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run import batch_loading
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trainer_of
 from jaxdist.run.record import provenance, run_folder
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state.saved_state import CHECKPOINTS
-from jaxdist.storage import paths
+from jaxdist.storage import paths, run_files
 from jaxdist.tasks.stored_runs import restore_task
 from jaxdist.type_aliases import Log
 from jaxdist.utils.any_mesh import under_any_mesh
@@ -98,7 +99,7 @@ def replay(
         state = _train_until(step - 1, root, experiment, trainer, log)
         replayed = trainer.replay(state, stream.batch(step - 1), worker=worker)
     log(repr(replayed))
-    divergence = DIVERGENCE.match(record.get(run_folder.DIVERGED, ""))
+    divergence = DIVERGENCE.match(record.get(run_files.DIVERGED, ""))
     if divergence and divergence[0] == f"step {step}: worker {worker}" and not replayed.cause:
         warn(
             "the run has diverged at this step, and the replay has not: either the experiment differs from "
@@ -150,7 +151,7 @@ def _spell_experiment(folder: Path, keywords: Mapping[str, Any]) -> str:
 def _choose_step_and_worker(
     record: dict[str, Any], folder: Path, step: int | None, worker: int | None
 ) -> tuple[int, int]:
-    divergence = DIVERGENCE.match(record.get(run_folder.DIVERGED, ""))
+    divergence = DIVERGENCE.match(record.get(run_files.DIVERGED, ""))
     if step is None:
         if divergence is None:
             raise Refused(f"the run in {folder} has not diverged; name a step, as in step=1")
@@ -219,7 +220,7 @@ def _train_until(
             assert restored is not None, "a named step is read or rejected"
             state = restored.state
             batch_loading.resumed_batch(stream, trainer, restored.step, restored.extra)
-        elif run_folder.read_record(folder).get("init_from"):
+        elif StoredRun.read(folder).init_from:
             raise Refused(
                 f"{folder} began from another run, and has no checkpoint before this step"
             )

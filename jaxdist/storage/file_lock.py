@@ -121,6 +121,11 @@ def is_free(file: Path) -> bool:
     return True
 
 
+def is_held(file: Path) -> bool:
+    """Whether a lock file exists, and a process holds it or may hold it."""
+    return file.exists() and not is_free(file)
+
+
 def holder(file: Path) -> str:
     """The `TOKEN` of the process that has locked a file last; empty if there is none."""
     return "".join(_text(file).splitlines()[1:2])

@@ -1,4 +1,20 @@
-"""The names in a run folder that the launcher and the sites also need."""
+"""The names of the files of a run, and of the fields in them that say how far it has come."""
 
 RECORD = "experiment.json"
 CHECKPOINTS = "checkpoints"
+
+# Fields of the record.
+FINGERPRINT = "fingerprint"  # It describes what the run computes.
+FIELDS = "fields"  # The values of the experiment's own fields.
+CHANGES = "changes"  # The steps at which the computation has changed.
+DOUBTS = "doubts"  # The steps at which it may have changed.
+ADJUSTMENTS = "adjustments"  # The steps of changes that leave the computation as it is.
+EXTENDED = "extended"  # The earlier lengths of the run.
+DIVERGED = "diverged"  # The error of a run that has diverged.
+FAILED = "failed"  # The class of the error that has ended the last start.
+OVERWRITTEN = "overwritten"  # It marks a run whose files are being removed.
+# A step, and the value that replaces `IS_LAST` of its checkpoint, as after a change of the patience.
+REVISED_END = "revised_end"
+
+# In the `extra` of a checkpoint: whether the run has ended with it.
+IS_LAST = "is_last"

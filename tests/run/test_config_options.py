@@ -141,7 +141,10 @@ def experiment() -> jd.Experiment:
     assert main.main(words) == 0 == main.main(words)
     assert "first batch" not in capsys.readouterr().out
     record = tmp_path / "run" / run_folder.RECORD
-    record.write_text(record.read_text().replace('"data": "', '"data": "0'))
+    # A run of the first releases has only the hash of its first batch.
+    record.write_text(
+        json.dumps(json.loads(record.read_text()) | {"data": "0", "fingerprint": None})
+    )
     with pytest.warns(jd.ResultWarning, match="the first batch differs"):
         assert main.main(words) == 0
     assert "the first batch differs from the one that this run began" in capsys.readouterr().out

@@ -147,14 +147,14 @@ def test_an_impossible_warm_start_gives_a_one_line_error(finished, tmp_path, cap
         assert not (tmp_path / "run" / "experiment.json").exists()
     code, _, err = shell(capsys, "train", config, "--workers", 6, "--workdir", source)
     assert code == 2
-    assert "--workers was 4 and is 6): choose another folder" in err
+    assert "--workers was 4 and is 6): undo the change, choose another folder" in err
     assert f"--workdir NEW --init-from {source}" in err
     text = config.read_text()
     config.write_text(text.replace("momentum=0.9", "momentum=0.8"))
     code, _, err = shell(capsys, "train", other, *to, "--init-from", source)
     config.write_text(text)
     assert code == 2
-    assert "has changed since" in err
+    assert "the parameters do not fit" in err
 
 
 WITH_DROPOUT = """

@@ -16,9 +16,10 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import goodput, heartbeats, protocol
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.processes.supervise import launch, liveness
 from jaxdist.storage import file_lock, lease, manifest, metric_records, paths
-from jaxdist.storage.run_files import RECORD
+from jaxdist.storage.run_files import RECORD as RECORD
 
 # Processes of a run may be a few steps or calls apart, because calls are queued. A process that lags by this
 # many is behind.
@@ -62,7 +63,7 @@ def read_status(folder: Path, *, now: float) -> dict[str, Any]:
         "supervisor": {name: last[name] for name in ("event", "cause") if name in last} or None,
         **_job(folder, processes, last, now),
         "most_processes": _most_processes(events),
-        "steps": steps_of(folder),
+        "steps": StoredRun.observe(folder).steps,
         "last_checkpoint": last_checkpoint(folder, now),
         "restarts": sum(event["event"] == "start" for event in events[1:]),
         "failures": [{"cause": cause, "count": count} for cause, count in causes.items()],
@@ -163,7 +164,7 @@ def _remote_status(folder: Path, now: float) -> dict[str, Any]:
         "run_folder": str(folder),
         "phase": written.get("phase"),
         "step": max(lines[-1]["step"] if lines else 0, saved, written.get("step", 0)),
-        "steps": steps_of(folder),
+        "steps": StoredRun.observe(folder).steps,
         "last_checkpoint": last_checkpoint(folder, now),
         "writer": {"name": written.get("who"), "seconds_ago": ago} if lock else None,
     }
@@ -227,23 +228,6 @@ def supervisor(folder: Path) -> list[dict[str, Any]]:
         for event in written
         if job(event) == job(written[-1])
     ]
-
-
-def steps_of(folder: Path) -> int | None:
-    """The number of steps of a run, from its record; None if it has none.
-
-    Records of older versions have it only if the config has a keyword `steps`.
-    """
-    file = folder / RECORD
-    if paths.is_remote(folder):
-        text = paths.read(file).decode("utf-8", "replace") if paths.exists(file) else ""
-    else:
-        text = heartbeats.text_of(file, manifest.JSON_BYTES)
-    record = heartbeats.record(text)
-    for values in (record, record.get("keywords")):
-        if isinstance(values, dict) and heartbeats.fits(values, {"steps": int}):
-            return values["steps"]
-    return None
 
 
 def last_checkpoint(folder: Path, now: float) -> dict[str, float] | None:

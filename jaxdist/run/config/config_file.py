@@ -23,7 +23,7 @@ from jaxdist.run.record import (
     unsigned_records,
 )
 from jaxdist.run.record.as_json import as_json
-from jaxdist.storage import home, paths
+from jaxdist.storage import home, paths, run_files
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import data_versions, package_versions, result_warnings
 
@@ -93,7 +93,7 @@ def read_data_version(folder: Path, resume: Resume = "auto") -> int | None:
     if resume == "overwrite" or not paths.exists(folder / run_folder.RECORD):
         return None
     record = run_folder.read_record(folder)
-    if record.get(run_folder.OVERWRITTEN):
+    if record.get(run_files.OVERWRITTEN):
         return None
     version = record.get("data_version", data_versions.FIRST)
     if version not in data_versions.VERSIONS:
@@ -272,7 +272,7 @@ def read_recorded(
     if config is None:
         _check_signed_by_user(folder, record)
     made = read(
-        path, _recorded_arguments(record), keywords=keywords, data_version=read_data_version(folder)
+        path, get_arguments(record), keywords=keywords, data_version=read_data_version(folder)
     )
     made = with_inputs_of(made, folder)
     now = {
@@ -293,7 +293,7 @@ def with_inputs_of(config: Config, folder: Path) -> Config:
     return config._replace(experiment=fitted)
 
 
-def _recorded_arguments(record: Mapping[str, Any]) -> list[str]:
+def get_arguments(record: Mapping[str, Any]) -> list[str]:
     """The command line in a record.
 
     It is not trusted, and is dropped if it has anything but config options.

@@ -52,7 +52,7 @@ def train(
     recorded evaluation, unless it gets a config (`--config FILE`).
 
     A run resumes with other devices, gradient accumulation, saving or logging, and more `steps` extend it. A
-    finished run is never returned for an experiment that would give another result. An unfinished one
+    finished run is rejected for an experiment that is seen to give another result. An unfinished one
     continues with another loss or learning rate, with a `jd.ResultWarning`. docs/resuming.md has the details.
 
     With several processes, all call this function after `jd.processes.initialize()`.
@@ -63,7 +63,7 @@ def train(
         new folder in `runs/` at each call, which suits a notebook; `Outcome.folder` names it.
       resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
         replaces the run in the folder, and keeps your own files there. A restart by `jaxdist launch` or SLURM
-        resumes instead.
+        resumes instead. `"force"` continues the run with any change that keeps the shapes of its state.
       say: the earlier name of `log`.
       log: called with each message for the user, on the first process. By default they are printed.
         Progress is shown by `Experiment.writers` instead.

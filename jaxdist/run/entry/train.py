@@ -9,7 +9,7 @@ from jaxdist.processes import folder_lock, signals
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.identity.existing_run import suggest_fixes
+from jaxdist.run.identity.messages import suggest_new_run
 from jaxdist.run.loop import input_pipeline, outcome, overwrite
 from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.hooks import Hook
@@ -47,7 +47,7 @@ def train(
       folder: the run's folder (see `jaxdist/storage/paths.py`), created if missing. Its files are listed in
         `jaxdist/run/record/run_folder.py`.
       resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
-        replaces the run in the folder; see `overwrite.choose_resume`.
+        replaces the run in the folder; see `overwrite.choose_resume`. `"force"` continues it with any change.
       log: shows a message to the user.
       watch: is notified of each phase of the loop.
       init_from: another run, from whose newest checkpoint a new run starts.
@@ -89,7 +89,6 @@ def train(
 
         stop_requested = stack.enter_context(signals.stop_requested(log))
         store_programs = stack.enter_context(compiled_programs.cached_in(folder))
-        stack.enter_context(run_folder.marking_divergence(folder))
 
         run = prepare(
             config,
@@ -114,6 +113,7 @@ def train(
         watch, read_phase_seconds = throughput.phase_seconds(watch)
         context = context._replace(watch=watch, stop_requested=stop_requested)
         with contextlib.ExitStack() as training:
+            training.enter_context(run_folder.marking_errors(folder, assert_lock_held))
             tracker = training.enter_context(
                 open_tracker(run, context, hooks, after_report_or_save=after_report_or_save)
             )
@@ -155,6 +155,6 @@ def _open_privacy_hook(
     if resume != "overwrite" and paths.exists(context.folder / privacy_status.STATUS_FILE):
         raise Refused(
             f"{context.folder} holds a run with differential privacy, and this experiment has none: turn it "
-            f"on again, {suggest_fixes(config, context.folder)}"
+            f"on again, {suggest_new_run(config)}"
         )
     return contextlib.nullcontext()

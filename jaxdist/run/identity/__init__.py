@@ -1,1 +1,9 @@
-"""Decides whether two runs, processes or sites compute the same experiment."""
+"""Decides whether the run in a folder may continue with an experiment, or be returned as its result.
+
+1. `fingerprint.py` and `field_classes.py` describe an experiment, and a run records that description.
+2. The modules `changed_*.py` list the differences from the record. They reject nothing.
+3. `decision.py` judges each difference by itself, and takes the strictest answer.
+4. `messages.py` words the answer, and `renewed_record.py` records it.
+
+`comparison.py` calls them in this order.
+"""

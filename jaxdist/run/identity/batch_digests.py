@@ -1,22 +1,22 @@
 """Remembers the first batches of a stream whose data a fingerprint cannot see, to compare them later."""
 
+import contextlib
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 
-from jaxdist.checkpoint import step_folders
 from jaxdist.data import Stream
 from jaxdist.errors import Refused
+from jaxdist.processes.lifecycle.stored_run import StoredRun, list_entries
 from jaxdist.run.batch_loading import is_streaming
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity.difference import Difference, Kind, Origin
 from jaxdist.run.identity.handshake import fingerprint
-from jaxdist.run.record.run_folder import Record, recorded_changes
-from jaxdist.run.state.saved_state import CHECKPOINTS
-from jaxdist.storage import manifest
+from jaxdist.storage.run_files import DOUBTS
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.result_warnings import ignore_warnings
 
 EXTRA = "batch_digests"  # The key in the `extra` of a checkpoint.
 MAX_STEPS = 1000
@@ -57,18 +57,6 @@ def _take_step(batches: PyTree, index: int) -> PyTree:
     return jax.tree.map(lambda x: x[index], batches)
 
 
-class Replay(NamedTuple):
-    """The result of reading the batches of a run again.
-
-    Attributes:
-      change: names the first batch that differs; empty if none does.
-      warning: says how many batches of a finished run could not be compared; empty if all were.
-    """
-
-    change: str = ""
-    warning: str = ""
-
-
 def has_unseen_data(experiment: Experiment) -> bool:
     """Whether the fingerprint has only the first batch of the training data."""
     task = experiment.task
@@ -76,36 +64,52 @@ def has_unseen_data(experiment: Experiment) -> bool:
 
 
 def replay_batches(
-    experiment: Experiment, folder: Path, record: Record, *, is_finished: bool
-) -> Replay:
-    """Compares the batches of an experiment with those on which a run was trained."""
+    experiment: Experiment, stored: StoredRun, *, is_finished: bool, is_exact: bool
+) -> list[Difference]:
+    """Compares the batches of an experiment with those on which a run was trained.
+
+    Args:
+      is_finished: whether no device waits, which leaves more time for the comparison.
+      is_exact: whether the same data would have the same bits.
+    """
     stream = experiment.task.stream
-    if not is_finished and (getattr(stream, "not_resumable", "") or is_streaming(stream)):
-        return Replay()
-    last_step = max(step_folders.steps(folder / CHECKPOINTS), default=0)
-    digests = manifest.read_extra(folder / CHECKPOINTS / str(last_step)).get(EXTRA, {})
+    is_costly = getattr(stream, "not_resumable", "") or is_streaming(stream)
+    if not has_unseen_data(experiment) or (is_costly and not is_finished):
+        return []
+
+    last_step = stored.saved_step or 0
+    digests = stored.read_extra(last_step).get(EXTRA, {})
     # The user was told of the changes during the run, and the fingerprint has the batch of step 0.
-    first_step = max([1, *(change["step"] for change in recorded_changes(record))])
-    if record.get("init_from"):  # The earlier steps belong to another run.
-        first_step = max(first_step, min(map(int, digests), default=0))
+    entries = [*stored.changes, *list_entries(stored.record, DOUBTS)]
+    step = max([1, *(entry["step"] for entry in entries)])
+    if stored.init_from:  # The earlier steps belong to another run.
+        step = max(step, min(map(int, digests), default=0))
     deadline = time.monotonic() + (MAX_REPLAY_SECONDS if is_finished else MAX_RESUME_SECONDS)
 
-    step = first_step
-    while str(step) in digests and jax.process_count() == 1 and time.monotonic() < deadline:
-        try:
+    # The step at which a source ends or cannot be read again is where the comparison ends.
+    with contextlib.suppress(Refused), ignore_warnings():
+        while str(step) in digests and jax.process_count() == 1 and time.monotonic() < deadline:
             digest = fingerprint(stream.batch(step))
-            if digest != digests[str(step)]:
-                if digest == fingerprint(stream.batch(step)):
-                    cause = getattr(stream, "why_batches_may_differ", "")
-                    change = f"the training data of step {step + 1}"
-                    return Replay(change=f"{change}; {cause}" if cause else change)
-                break  # The stream is not a function of the step.
-        except Refused:  # The source cannot be read again.
-            break
-        step += 1
-    if step >= last_step or not is_finished:
-        return Replay()
-    return Replay(
-        warning=f"this finished run is kept, but its training data were compared only up to step {step:,} "
-        f"of {last_step:,}; if you have changed them, train in another folder"
+            if digest == digests[str(step)]:
+                step += 1
+                continue
+            if not _repeats_batch(stream, step, digest):
+                break
+            cause = getattr(stream, "why_batches_may_differ", "")
+            description = "; ".join(filter(None, [f"the training data of step {step + 1}", cause]))
+            return [Difference("batches", Kind.RESULT, description, Origin.UNRECORDED, is_exact)]
+
+    if step >= last_step:
+        return []
+    description = (
+        f"this finished run is kept, but its training data were compared only up to step {step:,} of "
+        f"{last_step:,}; if you have changed them, train in another folder"
     )
+    return [Difference("later_batches", Kind.UNCOMPARED, description)]
+
+
+def _repeats_batch(stream: Any, step: int, digest: str) -> bool:
+    """Whether a stream is a function of the step."""
+    stream.batch(0)  # It may remember its latest batch.
+    is_fresh = getattr(stream, "has_fresh_batches", False)
+    return not is_fresh and fingerprint(stream.batch(step)) == digest

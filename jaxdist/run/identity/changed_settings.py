@@ -1,109 +1,207 @@
-"""Finds the fields and options that differ from the record of a run, without tracing anything."""
+"""Lists the fields and options that differ from the record of a run, without tracing anything."""
 
+import inspect
 import os
-from collections.abc import Iterable, Mapping
-from pathlib import Path
+from collections.abc import Iterator, Mapping
+from operator import attrgetter
 from typing import Any, NamedTuple
 
+from jaxdist.execution.loss.mixed_precision import MixedPrecision
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.config import operational
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity import field_classes
-from jaxdist.run.identity.field_classes import FieldClass, classify_field, describe_fields
+from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.field_classes import classify_field, describe_fields
 from jaxdist.run.identity.options import upgrade_signature
-from jaxdist.run.record.as_json import with_defaults
-from jaxdist.run.record.run_folder import FIELDS, FINGERPRINT, Record
+from jaxdist.run.record import config_diff, provenance
+from jaxdist.run.record.as_json import as_json, with_defaults
 from jaxdist.storage import privacy_status
 from jaxdist.utils import data_versions
 
 
-class Change(NamedTuple):
-    """A field or an option with another value than in the record.
+class Settings(NamedTuple):
+    """How the declared settings of an experiment differ from those of a run.
 
     Attributes:
-      field: the name of the field; empty for an option whose values no field has.
-      option: the name of the option; empty for a field whose values no option has.
-      label: what the user calls it.
-      field_class: the class of the field; None if there is no field.
+      differences: those whose kind is known without tracing. An option that has the old and the new value of
+        a field is listed as that field.
+      open_options: the other options of a config, whose effect `changed_options.py` has to find.
+      edits: describes each edit of the config, of its modules and of the small files that it reads.
+      has_other_batch: whether the first batch of a script differs, which `changed_data.py` judges.
     """
 
-    field: str
-    option: str
-    label: str
-    old: Any
-    new: Any
-    field_class: FieldClass | None = None
+    differences: list[Difference]
+    open_options: list[Difference]
+    edits: list[str]
+    has_other_batch: bool = False
 
 
-def describe_changes(changes: Iterable[Change]) -> str:
-    """Names each change with its old and its new value.
+def compare_settings(config: Config, stored: StoredRun) -> Settings:
+    """Compares the fields, the options and the text of a config with those of a run."""
+    edits = provenance.edits(stored.record, {"source": config.source, "modules": config.modules})
+    if bool(stored.source) != bool(config.source):
+        owner = stored.record["config"] or "jd.train"
+        other_owner = Difference("source", Kind.RESULT, f"it holds a run of {owner}")
+        return Settings([other_owner, *_compare_fields(config, stored, [])], [], edits)
 
-    >>> describe_changes([Change("seed", "seed", "--seed", 0, 1)])
-    '--seed was 0 and is 1'
-    """
-    return ", ".join(f"{x.label} was {x.old!r:.300} and is {x.new!r:.300}" for x in changes)
+    options = _compare_options(config, stored)
+    fields = _compare_fields(config, stored, options)
+    matched = {field.option for field in fields}
+    options = [option for option in options if option.name not in matched]
+    if config.source and stored.fingerprint:
+        return Settings(fields, options, edits)
+
+    # Nothing can show that one of the remaining options, or an edit, is harmless.
+    has_other_batch = not config.source and any(option.name == "data" for option in options)
+    if has_other_batch:
+        options = [option for option in options if option.name != "data"]
+    if not config_diff.same_source(stored.source, config.source):
+        description = f"{edits[0]}; the run is too old to show whether that matters"
+        options.append(Difference("source", Kind.RESULT, description))
+    return Settings([*options, *fields], [], edits, has_other_batch)
 
 
-def find_changes(config: Config, folder: Path, record: Record) -> list[Change]:
-    """Lists the changed fields and options. An option that has the values of a field is listed with it."""
+def _compare_fields(
+    config: Config, stored: StoredRun, options: list[Difference]
+) -> list[Difference]:
     new_fields = describe_fields(config.experiment)
-    options = _find_changed_options(config, record)
-    old_fields = record.get(FIELDS)
-    if not isinstance(old_fields, Mapping):
-        old_fields = _infer_old_fields(new_fields, options, folder, record)
+    old_fields = stored.fields or _infer_old_fields(new_fields, options, stored)
+    origin = Origin.UNRECORDED if config.source else Origin.DECLARED
 
-    changes = []
+    fields = []
     for name, new in new_fields.items():
         old = old_fields.get(name, new)
-        if name == "execution.compute_dtype":  # `MixedPrecision` has got more fields.
-            old = with_defaults(old, config.experiment.execution.compute_dtype, new)
+        if old != new and isinstance(old, dict) and name != "execution.model_axes":
+            value = attrgetter(name)(config.experiment)
+            if not isinstance(value, Mapping):  # Its class may have got more fields since.
+                old = with_defaults(old, value, new)
         if old != new:
-            field_class = classify_field(name, has_stop=config.stop is not None)
-            changes.append(Change(name, "", name, old, new, field_class))
+            kind = _classify_change(name, old, new, config, stored)
+            description = _describe_values(name, old, new)
+            fields.append(Difference(name, kind, description, origin, old=old, new=new))
+    return _match_options(fields, options)
 
-    # Two options may have the same values, as in `--epochs 2 --accumulate 2`. The name breaks the tie.
-    for needs_same_name in (True, False):
-        for index, change in enumerate(changes):
-            matches = [x for x in options if (x.old, x.new) == (change.old, change.new)]
-            if needs_same_name:
-                matches = [x for x in matches if _is_named_after(x.option, change.field)]
-            if matches and not change.option:
-                options.remove(matches[0])
-                changes[index] = change._replace(option=matches[0].option, label=matches[0].label)
-    return [*options, *changes]
+
+def _classify_change(name: str, old: Any, new: Any, config: Config, stored: StoredRun) -> Kind:
+    if name == "steps" and new < old:
+        saved_step = stored.saved_step or 0
+        # An extension that has saved nothing can be taken back.
+        is_ahead = new > saved_step or (new == saved_step and new in stored.earlier_lengths)
+        if not is_ahead or config.experiment.joint is not None:
+            return Kind.TOO_SHORT
+
+    if name == "execution.compute_dtype":
+        before = old if isinstance(old, dict) else as_json(MixedPrecision(old))
+        after = new if isinstance(new, dict) else as_json(MixedPrecision(new))
+        changed = {key for key in after if before.get(key) != after[key]}
+        # The release that brought this field also brought the loss scale.
+        was_unscaled = "execution.compiler_options" not in stored.fields
+        if was_unscaled and after["loss_scale"] is None:
+            changed.discard("loss_scale")
+        if changed <= {"loss_scale", "keep_batch"}:
+            return Kind.ADJUSTABLE if changed else Kind.EXECUTION
+    return classify_field(name, has_stop=config.stop is not None)
+
+
+def _match_options(fields: list[Difference], options: list[Difference]) -> list[Difference]:
+    """Gives each field the option that is named after it, and has its old and its new value."""
+    matched = []
+    for field in fields:
+        for option in options:
+            has_values = (option.old, option.new) == (field.old, field.new)
+            if has_values and _is_named_after(option.name, field.name):
+                field = option._replace(name=field.name, kind=field.kind)
+        matched.append(field)
+    return matched
 
 
 def _is_named_after(option: str, field: str) -> bool:
     return option in (field, field.rpartition(".")[2])
 
 
-def _find_changed_options(config: Config, record: Record) -> list[Change]:
-    new = config.keywords
-    old = record["keywords"]
+def _compare_options(config: Config, stored: StoredRun) -> list[Difference]:
+    """The options that differ. Each counts as a change of the result until its effect is known."""
+    new = get_own_options(config)
+    old = stored.keywords
     if not config.source:
         old = upgrade_signature(old, config)
     old = with_defaults(old, config.experiment, new)
     if not config.source:
         old = _flatten_signature(old)
-        new = _flatten_signature(new)
-        if FINGERPRINT in record:  # It covers the evaluations and the stopping criterion.
+        # A field that was set and no longer exists is a change.
+        new = {name: None for name in old if name.startswith("execution.")} | _flatten_signature(
+            new
+        )
+        if stored.fingerprint:  # It covers the evaluations and the stopping criterion.
             del new["evaluations"], new["stop"]
-
-    if not config.source:  # A field that was set and no longer exists is a change.
-        new = {name: None for name in old if name.startswith("execution.")} | new
 
     # Release 0.4 has recorded a clipping norm of 1 for the default, which its runs keep.
     has_released_norm = config.data_version == data_versions.FIRST and old.get("clip_norm") == 1
     if has_released_norm and "total_epsilon" in old and new.get("clip_norm") is None:
         old = old | {"clip_norm": None}
 
-    changes = []
+    options = []
+    for name, before, after in _pair_values(old, new, is_nested=bool(config.source)):
+        if before != after and not _are_same_files(before, after):
+            description = _describe_option(config, name, before, after)
+            options.append(
+                Difference(name, Kind.RESULT, description, old=before, new=after, option=name)
+            )
+    return options
+
+
+def _pair_values(
+    old: Mapping[str, Any], new: Mapping[str, Any], *, is_nested: bool, prefix: str = ""
+) -> Iterator[tuple[str, Any, Any]]:
+    """The name and both values of each option. With `is_nested`, each field of a dataclass is an option."""
     for name in sorted(old.keys() & new.keys()):
-        label = name
-        if config.source:
-            label = "--" + aliases(new).get(name, name).replace("_", "-")
-        if old[name] != new[name] and not _are_same_files(old[name], new[name]):
-            changes.append(Change("", name, label, old[name], new[name]))
-    return changes
+        if is_nested and _have_same_keys(old[name], new[name]):
+            yield from _pair_values(old[name], new[name], is_nested=True, prefix=f"{prefix}{name}.")
+        else:
+            yield prefix + name, old[name], new[name]
+
+
+def _have_same_keys(old: Any, new: Any) -> bool:
+    return isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys()
+
+
+def get_own_options(config: Config) -> dict[str, Any]:
+    """The options of a config without the operational ones, which only set fields."""
+    if config.function is None:
+        return config.keywords
+    parameters = inspect.signature(config.function).parameters
+    own_options, _ = operational.split_keywords(config.keywords, parameters)
+    return own_options
+
+
+def _describe_option(config: Config, name: str, old: Any, new: Any) -> str:
+    if config.source:
+        flag = aliases(config.keywords).get(name, name).replace("_", "-")
+        return _describe_values(f"--{flag}", old, new)
+    if name != "parameters":
+        return _describe_values(name, old, new)
+
+    old_size, new_size = (str(x).rpartition(",")[0] for x in (old, new))
+    if old_size != new_size:
+        return f"the parameters were {old_size} arrays and are {new_size}"
+    return (
+        "the parameters have other shapes, dtypes or names; nn.remat renames a module unless it has a "
+        "name="
+    )
+
+
+def _describe_values(label: str, old: Any, new: Any) -> str:
+    """Names an old and a new value.
+
+    >>> _describe_values("keep", {"newest": 2, "every": None}, {"newest": 2, "every": 10})
+    'keep.every was None and is 10'
+    """
+    if _have_same_keys(old, new):
+        names = [name for name in new if old[name] != new[name]]
+        return ", ".join(_describe_values(f"{label}.{x}", old[x], new[x]) for x in names)
+    return f"{label} was {old!r:.300} and is {new!r:.300}"
 
 
 def _are_same_files(old: Any, new: Any) -> bool:
@@ -129,7 +227,7 @@ def _flatten_signature(signature: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _infer_old_fields(
-    new_fields: Mapping[str, Any], options: list[Change], folder: Path, record: Record
+    new_fields: Mapping[str, Any], options: list[Difference], stored: StoredRun
 ) -> dict[str, Any]:
     """What is known of the fields of a run of release 0.4.0 or earlier, which recorded only options.
 
@@ -140,9 +238,9 @@ def _infer_old_fields(
         for name, value in new_fields.items():
             if _is_named_after(option.option, name) and option.new == value:
                 old_fields[name] = option.old
-    if "steps" in record:
-        old_fields["steps"] = record["steps"]
-    status = privacy_status.read(folder).get(privacy_status.PRIVACY)
+    if "steps" in stored.record:
+        old_fields["steps"] = stored.steps
+    status = privacy_status.read(stored.folder).get(privacy_status.PRIVACY)
     if status:
         old_fields["privacy.epsilon"] = status["planned_epsilon"]
         old_fields["privacy.delta"] = status["delta"]

@@ -1,99 +1,77 @@
-"""Classifies each field of an experiment by what a change of it means for a run that has begun.
+"""Classifies each field of an experiment by what a change of it means for a run that has begun."""
 
-| class      | an unfinished run          | a finished run |
-|------------|----------------------------|----------------|
-| monitoring | resumes                    | is complete    |
-| execution  | resumes, and records it    | is complete    |
-| length     | takes the new length       | is extended    |
-| adjustable | resumes with a warning     | is rejected    |
-| result     | is rejected                | is rejected    |
-"""
-
-import enum
 from collections.abc import Sequence
 from typing import Any
 
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity.difference import Kind
 from jaxdist.run.record.as_json import as_json
-
-
-class FieldClass(enum.Enum):
-    """A row of the table above."""
-
-    MONITORING = "monitoring"
-    EXECUTION = "execution"
-    LENGTH = "length"
-    ADJUSTABLE = "adjustable"
-    RESULT = "result"
-
-
-MONITORING, EXECUTION, LENGTH, ADJUSTABLE, RESULT = FieldClass
 
 # Records store these names. A test fails for a field that has no row.
 FIELD_CLASSES = {
-    "algorithm": RESULT,
-    "task": RESULT,
-    "steps": LENGTH,
-    "workers": RESULT,
-    "seed": RESULT,
-    "evaluate_every": MONITORING,
-    "save_every": MONITORING,
-    "report_every": MONITORING,
-    "steps_per_call": EXECUTION,
-    "resident": EXECUTION,
-    "keep": MONITORING,
-    "stop": RESULT,
-    "writers": MONITORING,
-    "schedules": MONITORING,
-    "profile": MONITORING,
-    "peak_flops": MONITORING,
-    "callbacks": MONITORING,
-    "evaluate_workers": MONITORING,
-    "execution.accumulate": EXECUTION,
-    "execution.compute_dtype": RESULT,
-    "execution.batch_axes": EXECUTION,
-    "execution.reproducible": EXECUTION,
-    "execution.model_axes": EXECUTION,
-    "execution.fsdp": EXECUTION,  # The size of that one among the `model_axes`.
-    "execution.sharding": EXECUTION,
-    "execution.overlap": EXECUTION,
-    "execution.clock": RESULT,
-    "execution.network": RESULT,
-    "execution.bucket_bytes": EXECUTION,
-    "execution.finite": MONITORING,
-    "execution.gradient_norm": MONITORING,
-    "execution.learning_rate": MONITORING,
-    "execution.metrics": MONITORING,
-    "execution.spread_examples": EXECUTION,
-    "execution.compiler_options": EXECUTION,
-    "joint": RESULT,
-    "joint.folder": EXECUTION,
-    "joint.site": RESULT,
-    "joint.sites": RESULT,
-    "joint.deadline_seconds": EXECUTION,
-    "joint.compressor": RESULT,
-    "joint.workers": RESULT,
-    "joint.topology": RESULT,
-    "joint.quorum": ADJUSTABLE,
-    "joint.round_seconds": ADJUSTABLE,
-    "joint.key_file": EXECUTION,
-    "joint.weight": ADJUSTABLE,
-    "joint.min_sites": EXECUTION,
-    "joint.share_metrics": MONITORING,
-    "joint.min_examples": MONITORING,
-    "joint.wait_for_restart": EXECUTION,
-    "joint.initial_sites": EXECUTION,
-    "joint.route": EXECUTION,
-    "joint.signing_key_file": EXECUTION,
-    "joint.members_file": EXECUTION,
-    "joint.continue_from": EXECUTION,  # The shared folder compares the training in it.
-    "joint.continue_at": RESULT,
-    "privacy": RESULT,
-    "privacy.epsilon": ADJUSTABLE,
-    "privacy.delta": RESULT,
-    "privacy.clip_norm": RESULT,
-    "privacy.ledger": EXECUTION,
-    "privacy.total_epsilon": EXECUTION,
+    "algorithm": Kind.RESULT,
+    "task": Kind.RESULT,
+    "steps": Kind.LENGTH,
+    "workers": Kind.RESULT,
+    "seed": Kind.RESULT,
+    "evaluate_every": Kind.MONITORING,
+    "save_every": Kind.MONITORING,
+    "report_every": Kind.MONITORING,
+    "steps_per_call": Kind.EXECUTION,
+    "resident": Kind.EXECUTION,
+    "keep": Kind.MONITORING,
+    "stop": Kind.RESULT,
+    "writers": Kind.MONITORING,
+    "schedules": Kind.MONITORING,
+    "profile": Kind.MONITORING,
+    "peak_flops": Kind.MONITORING,
+    "callbacks": Kind.MONITORING,
+    "evaluate_workers": Kind.MONITORING,
+    "execution.accumulate": Kind.EXECUTION,
+    "execution.compute_dtype": Kind.RESULT,
+    "execution.batch_axes": Kind.EXECUTION,
+    "execution.reproducible": Kind.EXECUTION,
+    "execution.model_axes": Kind.EXECUTION,
+    "execution.fsdp": Kind.EXECUTION,  # The size of that one among the `model_axes`.
+    "execution.sharding": Kind.EXECUTION,
+    "execution.overlap": Kind.EXECUTION,
+    "execution.clock": Kind.RESULT,
+    "execution.network": Kind.RESULT,
+    "execution.bucket_bytes": Kind.EXECUTION,
+    "execution.finite": Kind.MONITORING,
+    "execution.gradient_norm": Kind.MONITORING,
+    "execution.learning_rate": Kind.MONITORING,
+    "execution.metrics": Kind.MONITORING,
+    "execution.spread_examples": Kind.EXECUTION,
+    "execution.compiler_options": Kind.EXECUTION,
+    "joint": Kind.AGREEMENT,
+    "joint.folder": Kind.EXECUTION,
+    "joint.site": Kind.AGREEMENT,
+    "joint.sites": Kind.AGREEMENT,
+    "joint.deadline_seconds": Kind.EXECUTION,
+    "joint.compressor": Kind.AGREEMENT,
+    "joint.workers": Kind.AGREEMENT,
+    "joint.topology": Kind.AGREEMENT,
+    "joint.quorum": Kind.ADJUSTABLE,
+    "joint.round_seconds": Kind.ADJUSTABLE,
+    "joint.key_file": Kind.EXECUTION,
+    "joint.weight": Kind.ADJUSTABLE,
+    "joint.min_sites": Kind.EXECUTION,
+    "joint.share_metrics": Kind.MONITORING,
+    "joint.min_examples": Kind.MONITORING,
+    "joint.wait_for_restart": Kind.EXECUTION,
+    "joint.initial_sites": Kind.EXECUTION,
+    "joint.route": Kind.EXECUTION,
+    "joint.signing_key_file": Kind.EXECUTION,
+    "joint.members_file": Kind.EXECUTION,
+    "joint.continue_from": Kind.EXECUTION,  # The shared folder compares the training in it.
+    "joint.continue_at": Kind.AGREEMENT,
+    "privacy": Kind.AGREEMENT,
+    "privacy.epsilon": Kind.ADJUSTABLE,
+    "privacy.delta": Kind.AGREEMENT,
+    "privacy.clip_norm": Kind.AGREEMENT,
+    "privacy.ledger": Kind.EXECUTION,
+    "privacy.total_epsilon": Kind.EXECUTION,
 }
 # These fields are made of functions, so the fingerprint compares them.
 FINGERPRINTED = "algorithm", "task", "stop"
@@ -101,10 +79,10 @@ FINGERPRINTED = "algorithm", "task", "stop"
 SEEN_BY_STOP = "evaluate_every", "evaluate_workers", "joint.share_metrics", "joint.min_examples"
 
 
-def classify_field(name: str, *, has_stop: bool) -> FieldClass:
+def classify_field(name: str, *, has_stop: bool) -> Kind:
     """The class of a field in an experiment with or without a stopping criterion."""
     if has_stop and name in SEEN_BY_STOP:
-        return ADJUSTABLE
+        return Kind.ADJUSTABLE
     return FIELD_CLASSES[name]
 
 

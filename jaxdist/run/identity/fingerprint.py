@@ -39,6 +39,7 @@ from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity.changed_step import describe_step
+from jaxdist.run.identity.sketches import SKETCHES, sketch_tree
 from jaxdist.run.record.as_json import as_json
 from jaxdist.tasks import evaluation as evaluations_of
 from jaxdist.utils import compat
@@ -61,6 +62,8 @@ NAMED_ARRAYS = "named_arrays"
 EVALUATION_ROWS = "evaluation_rows"  # The size of the first batch of each evaluation.
 # It stands for the checksum of examples that are too large to be read whole.
 SAMPLED_ONLY = "sampled"
+BATCH_PARTS = {"batch", "batch_of_worker_0"}
+DATA_PARTS = {*BATCH_PARTS, "examples", "evaluation_data"}
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # elements sampled from each parameter, and indices from each shard
 
@@ -72,6 +75,7 @@ def of(config: Config, checked: Checked) -> Fingerprint:
     stream = experiment.task.stream
     made: Fingerprint = {
         "versions": versions(),
+        "chip": jax.local_devices()[0].device_kind,
         "parameters": _of_parameters(experiment, checked.initial),
         "stream": digests.of_function(stream.batch) if _is_users(stream) else "",
         "stop": digests.of_function(config.stop),
@@ -80,33 +84,38 @@ def of(config: Config, checked: Checked) -> Fingerprint:
             _list_settings(x.compute) for _, x in sorted(experiment.task.evaluations.items())
         ),
     }
+    arrays = {}
     if isinstance(stream, Stream):
         # One digest for all shards, of which there may be millions.
         sizes = np.array([*map(len, stream.shards)])
         shards = np.concatenate([shard[:SAMPLED] for shard in stream.shards[:MOST_SHARDS]])
         made["stream"] += digests.of_function(stream.visit)
-        made["examples"] = _of_tree([stream.examples, sizes, shards])
+        arrays["examples"] = [stream.examples, sizes, shards]
         made |= _of_large_arrays(ALL_EXAMPLES, stream.examples)
     if experiment.task.data_digest:
         made["data"] = experiment.task.data_digest()
     # A process may read the rows of its own workers only. What it has not read is not compared.
     if has_all:
-        made["batch"] = _of_tree(checked.loaded)
+        arrays["batch"] = checked.loaded
     if has_all or (checked.has_first and not isinstance(stream, ProcessLocal)):
-        made["batch_of_worker_0"] = _of_tree(jax.tree.map(_first_row, checked.loaded))
+        arrays["batch_of_worker_0"] = jax.tree.map(_first_row, checked.loaded)
     if has_all or not any(x.per_worker for x in experiment.task.evaluations.values()):
         evaluations = experiment.task.evaluations
         data = {
             n: (x.batch, list_examples(evaluations[n].batches))
             for n, x in checked.evaluations.items()
         }
-        made["evaluation_data"] = _of_tree(data)
+        arrays["evaluation_data"] = data
         made |= _of_large_arrays("all_evaluation_data", [x for _, x in data.values()])
         made[EVALUATION_ROWS] = [
             [list(np.shape(x)[:2]) for x in jax.tree.leaves(batch)[:1]]
             for batch, _ in data.values()
         ]
         made["evaluation_sizes"] = {name: _list_sizes(x.batches) for name, x in evaluations.items()}
+    made |= {name: _of_tree(tree) for name, tree in arrays.items()}
+    # Unlike a digest, a sketch is a statistic of the data.
+    if experiment.privacy is None and experiment.joint is None:
+        made[SKETCHES] = {name: sketch_tree(tree) for name, tree in arrays.items()}
     made[BATCH_SIZE] = count_examples(checked.batch)
     synchronization = experiment.algorithm.synchronization
     if synchronization is not None:
@@ -158,30 +167,24 @@ def _use_plain_precision(experiment: Experiment, checked: Checked) -> Checked:
         return checked._replace(trainer=trainer_of(experiment, mesh=checked.trainer.mesh))
 
 
-def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Names the parts that differ, with what is known of the old and the new values.
+def describe_part(part: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
+    """Names a part that differs, with what is known of its old and its new values.
 
-    >>> described(["step", "batch"], {"numbers": [0.1, 1.0]}, {"numbers": [0.001, 1.0]})
-    'the training step (0.1 then, 0.001 now) and the first batch'
+    >>> describe_part("step", {"numbers": [0.1, 1.0]}, {"numbers": [0.001, 1.0]})
+    'the training step (0.1 then, 0.001 now)'
     """
-    if (
-        HYPERPARAMETERS in parts or "step" in parts
-    ):  # These say more than that state and readout differ.
-        parts = [part for part in parts if part not in ("initial_state", "readout")]
-    names = {policy_of("fingerprint", part).label: "" for part in parts}
-    details = describe_step(then, now) if "step" in parts else ""
-    if details:
-        names[policy_of("fingerprint", "step").label] = f" ({details})"
-    values = [
-        f"{path.rpartition('/')[2]} was {then[HYPERPARAMETERS][path]:g} and is {value:g}"
-        for path, value in find_new_hyperparameters(then, now).items()
-        if path in then.get(HYPERPARAMETERS, ())
-    ]
-    if HYPERPARAMETERS in parts and values:
-        names[policy_of("fingerprint", HYPERPARAMETERS).label] = (
-            f" ({', '.join(dict.fromkeys(values))})"
-        )
-    return " and ".join(name + detail for name, detail in names.items())
+    details = ""
+    if part == "step":
+        details = describe_step(old, new)
+    elif part == HYPERPARAMETERS:
+        values = [
+            f"{path.rpartition('/')[2]} was {old[HYPERPARAMETERS][path]:g} and is {value:g}"
+            for path, value in find_new_hyperparameters(old, new).items()
+            if path in old[HYPERPARAMETERS]
+        ]
+        details = ", ".join(dict.fromkeys(values))
+    label = policy_of("fingerprint", part).label
+    return f"{label} ({details})" if details else label
 
 
 def find_new_hyperparameters(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, float]:

@@ -8,6 +8,7 @@ from typing import Any
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.state.best_checkpoint import comparable_scores
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_EARLY
@@ -51,28 +52,29 @@ def stops_early(experiment: Experiment, history: History) -> bool:
     if experiment.stop is None:
         return False
 
-    should_stop = False
-    if coordinator.is_first():
-        should_stop = bool(experiment.stop(history, partial(better_of, experiment)))
-    return bool(coordinator.all_gather_json("stop", should_stop)[0])
+    return coordinator.broadcast_json("stop", has_stopped_early(experiment, {}, history))
+
+
+def has_stopped_early(experiment: Experiment, extra: Mapping[str, Any], history: History) -> bool:
+    """Whether an experiment ends at a checkpoint before its last step. Only the first process can tell."""
+    length = extra.get(STOPPED_EARLY)
+    if length is not None:  # The sites have decided that together.
+        return length >= experiment.steps
+    if experiment.stop is None or not coordinator.is_first():
+        return False
+    return bool(experiment.stop(history, partial(better_of, experiment)))
 
 
 def is_run_finished(experiment: Experiment, folder: Path) -> bool:
-    """Whether the run in a folder would take no further step. Only the first process can tell."""
-    step = max(step_folders.steps(folder / CHECKPOINTS), default=0)
+    """Whether an experiment, which may have changed, would add no step to the run in a folder."""
+    stored = StoredRun.observe(folder)
+    step = stored.saved_step or 0
     if step >= experiment.steps:  # Only now is it worth reading all files to find a damaged one.
         step = step_folders.latest(folder / CHECKPOINTS) or 0
     if step == 0 or step >= experiment.steps:
         return step > 0
-
-    stopped = manifest.read_extra(folder / CHECKPOINTS / str(step)).get(STOPPED_EARLY)
-    if stopped is not None:
-        return stopped >= experiment.steps
-
-    if experiment.stop is None:
-        return False
     history = read_evaluations(experiment, folder, step)
-    return bool(experiment.stop(history, partial(better_of, experiment)))
+    return has_stopped_early(experiment, stored.read_extra(step), history)
 
 
 def make_ranking_extra(experiment: Experiment) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN, MODEL
 from jaxdist.run.writers.base import MEMORY
 from jaxdist.sites.settings import RESIDUALS, RUN_FILES, SIGNED_ROUNDS
-from jaxdist.storage import manifest, paths, privacy_status, retries
+from jaxdist.storage import manifest, paths, privacy_status, retries, run_files
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils.result_warnings import warn
 
@@ -82,7 +82,7 @@ def is_interrupted(folder: Path) -> bool:
     is_marked = False
     with barriers.refusing_together("marked"):
         if coordinator.is_first() and paths.exists(folder / run_folder.RECORD):
-            is_marked = run_folder.OVERWRITTEN in run_folder.read_record(folder)
+            is_marked = run_files.OVERWRITTEN in run_folder.read_record(folder)
     return coordinator.broadcast_json("is marked", is_marked)
 
 
@@ -98,7 +98,7 @@ def remove_run(context: RunContext) -> None:
     if saved_steps:
         context.log(f"overwriting the run in {folder}, which was at step {saved_steps[-1]}")
     context.assert_lock_held()
-    run_folder.renew(folder, record, {run_folder.OVERWRITTEN: True})
+    run_folder.renew(folder, record, {run_files.OVERWRITTEN: True})
 
     # The newest checkpoint goes last, so that `jd.load_model` never falls back to an earlier one.
     step_folders.clean(folder / CHECKPOINTS)

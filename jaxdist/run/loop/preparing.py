@@ -20,6 +20,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.batch_loading import resumed_batch
 from jaxdist.run.checks.evaluation_data import check_evaluation_data
 from jaxdist.run.checks.loaded_overlap import LoadedOverlap
@@ -29,13 +30,21 @@ from jaxdist.run.evaluation.evaluate import Evaluator, check_first_data, evaluat
 from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
-from jaxdist.run.identity import changed_runs, handshake
+from jaxdist.run.identity import handshake, messages
 from jaxdist.run.identity.batch_digests import BatchDigests
-from jaxdist.run.identity.changed_settings import describe_changes
-from jaxdist.run.identity.existing_run import read_matching_record, suggest_fixes
-from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
+from jaxdist.run.identity.comparison import (
+    Comparison,
+    Start,
+    compare_with_run,
+    make_refusal,
+    read_start,
+)
+from jaxdist.run.identity.decision import VERIFY, WARN, Situation, decide, judge
+from jaxdist.run.identity.difference import Kind
+from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, UNTRACED
+from jaxdist.run.identity.renewed_record import renew_fields
 from jaxdist.run.loop.call_sizes import Cadence, choose_cadence
-from jaxdist.run.loop.history import is_run_finished, read_evaluations, stops_early
+from jaxdist.run.loop.history import has_stopped_early, is_run_finished, read_evaluations
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.overwrite import remove_run
 from jaxdist.run.loop.prepared_run import PreparedRun
@@ -50,6 +59,7 @@ from jaxdist.run.restore.warm_start import NOTHING, InitFrom
 from jaxdist.run.state import saved_state
 from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import Sums, metric_names
+from jaxdist.storage.run_files import EXTENDED, IS_LAST
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Resume
 from jaxdist.utils import result_warnings
@@ -99,7 +109,7 @@ def prepare(
       context: has the run folder, which this process has locked.
       hooks: may reject the run too.
       resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
-        removes the run in the folder once all checks have passed.
+        removes the run in the folder once all checks have passed. `"force"` accepts a change of the result.
       compiled: the programs of a sweep; None builds those of the experiment.
       init_from: another run, from whose newest checkpoint a new run starts.
       after_removal: called in the first process when the old run is removed.
@@ -115,7 +125,8 @@ def prepare(
 
     # Check what can be checked from shapes.
     watch.enter("init", 0)
-    record, resume = _read_record(config, context, resume)
+    start, resume = _read_start(config, context, resume)
+    record = start.stored.record
     check_folder(folder, experiment.profile)
     trainer = compiled.trainer if compiled else trainer_of(experiment)
     if init_from.folder and experiment.joint and experiment.joint.continue_at:
@@ -133,23 +144,14 @@ def prepare(
                 config, trainer, source, context, named=init_from.config
             )
 
-    has_begun = bool(record and step_folders.steps(folder / saved_state.CHECKPOINTS))
-    is_restart = False
-    if has_begun and not compiled:
-        is_restart = changed_runs.is_unchanged_restart(config, folder, record)
+    has_begun = start.has_begun
+    is_restart = has_begun and not compiled and start.is_unchanged_restart
     # Only process 0 has the record.
     is_restart, is_new = coordinator.broadcast_json("restart", [is_restart, not has_begun])
     checked = check_start(
         task, trainer, seed=experiment.seed, needs_values=not is_restart, is_new=is_new
     )
-    differences = changed_runs.compare_in_all_processes(
-        config,
-        folder,
-        record,
-        checked,
-        has_begun=has_begun,
-        is_finished=partial(is_run_finished, experiment, folder),
-    )
+    comparison = compare_with_run(start, checked, partial(is_run_finished, experiment, folder))
 
     check_first_data(task.evaluations)
     overlapping = set()
@@ -171,7 +173,7 @@ def prepare(
     # Get the state: that of another run, that of the newest checkpoint, or the initial one.
     watch.enter("restore", 0)
     if earlier_run is not None:
-        initial = earlier_run.restore(checked, differences.fingerprint)
+        initial = earlier_run.restore(checked, comparison.fingerprint)
         origin = f"continuing from step {initial.step} of {earlier_run.folder}"
     elif inherited_state is not None:
         step = int(inherited_state.step)
@@ -179,25 +181,26 @@ def prepare(
     else:
         make = compiled.init if compiled else None
         initial = restore_or_init(context, trainer, checked.initial, make, resume=resume)
-    initial = _apply_new_hyperparameters(initial, record, differences)
+    initial = _apply_new_hyperparameters(initial, start.stored, comparison)
     config = _mark_other_base_model(config, context, checked, initial)
     run = _assemble_run(config, context, checked, initial, evaluator=evaluator, meter=meter)
     run = run._replace(loaded_overlap=loaded_overlap)
 
-    if differences.error_unless_same_metrics and not _gives_recorded_metrics(run):
-        raise Refused(differences.error_unless_same_metrics)
+    answer = decide(comparison.differences, comparison.situation).answer
+    if answer is VERIFY and not _gives_recorded_metrics(run):
+        raise make_refusal(start, comparison.differences, comparison.situation)
 
     # Warnings precede all writing, because a filter may turn them into errors.
     warn_of_settings(run)
-    _warn_of_changes(run, folder, differences)
+    _warn_of_changes(run, comparison)
 
     # Write the folder. Every check that may reject the run has to come before this.
     for hook in hooks:
         hook.register(run, checked.trained)
     if resume == "overwrite":
         _remove_old_run(context, after_removal)
-    renewed_fields = changed_runs.renew_fields(
-        differences, config, record, step=run.first_step, is_finished=run.is_complete
+    renewed_fields = renew_fields(
+        start, comparison, step=run.first_step, is_complete=run.is_complete
     )
     renewed_fields |= renew_unused_steps(experiment, record)
     _write_folder(run, context, source, record, renewed_fields)
@@ -207,35 +210,37 @@ def prepare(
     if not paths.is_remote(folder):
         watch.follow(folder)
 
-    _log_changes(run, context, differences, record)
+    _log_changes(run, context, start, comparison)
     log_start(run, context, checked, origin, is_swept=bool(compiled))
-    is_extended = bool(run.first_step) and run_folder.EXTENDED in renewed_fields
+    is_extended = bool(run.first_step) and EXTENDED in renewed_fields
     if coordinator.broadcast_json("extended", is_extended):
         return run._replace(model_checksum=checksum_model(trainer, run.state))
     return run
 
 
-def _warn_of_changes(run: PreparedRun, folder: Path, differences: changed_runs.Differences) -> None:
+def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
     """Warns if the experiment is not, or may not be, the one with which the run began."""
-    for doubt in differences.doubts:
+    if UNTRACED in comparison.fingerprint:
+        warn_in_first_process(
+            "changes to the training step cannot be detected, because its fingerprint fails with "
+            f"{comparison.fingerprint[UNTRACED]}"
+        )
+
+    differences = comparison.differences
+    for doubt in messages.list_doubts(differences):
         warn_in_first_process(doubt)
 
-    if differences.caveat:
-        # It concerns only this start, so it is not stored with the warnings of the run.
-        with result_warnings.report_to(lambda message: None):
-            warn_in_first_process(differences.caveat)
+    noted = [x for x in differences if judge(x, comparison.situation) is WARN]
+    # These concern only this start, so they are not stored with the warnings of the run.
+    with result_warnings.report_to(lambda message: None):
+        for difference in noted:
+            if difference.kind is Kind.UNCOMPARED:
+                warn_in_first_process(difference.description)
 
-    if run.first_step and differences.describe_result():
-        message = (
-            f"changed after step {run.first_step}: {differences.describe_result()}. The steps so far were "
-            "taken without this change"
+    if run.first_step and any(difference.changes_result for difference in noted):
+        warn_in_first_process(
+            messages.describe_midway_change(differences, run.config, run.first_step)
         )
-        if differences.of_length:
-            message += (
-                ". If it comes from a schedule that depends on the steps, that jumps here. For the result of "
-                f"an uninterrupted run, {suggest_fixes(run.config, folder)}"
-            )
-        warn_in_first_process(message)
 
 
 def _remove_old_run(context: RunContext, after_removal: Callable[[], None] | None) -> None:
@@ -246,39 +251,38 @@ def _remove_old_run(context: RunContext, after_removal: Callable[[], None] | Non
                 after_removal()
 
 
-def _read_record(
-    config: Config, context: RunContext, resume: Resume
-) -> tuple[dict[str, Any], Resume]:
-    """The record of the run to continue, and `"overwrite"` if the folder has the remains of another."""
+def _read_start(config: Config, context: RunContext, resume: Resume) -> tuple[Start, Resume]:
+    """The run to continue, and `"overwrite"` if the folder has the remains of another."""
     if resume == "overwrite":
         with barriers.refusing_together("check"):
             if coordinator.is_first():
                 run_folder.existing_record(context.folder)  # This rejects a folder of other files.
-        return {}, resume
+        return Start(config, StoredRun(context.folder, {})), resume
 
-    record = read_matching_record(config, context.folder, context.log)
-    has_remains = (
-        not record and coordinator.is_first() and paths.exists(context.folder / run_folder.RECORD)
-    )
+    situation = Situation.FORCED if resume == "force" else Situation.UNFINISHED
+    start = read_start(config, context.folder, situation, context.log)
+    has_remains = False
+    if coordinator.is_first() and not start.stored.record:
+        has_remains = paths.exists(context.folder / run_folder.RECORD)
     if not coordinator.broadcast_json("remains", has_remains):
-        return record, resume
+        return start, resume
     if resume == "must":
         raise Refused(f"--resume must: {context.folder} has no checkpoint; write --resume auto")
-    return {}, "overwrite"
+    return start, "overwrite"
 
 
 def _apply_new_hyperparameters(
-    initial: InitialState, record: dict[str, Any], differences: changed_runs.Differences
+    initial: InitialState, stored: StoredRun, comparison: Comparison
 ) -> InitialState:
     """Gives a restored state the injected hyperparameters that have changed since it was saved."""
     if initial.origin != "checkpoint":
         return initial
 
     values = {}
-    for change in run_folder.recorded_changes(record):
+    for change in stored.changes:
         if change["step"] >= initial.step:  # That start was killed before it saved.
             values |= change.get(HYPERPARAMETERS, {})
-    values = coordinator.broadcast_json("hyperparameters", values | differences.hyperparameters)
+    values = coordinator.broadcast_json("hyperparameters", values | comparison.hyperparameters)
     return initial._replace(state=replace_hyperparameters(initial.state, values))
 
 
@@ -323,14 +327,8 @@ def _assemble_run(
     if initial.origin == "checkpoint":
         history = read_evaluations(experiment, context.folder, step)
 
-    stopped_early = extra.get(saved_state.STOPPED_EARLY)
-    if step >= experiment.steps:
-        is_complete = True
-    elif stopped_early is not None:
-        is_complete = stopped_early >= experiment.steps
-    else:
-        is_complete = stops_early(experiment, history)
-
+    is_complete = step >= experiment.steps or has_stopped_early(experiment, extra, history)
+    is_complete = coordinator.broadcast_json("complete", is_complete)
     call_cadence = Cadence(steps_per_call=1, report_every=1)
 
     if not is_complete:
@@ -368,25 +366,26 @@ def _assemble_run(
 def _log_changes(
     run: PreparedRun,
     context: RunContext,
-    differences: changed_runs.Differences,
-    record: dict[str, Any],
+    start: Start,
+    comparison: Comparison,
 ) -> None:
     """Logs a change of the experiment, and re-exports a complete run's model, since no save will do so."""
     if run.is_complete and coordinator.is_first():
         # A fingerprint does not cover `predict` and the metadata, which may have been edited.
-        may_be_edited = differences.has_new_code or not run.config.source
-        is_verified = run_folder.FINGERPRINT in record and not differences.doubts
+        may_be_edited = start.settings.edits or not run.config.source
+        is_verified = start.stored.fingerprint and not messages.list_doubts(comparison.differences)
         write = write_programs if may_be_edited and is_verified else renew_programs
         if write(context.folder, run.experiment.task, run.trainer, run.state):
             context.log(
                 f"the programs of the stored model were written again, with JAX {jax.__version__}"
             )
 
-    if differences.harmless:
+    harmless = [x for x in comparison.differences if x.is_harmless]
+    if harmless:
         when = "since the run has ended" if run.is_complete else f"after step {run.first_step}"
-        context.log(f"adjusted {when}: {describe_changes(differences.harmless)}")
-    for note in differences.notes:
-        context.log(note)
+        context.log(f"adjusted {when}: {messages.describe(harmless)}")
+    if not start.stored.fingerprint and any(x.kind is Kind.LENGTH for x in harmless):
+        context.log("a schedule that depends on the steps jumps where the run is extended")
 
 
 def _compute_totals(initial: InitialState, trainer: Trainer, sent: Sent) -> Sums:
@@ -412,21 +411,13 @@ def _write_folder(
     experiment = run.experiment
     folder = context.folder
 
-    # Without a config file the data's fingerprint is among the options, and a different one has been rejected
-    # already.
-    stream = experiment.task.stream
-    fingerprint = ""
-    if config.path is not None and coordinator.is_first():
-        fingerprint = handshake.data_fingerprint(stream)
-    recorded = record.get("data", fingerprint)
-    if recorded != fingerprint and not handshake.is_hash_of_whole_batch(recorded, stream):
-        warn_in_first_process(
-            "the first batch differs from the one that this run began with: the model may have seen test "
-            "data"
-        )
+    # A script has the hash of its first batch among its options.
+    first_batch = ""
+    if config.path is not None and coordinator.is_first() and "signature" not in record:
+        first_batch = handshake.data_fingerprint(experiment.task.stream)
 
     init_from = str(source) if source else None
-    fields = record_fields(config) | {"data": fingerprint, "init_from": init_from}
+    fields = record_fields(config) | {"data": first_batch, "init_from": init_from}
     fields[loaded_models.FIELD] = loaded_models.list_digests()
     fields["better"] = directions(experiment.task.evaluations)
     run_folder.write_record(folder, fields, before=record, renewed=renewed_fields)
@@ -436,7 +427,7 @@ def _write_folder(
         with saved_state.saving(
             context, algorithm=experiment.algorithm.name, asynchronously=False
         ) as saver:
-            extra = {**run.extra, **run.sums.as_extra()}
+            extra = {**run.extra, **run.sums.as_extra(), IS_LAST: False}
             saver.save(run.first_step, with_frozen(run.state, {}), extra)
 
     for message in step_folders.set_aside(folder / saved_state.CHECKPOINTS, after=run.first_step):

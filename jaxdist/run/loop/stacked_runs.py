@@ -105,6 +105,17 @@ class StackedTracker:
             tracker.wait_for_saves()
 
     @contextlib.contextmanager
+    def marking_errors(self) -> Iterator[None]:
+        """Records an error of the block in all runs that have not dropped out."""
+        try:
+            yield
+        except Exception as error:
+            for tracker in self._active.values():
+                context = tracker.context
+                run_folder.mark_failed(context.folder, error, context.assert_lock_held)
+            raise
+
+    @contextlib.contextmanager
     def _drop_if_diverged(self, row: int) -> Iterator[None]:
         try:
             yield

@@ -31,11 +31,11 @@ from jaxdist.run.metrics.lost_steps import LostSteps
 from jaxdist.run.metrics.packed_metrics import Metrics, PackedMetrics, count_steps
 from jaxdist.run.metrics.recorder import Recorder, recording
 from jaxdist.run.metrics.schedules import ScheduleValues
-from jaxdist.run.record.run_folder import IS_LAST
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE, stream_metrics
+from jaxdist.storage.run_files import IS_LAST
 from jaxdist.utils.arguments import log_nothing
 
 # A step, its metrics, and the bytes that a worker sent in it.

@@ -29,20 +29,20 @@ import itertools
 import json
 import math
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
 
-from jaxdist import limits
 from jaxdist.errors import NoRoom, NotFinite, Refused
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.lifecycle import exits, goodput, protocol, tracebacks
-from jaxdist.run.record import config_diff, provenance, redact_paths
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.record import config_diff, provenance
 from jaxdist.sites.settings import RUN_FILES
-from jaxdist.storage import atomic, lease, manifest, paths
-from jaxdist.storage.manifest import JSON_BYTES
+from jaxdist.storage import atomic, lease, manifest, paths, redact_paths
+from jaxdist.storage.run_files import CHANGES, DIVERGED, FAILED, FINGERPRINT
 from jaxdist.storage.run_files import CHECKPOINTS as CHECKPOINTS
 from jaxdist.storage.run_files import RECORD as RECORD
 from jaxdist.utils.package_versions import environment_versions
@@ -52,15 +52,7 @@ from jaxdist.worker.shapes import size_bytes
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
 DEFAULTS = "defaults"  # The parameters of a `jd.sweep`'s function that were not swept.
-IS_LAST = "is_last"  # In the `extra` of a checkpoint: whether the run has ended with it.
-DIVERGED = "diverged"  # The field of a record that holds the error of a diverged run.
-FINGERPRINT = "fingerprint"  # The field that describes what the run computes.
-CHANGES = "changes"  # The field that lists the steps at which the computation changed.
-ADJUSTMENTS = "adjustments"  # The same for changes that leave the computation as it is.
-FIELDS = "fields"  # The field with the values of the experiment's own fields.
-EXTENDED = "extended"  # The field that lists the earlier lengths of the run.
 UNUSED_STEPS = "unused_steps"  # The field that counts the last steps, which never reach the model.
-OVERWRITTEN = "overwritten"  # The field that marks a run whose files are being removed.
 WARNINGS = "warnings"  # The field that lists the result warnings of all starts.
 
 # The content of experiment.json.
@@ -135,8 +127,8 @@ def write_record(folder: Path, fields: Record, *, before: Record, renewed: Recor
     if not paths.is_remote(folder) and not exits.supervised():
         goodput.forget(folder)
     if "signature" in before:
-        if renewed or DIVERGED in before:
-            rest = {name: value for name, value in before.items() if name != DIVERGED}
+        rest = {name: value for name, value in before.items() if name not in (DIVERGED, FAILED)}
+        if renewed or len(rest) < len(before):
             renew(folder, rest, renewed)
         return
     record = {
@@ -169,13 +161,6 @@ def renew(folder: Path, record: Record, fields: Mapping[str, Any]) -> None:
         _write({**record, **fields}, folder)
 
 
-def recorded_changes(record: Record, field: str = CHANGES) -> list[dict[str, Any]]:
-    """The changes during a run, each with its `step` and what has `changed`."""
-    held = record.get(field)
-    listed = held if isinstance(held, list) else []
-    return [x for x in listed if isinstance(x, dict) and {"step", "changed"} <= {*x}]
-
-
 def _write_signed(record: Record, folder: Path, before: Record) -> None:
     if before and not config_diff.same_source(before["source"], record["source"]):
         files = (folder / f"config.{number}.py.txt" for number in itertools.count(1))
@@ -189,13 +174,27 @@ def _write(record: Record, folder: Path) -> None:
 
 
 @contextlib.contextmanager
-def marking_divergence(folder: Path) -> Iterator[None]:
-    """Calls `mark_diverged` if the block raises NotFinite, which it passes on."""
+def marking_errors(folder: Path, assert_lock_held: Callable[[], None]) -> Iterator[None]:
+    """Records that a run has diverged or failed if the block raises an error, which it passes on."""
     try:
         yield
     except NotFinite as error:
         mark_diverged(folder, error)
         raise
+    except Exception as error:
+        mark_failed(folder, error, assert_lock_held)
+        raise
+
+
+def mark_failed(folder: Path, error: Exception, assert_lock_held: Callable[[], None]) -> None:
+    """Records the class of an error. Its message could show the user's data, and records get published."""
+    # A store that has failed would be retried for minutes.
+    if not coordinator.is_first() or (isinstance(error, NoRoom) and paths.is_remote(folder)):
+        return
+    # The disk may be full, or the folder may belong to another process now.
+    with contextlib.suppress(OSError, Refused):
+        assert_lock_held()
+        _write({**read_record(folder), FAILED: type(error).__name__}, folder)
 
 
 def mark_diverged(folder: Path, error: NotFinite) -> None:
@@ -205,27 +204,5 @@ def mark_diverged(folder: Path, error: NotFinite) -> None:
 
 
 def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
-    """Reads the record of a run; for `near` see `redact_paths.unredact`.
-
-    Raises:
-      Refused: the folder does not hold a run.
-      NoRoom: the folder is in object storage, which has failed for minutes.
-    """
-    file = folder / RECORD
-    try:
-        if (size := paths.size(file)) > JSON_BYTES:
-            raise Refused(f"{file} has {size} bytes, at most {JSON_BYTES} are read")
-        record = limits.parsed_json(paths.read(file).decode("utf-8"), file)
-        if isinstance(record, dict):
-            record = redact_paths.unredact(record, near=[folder, near])
-    except NoRoom:  # The object store has failed for minutes.
-        raise
-    except (OSError, ValueError, RecursionError):
-        raise Refused(f"{folder} is not a run: expected a folder with {RECORD}") from None
-    kinds = {"config": str, "source": str, "keywords": dict}
-    if not isinstance(record, dict) or not all(
-        isinstance(record.get(name), kind) for name, kind in kinds.items()
-    ):
-        raise Refused(f"{file} was not written by jaxdist")
-    # The first release recorded no directions; its only metric was the accuracy.
-    return {"better": {"test": "higher"}, **record}
+    """The record of `StoredRun.read`."""
+    return StoredRun.read(folder, near=near).record

@@ -3,20 +3,16 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from jaxdist.processes.lifecycle.stored_run import list_entries
 from jaxdist.run.record import provenance
-from jaxdist.run.record.run_folder import (
-    ADJUSTMENTS,
-    EXTENDED,
-    FINGERPRINT,
-    Record,
-    recorded_changes,
-)
+from jaxdist.run.record.run_folder import Record
 from jaxdist.run.record.run_warnings import read_warnings
+from jaxdist.storage.run_files import ADJUSTMENTS, CHANGES, EXTENDED, FINGERPRINT
 
 
 def same_code(a: Record, b: Record) -> bool:
     """Whether two runs have the same config and modules, and were changed at the same steps, if at all."""
-    steps = [[change["step"] for change in recorded_changes(record)] for record in (a, b)]
+    steps = [[change["step"] for change in list_entries(record, CHANGES)] for record in (a, b)]
     is_alike = a.get("config") == b.get("config") and steps[0] == steps[1]
     return is_alike and not provenance.edits(a, b)
 
@@ -34,7 +30,7 @@ def same_numbers(a: Record, b: Record) -> bool:
 
 def list_adjusted_options(record: Record) -> set[str]:
     """The options that have changed during a run without affecting its result."""
-    adjustments = recorded_changes(record, ADJUSTMENTS)
+    adjustments = list_entries(record, ADJUSTMENTS)
     # A script records all of `Execution` as one option.
     return {name.partition(".")[0] for entry in adjustments for name in entry.get("options", ())}
 
@@ -71,7 +67,7 @@ def notes(records: Mapping[str, Record]) -> list[str]:
         if record.get(EXTENDED) and FINGERPRINT not in record:
             lines.setdefault(EXTENDED, f"{name} was extended, and a schedule may have jumped there")
         messages = read_warnings(record)
-        for change in recorded_changes(record):
+        for change in list_entries(record, CHANGES):
             line = f"changed after step {change['step']}: {change['changed']}"
             if not any(message.startswith(line) for message in messages):
                 messages.append(line)

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.reports import (
     code_versions,
     comparison,
@@ -22,6 +21,7 @@ from jaxdist.run.reports.paper import Paper
 from jaxdist.run.reports.request import MOST_METRICS, Request, make_designs
 from jaxdist.storage import default_files, home, paths
 from jaxdist.storage.metric_records import metric_names
+from jaxdist.storage.run_files import DIVERGED
 from jaxdist.type_aliases import Log
 from jaxdist.utils import notebooks
 
@@ -123,7 +123,7 @@ class Comparison:
 
 def _describe_unfinished(runs: Mapping[str, Run]) -> list[str]:
     paths_and_steps = [
-        f"{path} (at step {run.lines[-1]['step']:,})"
+        f"{path} ({run.state} at step {run.lines[-1]['step']:,})"
         for path, run in runs.items()
         if run.is_finished is False and DIVERGED not in run.record
     ]

@@ -6,9 +6,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.processes.lifecycle.goodput import Goodput
-from jaxdist.run.record.run_folder import DIVERGED
+from jaxdist.processes.lifecycle.goodput import Goodput, read_goodput
+from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.storage.metric_records import as_text, better_of, metric_names, worst_of
+from jaxdist.storage.run_files import DIVERGED
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
 
@@ -21,12 +22,20 @@ class Run(NamedTuple):
       record: the result of `run_folder.read_record`, which has the direction of each metric.
       time: how the time of the run divides into training, restarts and so on; None if unknown.
       is_finished: whether it has reached its last step or its stopping criterion; None if unknown.
+      state: where it is in its life; None if unknown.
     """
 
     lines: Sequence[Mapping[str, Any]]
     record: Mapping[str, Any]
     time: Goodput | None = None
     is_finished: bool | None = None
+    state: RunState | None = None
+
+
+def make_run(stored: StoredRun, lines: Sequence[Mapping[str, Any]]) -> Run:
+    """Puts a stored run together with its metrics records."""
+    time = read_goodput(stored.folder)
+    return Run(lines, stored.record, time, stored.is_finished, stored.state)
 
 
 def final_values(run: Run) -> dict[str, float]:

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.reports.axis_settings import AxisSettings
 from jaxdist.run.reports.comparison import deviation, final_values
 from jaxdist.run.reports.run_options import (
@@ -21,6 +20,7 @@ from jaxdist.run.reports.run_options import (
 )
 from jaxdist.run.reports.seeds import Group, curve, list_shared_options
 from jaxdist.run.reports.short_names import Names, short_names, split_name
+from jaxdist.storage.run_files import DIVERGED
 
 MOST_COLUMNS = 4  # Further panels continue in the next row.
 

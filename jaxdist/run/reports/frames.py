@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from jaxdist.errors import Refused
-from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.reports import ranking, run_reading
 from jaxdist.run.reports.comparison import Run, deviation, final_values
 from jaxdist.run.reports.run_options import SEED, Options, list_options
 from jaxdist.run.reports.seeds import Group, list_shared_options, shorten_paths
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import ALWAYS, SENT, stream_metrics
+from jaxdist.storage.run_files import DIVERGED
 from jaxdist.utils.result_warnings import warn
 
 if TYPE_CHECKING:
@@ -50,9 +50,9 @@ def load_results(*runs: Any) -> "DataFrame":
       *runs: folders or URLs of runs and sweeps, results of `jd.train` and `jd.sweep`, or lists of these.
 
     Returns:
-      A row for each run, with the columns of `jd.load_history`, and with `diverged`, `finished` and `folder`.
-      Each metric has its newest value, and `step` is the last recorded step. The loss and the evaluations of
-      a diverged run are NaN.
+      A row for each run, with the columns of `jd.load_history`, and with `diverged`, `finished`, `folder` and
+      `state`, which is that of `jaxdist status`. Each metric has its newest value, and `step` is the last
+      recorded step. The loss and the evaluations of a diverged run are NaN.
 
     Raises:
       Refused: pandas is not installed, or a folder holds no run.
@@ -96,7 +96,12 @@ def make_results(runs: Mapping[str, Run]) -> "DataFrame":
     metrics[DIVERGED] = [DIVERGED in run.record for run in runs.values()]
     metrics["finished"] = [run.is_finished for run in runs.values()]
     metrics["folder"] = list(runs)
-    return _join(_label_runs(runs), metrics)
+    results = _join(_label_runs(runs), metrics)
+    # An option or a metric of this name keeps its column.
+    results[_add_prefix("run", "state", results.columns)] = [
+        str(run.state) for run in runs.values()
+    ]
+    return results
 
 
 def make_summary(

@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 
 from jaxdist.processes.lifecycle.goodput import TRAINING, duration, label
-from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves
 from jaxdist.run.reports.comparison import Run, direction, final_values, list_evaluated
@@ -23,6 +22,7 @@ from jaxdist.run.reports.run_options import DIGESTS
 from jaxdist.run.reports.seeds import Curve, Group, curve, grouped, list_shared_options
 from jaxdist.run.reports.short_names import Names, short_names
 from jaxdist.storage.metric_records import DISTANCE, MEASURED
+from jaxdist.storage.run_files import DIVERGED
 
 OF_WORKERS = (DISTANCE, "mean_staleness")  # curves that show how far workers are apart
 # The fields that a report has added to the records, as shares of a cost.

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.run.record.run_folder import DIVERGED
 from jaxdist.run.reports import figure_layout, latex_table, ranking
 from jaxdist.run.reports.figure_layout import Design, Plot
 from jaxdist.run.reports.seeds import Group, curve, list_shared_options
 from jaxdist.run.reports.short_names import Names, short_names
 from jaxdist.storage.metric_records import Target
+from jaxdist.storage.run_files import DIVERGED
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle import heartbeats, protocol
+from jaxdist.processes.lifecycle import protocol
+from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.processes.supervise import status
 from jaxdist.run.reports.sample import read_sample
-from jaxdist.storage import file_lock, lease, paths
+from jaxdist.storage import file_lock, paths
 
 LEAST_SECONDS = 1.0  # A shorter time gives no reliable speed.
 RATE_SECONDS = 10.0  # The speed is averaged over at least this time, if the run has lasted as long.
@@ -20,7 +21,7 @@ class Progress(NamedTuple):
     """The progress of a run.
 
     Attributes:
-      phase: what it is doing, or how it ended.
+      phase: what it is doing, or else its `RunState`.
       goes_on: whether a process trains it, or will after a restart.
       sweep_goes_on: whether it belongs to a sweep that continues, which may start or resume runs later.
       step: the last step.
@@ -50,11 +51,6 @@ class Progress(NamedTuple):
         return max(self.steps - self.step, 0) / self.rate
 
 
-def is_held(lock: Path) -> bool:
-    """Whether a lock file exists and a process holds it."""
-    return lock.exists() and not file_lock.is_free(lock)
-
-
 def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: float) -> Progress:
     """Reads the progress of a run.
 
@@ -62,26 +58,20 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
       lines: its metrics records.
       now: seconds since the epoch.
     """
+    stored = StoredRun.observe(folder)
     try:
         seen = status.read_status(folder, now=now)
     except Refused:  # the runs of a sweep have no status
-        seen = {"phase": None, "step": None, "steps": status.steps_of(folder)}
-    steps, is_remote = seen["steps"], bool(paths.is_remote(folder))
-    active = is_held(heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK)
-    if is_remote:
-        # A killed process leaves its lock, and the clock of its host may differ.
-        ago = (seen.get("writer") or {}).get("seconds_ago")
-        active = active or (ago is not None and ago < 4 * lease.STALE_SECONDS)
-    else:
-        active = active or is_held(folder / status.RUN_LOCK)
+        seen = {"phase": None, "step": None}
+    active = stored.state is RunState.RUNNING
     step = max(lines[-1]["step"] if lines else 0, seen["step"] or 0)
-    if active:
-        phase = seen["phase"] or (TRAINING if lines else STARTING)
-        phase = TRAINING if phase in ("step", status.DEAD) else phase
-    elif steps and step >= steps:
-        phase = DONE
+    if not active:
+        phase = str(stored.state)
+    elif seen["phase"] in ("step", status.DEAD):
+        phase = TRAINING
     else:
-        phase = status.DEAD if seen["phase"] == status.DEAD else STOPPED
+        phase = seen["phase"] or (TRAINING if lines else STARTING)
+    is_remote = paths.is_remote(folder)
     late = [
         f"process {s['process']}: {'; '.join(s['reasons'])}" for s in seen.get("stragglers", ())
     ]
@@ -89,9 +79,10 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
         name=name,
         phase=phase,
         goes_on=active,
-        sweep_goes_on=not is_remote and is_held(folder.absolute().parent / protocol.SWEEP_LOCK),
+        sweep_goes_on=not is_remote
+        and file_lock.is_held(folder.absolute().parent / protocol.SWEEP_LOCK),
         step=step,
-        steps=steps,
+        steps=stored.steps,
         rate=(rate_of(lines) or seen.get("steps_per_second", 0.0)) if active else 0.0,
         stragglers=", ".join(late) if active else "",
         newest={name: value for line in lines for name, value in line.items()},
@@ -101,15 +92,21 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
 
 def read_status(folder: Path, *, now: float) -> dict[str, Any]:
     """The status of any run, including those of `jd.train` and sweeps, which write no status files."""
+    stored = StoredRun.observe(folder)
     try:
-        return status.read_status(folder, now=now)
+        return status.read_status(folder, now=now) | {"state": str(stored.state)}
     except Refused:
         if not os.path.isfile(str(folder / status.RECORD)):
             raise
     run = read("", folder, lines=read_sample(folder), now=now)
+    if stored.has_writer:
+        phase = TRAINING if run.step else STARTING
+    else:
+        phase = DONE if stored.state.is_complete else STOPPED
     return {
         "run_folder": str(folder),
-        "phase": run.phase,
+        "state": str(stored.state),
+        "phase": phase,
         "step": run.step,
         "steps": run.steps,
         "steps_per_second": run.rate,

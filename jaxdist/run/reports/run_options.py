@@ -6,7 +6,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jaxdist.run.record.run_folder import DEFAULTS, FIELDS, Record
+from jaxdist.run.record.run_folder import DEFAULTS, Record
+from jaxdist.storage.run_files import FIELDS
 
 SEED = "seed"
 NEXT_OPTION = re.compile(r",(?=[\w.]+=)")

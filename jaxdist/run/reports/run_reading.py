@@ -6,21 +6,14 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle import goodput
-from jaxdist.run.record.run_folder import (
-    CHECKPOINTS,
-    DIVERGED,
-    IS_LAST,
-    RECORD,
-    Record,
-    read_record,
-)
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.record.run_folder import RECORD
 from jaxdist.run.reports import network_time
-from jaxdist.run.reports.comparison import Run
+from jaxdist.run.reports.comparison import Run, make_run
 from jaxdist.run.reports.network_time import Link
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.reports.tail_metrics import distinct
-from jaxdist.storage import manifest, paths
+from jaxdist.storage import paths
 from jaxdist.storage.metric_records import METRICS, Target
 from jaxdist.type_aliases import Log
 
@@ -112,12 +105,11 @@ def read_runs(
     """
     runs = {}
     for folder in folders:
-        record = read_record(folder)
+        stored = StoredRun.read(folder)
         timer = network_time.timer(link) if link else None
         lines = read_sample(folder, target=target, add_fields=timer, log=log)
         if lines:
-            is_finished = _is_finished(folder, record, lines[-1]["step"])
-            runs[str(folder)] = Run(lines, record, goodput.read_goodput(folder), is_finished)
+            runs[str(folder)] = make_run(stored, lines)
         elif folder in named:
             raise Refused(f"{folder} has no metrics yet; run jaxdist train first")
         else:
@@ -125,18 +117,3 @@ def read_runs(
     if not runs:
         raise Refused("none of the runs has metrics yet; run jaxdist train first")
     return runs
-
-
-def _is_finished(folder: Path, record: Record, last_step: int) -> bool | None:
-    """None for a run of an earlier release that may have been ended by its stopping criterion."""
-    steps = record.get("steps", record["keywords"].get("steps"))
-    if DIVERGED in record:
-        return False
-    if not isinstance(steps, int):
-        return None
-    if last_step >= steps:
-        return True
-    checkpoint = folder / CHECKPOINTS / str(last_step)
-    if not paths.exists(checkpoint):
-        return False
-    return manifest.read_extra(checkpoint).get(IS_LAST)

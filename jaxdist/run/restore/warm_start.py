@@ -1,7 +1,7 @@
 """Starts a run from the checkpoint of another: with other workers, more steps, or another algorithm."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,19 +16,23 @@ from jaxdist.adapter.split_model import SplitModel, entries_of
 from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
+from jaxdist.checkpoint.reading import Restored
 from jaxdist.errors import Refused
 from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
-from jaxdist.run.identity.changed_settings import describe_changes, find_changes
-from jaxdist.run.identity.field_classes import EXECUTION, MONITORING
+from jaxdist.run.export.exported_model import stored_model
+from jaxdist.run.identity import messages
+from jaxdist.run.identity.changed_settings import compare_settings, get_own_options
 from jaxdist.run.record import config_diff, run_folder
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state.reshuffled_examples import describe_reshuffling
+from jaxdist.run.state.saved_state import MODEL
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
 from jaxdist.utils.result_warnings import warn
@@ -36,6 +40,7 @@ from jaxdist.worker import AXIS
 
 # The config options that may differ if the new run is to continue at the step of the old one.
 MEMBERSHIP = {"workers", "steps"}
+ONLY_PARAMETERS = "copied the parameters only, starting at step 0"
 
 
 class InitFrom(NamedTuple):
@@ -44,7 +49,7 @@ class InitFrom(NamedTuple):
     Attributes:
       folder: the folder of that run, or None.
       config: the config file of that run. None uses the new run's config if both have the same code, and
-        otherwise follows `config_file.read_recorded`.
+        otherwise follows `config_file.read_recorded`. Without any, the stored model of the run is read.
     """
 
     folder: Path | None = None
@@ -76,11 +81,11 @@ def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | No
     if step_folders.steps(folder / "checkpoints"):
         return None
     if init_from is None and paths.exists(folder / run_folder.RECORD):
-        before = run_folder.read_record(folder).get("init_from")
+        before = StoredRun.read(folder).init_from
         init_from = paths.folder(before) if before else None
     if init_from is None:
         return None
-    if resume != "auto":
+    if resume not in ("auto", "force"):
         raise Refused(
             f"--resume {resume} with --init-from {init_from}: expected --resume auto, which resumes from the "
             f"checkpoints of {folder} as soon as it has one"
@@ -113,37 +118,50 @@ def inherit_state(
       Refused: the other run has no checkpoint, its parameters do not match the new model, it has already
         reached the last step, or see `jd.resize`.
     """
-    other = _read_other(config, folder, named, context.log)
-    names = {*other.keywords, *config.keywords}
-    differs = {name for name in names if other.keywords.get(name) != config.keywords.get(name)}
-    goes_on = config_diff.same_source(other.source, config.source) and not differs - MEMBERSHIP
-    if goes_on and "workers" not in differs:
-        old, like = trainer, trainer.abstract_state(initializer(config.experiment))
-    else:
-        axes = other.experiment.execution.model_axes
-        mesh = make_mesh_for(other.experiment.workers, trainer.mesh, model_axes=axes)
-        old = trainer_of(other.experiment, mesh=mesh)
-        like = split_further(old.abstract_state(initializer(other.experiment)), mesh)
-    restored = role_migration.read(folder, old, like, heartbeat=context.heartbeat)
-    if restored is None:
-        raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
+    stored = StoredRun.read(folder)
+    try:
+        other = _read_other(config, stored, named, context.log)
+        old_options = get_own_options(other)
+        new_options = get_own_options(config)
+        differs = {x for x in old_options | new_options if old_options.get(x) != new_options.get(x)}
+        is_same = config_diff.same_source(other.source, config.source) and differs <= MEMBERSHIP
+        is_alike = is_same and "workers" not in differs
+        old, restored = _restore_other(
+            config if is_alike else other, trainer, folder, context, is_alike=is_alike
+        )
+    except Exception:  # The old config may be edited or gone, and so may its modules and its data.
+        if named or not paths.exists(folder / MODEL):
+            raise
+        model = stored_model(folder, None, None)
+        arrays = dict(zip(map(name_of, model.names), model.data, strict=True))
+        # A stored model has no types of variables, so its random streams are known by their names.
+        streams = {name for name in arrays if "rngs" in name}
+        state = _init_from_arrays(config, trainer, arrays, streams, ties=model.ties)
+        return state, f"from step {model.step} of {folder}: {ONLY_PARAMETERS}"
+
     where = f"from step {restored.step} of {folder}, {other.experiment.workers} workers"
     where = "; ".join([*restored.refused, where])
-    if not goes_on:
-        _warn_of_lost_state(config, other, folder, differs - MEMBERSHIP)
-        params = old.programs.readout(restored.state)
-        del restored  # A large model has no room for both states.
-        params = _with_arrays(model_shapes(config.experiment), params, config)
-        trainer.abstract_state(
-            initializer(config.experiment)
-        )  # This tells the trainer the types of the parameters on explicit mesh axes.
-        return trainer.init(params), f"{where}: copied the parameters only, starting at step 0"
-    if restored.step >= config.experiment.steps:
+    has_steps_left = restored.step < config.experiment.steps
+    if is_same and differs and not has_steps_left:
         raise Refused(
             f"--init-from {folder} is at step {restored.step}, and the new run has "
             f"{config.experiment.steps} steps: expected more than {restored.step}; write for example --steps "
             f"{2 * restored.step}"
         )
+    # With the same options, a finished run is the start for an edited module or for other data.
+    if not is_same or not has_steps_left:
+        _warn_of_lost_state(config, stored, differs - MEMBERSHIP)
+        message = f"{where}: {ONLY_PARAMETERS}"
+        if is_same:
+            message += f"; with more than {restored.step} steps, a new run takes the whole state"
+        params = old.programs.readout(restored.state)
+        del restored  # A large model has no room for both states.
+        entries = entries_of(params)
+        arrays = {name_of(entry.path): x for entry, x in entries}
+        streams = {
+            name_of(entry.path) for entry, _ in entries if is_kind(entry.variable, "RngState")
+        }
+        return _init_from_arrays(config, trainer, arrays, streams), message
     if old is trainer:
         return restored.state, f"{where}: copied the whole state"
     state, summary = resize(restored.state, old, trainer, donate=True)
@@ -155,46 +173,76 @@ def inherit_state(
     return state, f"{where}, {config.experiment.workers} from now on: {summary}"
 
 
-def _warn_of_lost_state(config: Config, other: Config, folder: Path, options: set[str]) -> None:
+def _restore_other(
+    other: Config, trainer: Trainer, folder: Path, context: RunContext, *, is_alike: bool
+) -> tuple[Trainer, Restored]:
+    """Restores the state of the other run, of which each device reads its share."""
+    experiment = other.experiment
+    if is_alike:
+        like = trainer.abstract_state(initializer(experiment))
+    else:
+        axes = experiment.execution.model_axes
+        mesh = make_mesh_for(experiment.workers, trainer.mesh, model_axes=axes)
+        trainer = trainer_of(experiment, mesh=mesh)
+        like = split_further(trainer.abstract_state(initializer(experiment)), mesh)
+    restored = role_migration.read(folder, trainer, like, heartbeat=context.heartbeat)
+    if restored is None:
+        raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
+    return trainer, restored
+
+
+def _warn_of_lost_state(config: Config, stored: StoredRun, options: set[str]) -> None:
     """Warns if only options that a resumed run may change keep a new run from taking the whole state."""
-    if not coordinator.is_first() or not config_diff.same_source(other.source, config.source):
+    if not coordinator.is_first() or not config_diff.same_source(stored.source, config.source):
         return
-    changes = find_changes(config, folder, run_folder.read_record(folder))
-    causes = [change for change in changes if change.option in options]
-    if causes and all(change.field_class in (MONITORING, EXECUTION) for change in causes):
+    settings = compare_settings(config, stored)
+    causes = [x for x in settings.differences if x.option in options]
+    if causes and not settings.open_options and all(cause.is_harmless for cause in causes):
         warn(
             "--init-from copies only the parameters, and the step and the optimizer start again, because "
-            f"{describe_changes(causes)}; to keep them, start a new run with the earlier value, and change "
+            f"{messages.describe(causes)}; to keep them, start a new run with the earlier value, and change "
             "it when you resume that run"
         )
 
 
-def _read_other(config: Config, folder: Path, named: str | None, log: Log) -> Config:
+def _read_other(config: Config, stored: StoredRun, named: str | None, log: Log) -> Config:
     """The config of the other run."""
     # If both runs have the same code, the user has already chosen to run it, so no signature is needed.
-    source = run_folder.read_record(folder)["source"]
-    same = config_diff.same_source(source, config.source)
+    same = config_diff.same_source(stored.source, config.source)
     try:
-        return read_recorded(folder, config=named or (str(config.path) if same else None), log=log)
+        return read_recorded(
+            stored.folder, config=named or (str(config.path) if same else None), log=log
+        )
     except Refused as error:
         raise Refused(str(error).replace("--config", "--init-config")) from None
 
 
-def _with_arrays(new: Any, saved: Any, config: Config) -> Any:
+def _init_from_arrays(
+    config: Config,
+    trainer: Trainer,
+    stored: Mapping[Name, Any],
+    streams: set[Name],
+    ties: Sequence[Any] = (),
+) -> State:
     """Fills the new run's model, which has its own settings and frozen parts, with the other run's arrays."""
-    stored = _with_streams_of(new, saved)
+    new = model_shapes(config.experiment)
     try:
-        arrays = arrays_for(new, stored, called=str(config.path), needs_keys=True)
+        arrays = arrays_for(
+            new, _with_streams_of(new, stored, streams), ties=ties, called=str(config.path)
+        )
     except Refused as error:
         raise Refused(f"--init-from: the parameters do not fit: {error}") from None
-    return (
-        new.layout.of(arrays)
-        if isinstance(new, SplitModel)
-        else flatten(new).structure.merge(arrays)
-    )
+
+    # This tells the trainer the types of the parameters on explicit mesh axes.
+    trainer.abstract_state(initializer(config.experiment))
+    if isinstance(new, SplitModel):
+        return trainer.init(new.layout.of(arrays))
+    return trainer.init(flatten(new).structure.merge(arrays))
 
 
-def _with_streams_of(new: Any, saved: Any) -> dict[Name, Any]:
+def _with_streams_of(
+    new: Any, stored: Mapping[Name, Any], old_streams: set[Name]
+) -> dict[Name, Any]:
     """The other run's arrays by name, with the NNX random streams that the new model has.
 
     A stream holds nothing that was learned, so a model may gain or lose a `Dropout`. The key of a new stream
@@ -205,11 +253,8 @@ def _with_streams_of(new: Any, saved: Any) -> dict[Name, Any]:
         for i, (entry, x) in enumerate(entries_of(new))
         if is_kind(entry.variable, "RngState")
     }
-    return streams | {
-        name_of(entry.path): x
-        for entry, x in entries_of(saved)
-        if name_of(entry.path) in streams or not is_kind(entry.variable, "RngState")
-    }
+    lost = old_streams - streams.keys()
+    return streams | {name: x for name, x in stored.items() if name not in lost}
 
 
 def make_mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]] = ()) -> Mesh:

@@ -21,12 +21,12 @@ from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.batch_loading import STREAM
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity import fingerprint
 from jaxdist.run.loop.restore_or_init import InitialState
-from jaxdist.run.record import run_folder
 from jaxdist.run.restore import warm_start
 from jaxdist.run.sites import protocol_setup, registration
 from jaxdist.run.sites.protocol_setup import OUTER_DUE, OUTER_REJOINED, OUTER_ROUND, OUTER_VERSION
@@ -230,7 +230,7 @@ def _fit_delay(state: State, has_delay: bool) -> State:
 
 
 def _find_new_hyperparameters(earlier: Path, new: Mapping[str, Any] | None) -> dict[str, float]:
-    old = run_folder.read_record(earlier).get(run_folder.FINGERPRINT) or {}
+    old = StoredRun.read(earlier).fingerprint
     return fingerprint.find_new_hyperparameters(old, new or {})
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.run.record import run_folder
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, EVALUATION
 from jaxdist.storage import manifest
 
@@ -42,8 +42,8 @@ def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
 
 def evaluations_changed_at(folder: Path) -> int:
     """The step after which a run last resumed with other evaluations or data for them; 0 if it never has."""
-    changes = run_folder.recorded_changes(run_folder.read_record(folder))
-    return max((x["step"] for x in changes if "evaluations" in x["changed"]), default=0)
+    changes = StoredRun.read(folder).changes
+    return max((x["step"] for x in changes if x["of_evaluations"]), default=0)
 
 
 def comparable_scores(folder: Path, extras: Mapping[int, Any], metric: str) -> dict[int, float]:

@@ -9,23 +9,25 @@ from typing import NamedTuple
 from jaxdist.errors import Refused
 from jaxdist.processes import folder_lock
 from jaxdist.processes.context import RunContext
-from jaxdist.run.checks.task import check_next_step
+from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
+from jaxdist.run.checks.task import check_next_step, check_start
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.export.stablehlo_export import write_programs
-from jaxdist.run.identity import changed_runs
-from jaxdist.run.identity.changed_computation import check_config
-from jaxdist.run.identity.existing_run import read_matching_record
+from jaxdist.run.identity import messages
+from jaxdist.run.identity.comparison import Comparison, Start, compare_with_run, read_start
+from jaxdist.run.identity.decision import Situation
+from jaxdist.run.identity.difference import Kind, Origin
+from jaxdist.run.identity.renewed_record import renew_fields
 from jaxdist.run.loop.history import is_run_finished
 from jaxdist.run.loop.overwrite import choose_resume, remove_run
 from jaxdist.run.record import run_folder
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports.code_versions import name_runs
 from jaxdist.run.reports.run_options import parse_folder_values
-from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.run.sweeps.progress_lines import with_progress
-from jaxdist.storage import manifest, paths
+from jaxdist.storage import paths
 from jaxdist.type_aliases import Log, SweepResume
 from jaxdist.utils.result_warnings import warn
 
@@ -33,10 +35,8 @@ from jaxdist.utils.result_warnings import warn
 class KeptRun(NamedTuple):
     """A run that the sweep resumes or takes as it is."""
 
-    config: Config
-    folder: Path
-    record: run_folder.Record
-    differences: changed_runs.Differences
+    start: Start
+    comparison: Comparison
 
 
 def check_folders(
@@ -79,61 +79,62 @@ def check_folders(
 
 def _compare(config: Config, folder: Path, *, overwrites: bool) -> KeptRun | None:
     """Returns None for a run that has to be removed."""
-    checked = check_config(config)
+    experiment = config.experiment
+    trainer = trainer_of(experiment)
+    checked = check_start(experiment.task, trainer, seed=experiment.seed)
     if overwrites:  # A mistake in the loss must not cost the old run.
-        trainer = checked.trainer
         check_next_step(checked.batch, trainer, trainer.abstract_state(checked.initial))
     try:
-        record = read_matching_record(config, folder)
-        differences = changed_runs.compare_with_record(
-            config,
-            folder,
-            record,
-            checked,
-            has_begun=bool(manifest.saved(folder / CHECKPOINTS)),
-            is_finished=partial(is_run_finished, config.experiment, folder),
-            is_swept=True,
-        )
+        start = read_start(config, folder, Situation.SWEPT)
+        comparison = compare_with_run(start, checked, partial(is_run_finished, experiment, folder))
     except Refused:
         if overwrites:
             return None
         raise
-    is_changed = (
-        differences.describe_result() or differences.doubts or run_folder.recorded_changes(record)
-    )
-    if not record or (overwrites and is_changed):
+
+    # An upgrade by itself is no reason to train a run again.
+    suspects = [x for x in comparison.differences if x.origin is not Origin.MACHINE]
+    is_changed = any(not x.is_harmless and x.kind is not Kind.UNCOMPARED for x in suspects)
+    if not start.stored.record or (overwrites and (is_changed or start.stored.changes)):
         return None
-    return KeptRun(config, folder, record, differences)
+    return KeptRun(start, comparison)
+
+
+def has_reached_end(config: Config, stored: StoredRun) -> bool:
+    """Whether a run has finished with all steps of a config, so that a sweep need not start it."""
+    return stored.ending is RunState.FINISHED and stored.saved_step == config.experiment.steps
 
 
 def _warn_of_finished_runs(runs: Sequence[KeptRun]) -> None:
     """Issues the warnings of the runs that will not start again, each of them once."""
     names: dict[str, list[str]] = {}
-    for config, folder, record, differences in runs:
-        if config.experiment.steps not in manifest.saved(folder / CHECKPOINTS):
+    for start, comparison in runs:
+        if not has_reached_end(start.config, start.stored):
             continue
-        messages = [*differences.doubts, differences.caveat, *read_warnings(record)]
-        for message in dict.fromkeys(filter(None, messages)):
-            names.setdefault(message, []).append(folder.name)
+        warnings = messages.list_doubts(comparison.differences)
+        warnings += [x.description for x in comparison.differences if x.kind is Kind.UNCOMPARED]
+        for message in dict.fromkeys([*warnings, *read_warnings(start.stored.record)]):
+            names.setdefault(message, []).append(start.stored.folder.name)
     for message, affected in names.items():
         warn(f"{name_runs(affected)}: {message}")
 
 
 def _renew_record(run: KeptRun) -> None:
     """Records the present code of a run. One whose settings have changed does that when it starts."""
-    config, folder, record, differences = run
-    if differences.harmless and not is_run_finished(config.experiment, folder):
+    config = run.start.config
+    stored = run.start.stored
+    if run.start.settings.differences and run.comparison.situation is not Situation.FINISHED:
         return
-    if "signature" not in record or not manifest.saved(folder / CHECKPOINTS):
+    if "signature" not in stored.record or stored.saved_step is None:
         return
-    fields = changed_runs.renew_fields(differences, config, record, step=0, is_finished=True)
+    fields = renew_fields(run.start, run.comparison, step=0, is_complete=True)
     if "source" in fields:  # Its `predict` may have been edited.
         experiment = config.experiment
         trainer = trainer_of(experiment)
         state = trainer.abstract_state(initializer(experiment))
-        write_programs(folder, experiment.task, trainer, state)
+        write_programs(stored.folder, experiment.task, trainer, state)
     if fields:
-        run_folder.renew(folder, record, fields)
+        run_folder.renew(stored.folder, stored.record, fields)
 
 
 def _check_can_be_swept(config: Config) -> None:

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import numpy as np
 
-from jaxdist.run.record.run_folder import UNUSED_STEPS, read_record
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.record.run_folder import UNUSED_STEPS
 from jaxdist.run.reports import code_versions, seeds
-from jaxdist.run.reports.comparison import Run, best_of, direction, final_values, spread
+from jaxdist.run.reports.comparison import Run, best_of, direction, final_values, make_run, spread
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_records import Target, metric_names
@@ -38,7 +39,7 @@ def table(
     for path, run in members.items():
         lines = read_sample(folder / run.name, target=until)
         if lines:
-            stored[path] = Run(lines, read_record(folder / run.name))
+            stored[path] = make_run(StoredRun.read(folder / run.name), lines)
 
     # Further columns describe the settings of halving, to which each value of `--set seed=` is a setting.
     batches: dict[str, dict[str, Run]] = {}

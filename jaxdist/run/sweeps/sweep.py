@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from jaxdist import limits
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.processes.lifecycle import protocol
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags
@@ -24,12 +25,12 @@ from jaxdist.run.record.compiled_programs import sharing_programs
 from jaxdist.run.reports.run_options import SEED, is_option_name
 from jaxdist.run.reports.seeds import remove_seed
 from jaxdist.run.sweeps.checked_seeds import mark_seeds
-from jaxdist.run.sweeps.existing_runs import check_folders
+from jaxdist.run.sweeps.existing_runs import check_folders, has_reached_end
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.run.sweeps.train_together import train_together
-from jaxdist.storage import file_lock, manifest, paths
+from jaxdist.storage import file_lock, paths
 from jaxdist.storage.metric_records import Target
 from jaxdist.type_aliases import Log, SweepResume
 from jaxdist.utils.arguments import is_count
@@ -249,7 +250,7 @@ def _release_arrays() -> None:
 def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> list[bool]:
     """Whether each run has saved its last step."""
     complete = [
-        config.experiment.steps in manifest.saved(folder / "checkpoints")
+        has_reached_end(config, StoredRun.observe(folder))
         for config, folder in zip(configs, folders, strict=True)
     ]
     if any(complete):

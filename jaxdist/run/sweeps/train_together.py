@@ -109,7 +109,7 @@ def _train(group: Group, rows: Sequence[int], trackers: Sequence[Tracker]) -> No
     structures = [jax.tree.structure(run.state) for run in runs]
     tracker = StackedTracker(trackers, partial(run_axis.state_of, structures))
     first = runs[0]
-    with _batches(runs, mesh) as batches:
+    with tracker.marking_errors(), _batches(runs, mesh) as batches:
         context = trackers[0].context
         TrainingLoop(
             first, context, trainer, tracker, lambda step: batches, state, first.first_step

@@ -15,6 +15,7 @@ import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.jaxprs import digests
 from jaxdist.run.record import run_folder
+from jaxdist.storage import run_files
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 
@@ -119,7 +120,7 @@ def test_an_unfinished_run_takes_fewer_steps_and_a_finished_one_does_not(capsys)
 def test_a_run_that_has_diverged_before_saving_gives_way():
     assert train("--later inf") == 1
     assert train() == 0
-    assert run_folder.DIVERGED not in run_folder.read_record(Path("run"))
+    assert run_files.DIVERGED not in run_folder.read_record(Path("run"))
 
 
 def test_a_run_of_an_earlier_release_takes_harmless_changes_and_no_others():

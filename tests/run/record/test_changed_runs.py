@@ -16,7 +16,7 @@ from jaxdist.jaxprs import digests
 from jaxdist.run import experiment
 from jaxdist.run.checks import task as task_checks
 from jaxdist.run.config import config_file
-from jaxdist.run.identity import changed_computation, fingerprint
+from jaxdist.run.identity import fingerprint
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.record import run_folder
 from jaxdist.run.reports import seeds
@@ -88,7 +88,8 @@ def edit_record(folder, change):
 
 def as_of_another_jax(record):
     record["fingerprint"]["versions"]["jax"] = "0.1"
-    record["fingerprint"]["step"] = "other equations"
+    for part in ("step", "forward", "step_without_metrics", "readout"):
+        record["fingerprint"][part] = "other equations"
 
 
 @pytest.mark.parametrize(
@@ -136,19 +137,18 @@ def test_an_edit_that_computes_the_same_keeps_the_run_and_both_texts(train, tmp_
     assert config_file.read_recorded(tmp_path / "run").source == edited
 
 
-def test_a_run_of_another_jax_is_kept_and_compared_by_its_losses(train, tmp_path):
+def test_a_run_of_another_jax_continues_with_one_warning_unless_its_numbers_differ(train, tmp_path):
     edit_record(tmp_path / "run", as_of_another_jax)
-    assert "may compute something else" in train(CONFIG.replace("w - b) **", "w - b * b) **"), 2)
-    assert "may compute something else" in train(CONFIG.replace("{3:", "{300:"), 2)
-    assert "already complete" in train(BASELINE, 0)
-    edit_record(tmp_path / "run", as_of_another_jax)
-    assert "changed" not in train(BASELINE, 0)
-    assert run_folder.read_record(tmp_path / "run")["fingerprint"]["step"] != "other equations"
+    assert "0.1 then, 0.3 now" in train(CONFIG.replace("(0.1, DROPS", "(0.3, DROPS"), 2)
+    with pytest.warns(jd.ResultWarning, match="training step.*other versions") as warnings:
+        assert "resuming" in train(BASELINE, 0, "--steps", "6")
+    assert sum("versions" in str(x.message) for x in warnings) == 1
+    assert "resuming" in train(BASELINE, 0, "--steps", "8")
 
 
 def test_a_run_without_a_fingerprint_gets_one_from_its_own_config(train, tmp_path):
     edit_record(tmp_path / "run", lambda record: record.pop("fingerprint"))
-    assert "After one start with the restored config" in train(BASELINE, 2)
+    assert "too old to show" in train(BASELINE, 2)
     assert "already complete" in train(CONFIG, 0)
     assert "already complete" in train(BASELINE, 0)
 
@@ -159,9 +159,9 @@ def test_a_fingerprint_does_not_depend_on_the_devices(tmp_path):
     alone = jax.sharding.Mesh(np.array(jax.devices()[:1]), ("worker",))
     trainer = experiment.trainer_of(config.experiment, mesh=alone)
     checked = task_checks.check_start(config.experiment.task, trainer, seed=0)
-    assert fingerprint.of(config, checked) == fingerprint.of(
-        config, changed_computation.check_config(config)
-    )
+    trainer = experiment.trainer_of(config.experiment)
+    on_all = task_checks.check_start(config.experiment.task, trainer, seed=0)
+    assert fingerprint.of(config, checked) == fingerprint.of(config, on_all)
 
 
 def scripted(*, rate=0.1, steps=2, seed=0):
@@ -187,7 +187,7 @@ def test_a_script_resumes_with_another_rate_and_records_it(tmp_path):
         with pytest.warns(jd.ResultWarning, match=re.escape(f"changed after step 2: {step}")):
             jd.train(scripted(rate=0.001, steps=3), tmp_path)
     record = run_folder.read_record(tmp_path)
-    assert record["changes"] == [{"step": 2, "changed": step}]
+    assert record["changes"] == [{"step": 2, "changed": step, "of_evaluations": False}]
 
     def groups(**fields):
         other = {**first, "keywords": {**first["keywords"], "seed": 1}, **fields}

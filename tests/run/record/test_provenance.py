@@ -83,8 +83,11 @@ def test_no_program_of_a_folder_from_elsewhere_is_run(
         (tmp_path / "new").mkdir()
         (tmp_path / "new" / "experiment.json").write_text(json.dumps(record))
         code, _, err = shell(capsys, *to)
-    assert code == 2
-    assert "is not executed" in err or "are never executed" in err
+    if command == "eval":
+        assert code == 2
+        assert "is not executed" in err or "are never executed" in err
+    else:  # A new run takes only the stored arrays.
+        assert code == 0, err
     assert not trap.exists()
 
 

@@ -17,7 +17,7 @@ from support.joint_jobs import PERIOD, decided, stops
 import jaxdist as jd
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.run.config import config_file
-from jaxdist.run.identity.existing_run import read_matching_record
+from jaxdist.run.identity.comparison import read_start
 from jaxdist.run.record import run_folder
 from jaxdist.sites.folder import agreement, rounds
 from jaxdist.sites.folder.shared_folder import Shared
@@ -62,7 +62,7 @@ def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
 def test_a_resumed_site_may_wait_for_another_time_in_another_folder(tmp_path):
     def compared(*options):
         made = config_file.read(str(runs.CONFIGS / "digits_joint.py"), ["--job", "1", *options])
-        read_matching_record(made, tmp_path)
+        read_start(made, tmp_path)
         return made
 
     made = compared("--folder", "a")

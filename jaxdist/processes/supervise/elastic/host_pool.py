@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.processes.lifecycle import goodput, heartbeats, protocol
-from jaxdist.processes.supervise import status
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.processes.supervise.elastic import world_sizes
 from jaxdist.processes.supervise.elastic.attempts import Attempt
 from jaxdist.processes.supervise.elastic.launchers import Launcher
@@ -149,7 +149,7 @@ def worth_restarting(folder: Path, attempt: Attempt, larger: int) -> bool:
         if not isinstance(seconds, dict) or "step" not in seconds:
             return False
         starting = sum(x for phase, x in seconds.items() if goodput.is_start(phase))
-        steps, rate = status.steps_of(folder), reported["steps_per_second"]
+        steps, rate = StoredRun.observe(folder).steps, reported["steps_per_second"]
         return world_sizes.worth_restarting(
             starting=starting,
             trained=sum(seconds.values()) - starting,

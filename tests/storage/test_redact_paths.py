@@ -7,7 +7,8 @@ import pytest
 import runs
 
 from jaxdist.cli import main
-from jaxdist.run.record import redact_paths, run_folder
+from jaxdist.run.record import run_folder
+from jaxdist.storage import redact_paths
 
 READS = runs.SMALL.replace("slow: float = 0.0,", "slow: float = 0.0, file: str = '',").replace(
     "    draw = ", "    with open(file) as text:\n        rate = float(text.read())\n    draw = "

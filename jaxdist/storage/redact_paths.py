@@ -24,6 +24,7 @@ FIELDS = (
     "fields",
     "changes",
     "adjustments",
+    "doubts",
     "warnings",
 )
 MARK = re.compile(r"<folder ([0-9a-f]{16})>")

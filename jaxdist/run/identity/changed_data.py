@@ -1,0 +1,124 @@
+"""Lists the differences of the data that the parts of a fingerprint do not settle."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.batch_loading import accepts_keyword
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.identity import handshake, sketches
+from jaxdist.run.identity.batch_digests import has_unseen_data
+from jaxdist.run.identity.changed_settings import Settings
+from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.fingerprint import (
+    ALL_EXAMPLES,
+    BATCH_PARTS,
+    BATCH_SIZE,
+    SAMPLED_ONLY,
+    Fingerprint,
+)
+from jaxdist.run.record import provenance
+from jaxdist.utils.result_warnings import ignore_warnings
+
+# The versions on which the bits of data that were computed may depend.
+ARITHMETIC = "jax", "jaxlib", "numpy", "on"
+
+
+def judge_first_batch(
+    config: Config,
+    settings: Settings,
+    parts: Sequence[Difference],
+    *,
+    old: Fingerprint,
+    new: Fingerprint,
+) -> list[Difference]:
+    """Returns the differing parts, with what is known of the reason for another first batch."""
+    others = [part for part in parts if part.name not in BATCH_PARTS]
+    if len(others) == len(parts) and not settings.has_other_batch:
+        return others
+
+    stream = config.experiment.task.stream
+    old_size = old.get(BATCH_SIZE, new[BATCH_SIZE])
+    if old_size == new[BATCH_SIZE] and has_unseen_data(config.experiment) and _is_unseeded(stream):
+        description = "the stream has no seed, so its batches are fresh ones at every start"
+        # An adapter says so by itself when it continues.
+        kind = Kind.UNCOMPARED if getattr(stream, "has_fresh_batches", False) else Kind.RESULT
+        return [*others, Difference("unseeded", kind, description, Origin.MACHINE, False)]
+    if not settings.has_other_batch:
+        return list(parts)
+
+    if old_size != new[BATCH_SIZE]:
+        reason = f"the batch size of a worker was {old_size} and is {new[BATCH_SIZE]}"
+        return [Difference("batch", Kind.RESULT, f"the data differ: {reason}"), *others]
+    if _may_be_rounding(parts, old, new):
+        return [Difference("batch", Kind.RESULT, "the first batch", Origin.MACHINE, False), *others]
+
+    reason = getattr(stream, "why_batches_may_differ", "") or (
+        "the rows, their preprocessing, the split or the seed have changed, or there is no seed"
+    )
+    # An iterator cannot be read twice, which would show whether it has a seed.
+    kind = Kind.ADJUSTABLE if getattr(stream, "not_resumable", "") else Kind.RESULT
+    description = f"the data differ: the first batch has other values; {reason}"
+    return [Difference("batch", kind, description), *others]
+
+
+def _is_unseeded(stream: Any) -> bool:
+    """Whether a stream gives another first batch when it is asked again."""
+    try:
+        with ignore_warnings():
+            digest = handshake.data_fingerprint(stream)
+            # A stream may remember its latest batch.
+            stream.batch(1, **({"workers": [0]} if accepts_keyword(stream, "workers") else {}))
+            return handshake.data_fingerprint(stream) != digest
+    except Refused:
+        return False
+
+
+def _may_be_rounding(parts: Sequence[Difference], old: Fingerprint, new: Fingerprint) -> bool:
+    if sketches.measure_distance("batch_of_worker_0", old, new) is not None:
+        return any(part.name in BATCH_PARTS and not part.is_certain for part in parts)
+    return has_other_arithmetic(old, new)
+
+
+def has_other_arithmetic(old: Fingerprint, new: Fingerprint) -> bool:
+    """Whether the libraries or the chips that compute data have changed."""
+    old_versions = old.get("versions", new["versions"])
+    has_other_versions = any(old_versions.get(x) != new["versions"].get(x) for x in ARITHMETIC)
+    return has_other_versions or old.get("chip", new["chip"]) != new["chip"]
+
+
+def list_uncompared_data(config: Config, stored: StoredRun, new: Fingerprint) -> list[Difference]:
+    """The data that a fingerprint covers only in part."""
+    subjects = []
+    if new.get(ALL_EXAMPLES) == SAMPLED_ONLY and "data" not in new:
+        subjects.append("training")
+    if new.get("all_evaluation_data") == SAMPLED_ONLY:
+        subjects.append("evaluation")
+
+    differences = []
+    if subjects:
+        description = (
+            f"only a sample of these large {' and '.join(subjects)} data is compared with those of the "
+            "finished run; if you have edited single examples, train in another folder"
+        )
+        differences.append(Difference("sampled", Kind.UNCOMPARED, description))
+
+    files = {name: x for name, x in config.modules.items() if name.startswith("./")}
+    edits = provenance.edits(stored.record, {"source": stored.source, "modules": files})
+    if edits and stored.fingerprint and "examples" not in new and "data" not in new:
+        description = f"{edits[0]}; the run is kept, but its later batches cannot be compared"
+        differences.append(Difference("files", Kind.RESULT, description, is_certain=False))
+
+    # A run without a fingerprint has only a hash of its first batch.
+    recorded = stored.record.get("data")
+    stream = config.experiment.task.stream
+    if recorded and config.source and not stored.fingerprint:
+        is_same = recorded == handshake.data_fingerprint(stream)
+        if not is_same and not handshake.is_hash_of_whole_batch(recorded, stream):
+            description = (
+                "the first batch differs from the one that this run began with: the model may have seen "
+                "test data"
+            )
+            differences.append(Difference("hash", Kind.RESULT, description, is_certain=False))
+    return differences

@@ -1,0 +1,250 @@
+"""Compares an experiment with the run in a folder: its settings first, and after tracing all the rest."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from jaxdist.checkpoint import step_folders
+from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
+from jaxdist.run.checks.task import Checked
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.evaluation.last_evaluation import lacks_last_evaluation
+from jaxdist.run.identity import changed_computation, changed_data, fingerprint, messages
+from jaxdist.run.identity.batch_digests import replay_batches
+from jaxdist.run.identity.changed_options import Causes, read_variants
+from jaxdist.run.identity.changed_settings import Settings, compare_settings
+from jaxdist.run.identity.decision import REJECT, VERIFY, Situation, decide
+from jaxdist.run.identity.difference import Difference, Kind
+from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, Fingerprint
+from jaxdist.run.record import config_diff, provenance, run_folder
+from jaxdist.run.state.saved_state import CHECKPOINTS, MODEL
+from jaxdist.storage import paths, retries
+from jaxdist.type_aliases import Log
+from jaxdist.utils import package_versions
+from jaxdist.utils.arguments import log_nothing
+
+
+class Start(NamedTuple):
+    """An experiment, and the run that it is about to continue.
+
+    Attributes:
+      config: the experiment.
+      stored: the run. Its record is empty if there is nothing to continue, and in all processes but the
+        first.
+      settings: how their settings differ.
+      situation: how the run is started, if it has steps left.
+    """
+
+    config: Config
+    stored: StoredRun
+    settings: Settings = Settings([], [], [])
+    situation: Situation = Situation.UNFINISHED
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether there is a checkpoint, intact or not."""
+        return bool(self.stored.record and step_folders.steps(self.stored.folder / CHECKPOINTS))
+
+    @property
+    def is_unchanged_restart(self) -> bool:
+        """Whether a launcher has restarted the same command, which the first attempt has compared."""
+        is_comparable = bool(self.stored.fingerprint and self.config.source)
+        return is_comparable and retries.is_restarted() and not any(self.settings)
+
+
+class Comparison(NamedTuple):
+    """The differences with which a start was accepted.
+
+    Attributes:
+      differences: all of them, including the harmless ones.
+      situation: the column of the table by which they were judged.
+      fingerprint: that of the experiment; empty if none was made.
+      hyperparameters: the new values of injected hyperparameters, by their paths in the state.
+    """
+
+    differences: list[Difference]
+    situation: Situation
+    fingerprint: Fingerprint
+    hyperparameters: dict[str, float]
+
+
+def read_start(
+    config: Config,
+    folder: Path,
+    situation: Situation = Situation.UNFINISHED,
+    log: Log = log_nothing,
+) -> Start:
+    """Reads the run in a folder, and rejects settings that it cannot take. All processes call this."""
+    fresh_start = Start(config, StoredRun(folder, {}), situation=situation)
+    with barriers.refusing_together("check"):
+        if not coordinator.is_first():  # It could see files that the first has written since.
+            return fresh_start
+        record = run_folder.existing_record(folder, near=[config.path, config.keywords])
+        stored = StoredRun(folder, record)
+        if stored.ending is RunState.NEW:
+            return fresh_start
+
+        settings = compare_settings(config, stored)
+        if any(settings) and _has_nothing_to_lose(config, stored):
+            log(f"the earlier start in {folder} has saved nothing, so this one takes its place")
+            return fresh_start
+
+        start = Start(config, stored, settings, situation)
+        if decide(settings.differences, situation).answer is REJECT:
+            raise make_refusal(start, [*settings.open_options, *settings.differences], situation)
+        _log_other_environment(start, log)
+        return start
+
+
+def compare_with_run(start: Start, checked: Checked, is_finished: Callable[[], bool]) -> Comparison:
+    """Lists all differences, and rejects the start if they require it. All processes call this.
+
+    Args:
+      start: the result of `read_start`.
+      checked: the traces of the experiment.
+      is_finished: returns whether the run would take no further step with this experiment.
+    """
+    config = start.config
+    settings = start.settings
+    old: Fingerprint = {}
+    new: Fingerprint = {}
+    situation = start.situation
+    with barriers.refusing_together("fingerprint"):
+        if coordinator.is_first() and not start.is_unchanged_restart:
+            new = fingerprint.of(config, checked)
+        is_compared = bool(new) and _needs_comparison(start)
+        if is_compared:
+            old = changed_computation.read_fingerprint(start.stored, new, config)
+            situation = _find_situation(start, is_finished())
+
+        as_recorded = dict(new)
+        if old and old.get("step") != new.get("step"):
+            as_recorded |= changed_computation.trace_as_recorded(
+                config, checked, settings.differences
+            )
+    parts = changed_computation.compare_fingerprints(old, as_recorded, config) if old else []
+    variants = read_variants(config, start.stored, settings, parts)
+
+    with barriers.refusing_together("decision"):
+        if not is_compared:
+            return Comparison(settings.differences, situation, new, {})
+
+        causes = Causes(config, settings, variants, old=old, new=as_recorded)
+        fields = changed_computation.classify_accumulation(settings.differences, checked)
+        differences = [causes.attribute_field(field) for field in fields]
+        differences += _explain_parts(start, parts, causes, old=old, new=as_recorded)
+        differences = [*causes.classify_options(differences), *differences]
+        differences += _list_remarks(start, differences, situation, old=old, new=new)
+
+        answer = decide(differences, situation).answer
+        # A sweep does not restore a finished run, so it cannot evaluate it again.
+        if answer is REJECT or (answer is VERIFY and start.situation is Situation.SWEPT):
+            raise make_refusal(start, differences, situation)
+
+    hyperparameters = {}
+    if any(part.name == HYPERPARAMETERS for part in parts):
+        hyperparameters = fingerprint.find_new_hyperparameters(old, new)
+    return Comparison(differences, situation, new, hyperparameters)
+
+
+def make_refusal(
+    start: Start, differences: Sequence[Difference], situation: Situation
+) -> Exception:
+    """The error for a start whose differences the run cannot take."""
+    return messages.make_refusal(
+        start.config,
+        start.stored,
+        differences,
+        situation=situation,
+        edits=start.settings.edits,
+        is_swept=start.situation is Situation.SWEPT,
+    )
+
+
+def _has_nothing_to_lose(config: Config, stored: StoredRun) -> bool:
+    """Whether a run has never saved, and has either ended with an error or recorded no step."""
+    if config.experiment.joint is not None or not stored.fingerprint or stored.init_from:
+        return False
+    if step_folders.steps(stored.folder / CHECKPOINTS) or paths.exists(stored.folder / MODEL):
+        return False
+    return stored.ending in (RunState.DIVERGED, RunState.FAILED) or not stored.logged_step
+
+
+def _needs_comparison(start: Start) -> bool:
+    """A run without a checkpoint begins again, so only another config or option could cost its metrics."""
+    if not start.stored.record:
+        return False
+    is_same_text = config_diff.same_source(start.stored.source, start.config.source)
+    settings = start.settings
+    has_other_options = bool(settings.open_options) or settings.has_other_batch
+    return start.has_begun or has_other_options or not is_same_text
+
+
+def _find_situation(start: Start, is_finished: bool) -> Situation:
+    if not is_finished:
+        return start.situation
+    is_alone = start.situation is not Situation.SWEPT
+    if is_alone and lacks_last_evaluation(start.config.experiment, start.stored.folder):
+        return Situation.UNEVALUATED
+    return Situation.FINISHED
+
+
+def _explain_parts(
+    start: Start, parts: Sequence[Difference], causes: Causes, *, old: Fingerprint, new: Fingerprint
+) -> list[Difference]:
+    """Gives the differing parts of a fingerprint their origin and their certainty."""
+    explained = []
+    for part in filter(None, map(causes.attribute_part, parts)):
+        # The effect of an option was seen with today's versions on both sides.
+        if not causes.list_options(part):
+            is_same_code = bool(start.config.source) and not start.settings.edits
+            is_same_code = is_same_code and part.kind is not Kind.SCHEDULE
+            part = changed_computation.weigh_evidence(part, old, new, is_same_code=is_same_code)
+        if part is not None:
+            explained.append(part)
+    return changed_data.judge_first_batch(start.config, start.settings, explained, old=old, new=new)
+
+
+def _list_remarks(
+    start: Start,
+    differences: Sequence[Difference],
+    situation: Situation,
+    *,
+    old: Fingerprint,
+    new: Fingerprint,
+) -> list[Difference]:
+    """Looks beyond the fingerprint, and names what remains uncompared."""
+    is_swept = start.situation is Situation.SWEPT
+    remarks = changed_computation.list_blind_spots(old, new, start.settings, is_swept=is_swept)
+    remarks += changed_data.list_uncompared_data(start.config, start.stored, new)
+    if any(x.name == "privacy.ledger" and x.old is None for x in differences):
+        description = "this run has ended without that ledger, which does not count its epsilon"
+        remarks.append(Difference("ledger", Kind.UNCOMPARED, description))
+
+    has_other_data = any(x.name in {*fingerprint.BATCH_PARTS, "unseeded"} for x in differences)
+    is_rejected = decide(differences, situation).answer is REJECT
+    if start.has_begun and not has_other_data and not is_rejected:
+        remarks += replay_batches(
+            start.config.experiment,
+            start.stored,
+            is_finished=situation >= Situation.UNEVALUATED,
+            is_exact=not changed_data.has_other_arithmetic(old, new),
+        )
+    return remarks
+
+
+def _log_other_environment(start: Start, log: Log) -> None:
+    config = start.config
+    stored = start.stored
+    now = {
+        "modules": config.modules,
+        "versions": package_versions.environment_versions(),
+        "processes": coordinator.rank_and_size()[1],
+    }
+    # An edited config is compared by its fingerprint instead.
+    if config_diff.same_source(stored.source, config.source):
+        now["source"] = config.source
+    lines = provenance.changed(stored.record, now)
+    if lines:
+        log(f"changed since {stored.folder} was created: {'; '.join(lines)}")

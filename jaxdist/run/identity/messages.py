@@ -1,0 +1,155 @@
+"""Words the decision about a start: what has changed, and what the user can do about it."""
+
+import shlex
+from collections.abc import Iterable, Sequence
+
+from jaxdist.errors import Refused
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.identity.decision import REJECT, Situation, decide
+from jaxdist.run.identity.difference import Difference, Kind
+from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
+from jaxdist.utils.policies import policy_of
+
+# After a change of one of these, the checkpoint is unlikely to have the arrays of the new state.
+OF_ARRAYS = {"parameters", "algorithm", "workers", "initial_state"}
+
+
+def describe(differences: Iterable[Difference]) -> str:
+    """Names some differences, each once."""
+    descriptions = [(x.name, x.description) for x in differences]
+    # These say more than that the state and the readout differ.
+    if any(name in ("step", HYPERPARAMETERS) for name, _ in descriptions):
+        descriptions = [x for x in descriptions if x[0] not in ("initial_state", "readout")]
+    return "; ".join(dict.fromkeys(description for _, description in descriptions))
+
+
+def describe_result(differences: Sequence[Difference]) -> str:
+    """Why the result is not that of an uninterrupted run of the experiment; empty if it is."""
+    changes = [x for x in differences if x.changes_result]
+    phrases = [describe(x for x in changes if x.kind is not Kind.SCHEDULE)]
+    schedules = [x for x in changes if x.kind is Kind.SCHEDULE and not x.option]
+    if schedules:
+        lengths = [x for x in differences if x.kind is Kind.LENGTH]
+        phrases.append(f"{describe(schedules)}, while {describe(lengths)}")
+    return "; ".join(filter(None, phrases))
+
+
+def list_doubts(differences: Sequence[Difference]) -> list[str]:
+    """The warnings of what may have changed, with a single one for all parts of the fingerprint."""
+    doubts = [x for x in differences if not x.is_certain and x.kind is not Kind.UNCOMPARED]
+    parts = [x for x in doubts if policy_of("fingerprint", x.name).label]
+    messages = [x.description for x in doubts if x not in parts]
+    if parts:
+        messages.append(
+            f"the run is kept, although it differs from this experiment ({describe(parts)}): rounding, "
+            "other versions or other chips may explain that, but so may a change of yours"
+        )
+    return messages + [x.description for x in differences if x.kind is Kind.LOSS_METRICS]
+
+
+def describe_midway_change(differences: Sequence[Difference], config: Config, step: int) -> str:
+    """The warning for a run that continues with a change of its result."""
+    changed = describe_result(differences)
+    message = (
+        f"changed after step {step}: {changed}. The steps so far were taken without this change"
+    )
+    if any(x.changes_result and x.kind is Kind.SCHEDULE for x in differences):
+        message += (
+            ". If it comes from a schedule that depends on the steps, that jumps here. For the result of "
+            f"an uninterrupted run, {suggest_new_run(config)}"
+        )
+    return message
+
+
+def make_refusal(
+    config: Config,
+    stored: StoredRun,
+    differences: Sequence[Difference],
+    *,
+    situation: Situation,
+    edits: Sequence[str],
+    is_swept: bool,
+) -> Refused:
+    """The error for a rejected start, with the ways out that are open to this run."""
+    changes = [x for x in differences if x.changes_result]
+    changed = describe_result(differences)
+    if edits and not any(x.name == "source" for x in changes):
+        changed += f"; {edits[0]}"
+
+    if any(x.kind is Kind.TOO_SHORT for x in changes):
+        problem = f"a longer run ({changed}), which is at step {stored.saved_step or 0}"
+    elif situation >= Situation.UNEVALUATED:
+        problem = f"a finished run of another experiment ({changed})"
+    else:
+        problem = f"another experiment ({changed})"
+
+    if is_swept:
+        overwrite = _spell_resume(config, "overwrite")
+        fixes = [
+            f"choose another folder, or train the changed runs of this sweep again with {overwrite}"
+        ]
+    else:
+        fixes = [suggest_new_run(config), *_suggest_continuations(config, stored, changes)]
+        fixes += _suggest_sweep(config, changes)
+    return Refused(f"{stored.folder} holds {problem}: undo the change, {'; '.join(fixes)}")
+
+
+def suggest_new_run(config: Config) -> str:
+    """The ways to train an experiment from scratch."""
+    experiment = config.experiment
+    overwrite = _spell_resume(config, "overwrite")
+    if experiment.joint is not None:
+        fixes = f"start over with a new shared folder and {overwrite}, or choose two new folders"
+    else:
+        fixes = f"choose another folder, or replace that run with {overwrite}"
+    if experiment.privacy is not None and experiment.privacy.ledger:
+        fixes += "; the ledger counts both trainings, so total_epsilon has to cover both"
+    return fixes
+
+
+def _suggest_continuations(
+    config: Config, stored: StoredRun, changes: Sequence[Difference]
+) -> list[str]:
+    """The ways to keep what a run has learned."""
+    experiment = config.experiment
+    if stored.saved_step is None or experiment.joint is not None:
+        return []
+
+    fixes = []
+    names = {change.name for change in changes}
+    if HYPERPARAMETERS in names:
+        names.discard("initial_state")
+    can_be_forced = decide(changes, Situation.FORCED).answer is not REJECT
+    if can_be_forced and not names & OF_ARRAYS:
+        force = _spell_resume(config, "force")
+        if stored.saved_step >= experiment.steps:
+            force += " and more steps"
+        elif stored.ending.is_complete and stored.saved_step != stored.steps:
+            force += " and more patience"
+        fixes.append(f"to continue it with the change, write {force}")
+    if config.source and experiment.privacy is None and not names & {"parameters", "steps"}:
+        folder = shlex.quote(str(stored.folder))
+        if "workers" in names and stored.saved_step >= experiment.steps:
+            folder += " with more steps"
+        fixes.append(f"--workdir NEW --init-from {folder} starts a new run from its model")
+    if any(change.is_of_evaluations for change in changes):
+        fixes.append("to evaluate its model again, use jd.load_model or jaxdist eval --config")
+    return fixes
+
+
+def _suggest_sweep(config: Config, changes: Sequence[Difference]) -> list[str]:
+    """Whoever changes a hyperparameter usually wants to compare its values."""
+    experiment = config.experiment
+    if not config.source or experiment.joint is not None or experiment.privacy is not None:
+        return []
+    options = [
+        x for x in changes if x.option and isinstance(x.old, float) and isinstance(x.new, float)
+    ]
+    return [
+        f"jaxdist sweep with --set {x.option}={x.old},{x.new} compares both" for x in options[:1]
+    ]
+
+
+def _spell_resume(config: Config, value: str) -> str:
+    return f"--resume {value}" if config.source else f'resume="{value}"'
