@@ -284,14 +284,12 @@ def experiment(*, once: int = 0) -> jd.Experiment:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("once", [0, 1])
-def test_the_shell_resumes_with_a_grain_data_set_and_rejects_a_generator(tmp_path, capsys, once):
+def test_the_shell_resumes_with_a_grain_data_set_and_with_a_generator(tmp_path, capsys, once):
     config, folder = tmp_path / "config.py", tmp_path / "run"
     config.write_text(CONFIG)
     command = ["train", str(config), "--once", str(once), "--workdir", str(folder)]
     assert main.main(command) == 0
-    assert ("cannot be resumed if it is stopped: a generator" in capsys.readouterr().out) == bool(
-        once
-    )
+    assert ("other batches if it is stopped: a generator" in capsys.readouterr().out) == bool(once)
     whole = [line["loss"] for line in runs.lines(folder)]
     assert len({*whole}) == 12
     # As if it had been killed before its last save: the one of step 10 is there.
@@ -299,13 +297,9 @@ def test_the_shell_resumes_with_a_grain_data_set_and_rejects_a_generator(tmp_pat
     capsys.readouterr()
     code = main.main(command)
     printed = capsys.readouterr()
-    if once:
-        assert code == 2
-        assert "step 10 was requested, and the source can only continue with step 1" in printed.err
-    else:
-        assert code == 0
-        assert "step 10 of 12" in printed.out
-        assert [line["loss"] for line in runs.lines(folder)] == whole
+    assert code == 0
+    assert "step 10 of 12" in printed.out
+    assert [line["loss"] for line in runs.lines(folder)] == whole
 
 
 def test_a_distributed_sampler_inside_a_batch_sampler_shuffles_each_epoch():

@@ -1,4 +1,4 @@
-"""Sources that can not be positioned go on in order and no other way, and bad ones are refused."""
+"""Sources that cannot repeat their batches continue with fresh ones, and bad ones are rejected."""
 
 from types import SimpleNamespace
 
@@ -58,52 +58,42 @@ def indexless():
 STUCK = {
     "generator": (
         lambda: jd.data.from_iterable(generator_of_batches(), workers=4),
-        "step 6 was requested, and the source can only continue with step 1: a generator can be read"
-        ".*write from_iterable\\(lambda epoch",
+        "fresh batches.*: a generator can be read.*write from_iterable\\(lambda epoch",
     ),
     "torch-like unseeded": (
         lambda: jd.data.from_torch(loader_of(RandomSampler(None)), workers=4),
-        "continue with step 1: its RandomSampler has no generator.*torch.Generator\\(\\).manual_seed\\(0\\)",
+        "fresh batches.*: its RandomSampler has no generator.*torch.Generator\\(\\).manual_seed\\(0\\)",
     ),
     "torch-like iterable": (
         lambda: jd.data.from_torch(indexless(), workers=4),
-        "continue with step 1: its data set is an IterableDataset.*write a map-style data set",
+        "fresh batches.*: its data set is an IterableDataset.*write a map-style data set",
     ),
     "torch iterable": (
         lambda: jd.data.from_torch(torch_iterable(), workers=4),
-        "continue with step 1: its data set is an IterableDataset.*write a map-style data set",
+        "fresh batches.*: its data set is an IterableDataset.*write a map-style data set",
     ),
 }
 
 
 @pytest.mark.parametrize("stuck", STUCK)
-def test_a_source_that_cannot_seek_continues_in_order_only(stuck):
+def test_a_source_that_cannot_go_back_continues_with_a_warning(stuck):
     make, message = STUCK[stuck]
     stream = make()
-    first = stream.batch(0)["x"].tolist()
-    with pytest.raises(jd.errors.Refused, match=message):
-        stream.batch(6)
-    assert stream.batch(0)["x"].tolist() == first
-    whole = [stream.batch(step)["x"] for step in range(9)]  # several epochs
-    assert all(x.shape == (4, 2) for x in whole)
-    with pytest.raises(jd.errors.Refused, match="only continue with step 9"):
-        stream.batch(3)
-    with pytest.raises(jd.errors.Refused, match="only continue with step 0"):
-        make().batch(6)
+    whole = [stream.batch(step)["x"].tolist() for step in range(9)]  # several epochs
+    assert stream.batch(0)["x"].tolist() == whole[0]
+    with pytest.warns(jd.ResultWarning, match=message):
+        assert stream.batch(3)["x"].shape == (4, 2)
+    assert stream.batch(4)["x"].shape == (4, 2)
+    if "unseeded" not in stuck:
+        assert make().batch(6)["x"].tolist() == whole[6]
 
 
-def test_a_source_that_reshuffles_is_rejected_when_it_is_opened_again():
+def test_a_source_that_reshuffles_says_so_when_it_is_opened_again():
     stream = jd.data.from_iterable(Unsteady(), workers=4)
     for step in range(5):
         stream.batch(step)
-    with pytest.raises(
-        jd.errors.Refused, match="starts with another batch.*shuffle it with a seed"
-    ):
-        stream.batch(2)
-    resumed = jd.data.from_iterable(Unsteady(), workers=4)
-    resumed.batch(0)
-    with pytest.raises(jd.errors.Refused, match="starts with another batch"):
-        resumed.batch(6)
+    with pytest.warns(jd.ResultWarning, match="starts with another batch.*shuffle it with a seed"):
+        assert stream.batch(2)["x"].shape == (4, 2)
 
 
 def batches(*leaves):

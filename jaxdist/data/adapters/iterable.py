@@ -19,11 +19,12 @@ def from_iterable(source: Any, *, workers: int | None = None, batch_axes: Any = 
     - A function `lambda epoch: iterable` is called for each epoch, without end. It is read again from epoch 0
       up to the step, so seed its shuffle with the epoch.
     - A list, a Hugging Face data set or any other iterable is iterated again up to the step, with `skip` if
-      it has that method. Its order must be the same each time, which is checked on the first batch.
+      it has that method.
     - An iterator with `state_dict` and `load_state_dict` is restored to an earlier state of this process, or
       read up to the step.
-    - Any other iterator cannot resume. Training starts at step 0, and resuming at a later step is rejected
-      before anything is compiled.
+    - Any other iterator is read up to the step. If it is past that step, it continues where it is.
+
+    A source that cannot repeat its batches continues with fresh ones, and a warning says so.
 
     Shuffle a Hugging Face data set with a seed: without one, each process draws another order, which cannot
     be detected. Its `state_dict` is not used, because it loses the content of the shuffle buffer. Its `skip`
@@ -44,8 +45,8 @@ def from_iterable(source: Any, *, workers: int | None = None, batch_axes: Any = 
       A stream.
 
     Raises:
-      Refused: the source is not iterable. Later, `batch(step)` rejects a source that ends or cannot be
-        positioned, leaves that are not arrays, and dtypes that change.
+      Refused: the source is not iterable. Later, `batch(step)` rejects a source that ends,
+        leaves that are not arrays, and dtypes that change.
 
     Example:
       >>> import numpy as np

@@ -15,12 +15,17 @@ import numpy as np
 
 from jaxdist.data.adapters.source_stream import arrays
 from jaxdist.errors import Refused
+from jaxdist.utils.result_warnings import warn
 
 # How often the state of an iterator is stored, which bounds the batches read again after a step back.
 STEPS_BETWEEN_STATES = 64
 STATES = 8  # the number of these states that are kept
 # If states go into checkpoints, that of every step is kept, for more steps than prefetching can be ahead.
 STORED_STATES = 512
+UNSEEDED = (
+    "the source starts with another batch each time; to repeat its order, shuffle it with a seed, such as "
+    "the epoch in from_iterable(lambda epoch: ...)"
+)
 
 
 @dataclass(eq=False)
@@ -28,13 +33,14 @@ class Reader:
     """A function step -> batch for a source that yields its batches in order.
 
     The latest batch and the next one are always available. Any other step is reached from a stored state, by
-    skipping, or by reading from the start. A source that is read from the start must yield the same first
-    batch as before, because a different order would give other batches at the same steps.
+    skipping, or by reading from the start. A source that cannot repeat its batches continues with
+    fresh ones, and warns of that.
 
     Args:
       open: `open()` -> an iterator over the batches from step 0.
       name: the name of the adapter, for messages.
-      refusal: why the source cannot be positioned, and what to write instead; None if it can.
+      refusal: why the source cannot go back, and what to write instead; None if it can.
+      is_unordered: whether it draws its order without a seed, so that skipped steps need not be read.
       open_at: `open_at(step)` -> an iterator from that step on, or None if the source cannot skip there.
       get_state: `get_state(iterator)` -> its state; None if it has none.
       set_state: `set_state(iterator, state)` restores a state.
@@ -50,6 +56,9 @@ class Reader:
     set_state: Callable[[Any, Any], Any] | None = field(default=None, kw_only=True)
     is_stored: bool = field(default=False, kw_only=True)
     why_batches_may_differ: str = field(default="", kw_only=True)
+    is_unordered: bool = field(default=False, kw_only=True)
+    _has_lost_order: bool = field(default=False, init=False, repr=False)
+    _first_batch: Any = field(default=None, init=False, repr=False)
     _iterator: Iterator[Any] | None = field(default=None, init=False, repr=False)
     _next: int = field(default=0, init=False, repr=False)
     _latest: Any = field(default=None, init=False, repr=False)
@@ -58,13 +67,25 @@ class Reader:
     # The main thread requests the first batch, the prefetching thread all others.
     _lock: threading.Lock = field(default_factory=threading.Lock, init=False, repr=False)
 
+    @property
+    def has_fresh_batches(self) -> bool:
+        """Whether a step is known to get another batch than it had before."""
+        return self.is_unordered or self._has_lost_order
+
     def __call__(self, step: int) -> Any:
         """The batch of a step."""
         with self._lock:
             if step == self._next - 1 and self._latest is not None:
                 return self._latest
+            if step == 0 and self._first_batch is not None:
+                return self._first_batch
             if step != self._next:
                 self._go(step)
+                if step and self.has_fresh_batches:
+                    warn(
+                        f"{self.name}: the training continues with fresh batches, and not with those of an "
+                        f"uninterrupted one: {self.refusal or UNSEEDED}"
+                    )
             while self._next <= step:
                 self._advance()
             return self._latest
@@ -101,10 +122,10 @@ class Reader:
     def _go(self, step: int) -> None:
         """Moves to a step, or to an earlier one from which `__call__` reads forward."""
         if self.refusal:
-            raise Refused(
-                f"{self.name}: step {step} was requested, and the source can only continue with step "
-                f"{self._next}: {self.refusal}. A new run in another folder begins at step 0"
-            )
+            if step < self._next or self.is_unordered:
+                self._has_lost_order = True
+                self._next = step
+            return
         kept = max((at for at in self._states if at <= step), default=None)
         if kept is not None and self.set_state:
             if step < self._next or kept > self._next:
@@ -157,14 +178,12 @@ class Reader:
                 "expected an infinite source; write source.repeat() (Grain and Hugging Face have it), "
                 "from_iterable(lambda epoch: source), which starts again in each epoch, or fewer steps"
             ) from None
-        if self._next == 0 and not self.refusal:
+        if self._next == 0 and self.refusal:
+            # Every start of a run looks at the first batch. The source may reuse its arrays.
+            self._first_batch = jax.tree.map(np.array, arrays(batch, step=0, name=self.name))
+        elif self._next == 0:
             digest = fingerprint(batch, name=self.name)
-            if self._first not in (None, digest):
-                raise Refused(
-                    f"{self.name}: iterated again, the source starts with another batch, so it cannot be "
-                    "positioned: expected the same order each time; shuffle it with a seed, or write "
-                    "from_iterable(lambda epoch: ...) with the epoch as the seed"
-                )
+            self._has_lost_order |= self._first not in (None, digest)
             self._first = digest
         self._latest = batch
         self._next += 1

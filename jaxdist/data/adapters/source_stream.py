@@ -100,8 +100,13 @@ class SourceStream:
 
     @property
     def not_resumable(self) -> str:
-        """Why a run on this stream cannot be resumed, with a suggested fix; empty if it can."""
+        """Why a run on this stream may not repeat its batches, with a suggested fix; empty if it does."""
         return next(filter(None, (getattr(read, "refusal", "") for read in self.reads)), "")
+
+    @property
+    def has_fresh_batches(self) -> bool:
+        """Whether a source is known to give a step another batch than it had before."""
+        return any(getattr(read, "has_fresh_batches", False) for read in self.reads)
 
     @property
     def has_state(self) -> bool:
@@ -144,7 +149,7 @@ class SourceStream:
           examples: which examples of each worker to read; None: all.
 
         Raises:
-          Refused: the source ends before this step or cannot be positioned there; a leaf is not an array,
+          Refused: the source ends before this step; a leaf is not an array,
             its rows cannot be divided among the workers, or its shape does not fit the rows of others.
         """
         if step < 0:

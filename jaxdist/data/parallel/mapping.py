@@ -25,6 +25,7 @@ MapExample = Callable[[PyTree, np.random.Generator], PyTree]
 FORWARDED = (
     "batch_size",
     "get_state",
+    "has_fresh_batches",
     "has_state",
     "is_streaming",
     "name",

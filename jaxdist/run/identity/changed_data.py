@@ -65,6 +65,8 @@ def judge_first_batch(
 
 def _is_unseeded(stream: Any) -> bool:
     """Whether a stream gives another first batch when it is asked again."""
+    if getattr(stream, "has_fresh_batches", False):
+        return True
     try:
         with ignore_warnings():
             digest = handshake.data_fingerprint(stream)

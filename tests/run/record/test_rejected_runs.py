@@ -1,7 +1,6 @@
 """What refuses a run does so before anything in its folder has changed."""
 
 import dataclasses
-from itertools import count
 
 import jax
 import pytest
@@ -12,15 +11,6 @@ from jaxdist.cli import main
 from jaxdist.run.config.config_file import read
 
 STEPS = 16  # 14 and 16 are kept
-
-
-def read_once(task):
-    """A source that no resumed run can go on with."""
-    flat = (
-        jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), task.stream.batch(step))
-        for step in count()
-    )
-    return task._replace(stream=jd.data.from_iterable(flat, workers=task.stream.workers))
 
 
 def of_other_workers(task):
@@ -55,7 +45,6 @@ def made(tmp_path_factory):
 @pytest.mark.parametrize(
     ("spoil", "reason"),
     [
-        (read_once, "step 14 was requested, and the source can only continue with step 1"),
         (of_other_workers, r"batch\['x'\] has shape"),
         (without_a_loss, "expected one floating-point number"),
     ],
