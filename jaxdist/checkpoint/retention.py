@@ -13,8 +13,8 @@ class Keep(NamedTuple):
     Attributes:
       newest: how many of the newest to keep; with two or more, a run survives a damaged checkpoint.
       every: also keep checkpoints whose step is a multiple of this.
-      best: also keep the best checkpoint by this metric, for example `"test/accuracy"`. Only steps that were
-        both evaluated and saved are compared, so make `save_every` equal to `evaluate_every`.
+      best: the metric that chooses the best model, for example `"valid/loss"`. The run saves whenever it
+        improves, and keeps that checkpoint. Early stopping, `jd.Plateau`, sweeps and reports use it too.
 
     Example:
       >>> Keep(newest=2, every=100, best="test/accuracy")

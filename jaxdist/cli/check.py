@@ -41,6 +41,7 @@ def run(
     from jaxdist.run.identity import comparison, messages
     from jaxdist.run.loop.history import is_run_finished
     from jaxdist.run.loop.unused_steps import describe_unused_steps
+    from jaxdist.run.loop.watched_metric import check_plateau
     from jaxdist.run.privacy.planning import fill_in_clip_norm
     from jaxdist.run.privacy.preview import list_remarks, preview_statement
     from jaxdist.run.sites.hook import describe_start
@@ -60,6 +61,7 @@ def run(
         params, batch = checked.params, checked.batch
         state = trainer.abstract_state(checked.initial)
         check_next_step(batch, trainer, state)
+        check_plateau(planned, state)
         trainer.compiled.lower(state, trainer.put_batch(batch))
         if workdir:
             start = comparison.read_start(made, workdir)

@@ -26,8 +26,9 @@ def run(
     decimal: Literal[".", ","] | None = None,
     day_first: bool | None = None,
     use_accelerators: bool = False,
+    step: int | Literal["best"] | None = None,
 ) -> None:
-    """Evaluate the newest checkpoint of a run.
+    """Evaluate a checkpoint of a run.
 
     Args:
       run_folder: the run folder
@@ -44,15 +45,17 @@ def run(
       decimal: with --file: the decimal separator, if it is ambiguous
       day_first: with --file: whether 01/02/2024 is in February, if the dates are ambiguous
       use_accelerators: use TPUs, and GPUs that are in use; on a TPU slice, run the command on all hosts
+      step: the step of the checkpoint, or best (default: the newest intact one)
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist eval WORKDIR")
     accelerators.choose_devices(use_accelerators=use_accelerators)
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
     options |= {"decimal": decimal, "day_first": day_first}
     if file is not None:
-        for line in predict.results(folder, file, threshold, worker, judged=True, **options).judged(
-            threshold
-        ):
+        results = predict.results(
+            folder, file, threshold, worker, step=step, judged=True, **options
+        )
+        for line in results.judged(threshold):
             print(terminal.printable(line))
         return
     if threshold != 0.5 or any(x is not None for x in (worker, *options.values())):
@@ -62,8 +65,10 @@ def run(
         from jaxdist.processes import coordinator
         from jaxdist.run.evaluation.evaluate import evaluator_of
         from jaxdist.run.restore import restored
+        from jaxdist.run.state.best_checkpoint import resolve_step
 
-        if config is None and (line := restored.recorded_evaluation(folder)):
+        step = resolve_step(folder, step)
+        if config is None and (line := restored.recorded_evaluation(folder, step)):
             print(
                 "recorded by jd.train; to evaluate it again, write --config FILE with the same experiment"
             )
@@ -71,7 +76,7 @@ def run(
             printing.rows(line)
             return
         watch.enter("restore", 0)
-        saved = restored.restore(folder, config=config, log=print)
+        saved = restored.restore(folder, config=config, step=step, log=print)
         watch.enter("evaluate", saved.step)
         evaluator = evaluator_of(saved.experiment, saved.trainer)
         metrics = evaluator.measure(saved.state, [*saved.experiment.task.evaluations])

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
@@ -54,7 +54,7 @@ def run(
     *,
     to: Annotated[Path, FOLDER_OR_URL],
     workdir: Annotated[Path | None, FOLDER_OR_URL] = None,
-    step: int | None = None,
+    step: int | Literal["best"] | None = None,
     config: str | None = None,
     int8: bool = False,
     worker: str | None = None,
@@ -72,7 +72,7 @@ def run(
         both and the names of the classes or columns, which jd.load_model reads; transformers opens the folder
         of a language model too
       workdir: the run folder, as an option instead of an argument
-      step: the step of the checkpoint (default: the newest intact one)
+      step: the step of the checkpoint, or best (default: the newest intact one)
       config: the run's config; needed for a run of an earlier release if the config has changed
       int8: quantize the weights to 8-bit integers, each NAME with a factor NAME.scale, and evaluate the model
         before and after
@@ -90,11 +90,13 @@ def run(
         raise Refused("--worker with --int8 or --config: expected one of them")
     from jaxdist.run.export import exported_model, model_folder
     from jaxdist.run.record.run_folder import read_record
+    from jaxdist.run.state.best_checkpoint import resolve_step
     from jaxdist.storage.run_files import FIELDS
 
     if not _is_file(to) and not (transformers or adapter or bfloat16):
         model_folder.check_folder(to)
     record = read_record(folder, near=config)
+    step = resolve_step(folder, step)
     if record.get(FIELDS, {}).get("privacy") and not privacy_status.read(folder):
         warn(
             f"{folder / privacy_status.STATUS_FILE} is missing, so the export has no privacy statement"

@@ -26,6 +26,7 @@ def run(
     decimal: Literal[".", ","] | None = None,
     day_first: bool | None = None,
     use_accelerators: bool = False,
+    step: int | Literal["best"] | None = None,
 ) -> None:
     """Predict for the rows of a table, or for texts, images or audio files.
 
@@ -43,6 +44,7 @@ def run(
       decimal: the decimal separator, if neither this file nor the training files show it
       day_first: whether 01/02/2024 is in February, if neither this file nor the training files show it
       use_accelerators: use the TPUs of a single host, and GPUs that are in use
+      step: the step of the checkpoint, or best (default: the newest intact one)
     """
     accelerators.choose_devices(use_accelerators=use_accelerators)
     is_named = to is not None
@@ -55,7 +57,14 @@ def run(
     paths.check_writable(to.parent)
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
     made = results(
-        run_folder, file, threshold, worker, decimal=decimal, day_first=day_first, **options
+        run_folder,
+        file,
+        threshold,
+        worker,
+        step=step,
+        decimal=decimal,
+        day_first=day_first,
+        **options,
     )
     data = write(made.table(threshold), made.stored)
     if is_named:
@@ -68,7 +77,15 @@ def run(
         printing.row("with a problem", line)
 
 
-def results(folder: Path, file: Path, threshold: float, worker: str | None, **options: Any) -> Any:
+def results(
+    folder: Path,
+    file: Path,
+    threshold: float,
+    worker: str | None,
+    *,
+    step: int | Literal["best"] | None = None,
+    **options: Any,
+) -> Any:
     """Runs `jd.tasks.predict_file` with the model in a folder."""
     if not 0 < threshold < 1:
         raise Refused(f"--threshold {threshold:g}: expected a probability; write --threshold 0.3")
@@ -79,7 +96,7 @@ def results(folder: Path, file: Path, threshold: float, worker: str | None, **op
         if done % 1024 == 0:
             terminal.print_line(f"{done:,} of {count:,} files", sys.stderr)
 
-    model = load_model(folder, worker=worker)
+    model = load_model(folder, step=step, worker=worker)
     made = tasks.predict_file(model, file, progress=progress, **options)
     if threshold != 0.5 and len(made.label.classes) != 2:
         raise Refused(f"--threshold {threshold:g} is for models of two classes; leave it out")

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused
 from jaxdist.processes.lifecycle import exits, protocol, tracebacks
-from jaxdist.storage.metric_records import as_text, metric_names, worst_of
+from jaxdist.storage.metric_records import DISTANCE, SENT, as_text, metric_names, worst_of
 from jaxdist.utils import error_texts, terminal
 
 
@@ -44,21 +44,19 @@ def print_text(text: str) -> None:
 
 
 def rows(line: Mapping[str, float]) -> None:
-    """Prints the metrics of evaluations, each with the value of the worst worker, or else the loss."""
+    """Prints the metrics of evaluations, each with that of a worse worker, or else the loss."""
     names = metric_names([line])
     if not names and "loss" in line:
         row("last training loss", as_text(line["loss"]))
     for name in names:
         row(in_words(name, names), as_text(line[name]))
-        if (worst := worst_of(name)) in line:
-            row("  of the worst worker", as_text(line[worst]))
-    words = {
-        "consensus_distance": ("consensus distance", ".3e"),
-        "bytes_sent": ("bytes sent per worker", ",.0f"),
-    }
-    for name, (word, form) in words.items():
-        if name in line:
-            row(word, format(line[name], form))
+        worst = as_text(line.get(worst_of(name), line[name]))
+        if worst != as_text(line[name]):
+            row("  of the worst worker", worst)
+    if line.get(DISTANCE):
+        row("consensus distance", f"{line[DISTANCE]:.3e}")
+    if SENT in line:
+        row("bytes sent per worker", f"{line[SENT]:,.0f}")
 
 
 def in_words(name: str, names: Iterable[str]) -> str:

@@ -47,8 +47,8 @@ def run(
       seeds: the number of seeds for each combination of values; 0 trains once, with the config's seed
       halving: use successive halving: train all settings for a few steps, the better half for twice as many,
         and so on until the last step
-      metric: the metric that --halving compares, for example test/accuracy (default: the first one that is
-        known to be better high or low)
+      metric: the metric that --halving compares, for example test/accuracy (default: that of --best, or
+        else the first one that is known to be better high or low)
       until: end each run when a metric reaches a value, for example test/accuracy=0.95, and sort by the steps
         needed
       one_by_one: train the runs one after another instead of together, which needs less memory

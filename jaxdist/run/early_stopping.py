@@ -1,6 +1,7 @@
 """Early stopping, decided from the evaluations alone, so that a resumed run decides the same."""
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.storage.metric_records import Target
@@ -12,7 +13,16 @@ from jaxdist.utils.arguments import check_count
 Stop = Callable[[Sequence[MetricsRecord], Callable[[str], str]], bool]
 
 
-def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Stop:
+class EarlyStopping(NamedTuple):
+    """The arguments of `early_stopping`. With `follows_best`, the experiment has filled in the metric."""
+
+    metric: str | None
+    patience: int
+    min_delta: float
+    follows_best: bool
+
+
+def early_stopping(metric: str | None = None, *, patience: int, min_delta: float = 0.0) -> Stop:
     """Ends a run when a metric has stopped improving; pass it as `Experiment(stop=...)`.
 
     The run is saved at that step and counts as finished. For another stopping criterion, write a function
@@ -20,7 +30,8 @@ def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Sto
     evaluations so far, each with its `step`, and must depend only on its arguments.
 
     Args:
-      metric: a metric with a direction, for example `"test/loss"` or `"test/worst_accuracy"`.
+      metric: a metric with a direction, for example `"valid/loss"` or `"valid/worst_accuracy"`. None means
+        that of `Keep(best=...)`. A run without `Keep(best=...)` keeps its best checkpoint by this metric.
       patience: the number of evaluations without improvement after which the run ends.
       min_delta: the smallest change that counts as an improvement.
 
@@ -36,6 +47,11 @@ def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Sto
     patience = check_count("patience", patience)
 
     def stop(lines: Sequence[MetricsRecord], better: Callable[[str], str]) -> bool:
+        if metric is None:
+            raise Refused(
+                'early_stopping has no metric: write keep=jd.checkpoint.Keep(best="valid/loss") in the '
+                "experiment, or name the metric as its first argument"
+            )
         if not (end := better(metric)):
             raise Refused(
                 f"early_stopping({metric!r}): expected a metric NAME/METRIC of an evaluation with "
@@ -49,7 +65,32 @@ def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Sto
                 best = place
         return bool(values) and len(values) - 1 - best >= patience
 
+    return _with_settings(stop, EarlyStopping(metric, patience, min_delta, metric is None))
+
+
+def get_settings(stop: Stop | None) -> EarlyStopping | None:
+    """The arguments of the `early_stopping` in a stopping criterion; None if it has none."""
+    return getattr(stop, "jaxdist_settings", None)
+
+
+def _with_settings(stop: Stop, settings: EarlyStopping | None) -> Stop:
+    # Runs store the digest of the function and its closure, so it cannot become an instance of a class.
+    vars(stop)["jaxdist_settings"] = settings
     return stop
+
+
+def _inherit_settings(stop: Stop, other: Stop | None) -> Stop:
+    settings = get_settings(other)
+    return _with_settings(stop, settings and settings._replace(follows_best=False))
+
+
+def fill_in_metric(stop: Stop | None, best: str | None) -> Stop | None:
+    """Gives an `early_stopping` that names no metric that of `Keep.best`."""
+    settings = get_settings(stop)
+    if settings is None or not settings.follows_best or settings.metric == best:
+        return stop
+    stop = early_stopping(best, patience=settings.patience, min_delta=settings.min_delta)
+    return _with_settings(stop, settings._replace(metric=best))
 
 
 def stop_after(step: int, other: Stop | None = None) -> Stop:
@@ -69,7 +110,7 @@ def stop_after(step: int, other: Stop | None = None) -> Stop:
         ended = other is not None and other(lines, better)
         return ended or (bool(lines) and lines[-1]["step"] >= step)
 
-    return stop
+    return _inherit_settings(stop, other)
 
 
 def stop_at(target: Target, other: Stop | None = None) -> Stop:
@@ -92,4 +133,4 @@ def stop_at(target: Target, other: Stop | None = None) -> Stop:
         ended = other is not None and other(lines, better)
         return ended or bool(target._replace(end=end).first_line(lines))
 
-    return stop
+    return _inherit_settings(stop, other)

@@ -28,9 +28,10 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.run.callback import Callback, check_callbacks
 from jaxdist.run.checks.privacy import check_privacy, get_clip_norm, hide_private_lines, records_of
 from jaxdist.run.checks.task import check_task
-from jaxdist.run.early_stopping import Stop
+from jaxdist.run.early_stopping import Stop, fill_in_metric, get_settings
 from jaxdist.run.evaluation.metric_checks import check_evaluations, directions
 from jaxdist.run.metrics.schedules import check_schedules
+from jaxdist.run.plateau import Plateau
 from jaxdist.run.writers.base import Open
 from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.sites.settings import Joint
@@ -65,8 +66,8 @@ class Experiment(Generic[ModelT]):
         judged from the FLOPs of the gradient and the number of parameters. A run stops only between calls.
       resident: whether to keep all examples on every device, so that only indices are transferred. The
         batches are the same, bit for bit. The stream must be a `jd.data.Stream`.
-      keep: which checkpoints to keep: `jd.checkpoint.Keep(newest=2, every=1000, best="test/accuracy")`.
-      stop: a stopping criterion that ends the run early: `jd.early_stopping("test/loss", patience=5)`.
+      keep: which checkpoints to keep: `jd.checkpoint.Keep(newest=2, every=1000, best="valid/loss")`.
+      stop: a stopping criterion that ends the run early: `jd.early_stopping(patience=5)`.
       writers: where to record metrics in addition to metrics.jsonl and the progress bar, for example
         `(jd.writers.wandb(project="digits"), jd.writers.tensorboard())`. The default writes TensorBoard
         events if tensorboardX is installed. Writers run on the first process only.
@@ -84,6 +85,7 @@ class Experiment(Generic[ModelT]):
       privacy: differential privacy for each example: `jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1)`.
       evaluate_workers: whether evaluations also measure the workers' own models, for `NAME/worst_METRIC`.
         False measures only the readout, which is the global or averaged model.
+      plateau: lowers the learning rate when the metric of `keep.best` stalls: `jd.Plateau(patience=3)`.
 
     Raises:
       Refused: a number is not positive, the stream has another number of workers, or a field has the wrong
@@ -117,6 +119,7 @@ class Experiment(Generic[ModelT]):
     callbacks: Sequence[Callback] = ()
     privacy: DPSGD | None = None
     evaluate_workers: bool = True
+    plateau: Plateau | None = None
 
     def __post_init__(self) -> None:
         for name in ("steps", "workers", "evaluate_every", "save_every"):
@@ -159,7 +162,10 @@ class Experiment(Generic[ModelT]):
         if self.resident:
             _check_resident(self.task.stream)
         self._set("keep", check_keep(self.keep))
+        self._set("stop", fill_in_metric(self.stop, self.keep.best))
         _check_watched(self)
+        if self.plateau is not None:
+            _check_plateau(self)
         if self.privacy is not None:
             check_privacy(self)
             self._set("task", hide_private_lines(self.task))
@@ -211,6 +217,32 @@ def _check_watched(experiment: Experiment) -> None:
         )
     if experiment.profile is not None:
         _check_profile(experiment.profile, experiment.steps)
+
+
+def _check_plateau(experiment: Experiment) -> None:
+    if not isinstance(experiment.plateau, Plateau):
+        raise Refused(
+            f"plateau is a {type(experiment.plateau).__name__}: expected a jd.Plateau; write "
+            "plateau=jd.Plateau(patience=3, factor=0.5)"
+        )
+    if experiment.joint is not None:
+        raise Refused(
+            "plateau= cannot be combined with jd.Joint, because the sites would lower their rates at "
+            "different steps; write a schedule, such as optax.cosine_decay_schedule"
+        )
+    if get_best_metric(experiment) is None:
+        raise Refused(
+            'plateau= has no metric to watch: write keep=jd.checkpoint.Keep(best="valid/loss")'
+        )
+
+
+def get_best_metric(experiment: Experiment) -> str | None:
+    """The metric that chooses the best model: that of `keep`, or else that of `jd.early_stopping`."""
+    settings = get_settings(experiment.stop)
+    # Sites choose a model only if all have agreed on `keep.best`.
+    if experiment.keep.best or settings is None or experiment.joint is not None:
+        return experiment.keep.best
+    return settings.metric
 
 
 def better_of(experiment: Experiment, metric: str) -> Literal["higher", "lower", ""]:

@@ -37,7 +37,7 @@ def test_flags_reach_the_experiment_and_the_record_rebuilds_it(tmp_path):
 
 @pytest.mark.parametrize(
     ("flags", "save_every"),
-    [("--keep-every 14", 7), ("--keep-every 5", 5), ("--best test/accuracy", 10)],
+    [("--keep-every 14", 7), ("--keep-every 5", 5), ("--best test/accuracy", 7)],
 )
 def test_steps_to_keep_are_saved_and_only_given_flags_are_recorded(tmp_path, flags, save_every):
     path = runs.small(tmp_path)

@@ -2,7 +2,6 @@
 
 import dataclasses
 import inspect
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
@@ -38,7 +37,7 @@ def declare_options(
       report_every: the steps between two reports of the metrics
       keep_newest: how many of the newest checkpoints to keep
       keep_every: also keep a checkpoint every so many steps
-      best: also keep the best checkpoint by this metric, such as test/accuracy
+      best: the metric that chooses the best model, such as valid/loss
       accumulate: compute the gradient of a batch in this many parts, which needs less memory
       spread_examples: spread the examples of each worker over the devices that would be idle
       fsdp: the devices over which the parameters of each worker are sharded
@@ -164,19 +163,11 @@ def _spell_out(flag: Flag) -> list[str]:
 
 
 def _choose_save_every(experiment: Experiment, options: Mapping[str, Any]) -> int:
-    """The experiment's own interval, unless it misses steps that the options ask to keep or to compare."""
-    intervals = []
-    if options.get("keep_every") is not None:
-        intervals.append(check_period("keep_every", options["keep_every"]))
-    if options.get("best"):
-        evaluation = experiment.task.evaluations.get(options["best"].partition("/")[0])
-        every = options.get("evaluate_every", experiment.evaluate_every)
-        if evaluation and evaluation.every:
-            every = evaluation.every
-        intervals.append(check_period("evaluate_every", every))
-    if all(interval % experiment.save_every == 0 for interval in intervals):
+    """The experiment's own interval, unless it misses steps that the options ask to keep."""
+    if options.get("keep_every") is None:
         return experiment.save_every
-    return math.gcd(*intervals, experiment.keep.every or 0)
+    keep_every = check_period("keep_every", options["keep_every"])
+    return keep_every if keep_every % experiment.save_every else experiment.save_every
 
 
 def _make_writers(names: str | Sequence[str | Open]) -> tuple[Open, ...]:

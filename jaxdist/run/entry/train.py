@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from jaxdist.errors import Refused
-from jaxdist.processes import folder_lock, signals
+from jaxdist.processes import coordinator, folder_lock, signals
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.run.config.config_file import Config
@@ -13,6 +13,7 @@ from jaxdist.run.identity.messages import suggest_new_run
 from jaxdist.run.loop import input_pipeline, outcome, overwrite
 from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.hooks import Hook
+from jaxdist.run.loop.last_lines import describe_ending
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.preparing import prepare
 from jaxdist.run.loop.tracker import open_tracker
@@ -135,6 +136,9 @@ def train(
 
     if loop.step > run.first_step:
         log(throughput.phase_summary(tracker.seconds(), read_phase_seconds()))
+    if result.finished and coordinator.is_first():
+        for line in describe_ending(run, context, result.step):
+            log(printable(line))
     if privacy_hook:
         for line in privacy_status.read_statement(folder).splitlines():
             log(printable(line))

@@ -41,7 +41,7 @@ from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import expired_readout, readout_ir
 from jaxdist.run.export.unfinished_runs import warn_if_unfinished
 from jaxdist.run.state import saved_state
-from jaxdist.run.state.best_checkpoint import best_step
+from jaxdist.run.state.best_checkpoint import resolve_step
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import loaded_models, paths, privacy_status
 from jaxdist.storage.tensor_writing import TYPES
@@ -303,12 +303,7 @@ def load_model(
       >>> model.predict(task.example).shape, sorted(model.params)
       ((1, 10), ['Dense_0', 'Dense_1'])
     """
-    if isinstance(step, str):
-        if step != "best":
-            raise Refused(
-                f"step={step!r}: expected a number, 'best', or None for the newest checkpoint"
-            )
-        step = best_step(paths.folder(folder))
+    step = resolve_step(paths.folder(folder), step)
     model = stored_model(paths.folder(folder), step, worker)
     loaded_models.remember(paths.folder(folder))
     if step is None:

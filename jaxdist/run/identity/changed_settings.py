@@ -68,6 +68,7 @@ def _compare_fields(
 ) -> list[Difference]:
     new_fields = describe_fields(config.experiment)
     old_fields = stored.fields or _infer_old_fields(new_fields, options, stored)
+    old_fields = {"plateau": None, **old_fields}  # Release 0.5.0 had none.
     origin = Origin.UNRECORDED if config.source else Origin.DECLARED
 
     fields = []
@@ -102,7 +103,8 @@ def _classify_change(name: str, old: Any, new: Any, config: Config, stored: Stor
             changed.discard("loss_scale")
         if changed <= {"loss_scale", "keep_batch"}:
             return Kind.ADJUSTABLE if changed else Kind.EXECUTION
-    return classify_field(name, has_stop=config.stop is not None)
+    is_steered = config.stop is not None or config.experiment.plateau is not None
+    return classify_field(name, is_steered=is_steered)
 
 
 def _match_options(fields: list[Difference], options: list[Difference]) -> list[Difference]:

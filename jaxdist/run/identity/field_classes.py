@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from jaxdist.run.experiment import Experiment
+from jaxdist.run.experiment import Experiment, get_best_metric
 from jaxdist.run.identity.difference import Kind
 from jaxdist.run.record.as_json import as_json
 
@@ -27,6 +27,7 @@ FIELD_CLASSES = {
     "peak_flops": Kind.MONITORING,
     "callbacks": Kind.MONITORING,
     "evaluate_workers": Kind.MONITORING,
+    "plateau": Kind.ADJUSTABLE,
     "execution.accumulate": Kind.EXECUTION,
     "execution.compute_dtype": Kind.RESULT,
     "execution.batch_axes": Kind.EXECUTION,
@@ -75,13 +76,13 @@ FIELD_CLASSES = {
 }
 # These fields are made of functions, so the fingerprint compares them.
 FINGERPRINTED = "algorithm", "task", "stop"
-# These monitoring fields determine what a stopping criterion sees.
+# These monitoring fields determine what a stopping criterion or a plateau sees.
 SEEN_BY_STOP = "evaluate_every", "evaluate_workers", "joint.share_metrics", "joint.min_examples"
 
 
-def classify_field(name: str, *, has_stop: bool) -> Kind:
-    """The class of a field in an experiment with or without a stopping criterion."""
-    if has_stop and name in SEEN_BY_STOP:
+def classify_field(name: str, *, is_steered: bool) -> Kind:
+    """The class of a field in an experiment whose evaluations do or do not steer it."""
+    if is_steered and name in SEEN_BY_STOP:
         return Kind.ADJUSTABLE
     return FIELD_CLASSES[name]
 
@@ -97,6 +98,8 @@ def describe_fields(experiment: Experiment) -> dict[str, Any]:
         value = getattr(owner, attribute)
         if name in ("joint", "privacy"):
             fields[name] = value is not None
+        elif name == "plateau" and value is not None:
+            fields[name] = as_json(value) | {"metric": get_best_metric(experiment)}
         elif name in ("joint.compressor", "joint.topology"):
             fields[name] = repr(value)  # The shared folder compares the same text.
         else:

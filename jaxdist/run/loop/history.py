@@ -9,7 +9,7 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle.stored_run import StoredRun
-from jaxdist.run.experiment import Experiment, better_of
+from jaxdist.run.experiment import Experiment, better_of, get_best_metric
 from jaxdist.run.state.best_checkpoint import comparable_scores
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_EARLY
 from jaxdist.storage import manifest
@@ -79,24 +79,8 @@ def is_run_finished(experiment: Experiment, folder: Path) -> bool:
 
 def make_ranking_extra(experiment: Experiment) -> dict[str, Any]:
     """What a checkpoint stores so that `best_step` can choose without the experiment."""
-    best = experiment.keep.best
+    best = get_best_metric(experiment)
     return {} if best is None else {BEST: [best, better_of(experiment, best)]}
-
-
-def describe_unsaved_evaluations(experiment: Experiment) -> str:
-    """A warning if `Keep.best` cannot see all evaluations; empty otherwise. Sites save their best step."""
-    name, _, _ = (experiment.keep.best or "").partition("/")
-    evaluation = experiment.task.evaluations.get(name)
-    if evaluation is None:
-        return ""
-
-    every = evaluation.every or experiment.evaluate_every
-    if not every or every % experiment.save_every == 0 or experiment.joint:
-        return ""
-    return (
-        f"keep.best chooses only among saved steps, and may miss the best {experiment.keep.best}; "
-        f"write save_every={every}"
-    )
 
 
 def make_retention_policy(experiment: Experiment, saves: Path) -> SelectCheckpoints:
@@ -108,7 +92,7 @@ def make_retention_policy(experiment: Experiment, saves: Path) -> SelectCheckpoi
     Args:
       saves: the folder of the checkpoints.
     """
-    keep = experiment.keep
+    keep = experiment.keep._replace(best=get_best_metric(experiment))
     better = better_of(experiment, keep.best or "")
     extras: dict[int, dict[str, Any]] = {}
 

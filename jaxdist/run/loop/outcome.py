@@ -4,7 +4,7 @@ import contextlib
 import math
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
@@ -19,16 +19,19 @@ from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import on_host
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.identity.fingerprint import list_examples
 from jaxdist.run.loop import samples
+from jaxdist.run.loop.last_lines import evaluate_best_step
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import checksum_model, describe_pending_gradients
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state
+from jaxdist.run.state.best_checkpoint import best_step, read_best
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.type_aliases import ModelT
@@ -114,6 +117,22 @@ class Outcome(NamedTuple, Generic[ModelT]):
         history = frames.load_history(self._check_folder("history"))
         return history.loc[history["step"] <= self.step]
 
+    @property
+    def best(self) -> "Outcome[ModelT]":
+        """The outcome at the step that `Keep(best=...)` has chosen, with its `metrics` and `model`."""
+        folder = self._check_folder("best model")
+        step = best_step(folder)
+        best = read_best(StoredRun.read(folder))
+        records = stream_metrics(folder, wanted=may_be_evaluated)
+        record = next((x for x in records if x["step"] == step), {"step": step})
+        module = self.module and replace(self.module, manifest=_read_manifest(folder, step))
+        return self._replace(step=step, last=record | (best.metrics if best else {}), module=module)
+
+    @property
+    def metrics(self) -> dict[str, Any]:
+        """Another name for `last`, which suits `outcome.best`."""
+        return self.last
+
     def _check_folder(self, wanted: str) -> Path:
         """Returns the folder, unless another run has replaced this one there."""
         if self.folder is None:
@@ -165,6 +184,7 @@ def finish_run(
     if draw and coordinator.is_first():
         _draw_metrics(run, context)
     if finished:
+        evaluate_best_step(run, context, state, step)
         _save_samples(run, context, state)
         if draw:
             _write_report(run, context, state)

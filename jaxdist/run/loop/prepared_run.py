@@ -1,6 +1,6 @@
 """Everything that the training loop and its hooks start from."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jaxdist.algorithms.base import State
@@ -40,6 +40,7 @@ class PreparedRun(NamedTuple):
       batch: the shapes of the first batch.
       model_checksum: that of the model at `first_step`, if the run is being extended.
       loaded_overlap: compares the training batches with those of the evaluations.
+      loss_metrics: the names of what the loss reports beside its value.
     """
 
     config: Config
@@ -60,6 +61,7 @@ class PreparedRun(NamedTuple):
     batch: Any = None
     model_checksum: list[int] | None = None
     loaded_overlap: LoadedOverlap | None = None
+    loss_metrics: Sequence[str] = ()
 
     @property
     def experiment(self) -> Experiment:

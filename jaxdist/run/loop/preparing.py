@@ -14,6 +14,7 @@ from jaxdist.algorithms.optax_tools.hyperparameters import replace_hyperparamete
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen
+from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.sent_bytes import Sent, sent_bytes
 from jaxdist.execution.sharding.sharded_init import existing_arrays
 from jaxdist.execution.trainer import Trainer
@@ -51,6 +52,7 @@ from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
 from jaxdist.run.loop.start_messages import log_start, warn_of_settings
 from jaxdist.run.loop.unused_steps import checksum_model, renew_unused_steps
+from jaxdist.run.loop.watched_metric import check_plateau
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
 from jaxdist.run.record import run_folder
@@ -330,6 +332,7 @@ def _assemble_run(
     is_complete = step >= experiment.steps or has_stopped_early(experiment, extra, history)
     is_complete = coordinator.broadcast_json("complete", is_complete)
     call_cadence = Cadence(steps_per_call=1, report_every=1)
+    loss_metrics = []
 
     if not is_complete:
         context.watch.enter("data", step)  # Some sources are read again from their start.
@@ -337,6 +340,8 @@ def _assemble_run(
         batch = resumed_batch(stream, trainer, step, initial.extra) if step else checked.loaded
         context.watch.enter("compile", step)
         check_next_step(batch, trainer, state)
+        check_plateau(experiment, state)
+        loss_metrics = _list_loss_metrics(checked)
         # This traces the gradient, which can fail where the loss by itself does not.
         call_cadence = choose_cadence(experiment, trainer, checked.params, checked.batch)
 
@@ -358,9 +363,18 @@ def _assemble_run(
         sums=_compute_totals(initial, trainer, sent),
         history=history,
         is_complete=is_complete,
+        loss_metrics=loss_metrics,
         batch_digests=BatchDigests(experiment, extra),
         batch=jax.eval_shape(lambda batch: batch, checked.batch),
     )
+
+
+def _list_loss_metrics(checked: Checked) -> list[str]:
+    """The names in the aux of the loss, from the trace that the checks have made."""
+    trainer = checked.trainer
+    rows = worker_traces.without_axes(checked.batch, 1)
+    _, aux = worker_traces.loss_trace(trainer.spec, trainer.mesh, checked.params, rows).result
+    return [str(name) for name in aux]
 
 
 def _log_changes(

@@ -8,6 +8,7 @@ import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite
+from jaxdist.run.experiment import get_best_metric
 from jaxdist.run.loop import outcome
 from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.tracker import Tracker
@@ -81,6 +82,10 @@ class StackedTracker:
             with self._drop_if_diverged(row):
                 tracker.evaluate(self._unstack(state, row), step, names)
 
+    def lower_rate(self, state: State, step: int) -> State:
+        """Changes nothing, because a run with a plateau is trained by itself."""
+        return state
+
     def save(self, state: State, step: int) -> None:
         """Saves the runs that are due. If none is due, the loop is stopping, and all are saved."""
         rows = [row for row, tracker in self._active.items() if tracker.is_save_due(step)]
@@ -93,6 +98,8 @@ class StackedTracker:
                 run_state = self._unstack(state, row)
                 tracker.save(run_state, step)
                 if tracker.is_over():
+                    if get_best_metric(tracker.run.experiment):  # This step may be the best one.
+                        tracker.wait_for_saves()
                     # A plot takes as long as hundreds of small steps, and `jaxdist compare` draws all runs.
                     outcome.finish_run(
                         tracker.run, tracker.context, run_state, step, finished=True, draw=False

@@ -20,7 +20,6 @@ from jaxdist.run.batch_loading import redundant_reads
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import data_summary, flag_names, operational
 from jaxdist.run.experiment import describe_unused_devices
-from jaxdist.run.loop.history import describe_unsaved_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
@@ -88,10 +87,9 @@ def warn_of_settings(run: PreparedRun) -> None:
 
 def _list_warnings(run: PreparedRun) -> Iterator[str]:
     yield describe_unused_steps(run.experiment)
-    if not run.is_complete:
-        if run.config.stop is not None:
-            yield describe_stale_evaluations(run.experiment)
-        yield describe_unsaved_evaluations(run.experiment)
+    is_steered = run.config.stop is not None or run.experiment.plateau is not None
+    if is_steered and not run.is_complete:
+        yield describe_stale_evaluations(run.experiment)
     yield _describe_slow_average(run)
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
         yield (
@@ -134,7 +132,7 @@ def _list_notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
 
     reason = getattr(task.stream, "not_resumable", "")
     if reason:
-        yield f"this run cannot be resumed if it is stopped: {reason}"
+        yield f"this run may continue with other batches if it is stopped: {reason}"
 
     names = [name for name, evaluation in task.evaluations.items() if not evaluation.per_worker]
     if task.untrained.personal and names:

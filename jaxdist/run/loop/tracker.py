@@ -16,6 +16,7 @@ from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.evaluation.evaluate import drop_non_finite
+from jaxdist.run.experiment import get_best_metric
 from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop.history import (
     evaluation_record,
@@ -25,6 +26,7 @@ from jaxdist.run.loop.history import (
 )
 from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.loop.watched_metric import WatchedMetric
 from jaxdist.run.memory import is_large
 from jaxdist.run.metrics import packed_metrics, worker_metrics
 from jaxdist.run.metrics.lost_steps import LostSteps
@@ -66,7 +68,13 @@ def open_tracker(
     experiment = run.experiment
     folder = context.folder
     for_writers = Run(
-        folder, run.first_step, experiment.steps, run.config.keywords, context.assert_lock_held
+        folder,
+        run.first_step,
+        experiment.steps,
+        run.config.keywords,
+        context.assert_lock_held,
+        best_metric=get_best_metric(experiment),
+        loss_metrics=tuple(run.loss_metrics),
     )
     keep = make_retention_policy(experiment, folder / saved_state.CHECKPOINTS)
     with (
@@ -114,6 +122,7 @@ class Tracker:
         self._is_best = False
         self._is_saved = False
 
+        self._watched = WatchedMetric(run, context)
         self._finite_check = worker_metrics.finite_check(run.trainer, run.state)
         evaluations = (f"{name}/" for name in run.experiment.task.evaluations)
         self._reserved_names = {
@@ -155,7 +164,7 @@ class Tracker:
         return self._is_over
 
     def must_save(self) -> bool:
-        """Whether the state is the final one, or the best by a hook's decision, and is not saved yet."""
+        """Whether the state is the final one, or the best so far, and is not saved yet."""
         return (self._is_over or self._is_best) and not self._is_saved
 
     def is_save_due(self, step: int) -> bool:
@@ -234,10 +243,15 @@ class Tracker:
         if DISTANCE not in hook_metrics:
             metrics = self.run.evaluator.measure(state, names)
             self._record_evaluation(step, {**metrics, **hook_metrics})
+            self._is_best |= self._watched.update(step, metrics)
 
         is_site = self.run.experiment.joint is not None  # Sites decide together when to stop.
         if not is_site and not self._is_over:
             self._is_over = stops_early(self.run.experiment, self.run.history)
+
+    def lower_rate(self, state: State, step: int) -> State:
+        """The state with a lower learning rate, if the evaluation of this step has shown a plateau."""
+        return self._watched.lower_rate(state, step)
 
     def take_over(self, result: HookResult) -> None:
         """Notes what a hook has evaluated and decided."""
@@ -283,6 +297,7 @@ class Tracker:
         for hook in self._hooks:
             extra |= hook.checkpoint_extra(step)
         extra |= stream_extra(task.stream, step)
+        extra |= self._watched.as_extra()
         extra |= make_ranking_extra(self.run.experiment)
         extra |= self.run.batch_digests.as_extra(step)
 

@@ -182,6 +182,7 @@ class TrainingLoop:
                 self._save()
                 self.tracker.wait_for_saves()
                 raise NoMemory(f"step {self.step} is saved, but its evaluation {reason}")
+            self.state = self.tracker.lower_rate(self.state, self.step)
 
         if any(map(self.tracker.is_save_due, steps)):
             self._save()

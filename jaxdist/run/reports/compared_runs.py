@@ -103,7 +103,11 @@ class Comparison:
     def __str__(self) -> str:
         if self.request.is_chosen:
             return ranking.as_plain_text(self.chosen.table, self.chosen.names.texts)
-        return comparison.table(self.runs)
+        if any(len(group.runs) > 1 for group in self.chosen.groups):
+            return repr(self)  # It averages the seeds, as the report does.
+        return (
+            f"{comparison.table(self.runs)}\n{comparison.describe_chosen_steps(self.runs.values())}"
+        )
 
     def __repr__(self) -> str:
         return ranking.as_plain_text(self._rank(), self.chosen.names.texts)
@@ -127,11 +131,14 @@ def _describe_unfinished(runs: Mapping[str, Run]) -> list[str]:
         for path, run in runs.items()
         if run.is_finished is False and DIVERGED not in run.record
     ]
+    diverged = [path for path, run in runs.items() if DIVERGED in run.record]
+    notes = [f"diverged: {code_versions.name_runs(diverged)}"] if diverged else []
     if not paths_and_steps:
-        return []
+        return notes
     return [
+        *notes,
         f"not finished, but counted in the means with the newest values: "
-        f"{code_versions.name_runs(paths_and_steps)}"
+        f"{code_versions.name_runs(paths_and_steps)}",
     ]
 
 

@@ -1,6 +1,7 @@
 """Compares runs: a table of final metrics with the best marked, and their spread over seeds."""
 
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -8,10 +9,14 @@ import numpy as np
 
 from jaxdist.processes.lifecycle.goodput import Goodput, read_goodput
 from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
-from jaxdist.storage.metric_records import as_text, better_of, metric_names, worst_of
+from jaxdist.run.state.best_checkpoint import Best, read_best
+from jaxdist.storage.metric_records import as_text, better_of, is_evaluated, metric_names, worst_of
 from jaxdist.storage.run_files import DIVERGED
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
+
+BEST_STEP = "best_step"
+VALIDATION = re.compile(r"(^|_)(val|valid|validation|dev)(_|$)")
 
 
 class Run(NamedTuple):
@@ -23,6 +28,7 @@ class Run(NamedTuple):
       time: how the time of the run divides into training, restarts and so on; None if unknown.
       is_finished: whether it has reached its last step or its stopping criterion; None if unknown.
       state: where it is in its life; None if unknown.
+      best: the checkpoint that its metric has chosen; None if it names no metric.
     """
 
     lines: Sequence[Mapping[str, Any]]
@@ -30,12 +36,14 @@ class Run(NamedTuple):
     time: Goodput | None = None
     is_finished: bool | None = None
     state: RunState | None = None
+    best: Best | None = None
 
 
 def make_run(stored: StoredRun, lines: Sequence[Mapping[str, Any]]) -> Run:
     """Puts a stored run together with its metrics records."""
     time = read_goodput(stored.folder)
-    return Run(lines, stored.record, time, stored.is_finished, stored.state)
+    best = None if stored.state is RunState.DIVERGED else read_best(stored)
+    return Run(lines, stored.record, time, stored.is_finished, stored.state, best)
 
 
 def final_values(run: Run) -> dict[str, float]:
@@ -44,6 +52,51 @@ def final_values(run: Run) -> dict[str, float]:
     if DIVERGED not in run.record:
         return last
     return {key: math.nan if key == "loss" or "/" in key else x for key, x in last.items()}
+
+
+def chosen_values(run: Run) -> dict[str, float]:
+    """`final_values`, but with the evaluations of the best step and its number, if the run has one."""
+    last = final_values(run)
+    if run.best is None:
+        return last
+    # The loss may report names with a slash too.
+    trained = {name for line in run.lines if not is_evaluated(line) for name in line}
+    values = last | run.best.metrics | {BEST_STEP: run.best.step}
+    stale = {name for name in last if "/" in name} - trained - run.best.metrics.keys()
+    return {name: value for name, value in values.items() if name not in stale}
+
+
+def describe_chosen_steps(runs: Iterable[Run]) -> str:
+    """Says which step the evaluations in a table belong to."""
+    metrics = dict.fromkeys(run.best.metric if run.best else "" for run in runs)
+    if not any(metrics):
+        return "All values are those of the last step."
+    names = printable(" or ".join(filter(None, metrics)))
+    others = "runs without one show their last, like" if "" in metrics else "the last step gives"
+    return f"Evaluations are those of the best step by {names}; {others} the loss and the costs."
+
+
+def is_validation(name: str) -> bool:
+    """Whether an evaluation or its metric is named like a validation set.
+
+    >>> is_validation("valid/loss"), is_validation("val_de"), is_validation("test/val")
+    (True, True, False)
+    """
+    return bool(VALIDATION.search(name.partition("/")[0].lower()))
+
+
+def choose_ranking_metric(runs: Sequence[Run]) -> str:
+    """The metric that the runs name, or else the first of a validation set; empty if there is neither."""
+    for run in runs:
+        if run.best is not None:
+            return run.best.metric
+    names = filter(is_validation, metric_names(map(final_values, runs)))
+    return next((name for name in names if direction(name, runs)), "")
+
+
+def may_be_starred(metric: str, ranking_metric: str) -> bool:
+    """Whether a table marks the best value of a metric. A mark on a test metric would invite a choice."""
+    return not ranking_metric or metric.partition("/")[0] == ranking_metric.partition("/")[0]
 
 
 def list_evaluated(lasts: Sequence[Mapping[str, float]]) -> list[str]:
@@ -107,7 +160,7 @@ def rounded(mean: float, size: float) -> tuple[str, str] | None:
 
 
 def table(runs: Mapping[str, Run]) -> str:
-    """A table of the runs' final loss and metrics, and of their steps, bytes and seconds.
+    """A table of the runs' loss and `chosen_values`, and of their steps, bytes and seconds.
 
     If all runs agree on the direction of a metric, the column header shows it and a star marks the best
     value. Simulated seconds have their own column, separate from wall time.
@@ -123,14 +176,20 @@ def table(runs: Mapping[str, Run]) -> str:
       a       9  -1.5000           2.0000
       b       9  -2.0000           1.0000*
     """
-    lasts = {name: final_values(run) for name, run in runs.items()}
+    lasts = {name: chosen_values(run) for name, run in runs.items()}
+    ranking_metric = choose_ranking_metric([*runs.values()])
     metrics = metric_names(lasts.values())
     columns: dict[str, tuple[str, Callable[[float], str]]] = {
         "step": ("step", "{:,.0f}".format),
         "loss": ("loss", as_text),
+        BEST_STEP: ("best step", "{:,.0f}".format),
     }
     for name in metrics:
-        columns |= {name: (name, as_text), worst_of(name): (worst_of(name), as_text)}
+        columns[name] = (name, as_text)
+        if any(
+            last.get(worst_of(name), last.get(name)) != last.get(name) for last in lasts.values()
+        ):
+            columns[worst_of(name)] = (worst_of(name), as_text)
     columns |= {
         "bytes_sent": ("bytes per worker", "{:,.0f}".format),
         "simulated_seconds": ("simulated s", "{:,.1f}".format),
@@ -141,13 +200,14 @@ def table(runs: Mapping[str, Run]) -> str:
     best = {
         key: best_of({name: last.get(key, math.nan) for name, last in lasts.items()}, ends[key])
         for key in shown
+        if may_be_starred(key, ranking_metric)
     }
     heads = [f"{word} ({ends[key]})" if ends[key] else word for key, (word, _) in shown.items()]
     rows = [["run", *heads]]
     for name, last in lasts.items():
         cells = [form(last[key]) if key in last else "-" for key, (_, form) in shown.items()]
         # A blank instead of a star keeps the digits of a column aligned.
-        stars = ["*" if name in best[key] else " " * bool(ends[key]) for key in shown]
+        stars = ["*" if name in best.get(key, ()) else " " * bool(ends[key]) for key in shown]
         rows.append([name, *map(str.__add__, cells, stars)])
     rows = [[printable(cell) for cell in row] for row in rows]
     return aligned(rows, numbers=range(1, len(rows[0])))

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.run.reports.axis_settings import AxisSettings
-from jaxdist.run.reports.comparison import deviation, final_values
+from jaxdist.run.reports.comparison import chosen_values, deviation
 from jaxdist.run.reports.run_options import (
     SEED,
     Options,
@@ -150,7 +150,9 @@ def arrange(groups: Sequence[Group], design: Design) -> Layout:
         metric: str, axis: XAxis, title: Sequence[str], shown: Sequence[_Setting]
     ) -> Plot:
         if axis.is_option:
-            return Plot(metric, axis, title, _join_last_values(shown, metric, axis.key, positions))
+            return Plot(
+                metric, axis, title, _join_chosen_values(shown, metric, axis.key, positions)
+            )
         return Plot(metric, axis, title, _list_curves(shown, metric, axis.key))
 
     rows = []
@@ -255,13 +257,13 @@ def _list_curves(settings: Sequence[_Setting], metric: str, cost: str) -> list[L
     return lines
 
 
-def _join_last_values(
+def _join_chosen_values(
     settings: Sequence[_Setting], metric: str, option: str, positions: Mapping[Any, float]
 ) -> list[Line]:
     """A point is NaN unless all seeds have a value, since the mean of the others would be biased."""
     points: dict[int, list[tuple[float, float, float]]] = {}
     for setting in settings:
-        values = list_last_values(setting.group, metric)
+        values = list_chosen_values(setting.group, metric)
         x = positions[setting.options[option]]
         point = (x, math.nan, math.nan)
         if all(map(math.isfinite, values)):
@@ -270,9 +272,9 @@ def _join_last_values(
     return [Line(entry, *np.array(sorted(line), float).T) for entry, line in points.items()]
 
 
-def list_last_values(group: Group, metric: str) -> list[float]:
-    """The last value of a metric for each seed; NaN if a run lacks it or has diverged."""
+def list_chosen_values(group: Group, metric: str) -> list[float]:
+    """The best or last value of a metric for each seed; NaN if a run lacks it or has diverged."""
     return [
-        math.nan if DIVERGED in run.record else final_values(run).get(metric, math.nan)
+        math.nan if DIVERGED in run.record else chosen_values(run).get(metric, math.nan)
         for run in group.runs
     ]

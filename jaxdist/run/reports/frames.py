@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from jaxdist.errors import Refused
 from jaxdist.run.reports import ranking, run_reading
-from jaxdist.run.reports.comparison import Run, deviation, final_values
+from jaxdist.run.reports.comparison import BEST_STEP, Run, deviation, final_values
 from jaxdist.run.reports.run_options import SEED, Options, list_options
 from jaxdist.run.reports.seeds import Group, list_shared_options, shorten_paths
 from jaxdist.storage import paths
@@ -52,7 +52,8 @@ def load_results(*runs: Any) -> "DataFrame":
     Returns:
       A row for each run, with the columns of `jd.load_history`, and with `diverged`, `finished`, `folder` and
       `state`, which is that of `jaxdist status`. Each metric has its newest value, and `step` is the last
-      recorded step. The loss and the evaluations of a diverged run are NaN.
+      recorded step. The loss and the evaluations of a diverged run are NaN. A run with a best model also has
+      `best_step`, and the evaluations of that step in columns such as `best.test/accuracy`.
 
     Raises:
       Refused: pandas is not installed, or a folder holds no run.
@@ -92,7 +93,9 @@ def _read_blocks(path: str) -> Iterator[list[dict[str, Any]]]:
 
 def make_results(runs: Mapping[str, Run]) -> "DataFrame":
     """The frame of `load_results`."""
-    metrics = _import_pandas().DataFrame([final_values(run) for run in runs.values()])
+    metrics = _import_pandas().DataFrame(
+        [final_values(run) | _name_best_values(run) for run in runs.values()]
+    )
     metrics[DIVERGED] = [DIVERGED in run.record for run in runs.values()]
     metrics["finished"] = [run.is_finished for run in runs.values()]
     metrics["folder"] = list(runs)
@@ -102,6 +105,13 @@ def make_results(runs: Mapping[str, Run]) -> "DataFrame":
         str(run.state) for run in runs.values()
     ]
     return results
+
+
+def _name_best_values(run: Run) -> dict[str, float]:
+    if run.best is None:
+        return {}
+    values = {f"best.{name}": x for name, x in run.best.metrics.items() if "/" in name}
+    return {BEST_STEP: run.best.step, **values}
 
 
 def make_summary(
@@ -123,7 +133,7 @@ def make_summary(
         all(run.is_finished is not False for run in groups[i].runs) for i in order
     ]
 
-    fields = {head: field for field, head, _ in ranking.COSTS}
+    fields = {head: field for field, head, _ in ranking.COSTS} | {"best step": BEST_STEP}
     columns: dict[str, list[Any]] = {}
     for place, head in enumerate(table.heads):
         column = [cells[place] for _, cells in table.rows]

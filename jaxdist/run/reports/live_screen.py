@@ -36,7 +36,9 @@ def cells(run: Progress) -> dict[str, str]:
         PHASE: run.phase,
         "left": "" if left is None else clock(left),
         **{name: as_text(newest[name]) for name in names if name in newest},
-        "distance": f"{newest['consensus_distance']:.1e}" if "consensus_distance" in newest else "",
+        "distance": f"{newest['consensus_distance']:.1e}"
+        if newest.get("consensus_distance")
+        else "",
         "sent": decimal(int(newest["bytes_sent"])) if "bytes_sent" in newest else "",
         "steps/s": f"{run.rate:.3g}" if run.rate else "",
     }

@@ -69,7 +69,11 @@ def texts(
         [(i, cells) for i, (_, cells) in enumerate(table.rows)],
     )
     table, names = table._replace(rows=rows), [group.name for group in groups]
-    caption = f"Costs until {goal}" if goal else "Last values"
+    caption = "Last values"
+    if goal:
+        caption = f"Costs until {goal}"
+    elif any(run.best for run in runs.values()):
+        caption = table.caption
     folders = {id(run): folder for folder, run in runs.items()}
     quality = quality_section.section(
         {i: (x.name, folders[id(x.runs[0])]) for i, x in enumerate(groups)}

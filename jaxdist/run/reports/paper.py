@@ -47,7 +47,7 @@ class Paper(NamedTuple):
 
     @property
     def table(self) -> ranking.Table:
-        """The last values of the metrics, and the costs, best setting first."""
+        """The values of the metrics, and the costs, best setting first."""
         metrics = self.design.metrics
         table = ranking.ranked(self.groups, self.goal, metrics=metrics, costs=self.costs)
         renames = {}
@@ -111,7 +111,9 @@ def caveats(paper: Paper) -> Iterator[str]:
     ends = {
         run.lines[-1]["step"] for run in ranking.runs_of(paper.groups) if DIVERGED not in run.record
     }
-    if is_against_option and len(ends) > 1:
+    if is_against_option and any(run.best for run in ranking.runs_of(paper.groups)):
+        yield "each point of an evaluation shows the best step of its runs"
+    elif is_against_option and len(ends) > 1:
         yield f"the runs end at steps {min(ends)} to {max(ends)}, and each point shows the last values"
 
 
@@ -121,7 +123,7 @@ def _describe_missing_points(group: Group, name: str, design: Design) -> Iterato
         yield f"{name}: {diverged} of {len(group.runs)} runs have diverged, and its point is left out"
         return
     for metric in design.metrics:
-        if not all(map(math.isfinite, figure_layout.list_last_values(group, metric))):
+        if not all(map(math.isfinite, figure_layout.list_chosen_values(group, metric))):
             yield f"{name} has no point of {metric}"
 
 

@@ -1,4 +1,4 @@
-"""Ranks groups of runs by their cost until a target, or by their last value, as text, CSV and Markdown."""
+"""Ranks groups of runs by their cost until a target, or by a metric, as text, CSV and Markdown."""
 
 import csv
 import io
@@ -11,7 +11,11 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle.goodput import TRAINING
 from jaxdist.run.reports.comparison import (
+    BEST_STEP,
     Run,
+    choose_ranking_metric,
+    chosen_values,
+    describe_chosen_steps,
     deviation,
     direction,
     final_values,
@@ -19,7 +23,7 @@ from jaxdist.run.reports.comparison import (
     spread,
 )
 from jaxdist.run.reports.seeds import Group
-from jaxdist.storage.metric_records import Target, as_text, metric_names, read_target
+from jaxdist.storage.metric_records import Target, as_text, best_of, metric_names, read_target
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
 
@@ -53,12 +57,14 @@ class Table(NamedTuple):
       forms: the number format of each column.
       rows: for each group its number, and for each column the values over the seeds.
       ends: for each header, whether higher or lower values are better.
+      caption: says which step the values belong to, unless the headers do.
     """
 
     heads: list[str]
     forms: list[Form]
     rows: list[tuple[int, list[list[float]]]]
     ends: Mapping[str, str]
+    caption: str = ""
 
 
 def target(text: str, groups: Sequence[Group]) -> Target:
@@ -95,7 +101,7 @@ def ranked(
     """The table of some groups.
 
     With a target, groups that reach it with more of their seeds come first, then those with fewer steps.
-    Without one, the groups are sorted by the last value of the first metric.
+    Without one, the groups are sorted by the first metric, at the best step of runs that have one.
 
     Args:
       groups: the result of `seeds.grouped`.
@@ -103,8 +109,12 @@ def ranked(
       metrics: the metrics to show; empty means all.
       costs: the fields of the costs to show; empty means all.
     """
-    lasts = [[final_values(run) for run in group.runs] for group in groups]
-    metrics = metrics or [*list_evaluated([last for values in lasts for last in values]), "loss"]
+    read_values = final_values if goal else chosen_values
+    lasts = [[read_values(run) for run in group.runs] for group in groups]
+    if not metrics:
+        first = choose_ranking_metric(runs_of(groups))
+        names = [*list_evaluated([last for values in lasts for last in values]), "loss"]
+        metrics = sorted(names, key=lambda name: name != first)
     shown = [cost for cost in COSTS if not costs or cost[0] in costs]
     counts: dict[str, list[list[float]]] = {"runs": [[len(values)] for values in lasts]}
     if goal:
@@ -128,6 +138,7 @@ def ranked(
         sign = {"higher": -1, "lower": 1, "": 0}[direction(metrics[0], runs_of(groups))]
         keys = [(0.0, sign * mean(values)) for values in _values(lasts, metrics[0])]
     finals = {head: (as_text, _values(lasts, name)) for head, name in heads.items()}
+    finals["best step"] = ("{:,.0f}".format, _values(lasts, BEST_STEP))
     columns = {head: ("{:.0f}".format, cells) for head, cells in counts.items()}
     columns |= {**spent, **finals} if goal else {**finals, **spent}
     if not costs:
@@ -142,7 +153,8 @@ def ranked(
     order = sorted(range(len(groups)), key=lambda i: [math.inf if x != x else x for x in keys[i]])
     rows = [(i, [cells[i] for _, cells in columns.values()]) for i in order]
     better = {head: direction(name, runs_of(groups)) for head, name in heads.items()}
-    return Table([*columns], [form for form, _ in columns.values()], rows, better)
+    caption = "" if goal else describe_chosen_steps(runs_of(groups))
+    return Table([*columns], [form for form, _ in columns.values()], rows, better, caption)
 
 
 def _values(lines: Sequence[Sequence[Mapping[str, Any]]], key: str) -> list[list[float]]:
@@ -215,7 +227,11 @@ def as_plain_text(table: Table, names: Sequence[str]) -> str:
     """The table for a terminal; see `as_csv`."""
     rows = [[names[group], *map(cell, cells, table.forms)] for group, cells in table.rows]
     rows = [[*map(printable, row)] for row in (["run", *table.heads], *rows)]
-    return aligned(rows, numbers=range(1, len(rows[0])))
+    cells = {head: column for head, *column in zip(*rows, strict=True)}
+    # The worst worker is left out if it has the readout's value in every row.
+    shown = [i for i, head in enumerate(rows[0]) if cells[head] != cells.get(best_of(head))]
+    text = aligned([[row[i] for i in shown] for row in rows], numbers=range(1, len(shown)))
+    return f"{text}\n{table.caption}".rstrip()
 
 
 def as_markdown(table: Table, names: Sequence[str], warnings: Sequence[str] = ()) -> str:
@@ -224,6 +240,8 @@ def as_markdown(table: Table, names: Sequence[str], warnings: Sequence[str] = ()
     for group, cells in table.rows:
         rows.append([names[group], *map(cell, cells, table.forms)])
     text = "".join(f"| {' | '.join(map(_plain, row))} |\n" for row in rows)
+    if table.caption:
+        text += f"\n{_plain(table.caption)}\n"
     return text + "".join(f"\nWarning for {_plain(warning)}\n" for warning in warnings)
 
 

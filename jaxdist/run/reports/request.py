@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.run.reports import axis_settings, figure_layout, network_time, paper, ranking
-from jaxdist.run.reports.comparison import final_values
+from jaxdist.run.reports.comparison import choose_ranking_metric, final_values
 from jaxdist.run.reports.figure_layout import Design, XAxis
 from jaxdist.run.reports.network_time import Link
 from jaxdist.run.reports.run_options import Options, find_varying
@@ -119,7 +119,11 @@ def make_designs(request: Request, groups: Sequence[Group]) -> tuple[Design, Des
     x_axes = _read_x_axes(request, lasts, options)
     panels = _read_panels(request.panels, x_axes, options)
 
-    first_metric = request.goal.metric if request.goal else [*metric_names(lasts), "loss"][0]
+    first_metric = (
+        choose_ranking_metric(ranking.runs_of(groups)) or [*metric_names(lasts), "loss"][0]
+    )
+    if request.goal:
+        first_metric = request.goal.metric
     usual_metrics = ["loss", *metric_names(lasts)[:MOST_METRICS]]
     usual_axes = [COSTS["steps"]]
     if not panels:

@@ -6,12 +6,13 @@ from typing import Any, NamedTuple
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run import experiment
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, initializer
-from jaxdist.run.record import run_folder
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state import saved_state
+from jaxdist.run.state.best_checkpoint import LATE_EVALUATION
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.type_aliases import Log
 
@@ -57,14 +58,18 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
     return RestoredRun(fitted, trainer, restored.state, restored.step)
 
 
-def recorded_evaluation(folder: Path) -> dict[str, Any]:
-    """The newest metrics record with an evaluation, up to the newest checkpoint, of a run of `jd.train`.
+def recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]:
+    """The evaluation of a step in a run of `jd.train`; None means the last one up to the newest checkpoint.
 
     Such a run has no config that could evaluate it again. The result is empty for other runs, and if there is
     no such record.
     """
-    if run_folder.read_record(folder)["config"]:
+    stored = StoredRun.read(folder)
+    if stored.source:
         return {}
-    saved = step_folders.latest(folder / saved_state.CHECKPOINTS) or 0
     lines = stream_metrics(folder, wanted=may_be_evaluated)
+    if step is not None:
+        late_metrics = stored.record.get(LATE_EVALUATION, {}).get(str(step), {})
+        return next((line | late_metrics for line in lines if line["step"] == step), {})
+    saved = step_folders.latest(folder / saved_state.CHECKPOINTS) or 0
     return max((x for x in lines if x["step"] <= saved), key=lambda x: x["step"], default={})

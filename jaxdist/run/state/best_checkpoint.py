@@ -2,13 +2,48 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, EVALUATION
 from jaxdist.storage import manifest
+
+# The field of a record with the evaluations that were made of the best step when the run had ended.
+LATE_EVALUATION = "late_evaluation"
+
+
+class Best(NamedTuple):
+    """The best checkpoint of a run: its step, the metric that has chosen it, and all its evaluations."""
+
+    step: int
+    metric: str
+    metrics: dict[str, float]
+
+
+def read_best(stored: StoredRun) -> Best | None:
+    """The checkpoint that `step="best"` loads; None if the run does not choose one."""
+    ranking = stored.saved_step and stored.read_extra(stored.saved_step).get(BEST)
+    if not ranking:
+        return None
+    try:
+        step = best_step(stored.folder)
+    except Refused:
+        return None
+    late_metrics = stored.record.get(LATE_EVALUATION, {}).get(str(step), {})
+    return Best(step, ranking[0], stored.read_extra(step).get(EVALUATION, {}) | late_metrics)
+
+
+def resolve_step(folder: Path, step: int | Literal["best"] | None) -> int | None:
+    """The number of the checkpoint that a user has asked for; None means the newest."""
+    if not isinstance(step, str):
+        return step
+    if step != "best":
+        raise Refused(
+            f"step={step!r}: expected a number, 'best', or None for the newest checkpoint"
+        )
+    return best_step(folder)
 
 
 def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
@@ -34,8 +69,7 @@ def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
     if not scores:
         raise Refused(
             f"step='best', but no checkpoint in {folder} is ranked by a metric: write one of the steps "
-            f"{[*extras]}, or train with keep=jd.checkpoint.Keep(best='test/accuracy') and save evaluated "
-            "steps"
+            f"{[*extras]}, or train with keep=jd.checkpoint.Keep(best='valid/loss') or --best valid/loss"
         )
     return max(scores, key=lambda step: (scores[step] * (1 if better == "higher" else -1), step))
 

@@ -78,6 +78,8 @@ def why_not_grouped(experiment: Experiment) -> str:
         return "some parameters are not trained"
     if experiment.task.untrained.personal:
         return "some parameters are personal"
+    if experiment.plateau is not None:
+        return "the config sets plateau"
     if experiment.callbacks:
         return "the config sets callbacks"
     if experiment.profile is not None:

@@ -19,8 +19,9 @@ from jaxdist.errors import Refused
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.early_stopping import stop_after
 from jaxdist.run.evaluation.metric_checks import directions
-from jaxdist.run.experiment import Experiment, better_of
+from jaxdist.run.experiment import Experiment, better_of, get_best_metric
 from jaxdist.run.loop.history import evaluation_record
+from jaxdist.run.reports.comparison import is_validation
 from jaxdist.run.sweeps import results_table, sweep
 from jaxdist.run.sweeps.existing_runs import check_folders
 from jaxdist.run.sweeps.sweep import Member
@@ -98,7 +99,8 @@ def run_all(
       arguments: options that all runs have in common.
       folder: the folder of the sweep.
       runs: the result of `sweep.members`.
-      metric: the metric that ranks the settings, as `NAME/METRIC`. None means the first one with a direction.
+      metric: the metric that ranks the settings, as `NAME/METRIC`. None means that of `Keep.best`, or else
+        the first one with a direction.
       one_by_one: see `sweep.run_all`.
       log: shows a message to the user.
       resume: see `check_folders`.
@@ -130,6 +132,7 @@ def train_all(
     settings: dict[str, list[Trial]] = {}
     for run, config in zip(runs, configs, strict=True):
         settings.setdefault(run.group, []).append(Trial(run, config, folder / run.name))
+    metric = metric or get_best_metric(configs[0].experiment)
     steps = _comparisons(settings, metric)
     every = [*itertools.chain(*settings.values())]
     check_folders([x.config for x in every], [x.folder for x in every], log, resume=resume)
@@ -218,8 +221,9 @@ def _saved(trial: Trial) -> int:
 
 
 def _evaluation(experiment: Experiment) -> str:
-    """The first evaluation that has a metric with a direction; empty if there is none."""
-    return next(iter(directions(experiment.task.evaluations)), "")
+    """The first evaluation with a direction, if possible of a validation set; empty if there is none."""
+    names = directions(experiment.task.evaluations)
+    return max(names, key=is_validation, default="")
 
 
 def _metric(settings: Mapping[str, Sequence[Trial]]) -> str:
@@ -249,12 +253,17 @@ def _direction(settings: Mapping[str, Sequence[Trial]], metric: str) -> str:
 
 
 def _value(trial: Trial, metric: str, step: int) -> float:
-    """The metric of a run at a step, or its last value if the run stopped early; NaN if it diverged."""
+    """The metric of the model that a run would give if it ended at a step; NaN if it has diverged."""
     experiment = trial.config.experiment
     lines = stream_metrics(trial.folder, wanted=may_be_evaluated)
     evaluated = [line for line in lines if line["step"] <= step and is_evaluated(line)]
     history = [evaluation_record(line["step"], line) for line in evaluated]
-    values = [line[metric] for line in history if metric in line]
+    candidates = [line for line in history if metric in line]
+    best_metric = get_best_metric(experiment)
+    if best_metric:
+        sign = 1 if better_of(experiment, best_metric) == "higher" else -1
+        candidates.sort(key=lambda line: sign * line.get(best_metric, -sign * math.inf))
+    values = [line[metric] for line in candidates]
     over = experiment.stop is not None and experiment.stop(history, partial(better_of, experiment))
     return values[-1] if values and (over or _saved(trial) >= step) else math.nan
 

@@ -9,7 +9,19 @@ import numpy as np
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.record.run_folder import UNUSED_STEPS
 from jaxdist.run.reports import code_versions, seeds
-from jaxdist.run.reports.comparison import Run, best_of, direction, final_values, make_run, spread
+from jaxdist.run.reports.comparison import (
+    BEST_STEP,
+    Run,
+    best_of,
+    choose_ranking_metric,
+    chosen_values,
+    describe_chosen_steps,
+    direction,
+    make_run,
+    may_be_starred,
+    spread,
+)
+from jaxdist.run.reports.ranking import cell
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_records import Target, metric_names
@@ -62,7 +74,10 @@ def table(
     unused = {name: row[0].record.get(UNUSED_STEPS, 0) for name, row in groups.items()}
     if any(unused.values()):
         more["unused steps"] = {name: str(count) for name, count in unused.items()}
-    return "\n".join([table_of(groups, until=until, more=more), *code_versions.notes(records)])
+    caption = describe_chosen_steps(stored.values())
+    return "\n".join(
+        [table_of(groups, until=until, more=more), caption, *code_versions.notes(records)]
+    )
 
 
 def table_of(
@@ -96,12 +111,13 @@ def table_of(
     steps = _steps_until(groups, until) if until else {}
     if until:
         groups = {name: groups[name] for name in steps}
-    lasts = {name: [final_values(run) for run in runs] for name, runs in groups.items()}
+    lasts = {name: [chosen_values(run) for run in runs] for name, runs in groups.items()}
     every = [run for runs in groups.values() for run in runs]
     metrics = metric_names(last for values in lasts.values() for last in values)
     ends = {metric: direction(metric, every) for metric in metrics}
     heads = [f"{metric} ({end})" if end else metric for metric, end in ends.items()]
     rows = [["run", "runs", "loss", *heads]]
+    ranking_metric = choose_ranking_metric(every)
     best = {
         metric: best_of(
             {
@@ -111,6 +127,7 @@ def table_of(
             end,
         )
         for metric, end in ends.items()
+        if may_be_starred(metric, ranking_metric)
     }
     for name, values in lasts.items():
         cells = [
@@ -119,7 +136,7 @@ def table_of(
             else "-"
             for key in ("loss", *ends)
         ]
-        stars = ["", *("*" if name in best[key] else "" for key in ends)]
+        stars = ["", *("*" if name in best.get(key, ()) else "" for key in ends)]
         rows.append([name, str(len(values)), *map(str.__add__, cells, stars)])
     if until:
         costs = ["reached by", f"steps until {until.value:g}"]
@@ -133,6 +150,10 @@ def table_of(
         rows = [
             [*row[:2], *more, *row[2:]] for row, more in zip(rows, [costs, *cells], strict=True)
         ]
+    if any(run.best for run in every):
+        best_steps = [[x[BEST_STEP] for x in values if BEST_STEP in x] for values in lasts.values()]
+        column = ["best step", *(cell(x, "{:,.0f}".format) for x in best_steps)]
+        rows = [[*row, text] for row, text in zip(rows, column, strict=True)]
     numbers = range(1, len(rows[0]))
     for head, texts in more.items():
         column = [head, *(texts[name] for name in lasts)]

@@ -31,6 +31,8 @@ class Run(NamedTuple):
       steps: the total number of steps.
       keywords: the keywords of the config, as JSON.
       check: raises an OSError if this process has lost the lock of the folder; call it before writing there.
+      best_metric: the metric that chooses the best model, if there is one.
+      loss_metrics: the names of what the loss reports beside its value.
     """
 
     folder: Path
@@ -38,6 +40,8 @@ class Run(NamedTuple):
     steps: int
     keywords: Mapping[str, Any] = {}
     check: Callable[[], None] = lambda: None
+    best_metric: str | None = None
+    loss_metrics: tuple[str, ...] = ()
 
 
 class Writer(NamedTuple):

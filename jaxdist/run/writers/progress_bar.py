@@ -18,7 +18,8 @@ from jaxdist.type_aliases import Log, MetricsRecord
 from jaxdist.utils import notebooks, terminal
 from jaxdist.utils.arguments import log_nothing
 
-SHOWN = 2  # metrics shown after the loss
+SHOWN = 2  # The most metrics of evaluations that are shown.
+SHOWN_OF_LOSS = 4
 LINE_SECONDS = 9.5  # maximum time between two lines, unless a step takes longer
 
 
@@ -38,16 +39,6 @@ def shown(run: Run) -> Iterator["ProgressLines"]:
         task = bar.add_task("compiling", total=run.steps, completed=run.begin)
         log = partial(bar.console.print, markup=False, highlight=False)
         yield ProgressLines(run, log=log, update_bar=partial(bar.update, task))
-
-
-def words(newest: dict[str, float]) -> str:
-    """Formats the loss and the first metrics.
-
-    >>> words({"loss": 0.5, "test/accuracy": 0.875})
-    'loss 0.5000, test/accuracy 0.8750'
-    """
-    seen = [*newest.items()][: 1 + SHOWN]
-    return ", ".join(f"{name} {as_text(value)}" for name, value in seen)
 
 
 class ProgressLines:
@@ -82,6 +73,10 @@ class ProgressLines:
         update_bar: Callable[..., None] | None = None,
     ) -> None:
         self._steps, self._say, self._clock, self._update_bar = run.steps, log, clock, update_bar
+        self._best_metric = run.best_metric
+        self._loss_names = {*run.loss_metrics} - {"loss"}
+        # The newest values of the loss with its own metrics, and of the evaluations.
+        self._training: dict[str, float] = {}
         self._newest: dict[str, float] = {}
         # Names with a slash that come from the loss and not from an evaluation.
         self._of_loss: set[str] = set()
@@ -118,9 +113,11 @@ class ProgressLines:
             self._newest = {
                 k: x for k, x in self._newest.items() if k in line or not k.startswith(renewed)
             }
-        self._newest.update({name: line[name] for name in ("loss", *metrics)})
+        self._newest.update({name: line[name] for name in metrics})
+        own_names = [name for name in line if self._is_of_loss(name)]
+        self._training = {name: line[name] for name in ("loss", *own_names[:SHOWN_OF_LOSS])}
         if self._update_bar:
-            self._update_bar(description=words(self._newest))
+            self._update_bar(description=self._format_metrics())
         self._is_new = not metrics
         if not self._compiled.issuperset(metrics):
             self._compiled.update(metrics)
@@ -133,18 +130,27 @@ class ProgressLines:
         """Excludes the time until the next step from the speed, because it includes a one-time cost."""
         self._rates = None
 
+    def _is_of_loss(self, name: str) -> bool:
+        # The name of a nested metric begins with that of its dict.
+        return name in self._loss_names or name.partition(".")[0] in self._loss_names
+
+    def _format_metrics(self) -> str:
+        names = sorted(self._newest, key=lambda name: name != self._best_metric)
+        values = self._training | {name: self._newest[name] for name in names[:SHOWN]}
+        return ", ".join(f"{terminal.printable(name)} {as_text(x)}" for name, x in values.items())
+
     def _tell(self, step: int, more: str = "") -> None:
         rate = f"{self._per_second:.2f} steps a second" if self._per_second else ""
-        known = ", ".join(filter(None, (words(self._newest), more, rate)))
+        known = ", ".join(filter(None, (self._format_metrics(), more, rate)))
         self._say(f"step {step} of {self._steps}: {known or 'compiled'}")
 
 
 def of_workers(line: MetricsRecord) -> str:
-    """Formats the bytes sent and the consensus distance, if a record has them.
+    """Formats the bytes sent and the consensus distance of workers that differ.
 
     >>> of_workers({"loss": 0.5, "bytes_sent": 8e6, "consensus_distance": 0.5}), of_workers({"loss": 0.5})
     ('8.0 MB sent, consensus distance 0.5000', '')
     """
     sent = f"{decimal(int(line['bytes_sent']))} sent" if "bytes_sent" in line else ""
-    apart = f"consensus distance {as_text(line[DISTANCE])}" if DISTANCE in line else ""
+    apart = f"consensus distance {as_text(line[DISTANCE])}" if line.get(DISTANCE) else ""
     return ", ".join(filter(None, (sent, apart)))

@@ -33,6 +33,10 @@ BASES = {
     "": {"algorithm": LOCAL_SGD},
     "joint": {"algorithm": LOCAL_SGD, "joint": JOINT},
     "privacy": {"privacy": PRIVACY},
+    "plateau": {
+        "optimizer": optax.inject_hyperparams(optax.sgd)(0.1),
+        "keep": jd.checkpoint.Keep(best="test/error"),
+    },
     "clock": {"execution": jd.Execution(clock=jd.clock.speeds([1.0, 2.0]))},
 }
 # A run has to take these values without a warning, and to end as an uninterrupted run with them does.
@@ -79,6 +83,7 @@ NOTICED = {
     "workers": (4, "workers was 2 and is 4"),
     "seed": (1, "seed was 0 and is 1"),
     "stop": (jd.early_stopping("test/error", patience=1), "stop"),
+    "plateau": (jd.Plateau(patience=1), "plateau was None"),
     "execution.compute_dtype": (jnp.bfloat16, "compute_dtype was None and is 'bfloat16'"),
     "execution.clock": (jd.clock.speeds([1.0, 3.0]), "clock"),
     "execution.network": (jd.network.PRESETS["tpu_v4_ici"], "network was None"),
@@ -119,6 +124,8 @@ def test_each_field_has_a_class_and_a_case():
 
 
 def choose_base(name):
+    if name == "plateau":
+        return name
     if name == "execution.network":
         return "clock"
     return name.rpartition(".")[0].replace("execution", "")

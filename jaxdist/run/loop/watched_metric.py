@@ -1,0 +1,166 @@
+"""Follows the metric that chooses the best model: says when it improves, and lowers the rate if it stalls."""
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.optax_tools.hyperparameters import (
+    find_hyperparameters,
+    replace_hyperparameters,
+)
+from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.experiment import Experiment, better_of, get_best_metric
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.plateau import Plateau
+from jaxdist.run.state.best_checkpoint import evaluations_changed_at
+from jaxdist.run.state.saved_state import CHECKPOINTS, EVALUATION
+from jaxdist.storage import manifest
+
+PLATEAU = "plateau"  # The key in the `extra` of a checkpoint.
+SMALLEST_DELTA = 1e-30  # optax needs a positive tolerance.
+
+
+class WatchedMetric:
+    """The best value of a run's metric so far, and the state of its `Plateau`, alike in all processes."""
+
+    def __init__(self, run: PreparedRun, context: RunContext) -> None:
+        experiment = run.experiment
+        self._experiment = experiment
+        self._log = context.log
+        # Sites choose their best step together.
+        self._name = None if experiment.joint else get_best_metric(experiment)
+        # A cost is the metric with the sign by which lower is better.
+        self._sign = -1 if better_of(experiment, self._name or "") == "higher" else 1
+        self._best_cost = math.inf
+        self._has_warned = False
+
+        changed_at = 0
+        if self._name and run.first_step:
+            history = self._read_best_cost(context) if coordinator.is_first() else None
+            self._best_cost, changed_at = coordinator.broadcast_json("best cost", history)
+
+        self._series = [self._name, changed_at]
+        stored = run.extra.get(PLATEAU, {})
+        self._plateau: dict[str, float] = stored.get("state", {})
+        if self._plateau and stored["series"] != self._series:  # Its best value is not comparable.
+            self._plateau = {"scale": self._plateau["scale"]}
+        self._pending_factor = 1.0
+
+    def _read_best_cost(self, context: RunContext) -> list[float]:
+        """The best cost that has a checkpoint, and the step since which costs are comparable."""
+        stored = StoredRun.read(context.folder)
+        changed_at = evaluations_changed_at(context.folder)
+        best_cost = math.inf
+        for step in manifest.saved(context.folder / CHECKPOINTS):
+            value = stored.read_extra(step).get(EVALUATION, {}).get(self._name)
+            if step > changed_at and value is not None:
+                best_cost = min(best_cost, self._sign * value)
+        return [best_cost, changed_at]
+
+    def update(self, step: int, metrics: Mapping[str, float]) -> bool:
+        """Takes the evaluations of a step, and returns whether none so far was better."""
+        if self._name is None:
+            return False
+        evaluation_name = self._name.partition("/")[0]
+        names = [name for name in metrics if name.startswith(f"{evaluation_name}/")]
+        if not names:
+            return False
+        if self._name not in names:
+            self._warn_of_missing_metric(names)
+            return False
+
+        cost = coordinator.broadcast_json("cost", self._sign * metrics[self._name])
+        if not math.isfinite(cost):
+            cost = math.inf
+        experiment = self._experiment
+        every = experiment.task.evaluations[evaluation_name].every or experiment.evaluate_every
+        # The evaluation after an odd last step would not be part of a longer run.
+        if experiment.plateau is not None and step % every == 0:
+            self._update_plateau(experiment.plateau, cost)
+
+        self._best_cost = min(self._best_cost, cost)
+        return math.isfinite(cost) and cost == self._best_cost
+
+    def _warn_of_missing_metric(self, names: list[str]) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            warn_in_first_process(
+                f"the evaluation has no metric {self._name}, so no model counts as the best and nothing "
+                f"stops the run; write one of {', '.join(names)}"
+            )
+
+    def _update_plateau(self, settings: Plateau, cost: float) -> None:
+        # Its relative tolerance would work the wrong way for a negative cost.
+        transform = optax.contrib.reduce_on_plateau(
+            factor=settings.factor,
+            patience=settings.patience,
+            rtol=0.0,
+            atol=max(settings.min_delta, SMALLEST_DELTA),
+            cooldown=settings.cooldown,
+            min_scale=settings.min_scale,
+        )
+        unused = np.zeros((), np.float32)
+        # Without `jit`, its conditionals run in Python, and are not compiled at each evaluation.
+        with jax.disable_jit():
+            state: Any = transform.init(unused)
+            stored = {
+                x: np.asarray(value, getattr(state, x).dtype) for x, value in self._plateau.items()
+            }
+            state = state._replace(**stored)
+            # A resumed run may have less patience than it has used up.
+            count = np.minimum(np.asarray(state.plateau_count), np.int32(settings.patience - 1))
+            _, state = transform.update(
+                unused, state._replace(plateau_count=count), value=np.float32(cost)
+            )
+
+        old_scale = self._plateau.get("scale", 1.0)
+        values = {name: np.asarray(x).item() for name, x in state._asdict().items()}
+        self._plateau = {name: x for name, x in values.items() if math.isfinite(x)}
+        if old_scale:
+            self._pending_factor *= values["scale"] / old_scale
+
+    def lower_rate(self, state: State, step: int) -> State:
+        """The state with a lower learning rate if the last evaluation has ended the patience."""
+        factor = self._pending_factor
+        self._pending_factor = 1.0
+        if factor == 1:
+            return state
+
+        leaves = find_rates(state)
+        rates = {
+            path: factor * np.asarray(x.addressable_data(0)).item(0) for path, x in leaves.items()
+        }
+        listed = ", ".join(dict.fromkeys(f"{rate:.3g}" for rate in rates.values()))
+        self._log(f"step {step}: {self._name} has stalled, so the learning rate is now {listed}")
+        return replace_hyperparameters(state, rates)
+
+    def as_extra(self) -> dict[str, Any]:
+        """What a checkpoint stores."""
+        return {PLATEAU: {"series": self._series, "state": self._plateau}} if self._plateau else {}
+
+
+def find_rates(state: State) -> dict[str, Any]:
+    """The injected learning rates by their paths: those of the workers, or else those that they share."""
+    leaves = find_hyperparameters(state)
+    rates = {path: x for path, x in leaves.items() if path.endswith("/learning_rate")}
+    inner_rates = {path: x for path, x in rates.items() if "inner" in path.split("/")}
+    return inner_rates or rates
+
+
+def check_plateau(experiment: Experiment, state: State) -> None:
+    """Rejects a `Plateau` that would find no rate to lower."""
+    if experiment.plateau is not None and not find_rates(state):
+        raise Refused(
+            "plateau= needs a constant learning_rate in the optimizer's state; write "
+            "optax.inject_hyperparams(optax.adam)(learning_rate=0.01), and add any schedule to it with "
+            "optax.chain and optax.scale_by_schedule"
+        )

@@ -1,0 +1,200 @@
+"""One metric chooses the best model for saving, stopping, plateaus and ranking."""
+
+import contextlib
+import dataclasses
+
+import jax
+import numpy as np
+import optax
+import pytest
+import safetensors.numpy
+
+import jaxdist as jd
+from jaxdist.cli import main
+from jaxdist.run.identity.options import as_config
+from jaxdist.run.loop.tracker import Tracker
+from jaxdist.run.sweeps import halving, sweep
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
+
+# The workers pull the weight from 0 to their mean of 1, past the optimum of the validation at 0.5.
+TARGETS = np.array([0.75, 1.25], np.float32)
+BEST = jd.checkpoint.Keep(best="valid/loss")
+
+
+def measure(w, x):
+    return {"loss": (w["w"] - x) ** 2, "score": 2 - (w["w"] - x) ** 2}
+
+
+def make_experiment(rate=0.05, seed=0, **fields):
+    better = {"loss": "lower", "score": "higher"}
+    test = jd.tasks.evaluation.mean(measure, np.full(2, 2, np.float32), better=better)
+    task = jd.tasks.Task(
+        init=lambda key: {"w": np.zeros((), np.float32)},
+        loss_fn=lambda w, x: (measure(w, x)["loss"].mean(), {"weight": w["w"]}),
+        stream=jd.data.Stream(TARGETS, [[0], [1]], batch_size=1, seed=0),
+        evaluations={
+            "test": test._replace(every=1000),
+            "valid": jd.tasks.evaluation.mean(measure, np.full(2, 0.5, np.float32), better=better),
+        },
+    )
+    defaults = {"algorithm": jd.all_reduce(optax.sgd(rate)), "steps": 24, "keep": BEST}
+    return jd.Experiment(
+        task=task, workers=2, seed=seed, evaluate_every=2, writers=(), **defaults | fields
+    )
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"stop": jd.early_stopping(patience=2)},
+        {"stop": jd.early_stopping("valid/score", patience=2), "keep": jd.checkpoint.Keep()},
+    ],
+)
+def test_every_reader_offers_the_best_step_with_its_test_metrics(fields, tmp_path, capsys):
+    outcome = jd.train(make_experiment(**fields), tmp_path / "run")
+    weight = 1 - 0.9**6
+    assert (outcome.step, outcome.best.step) == (10, 6)
+    assert outcome.model["w"] == pytest.approx(1 - 0.9**10)
+    assert outcome.best.model["w"] == pytest.approx(weight)
+    assert outcome.best.metrics["test/loss"] == pytest.approx((2 - weight) ** 2)
+    printed = capsys.readouterr()
+    assert "has not improved for 2 evaluations\nbest step 6 by valid/" in printed.out
+    assert "weight 0.1000, valid/" in printed.err
+    assert "consensus" not in printed.err
+
+    file = tmp_path / "best.safetensors"
+    assert main.main(["export", str(outcome.folder), "--step", "best", "--to", str(file)]) == 0
+    assert safetensors.numpy.load_file(file)["w"] == pytest.approx(weight)
+    assert main.main(["eval", str(outcome.folder), "--step", "best"]) == 0
+    printed = capsys.readouterr().out
+    assert f"{(2 - weight) ** 2:.4f}" in printed
+    assert "worst" not in printed
+    assert "consensus" not in printed
+
+
+def test_a_sweep_ranks_by_the_best_validation_metric_and_not_by_the_test(tmp_path):
+    # The lowest rate has the best last value, and the highest the best test loss.
+    result = jd.sweep(make_experiment, tmp_path, values={"rate": [0.01, 0.05, 0.3]}, seeds=2)
+    summary = result.summary
+    assert summary["rate"].tolist() == [0.05, 0.01, 0.3]
+    assert summary["best_step"].tolist() == [6, 24, 2]
+    assert summary["test/loss"][0] == pytest.approx((1 + 0.9**6) ** 2)
+    assert [line.split()[0] for line in result.table.splitlines() if "*" in line] == ["rate=0.05"]
+    compared = str(jd.compare(result, verbose=False))
+    for table in (result.table, compared):
+        assert len(table.splitlines()) == 5
+        assert "best step by valid/loss" in table
+        assert "worst" not in table
+    row = result.results.set_index(["rate", "seed"]).loc[0.05, 0]
+    assert row["valid/loss"] == pytest.approx((0.5 - 0.9**24) ** 2, rel=1e-5)
+    assert row["best.valid/loss"] == pytest.approx((0.5 - 0.9**6) ** 2, rel=1e-4)
+
+
+def test_halving_keeps_the_setting_with_the_best_model(tmp_path):
+    configs = [as_config(make_experiment(rate)) for rate in (0.02, 0.05)]
+    runs = sweep.members(["rate=0.02,0.05"], seeds=0)
+    ends = halving.train_all(configs, tmp_path, runs, one_by_one=False, log=print)
+    assert list(ends) == ["rate=0.05", "rate=0.02"]
+
+
+def train_plain_loop():
+    """Plateau(patience=2, factor=0.5, cooldown=1, min_scale=0.2) in float64."""
+    weight, scale, best, waited, cooldown, rates = 0.0, 1.0, np.inf, 0, 0, []
+    for step in range(1, 25):
+        rates.append(0.05 * scale)
+        weight -= rates[-1] * np.mean(2 * (weight - TARGETS.astype(np.float64)))
+        if step % 2 == 0:
+            loss = (weight - 0.5) ** 2
+            waited = 0 if loss < best or cooldown else waited + 1
+            best = min(best, loss)
+            cooldown = max(cooldown - 1, 0)
+            if waited == 2:
+                scale, waited, cooldown = max(scale / 2, 0.2), 0, 1
+    return weight, rates
+
+
+def inject(rate=0.05):
+    return optax.inject_hyperparams(optax.sgd)(rate)
+
+
+PLATEAU = jd.Plateau(patience=2, factor=0.5, cooldown=1, min_scale=0.2)
+# With a quadratic loss, the mean of the workers follows the plain loop in all of these.
+ALGORITHMS = {
+    "all_reduce": lambda: jd.all_reduce(inject()),
+    "diloco": lambda: jd.diloco(inject(), inject(1.0), period=2),
+    "gossip": lambda: jd.gossip(inject(), jd.topology.ring(2)),
+    "sharded": lambda: jd.sharded_all_reduce(inject()),
+    "federated": lambda: jd.federated(inject(), inject(1.0), local_steps=2),
+}
+
+
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_a_plateau_lowers_the_rate_of_all_workers_as_a_plain_loop_does(name, tmp_path, caplog):
+    keep = jd.checkpoint.Keep(best="valid/score" if name == "gossip" else "valid/loss")
+    experiment = make_experiment(algorithm=ALGORITHMS[name](), plateau=PLATEAU, keep=keep)
+    with jax.log_compiles():
+        outcome = jd.train(experiment, tmp_path)
+    weight, rates = train_plain_loop()
+    assert len(set(rates)) == 4
+    assert outcome.model["w"] == pytest.approx(weight, rel=1e-5)
+    if name not in ("diloco", "federated"):
+        np.testing.assert_allclose(outcome.history["learning_rate"], rates, rtol=1e-6)
+    assert caplog.text.count("Compiling jit(step") == 1
+
+
+class Killed(BaseException):
+    pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("save_every", [pytest.param(5, marks=pytest.mark.essential), 1])
+def test_the_best_step_and_the_plateau_survive_a_kill_before_each_save(
+    save_every, tmp_path, monkeypatch
+):
+    save = Tracker.save
+    tried = set()
+
+    def die_at_first_attempt(tracker, state, step):
+        if step not in tried:
+            tried.add(step)
+            raise Killed
+        save(tracker, state, step)
+
+    monkeypatch.setattr(Tracker, "save", die_at_first_attempt)
+    experiment = make_experiment(
+        algorithm=ALGORITHMS["all_reduce"](), plateau=PLATEAU, save_every=save_every
+    )
+    outcome = None
+    while outcome is None:
+        with contextlib.suppress(Killed):
+            outcome = jd.train(experiment, tmp_path, verbose=False)
+    assert tried == {2, 4, 6, 24, *range(save_every, 24, save_every)}
+    assert outcome.best.step == 6
+    np.testing.assert_allclose(outcome.history["learning_rate"], train_plain_loop()[1], rtol=1e-6)
+
+
+def test_a_plateau_that_cannot_work_is_rejected_before_anything_is_written(tmp_path):
+    with pytest.raises(jd.Refused, match="inject_hyperparams"):
+        jd.train(make_experiment(plateau=PLATEAU), tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+    for fields in ({"plateau": PLATEAU}, {"stop": jd.early_stopping(patience=1)}):
+        with pytest.raises(jd.Refused, match="has no metric"):
+            make_experiment(keep=jd.checkpoint.Keep(), **fields)
+    with pytest.raises(jd.Refused, match="cannot be combined with jd.Joint"):
+        make_experiment(
+            algorithm=ALGORITHMS["diloco"](),
+            plateau=PLATEAU,
+            joint=jd.Joint("shared", site=0, sites=2),
+        )
+
+
+def test_a_misspelled_metric_is_named(tmp_path):
+    experiment = make_experiment(steps=2)
+    valid = experiment.task.evaluations["valid"]._replace(better="lower")
+    task = experiment.task._replace(evaluations={"valid": valid})
+    with pytest.warns(jd.ResultWarning, match="no metric valid/los,.* valid/loss"):
+        jd.train(
+            dataclasses.replace(experiment, task=task, keep=BEST._replace(best="valid/los")),
+            tmp_path,
+        )

@@ -1,0 +1,110 @@
+"""After each ending, all readers of a run folder agree on its state."""
+
+import contextlib
+import json
+import runpy
+from pathlib import Path
+
+import pytest
+from support.second_runs import collect_warnings, killed_at_first_save, make_experiment
+
+import jaxdist as jd
+from jaxdist.cli import main
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.loop.tracker import Tracker
+from jaxdist.storage import file_lock
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
+
+CONFIG = """
+import pathlib, numpy as np, optax, jaxdist as jd
+
+class Ones:
+    workers = 1
+    def batch(self, step):
+        if step == 6 and pathlib.Path("failed").exists():
+            raise KeyError("a bad example")
+        return np.full((1, 2), np.inf if step == 6 and pathlib.Path("diverged").exists() else 1, np.float32)
+
+def experiment(*, seed: int = 0):
+    valid = jd.tasks.evaluation.mean(lambda w, x: {"error": w + x}, np.zeros(2, np.float32), better="lower")
+    task = jd.tasks.Task(
+        init=lambda key: np.zeros((), np.float32), loss_fn=lambda w, x: -(w * x).mean(), stream=Ones(),
+        evaluations={"valid": valid},
+    )
+    return jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(1.0)), task=task, steps=8, workers=1, seed=seed, save_every=4,
+        evaluate_every=2, writers=(), stop=STOP,
+    )
+"""
+STARTS = {
+    "script": lambda: jd.train(runpy.run_path("config.py")["experiment"](), "runs/seed=0"),
+    "command": lambda: main.main(["train", "config.py", "--workdir", "runs/seed=0"]),
+    "sweep": lambda: main.main(["sweep", "config.py", "--seeds", "2", "--workdir", "runs"]),
+}
+
+
+class Killed(BaseException):
+    pass
+
+
+@pytest.mark.parametrize(
+    "state", ["finished", "stopped early", "interrupted", "failed", "diverged"]
+)
+@pytest.mark.parametrize(
+    "start", ["script", *(pytest.param(x, marks=pytest.mark.slow) for x in ("command", "sweep"))]
+)
+def test_all_readers_agree(start, state, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    stop = 'jd.early_stopping("valid/error", patience=1)' if state == "stopped early" else "None"
+    Path("config.py").write_text(CONFIG.replace("STOP", stop))
+    Path(state).touch()
+    save = Tracker.save
+
+    def die_before_last_save(tracker, arrays, step):
+        if step == 8 and Path("interrupted").exists():
+            raise Killed
+        save(tracker, arrays, step)
+
+    monkeypatch.setattr(Tracker, "save", die_before_last_save)
+    with contextlib.suppress(Killed, KeyError, FloatingPointError):
+        STARTS[start]()
+
+    def show(*words):
+        capsys.readouterr()
+        assert main.main([*words, "runs/seed=0"]) == 0
+        return capsys.readouterr().out
+
+    is_complete = state in ("finished", "stopped early")
+    status = json.loads(show("status", "--json"))
+    assert status["state"] == state
+    assert is_complete or status["phase"] != "done"
+    assert state in show("status")
+    assert state in show("watch")
+    (row,) = jd.load_results("runs/seed=0").itertuples()
+    assert (row.state, row.finished, row.diverged) == (state, is_complete, state == "diverged")
+    notes = jd.compare("runs/seed=0", verbose=False).notes
+    assert [state in note for note in notes] == ([] if is_complete else [True])
+    with collect_warnings() as warnings:
+        jd.load_model("runs/seed=0")
+    assert [state in x for x in warnings] == ([] if is_complete else [True])
+
+    Path(state).unlink()
+    STARTS[start]()
+    assert ("resuming" in capsys.readouterr().out) != is_complete
+    assert StoredRun.read(Path("runs/seed=0")).state == (state if is_complete else "finished")
+
+
+def test_more_patience_reopens_a_run_before_its_next_checkpoint(tmp_path):
+    def train(patience):
+        stop = jd.early_stopping("test/error", patience=patience, min_delta=100)
+        jd.train(make_experiment(stop=stop, steps=40), tmp_path)
+
+    train(1)
+    assert StoredRun.read(tmp_path).state == "stopped early"
+    with pytest.warns(jd.ResultWarning), killed_at_first_save(has_saved=False):
+        train(5)
+    stored = StoredRun.read(tmp_path)
+    assert (stored.state, stored.saved_step, stored.logged_step) == ("interrupted", 8, 12)
+    with file_lock.held(tmp_path / "lock", of=tmp_path):
+        assert StoredRun.read(tmp_path).state == "running"
