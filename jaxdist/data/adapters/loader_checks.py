@@ -53,7 +53,7 @@ def warn_of_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:
 
 
 def warn_of_global_seed(sampler: Any) -> None:
-    """Warns that a sampler which draws from the generator of `torch.manual_seed` cannot resume."""
+    """Warns that a sampler which draws from the generator of `torch.manual_seed` loses its order."""
     torch = sys.modules["torch"]
     argument = f"generator=torch.Generator().manual_seed({torch.initial_seed()})"
     fix = f"{type(sampler).__name__}(..., {argument})"
@@ -61,7 +61,7 @@ def warn_of_global_seed(sampler: Any) -> None:
         fix = f"DataLoader(..., shuffle=True, {argument}), or give your sampler that generator"
     warn(
         "the DataLoader shuffles with the global generator of torch.manual_seed, so this run cannot resume "
-        f"after an interruption; write {fix}"
+        f"with the same batches after an interruption; write {fix}"
     )
 
 

@@ -41,11 +41,11 @@ def from_torch(loader: Any, *, workers: int | None = None, batch_axes: Any = 0) 
     A random sampler of PyTorch without a generator, as with `shuffle=True` alone, takes the seed of the
     loader's generator, or else that of `torch.manual_seed` (if it is below 2**32), or else 0. But if
     `torch.manual_seed` is set and all batches are whole, the loader keeps PyTorch's order. It then resumes by
-    reading all earlier batches again, and a list of several such loaders cannot resume.
+    reading all earlier batches again, and a list of several such loaders resumes with fresh batches.
 
     A loader whose own sampler shuffles without a seed, or whose data set is an IterableDataset, cannot be
-    positioned. It is iterated over, epoch by epoch, and resuming at a later step than 0 raises an error
-    before anything is compiled. Its processes live as long as the stream.
+    positioned, and is iterated over epoch by epoch. To resume, the first continues with fresh batches and a
+    warning, and the second is read up to the step. Its processes live as long as the stream.
 
     In these processes, the global generators of PyTorch, NumPy and `random` are seeded for each example (for
     each batch, if the data set has `__getitems__`), so a resumed run repeats random augmentations. With
@@ -65,8 +65,8 @@ def from_torch(loader: Any, *, workers: int | None = None, batch_axes: Any = 0) 
       A stream. Tensors are converted to NumPy arrays, bfloat16 to JAX's bfloat16.
 
     Raises:
-      Refused: the loader does not form batches. Later, `batch(step)` rejects a loader that cannot be
-        positioned, leaves that are not tensors, and dtypes that change.
+      Refused: the loader does not form batches. Later, `batch(step)` rejects
+        leaves that are not tensors, and dtypes that change.
 
     Example:
       An object with the attributes of a loader, to run without PyTorch:
@@ -113,7 +113,13 @@ def _read(loader: Any, source: int, *, workers: int, is_only: bool) -> Read:
         sampler = _copy_with_seed(sampler, order_seed)
         draws = getattr(sampler, "sampler", sampler)
     if refusal := _refusal(loader, draws):
-        return _read_in_order(loader, refusal, workers=workers, is_only=is_only)
+        return _read_in_order(
+            loader,
+            refusal,
+            workers=workers,
+            is_only=is_only,
+            is_unordered=hasattr(draws, "generator"),
+        )
     order = Order(sampler, draws)
     if order.draw(0) != list(order.epoch(0)):
         unsteady = f"its {type(draws).__name__} draws another order each time; {SEEDED}"
@@ -162,7 +168,9 @@ def _copy_with_seed(sampler: Any, seed: int) -> Any:
     return duplicate
 
 
-def _read_in_order(loader: Any, refusal: str, *, workers: int, is_only: bool) -> Reader:
+def _read_in_order(
+    loader: Any, refusal: str, *, workers: int, is_only: bool, is_unordered: bool = True
+) -> Reader:
     """Iterates over a loader that cannot be positioned, epoch by epoch."""
     loader_checks.warn_of_short_batch(loader, workers=workers, is_only=is_only)
     if loader_processes.has_processes(loader):
@@ -173,7 +181,7 @@ def _read_in_order(loader: Any, refusal: str, *, workers: int, is_only: bool) ->
         return batches if epoch else loader_checks.check_sharding(batches, loader, name=NAME)
 
     open_epochs = partial(epochs, open_epoch, name=NAME)
-    return Reader(open_epochs, name=NAME, refusal=refusal)
+    return Reader(open_epochs, name=NAME, refusal=refusal, is_unordered=is_unordered)
 
 
 def _read_with_global_generator(loader: Any) -> Reader:
