@@ -14,7 +14,7 @@ class Plateau:
 
     `optax.contrib.reduce_on_plateau` decides after each evaluation, once for all workers. The optimizer has
     to keep its rate in its state, as `optax.inject_hyperparams(optax.adam)(learning_rate=0.01)` does, so
-    that nothing is compiled again. If the workers have their own optimizers, an outer one keeps its rate.
+    that nothing is compiled again. If an inner and an outer optimizer both do so, only the inner rate falls.
 
     Args:
       patience: the number of evaluations without an improvement after which the rate is lowered.

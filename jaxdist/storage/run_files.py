@@ -13,8 +13,9 @@ EXTENDED = "extended"  # The earlier lengths of the run.
 DIVERGED = "diverged"  # The error of a run that has diverged.
 FAILED = "failed"  # The class of the error that has ended the last start.
 OVERWRITTEN = "overwritten"  # It marks a run whose files are being removed.
-# A step, and the value that replaces `IS_LAST` of its checkpoint, as after a change of the patience.
-REVISED_END = "revised_end"
+# A step, and whether the run has ended with its checkpoint. This outlasts the checkpoint, and overrules its
+# `IS_LAST`, as after a change of the patience.
+END = "end"
 
 # In the `extra` of a checkpoint: whether the run has ended with it.
 IS_LAST = "is_last"

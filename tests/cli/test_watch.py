@@ -54,7 +54,7 @@ def test_without_a_terminal_all_runs_below_a_folder_are_printed_once(tmp_path, c
     shown = table(capsys.readouterr().out)
     assert [*shown] == ["a", "sweep/rate=1"]
     assert shown["a"] == {
-        "run": "a", "step": "100/100", "phase": "done", "left": "-", "loss": "0.0100",
+        "run": "a", "step": "100/100", "phase": "finished", "left": "-", "loss": "0.0100",
         "test/accuracy": "1.0000", "sent": "100.0 kB", "steps/s": "-",
     }  # fmt: skip
     row = shown["sweep/rate=1"]
@@ -76,10 +76,10 @@ def test_links_in_a_folder_add_no_runs(tmp_path, capsys):
     assert "1/100" in capsys.readouterr().out
 
 
-def test_a_run_that_nobody_trains_any_more_is_stopped(tmp_path):
+def test_a_run_that_nobody_trains_any_more_is_interrupted(tmp_path):
     write(tmp_path, 1, 2)
     run = progress.read("a", tmp_path, lines=runs.lines(tmp_path), now=time.time())
-    assert (run.phase, run.goes_on, run.seconds_left) == ("stopped", False, None)
+    assert (run.phase, run.goes_on, run.seconds_left) == ("interrupted", False, None)
 
 
 def test_the_phase_and_the_stragglers_of_a_run_are_shown(tmp_path, capsys, monkeypatch):
@@ -147,7 +147,7 @@ def test_on_a_terminal_it_draws_until_the_runs_have_ended(tmp_path, monkeypatch,
         assert not thread.is_alive()
     text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", os.read(leader, 1 << 20).decode())
     os.close(leader)
-    for words in ("█", "50/100", "stopped", "0.0200", "test/accuracy", "50.0 kB"):
+    for words in ("█", "50/100", "interrupted", "0.0200", "test/accuracy", "50.0 kB"):
         assert words in text
 
 

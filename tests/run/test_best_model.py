@@ -198,3 +198,9 @@ def test_a_misspelled_metric_is_named(tmp_path):
             dataclasses.replace(experiment, task=task, keep=BEST._replace(best="valid/los")),
             tmp_path,
         )
+
+
+def test_a_metric_that_is_named_too_late_gets_a_warning(tmp_path):
+    jd.train(make_experiment(steps=2), tmp_path)
+    with pytest.warns(jd.ResultWarning, match="without choosing its best model by test/loss"):
+        jd.train(make_experiment(steps=2, keep=BEST._replace(best="test/loss")), tmp_path)

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import runpy
+import shutil
 from pathlib import Path
 
 import pytest
@@ -108,3 +109,13 @@ def test_more_patience_reopens_a_run_before_its_next_checkpoint(tmp_path):
     assert (stored.state, stored.saved_step, stored.logged_step) == ("interrupted", 8, 12)
     with file_lock.held(tmp_path / "lock", of=tmp_path):
         assert StoredRun.read(tmp_path).state == "running"
+
+
+def test_a_run_stays_finished_without_its_checkpoints_but_its_metrics_do_not_finish_it(tmp_path):
+    with killed_at_first_save(has_saved=False):
+        jd.train(make_experiment(steps=4), tmp_path)
+    stored = StoredRun.read(tmp_path)
+    assert (stored.state, stored.logged_step) == ("interrupted", 4)
+    jd.train(make_experiment(steps=4), tmp_path)
+    shutil.rmtree(tmp_path / "checkpoints")
+    assert StoredRun.read(tmp_path).state == "finished"

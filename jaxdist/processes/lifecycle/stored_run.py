@@ -162,6 +162,8 @@ class StoredRun:
             return RunState.FAILED
 
         step = self.saved_step
+        if step is None and not manifest.saved(self.folder / CHECKPOINTS):
+            step = self._find_removed_end()
         if step is not None and self.ends_at(step):
             is_early = self.steps is not None and step < self.steps
             return RunState.STOPPED_EARLY if is_early else RunState.FINISHED
@@ -169,6 +171,13 @@ class StoredRun:
         if paths.exists(self.folder / protocol.ERROR):
             return RunState.FAILED
         return RunState.INTERRUPTED
+
+    def _find_removed_end(self) -> int | None:
+        """The last step of a run that was copied or archived without its checkpoints."""
+        if run_files.END not in self.record:  # Up to release 0.5.0, only the metrics can tell.
+            return self.logged_step
+        step, is_last = self.record[run_files.END]
+        return step if is_last else None
 
     @property
     def is_finished(self) -> bool | None:
@@ -184,8 +193,8 @@ class StoredRun:
         """Whether a checkpoint is the last of the run. Before its length, those up to 0.4.0 do not say."""
         if self.steps is not None and step >= self.steps:
             return True
-        revised_step, is_last = self.record.get(run_files.REVISED_END) or (None, None)
-        if step == revised_step:
+        end_step, is_last = self.record.get(run_files.END) or (None, None)
+        if step == end_step:
             return is_last
         if step in self.earlier_lengths:
             return False
@@ -213,7 +222,7 @@ def _parse_record(folder: Path, near: Any) -> dict[str, Any]:
     try:
         size = paths.size(file)
         if not 0 < size <= manifest.JSON_BYTES:
-            raise ValueError(f"{file} has {size} bytes")
+            raise Refused(f"{file} has {size} bytes")
         record = limits.parsed_json(paths.read(file).decode("utf-8"), file)
         if isinstance(record, dict):
             return redact_paths.unredact(record, near=[folder, near])

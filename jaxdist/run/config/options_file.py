@@ -12,17 +12,10 @@ from jaxdist.errors import Refused
 from jaxdist.run.config import command_line, operational
 from jaxdist.run.config.repeated_flags import Flag, split_flags
 from jaxdist.run.experiment import Experiment
-from jaxdist.sites import consortium, key_files
+from jaxdist.sites import key_files
 
 OPTION = "options"
 SCHEMA = "schema"
-# A flag cannot replace any other entry of a consortium file.
-CHOSEN_BY_SITE = (
-    *consortium.LOCAL_OPTIONS,
-    *consortium.PRIVACY_LIMITS,
-    *operational.NAMES,
-    "deadline_seconds",
-)
 
 
 class Expansion(NamedTuple):
@@ -73,12 +66,20 @@ def expand(function: Callable[..., Any], words: Sequence[str]) -> Expansion:
         if name not in typed:
             expanded += entry.words
             names.append(name)
-        elif has_members and name not in CHOSEN_BY_SITE and not _agree(typed[name], entry):
+        elif has_members and not _is_chosen_by_site(name) and not _agree(typed[name], entry):
             raise Refused(
                 f"{' '.join(typed[name].words)} contradicts {file}, which gives {' '.join(entry.words)}: "
                 "leave out the flag, or change the file at all sites"
             )
     return Expansion(expanded, file, has_members, tuple(names))
+
+
+def _is_chosen_by_site(name: str) -> bool:
+    """Whether a flag may replace an entry of a consortium file."""
+    from jaxdist.sites import consortium
+
+    of_sites = (*consortium.LOCAL_OPTIONS, *consortium.PRIVACY_LIMITS, "deadline_seconds")
+    return name in of_sites or name in operational.NAMES
 
 
 @contextlib.contextmanager
@@ -96,6 +97,8 @@ def check_site(expansion: Expansion, experiment: Experiment) -> None:
     """Rejects a config that has dropped the members or the privacy of a consortium file."""
     if not expansion.has_members:
         return
+    from jaxdist.sites import consortium  # A run without sites does not import it.
+
     joint = experiment.joint
     if joint is None or joint.members_file is None:
         raise Refused(
@@ -109,6 +112,8 @@ def _replace_members(
     file: str, entries: Mapping[str, Any], flags: Sequence[Flag], parameters: Collection[str]
 ) -> dict[str, Any]:
     """The entries with the options of this site in place of the table of members."""
+    from jaxdist.sites import consortium
+
     members = key_files.read_members(file)
     if "signing_key_file" not in parameters or "members_file" not in parameters:
         raise Refused(

@@ -24,8 +24,11 @@ def renew_fields(
         fields |= _record_differences(start, comparison, step)
 
     stored = start.stored
-    if step and stored.record and bool(stored.ends_at(step)) != is_complete:
-        fields[run_files.REVISED_END] = [step, is_complete]
+    _, had_ended = stored.record.get(run_files.END, (0, False))
+    if is_complete and step and not stored.ends_at(step):
+        fields[run_files.END] = [step, True]
+    elif not is_complete and (had_ended or not stored.record or stored.ends_at(step)):
+        fields[run_files.END] = [step, False]
     return {name: value for name, value in fields.items() if stored.record.get(name) != value}
 
 

@@ -23,6 +23,8 @@ from jaxdist.run.experiment import describe_unused_devices
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
+from jaxdist.run.state.saved_state import BEST
+from jaxdist.storage.run_files import IS_LAST
 
 # A run warns if the initial weights exceed this share of its final EMA.
 LARGEST_INITIAL_SHARE = 0.1
@@ -91,11 +93,25 @@ def _list_warnings(run: PreparedRun) -> Iterator[str]:
     if is_steered and not run.is_complete:
         yield describe_stale_evaluations(run.experiment)
     yield _describe_slow_average(run)
+    yield _describe_late_metric(run)
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
         yield (
             "the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
             "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
         )
+
+
+def _describe_late_metric(run: PreparedRun) -> str:
+    """A warning if `Keep.best` names its metric after the steps that it could have chosen."""
+    metric = run.experiment.keep.best
+    earlier_metric, _ = run.extra.get(BEST, (None, None))
+    # The checkpoints of the first releases name no metric.
+    is_known = run.origin == "checkpoint" and IS_LAST in run.extra
+    if not is_known or metric in (None, earlier_metric) or run.experiment.joint is not None:
+        return ""
+    if run.is_complete:
+        return f"this run has ended without choosing its best model by {metric}; train it again for that"
+    return f"up to step {run.first_step:,}, {metric} can choose only among the checkpoints that were kept"
 
 
 def _describe_slow_average(run: PreparedRun) -> str:

@@ -33,11 +33,12 @@ from jaxdist.run.metrics.lost_steps import LostSteps
 from jaxdist.run.metrics.packed_metrics import Metrics, PackedMetrics, count_steps
 from jaxdist.run.metrics.recorder import Recorder, recording
 from jaxdist.run.metrics.schedules import ScheduleValues
+from jaxdist.run.record import run_folder
 from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE, stream_metrics
-from jaxdist.storage.run_files import IS_LAST
+from jaxdist.storage.run_files import END, IS_LAST
 from jaxdist.utils.arguments import log_nothing
 
 # A step, its metrics, and the bytes that a worker sent in it.
@@ -87,7 +88,7 @@ def open_tracker(
         ) as recorder,
         saved_state.saving(context, algorithm=experiment.algorithm.name, keep=keep) as saver,
     ):
-        yield Tracker(
+        tracker = Tracker(
             run,
             context,
             hooks,
@@ -95,6 +96,10 @@ def open_tracker(
             saver=saver,
             after_report_or_save=after_report_or_save,
         )
+        yield tracker
+
+    if tracker.final_step is not None and coordinator.is_first():
+        run_folder.renew(folder, run_folder.read_record(folder), {END: [tracker.final_step, True]})
 
 
 class Tracker:
@@ -112,6 +117,7 @@ class Tracker:
     ) -> None:
         self.run = run
         self.context = context
+        self.final_step: int | None = None  # It is set when the last checkpoint is being written.
         self._hooks = hooks
         self._recorder = recorder
         self._saver = saver
@@ -303,6 +309,7 @@ class Tracker:
 
         self._saver.save(step, with_frozen(state, {}), extra)
         self._is_saved = True
+        self.final_step = step if self._is_over else None
         if coordinator.is_first():
             stablehlo_export.write_programs(
                 self.context.folder, task, trainer, state, self.context.log

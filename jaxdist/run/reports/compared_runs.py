@@ -81,8 +81,11 @@ class Comparison:
         """What a reader must know: differences in code, warnings of runs, and what a figure leaves out."""
         notes = code_versions.notes({path: run.record for path, run in self.runs.items()})
         notes += _describe_unfinished(self.runs)
+        diverged = [path for path, run in self.runs.items() if DIVERGED in run.record]
         if self.request.is_chosen:
             notes += paper.caveats(self.chosen)
+        elif diverged:
+            notes.append(f"diverged: {code_versions.name_runs(diverged)}")
         notes += paper.describe_hidden_points(self.chosen)
         return notes
 
@@ -131,12 +134,9 @@ def _describe_unfinished(runs: Mapping[str, Run]) -> list[str]:
         for path, run in runs.items()
         if run.is_finished is False and DIVERGED not in run.record
     ]
-    diverged = [path for path, run in runs.items() if DIVERGED in run.record]
-    notes = [f"diverged: {code_versions.name_runs(diverged)}"] if diverged else []
     if not paths_and_steps:
-        return notes
+        return []
     return [
-        *notes,
         f"not finished, but counted in the means with the newest values: "
         f"{code_versions.name_runs(paths_and_steps)}",
     ]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.processes import folder_lock
+from jaxdist.processes import coordinator, folder_lock
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.run.checks.task import check_next_step, check_start
@@ -71,7 +71,8 @@ def check_folders(
     with contextlib.ExitStack() as stack:
         locks = [stack.enter_context(folder_lock.locked(folder, log=log)) for folder in outdated]
         for folder, lock in zip(outdated, locks, strict=True):
-            remove_run(RunContext(folder, log, assert_lock_held=lock))
+            if coordinator.is_first():
+                remove_run(RunContext(folder, log, assert_lock_held=lock))
     _warn_of_finished_runs(kept)
     for run in kept:
         _renew_record(run)
@@ -95,7 +96,8 @@ def _compare(config: Config, folder: Path, *, overwrites: bool) -> KeptRun | Non
     # An upgrade by itself is no reason to train a run again.
     suspects = [x for x in comparison.differences if x.origin is not Origin.MACHINE]
     is_changed = any(not x.is_harmless and x.kind is not Kind.UNCOMPARED for x in suspects)
-    if not start.stored.record or (overwrites and (is_changed or start.stored.changes)):
+    is_outdated = not start.stored.record or (overwrites and (is_changed or start.stored.changes))
+    if coordinator.broadcast_json("outdated", bool(is_outdated)):  # Only process 0 has the record.
         return None
     return KeptRun(start, comparison)
 

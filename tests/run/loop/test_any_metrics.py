@@ -168,13 +168,13 @@ def test_train_and_eval_print_every_metric(density, capsys):
         ("held out median", "held_out/median"),
     ):
         assert f"{name:24}{last[key]:.4f}\n" in out
-    assert f"  of the worst worker   {last['held_out/worst_median']:.4f}\n" in out
+    assert last["held_out/worst_median"] == last["held_out/median"]
     assert main.main(["eval", str(fast)]) == 0
     again = capsys.readouterr().out
     rows = [
         line for line in out.splitlines() if line.startswith(("train ", "held ", "  of", "cons"))
     ]
-    assert len(rows) == 6
+    assert len(rows) == 3
     assert all(row in again for row in rows)
 
 
@@ -187,9 +187,9 @@ def test_compare_marks_the_best_by_the_recorded_direction(density, tmp_path, cap
         assert main.main(["compare", str(slow), str(fast), "--output", str(picture)]) == 0
     finally:
         config.write_text(text)
-    head, first, second, _ = capsys.readouterr().out.splitlines()
+    head, first, second, _, _ = capsys.readouterr().out.splitlines()
     assert "train/nll (lower)" in head
-    assert "held_out/worst_median (lower)" in head
+    assert "held_out/median (lower)" in head
     assert "held_out/below " in head
     assert first.count("*") == 0
     assert second.count("*") == 4
@@ -276,7 +276,7 @@ def test_a_run_without_evaluations_has_a_loss_and_a_distance(tmp_path, capsys):
     lines = out.splitlines()
     assert lines[-5].startswith(f"{runs.lines(folder)[-1]['seconds']:.1f} s of training: ")
     assert [line.split("  ")[0] for line in lines[-4:]] == [
-        "last training loss", "consensus distance", "bytes sent per worker", "run folder",
+        "finished: all 30 steps are taken", "last training loss", "bytes sent per worker", "run folder",
     ]  # fmt: skip
     assert at(runs.lines(folder), "consensus_distance") == [8, 16, 24, 30]
     assert main.main(["eval", str(folder)]) == 0

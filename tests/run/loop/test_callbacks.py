@@ -8,7 +8,6 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.run.loop.history import describe_unsaved_evaluations
 from jaxdist.storage.metric_records import stream_metrics
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -78,10 +77,6 @@ def test_scores_of_an_earlier_evaluation_do_not_compete_and_unsaved_ones_are_nam
     task = first.task._replace(evaluations={"test": farther})
     jd.train(dataclasses.replace(first, task=task, steps=8), tmp_path, log=lines.append)
     assert jd.load_model(tmp_path, step="best").step == 6
-    assert not [line for line in lines if "keep.best" in line]
-    assert "write save_every=2" in describe_unsaved_evaluations(
-        dataclasses.replace(first, save_every=4)
-    )
 
 
 def test_an_invalid_callback_is_rejected():

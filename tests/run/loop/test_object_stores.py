@@ -182,9 +182,9 @@ def test_the_runs_of_a_bucket_are_watched_and_compared(s3, scheme, tmp_path, cap
             assert main.main(["watch", url]) == 0
         rows = [row.split()[:3] for row in capsys.readouterr().out.splitlines()[1:]]
         assert rows == [
-            ["seed=0", "10/10", "done"],
+            ["seed=0", "10/10", "finished"],
             ["seed=1", "4/10", "training"],
-            ["seed=2", "5/10", "stopped"],
+            ["seed=2", "5/10", "interrupted"],
         ]
         table = tmp_path / "table.md"
         assert (

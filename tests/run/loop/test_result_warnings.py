@@ -66,7 +66,7 @@ def test_a_sweep_and_a_comparison_mark_unused_steps(tmp_path, monkeypatch, capsy
     monkeypatch.chdir(tmp_path)
     with pytest.warns(jd.ResultWarning, match=UNUSED):
         sweep = jd.sweep(make_diloco, "sweep", values={"period": [3, 4]}, seeds=2)
-    head, *rows, warning = sweep.table.splitlines()
+    head, *rows, _, warning = sweep.table.splitlines()
     assert head.endswith("unused steps")
     assert [row.split()[-1] for row in rows] == ["2", "0"]
     assert warning.startswith(f"warning: in period=3,seed=0 and 1 more, {UNUSED}")

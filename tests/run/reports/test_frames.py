@@ -60,7 +60,7 @@ def test_frames_tell_a_stopped_run_from_one_that_ended_early_and_have_defaults(t
     assert comparison.results[["step", "finished"]].values.tolist() == [[2, False], [2, True]]
     assert comparison.table["finished"].sum() == 1
     (note,) = (note for note in comparison.notes if note.startswith("not finished"))
-    assert note.endswith("stopped (at step 2)")
+    assert note.endswith("stopped (interrupted at step 2)")
 
     sweep = jd.sweep(experiment, tmp_path / "sweep", values={"rate": [0.1, 0.2]}, verbose=False)
     assert sweep.results[["decay", "finished"]].values.tolist() == [[0.0, True]] * 2

@@ -164,7 +164,9 @@ def test_a_network_adds_an_axis(tmp_path):
     sent = 100 / 1.25e8 + 5e-5
     np.testing.assert_allclose(seconds, [t * (0.5 + sent) for t in (10, 20, 30, 40)], rtol=1e-4)
     table = (tmp_path / "report.md").read_text("utf-8")
-    heads, _, cells = ([cell.strip() for cell in line.split("|")] for line in table.splitlines())
+    heads, _, cells = (
+        [cell.strip() for cell in line.split("|")] for line in table.splitlines()[:3]
+    )
     shares = dict(zip(heads, cells, strict=True))
     assert (shares["of it compute %"], shares["latency %"], shares["bandwidth %"]) == (
         "100",
@@ -215,10 +217,10 @@ def test_names_are_text_to_the_terminal_and_to_the_plots(tmp_path, monkeypatch, 
     assert main.main(["compare", *NAMES]) == 0
     printed = capsys.readouterr().out
     assert "\x1b" not in printed
-    _, *rows_printed, _ = printed.splitlines()
+    _, *rows_printed, _, _ = printed.splitlines()
     names = [line.split("  ")[0] for line in rows_printed]
     assert names == [*NAMES[:3], "a\\x1b[2J\\nb", NAMES[4]]
-    assert (tmp_path / "report.md").read_text("utf-8").count("\n") == 2 + len(NAMES)
+    assert (tmp_path / "report.md").read_text("utf-8").count("\n") == 4 + len(NAMES)
 
 
 @pytest.mark.medium

@@ -93,7 +93,7 @@ def test_several_metrics_and_axes_are_rows_and_columns(paper, compare, drawn):
 
 def test_tables_have_the_chosen_columns_and_the_best_setting_first(paper, compare, tmp_path):
     code, out, _ = compare(paper, "--against", "bytes", "--to", "t.tex", "--to", "tables/t.csv")
-    assert (code, len(out.splitlines())) == (0, 1 + 8 + 1)
+    assert (code, len(out.splitlines())) == (0, 1 + 8 + 2)
     lines = (tmp_path / "t.tex").read_text().splitlines()
     assert (
         lines[3] == r"method, learning rate & runs & test accuracy $\uparrow$ & bytes per worker \\"

@@ -172,7 +172,7 @@ def test_a_setting_that_diverges_ends_although_few_are_left(config, tmp_path):
 def test_the_command_shows_where_and_why_each_setting_ended(config, tmp_path, capsys):
     words = ["sweep", config, "--set", "rate=0.1,0.2", "--halving", "--steps", "4"]
     assert main.main([*words, "--workdir", str(tmp_path / "all")]) == 0
-    head, first, second, folder = capsys.readouterr().out.splitlines()[-4:]
+    head, first, second, _, folder = capsys.readouterr().out.splitlines()[-5:]
     assert head.split()[-4:] == ["ended", "at", "step", "because"]
     assert first.startswith("rate=0.2")
     assert first.endswith("4              all steps")

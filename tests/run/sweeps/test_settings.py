@@ -131,6 +131,6 @@ def test_listed_seeds_are_averaged_in_the_table_as_in_reports(tmp_path):
     for rate, seed in itertools.product((1, 2), (3, 7)):
         save(tmp_path / f"seed={seed},rate={rate}", run(rate, seed=seed))
     table = results_table.table(sweep.members(["seed=3,7", "rate=1,2"], 0), tmp_path)
-    rows = [line.split()[:2] for line in table.splitlines()[1:]]
+    rows = [line.split()[:2] for line in table.splitlines()[1:-1]]
     assert {name: int(count) for name, count in rows} == read_groups(tmp_path)
     assert rows == [["rate=1", "2"], ["rate=2", "2"]]
