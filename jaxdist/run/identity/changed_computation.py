@@ -27,6 +27,8 @@ from jaxdist.utils.result_warnings import ignore_warnings
 
 # These fields of `Execution` are not part of the digest of a step.
 UNTRACED_FIELDS = "fsdp", "sharding", "spread_examples", "compiler_options"
+# The versions on which the bits of data that were computed may depend.
+ARITHMETIC = "jax", "jaxlib", "numpy", "on"
 
 OTHER_REMAT = Difference("remat", Kind.EXECUTION, "activation checkpointing has changed")
 OTHER_METRICS = Difference(
@@ -86,6 +88,13 @@ def is_upgraded(old: Fingerprint, new: Fingerprint) -> bool:
     return old.get("versions") != new["versions"] or old.get("chip", new["chip"]) != new["chip"]
 
 
+def has_other_arithmetic(old: Fingerprint, new: Fingerprint) -> bool:
+    """Whether the libraries or the chips that compute data have changed."""
+    old_versions = old.get("versions", new["versions"])
+    has_other_versions = any(old_versions.get(x) != new["versions"].get(x) for x in ARITHMETIC)
+    return has_other_versions or old.get("chip", new["chip"]) != new["chip"]
+
+
 def weigh_evidence(
     part: Difference, old: Fingerprint, new: Fingerprint, *, is_same_code: bool
 ) -> Difference | None:
@@ -115,9 +124,13 @@ def weigh_evidence(
         return None
     if distance is not None:
         return of_machine if distance <= sketches.ROUNDING_OF_CHIPS else part
-    if part.origin is not Origin.DECLARED and allows("fingerprint", part.name, UPGRADED):
-        return of_machine
-    return part._replace(is_certain=False)
+
+    is_of_code = allows("fingerprint", part.name, UPGRADED)
+    if part.origin is not Origin.DECLARED:
+        return of_machine if is_of_code else part._replace(is_certain=False)
+    # Arrays that differ after an edit have no other excuse if the same libraries have computed them.
+    has_excuse = is_of_code or has_old_format or has_other_arithmetic(old, new)
+    return part._replace(is_certain=not has_excuse)
 
 
 def list_blind_spots(

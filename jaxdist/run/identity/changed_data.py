@@ -9,6 +9,7 @@ from jaxdist.run.batch_loading import accepts_keyword
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity import handshake, sketches
 from jaxdist.run.identity.batch_digests import has_unseen_data
+from jaxdist.run.identity.changed_computation import has_other_arithmetic
 from jaxdist.run.identity.changed_settings import Settings
 from jaxdist.run.identity.difference import Difference, Kind, Origin
 from jaxdist.run.identity.fingerprint import (
@@ -20,9 +21,6 @@ from jaxdist.run.identity.fingerprint import (
 )
 from jaxdist.run.record import provenance
 from jaxdist.utils.result_warnings import ignore_warnings
-
-# The versions on which the bits of data that were computed may depend.
-ARITHMETIC = "jax", "jaxlib", "numpy", "on"
 
 
 def judge_first_batch(
@@ -81,13 +79,6 @@ def _may_be_rounding(parts: Sequence[Difference], old: Fingerprint, new: Fingerp
     if sketches.measure_distance("batch_of_worker_0", old, new) is not None:
         return any(part.name in BATCH_PARTS and not part.is_certain for part in parts)
     return has_other_arithmetic(old, new)
-
-
-def has_other_arithmetic(old: Fingerprint, new: Fingerprint) -> bool:
-    """Whether the libraries or the chips that compute data have changed."""
-    old_versions = old.get("versions", new["versions"])
-    has_other_versions = any(old_versions.get(x) != new["versions"].get(x) for x in ARITHMETIC)
-    return has_other_versions or old.get("chip", new["chip"]) != new["chip"]
 
 
 def list_uncompared_data(config: Config, stored: StoredRun, new: Fingerprint) -> list[Difference]:

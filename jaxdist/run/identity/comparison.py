@@ -229,7 +229,7 @@ def _list_remarks(
             start.config.experiment,
             start.stored,
             is_finished=situation >= Situation.UNEVALUATED,
-            is_exact=not changed_data.has_other_arithmetic(old, new),
+            is_exact=not changed_computation.has_other_arithmetic(old, new),
         )
     return remarks
 

@@ -62,7 +62,7 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
     try:
         seen = status.read_status(folder, now=now)
     except Refused:  # the runs of a sweep have no status
-        seen = {"phase": None, "step": None}
+        seen: dict[str, Any] = {"phase": None, "step": None}
     active = stored.state is RunState.RUNNING
     step = max(lines[-1]["step"] if lines else 0, seen["step"] or 0)
     if not active:

@@ -146,6 +146,15 @@ def test_a_run_of_another_jax_continues_with_one_warning_unless_its_numbers_diff
     assert "resuming" in train(BASELINE, 0, "--steps", "8")
 
 
+def test_an_upgrade_of_jaxdist_alone_excuses_no_edit_of_the_data(train, tmp_path):
+    def as_of_release_0_5(record):
+        record["fingerprint"]["versions"]["jaxdist"] = "0.5.0"
+        del record["fingerprint"]["sketches"]
+
+    edit_record(tmp_path / "run", as_of_release_0_5)
+    assert "the training data" in train(CONFIG.replace("Stream(x, ", "Stream(2 * x, "), 2)
+
+
 def test_a_run_without_a_fingerprint_gets_one_from_its_own_config(train, tmp_path):
     edit_record(tmp_path / "run", lambda record: record.pop("fingerprint"))
     assert "too old to show" in train(BASELINE, 2)
