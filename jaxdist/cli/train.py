@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from tyro.conf import Suppress
 
@@ -28,6 +28,7 @@ def run(
     init_from: Annotated[Path | None, FOLDER_OR_URL] = None,
     init_config: str | None = None,
     arguments: Suppress[Sequence[str]] = (),
+    init_from_step: int | Literal["best"] | None = None,
 ) -> int:
     """Train a config, or resume its run.
 
@@ -40,10 +41,13 @@ def run(
       init_from: start from the checkpoint of another run, which may have other workers or another algorithm
       init_config: the config of that run, if it has moved and its model is too large for one host
       arguments: the options of the config
+      init_from_step: the step of the checkpoint of --init-from, or best (default: the newest intact one)
 
     Returns:
       The exit code.
     """
+    if init_from_step is not None and init_from is None:
+        printing.refuse("--init-from-step needs a run: write --init-from RUN")
     folder = folder_of(config, workdir)
     train_here = partial(
         _train_joined,
@@ -53,6 +57,7 @@ def run(
         resume=resume,
         init_from=init_from,
         init_config=init_config,
+        init_from_step=init_from_step,
     )
     # The index and the number of processes: from the environment until JAX is imported.
     known = [environment.expected]
@@ -98,6 +103,7 @@ def _train_joined(
     resume: Resume,
     init_from: Path | None,
     init_config: str | None,
+    init_from_step: int | Literal["best"] | None,
 ) -> int:
     import jax
 
@@ -106,6 +112,7 @@ def _train_joined(
     from jaxdist.processes import barriers, coordinator
     from jaxdist.run.config import config_file
     from jaxdist.run.entry.train import train
+    from jaxdist.run.experiment import get_best_metric
     from jaxdist.run.identity import handshake
     from jaxdist.run.loop.overwrite import choose_resume
     from jaxdist.run.restore import warm_start
@@ -138,10 +145,12 @@ def _train_joined(
             resume=resume,
             log=log,
             watch=watch,
-            init_from=warm_start.InitFrom(init_from, init_config),
+            init_from=warm_start.InitFrom(init_from, init_config, init_from_step),
         )
     if outcome.finished:
         if first:
+            if get_best_metric(config.experiment):
+                printing.row("last step", outcome.step)
             printing.rows(outcome.last)
             printing.row("run folder", folder)
         return 0

@@ -201,7 +201,7 @@ def _check_watched(experiment: Experiment) -> None:
     if keep.best is not None and not find_direction(keep.best):
         raise Refused(
             f"keep.best={keep.best!r}: expected NAME/METRIC of an evaluation that sets `better` for this "
-            'metric; write Keep(best="test/accuracy")'
+            f"metric; {_suggest_metrics(experiment)}"
         )
     if experiment.stop is not None:
         experiment.stop([], find_direction)
@@ -217,6 +217,16 @@ def _check_watched(experiment: Experiment) -> None:
         )
     if experiment.profile is not None:
         _check_profile(experiment.profile, experiment.steps)
+
+
+def _suggest_metrics(experiment: Experiment) -> str:
+    names = []
+    for name, better in directions(experiment.task.evaluations).items():
+        metrics = ["METRIC"] if isinstance(better, str) else better
+        names += [f"{name}/{metric}" for metric in metrics]
+    if not names:
+        return 'write better="lower" or "higher" in an evaluation of the task'
+    return f"write one of {', '.join(names[:12])}"
 
 
 def _check_plateau(experiment: Experiment) -> None:

@@ -204,3 +204,41 @@ def test_a_metric_that_is_named_too_late_gets_a_warning(tmp_path):
     jd.train(make_experiment(steps=2), tmp_path)
     with pytest.warns(jd.ResultWarning, match="without choosing its best model by test/loss"):
         jd.train(make_experiment(steps=2, keep=BEST._replace(best="test/loss")), tmp_path)
+
+
+@pytest.mark.filterwarnings("ignore:changed after step", "ignore:up to step")
+@pytest.mark.parametrize(
+    ("change", "best_step"), [("no flags", 6), ("other data", 6), ("other metric", 24)]
+)
+def test_a_resumed_run_loses_no_checkpoint_that_it_has_kept_on_purpose(change, best_step, tmp_path):
+    first = make_experiment(steps=12, save_every=2, keep=BEST._replace(every=8))
+    jd.train(first, tmp_path)
+    valid = jd.tasks.evaluation.mean(measure, np.full(2, 0.25, np.float32), better="lower")
+    fields = {
+        "no flags": {"keep": jd.checkpoint.Keep()},
+        "other data": {"task": first.task._replace(evaluations={"valid": valid})},
+        "other metric": {"keep": BEST._replace(best="test/loss")},
+    }
+    outcome = jd.train(dataclasses.replace(first, steps=24, **fields[change]), tmp_path)
+    assert {6, 8} < set(jd.checkpoint.steps(tmp_path / "checkpoints"))
+    assert outcome.best.step == best_step == jd.load_results(outcome)["best_step"][0]
+    if change == "other data":
+        assert outcome.best.metrics["valid/loss"] == pytest.approx((0.75 - 0.9**6) ** 2, rel=1e-5)
+
+
+def test_a_new_initial_rate_keeps_the_reductions_so_far(tmp_path):
+    jd.train(make_experiment(algorithm=jd.all_reduce(inject()), plateau=PLATEAU), tmp_path)
+    slower = make_experiment(algorithm=jd.all_reduce(inject(0.02)), plateau=PLATEAU, steps=26)
+    with pytest.warns(jd.ResultWarning, match="learning_rate was 0.05 and is 0.02"):
+        assert jd.train(slower, tmp_path).last["learning_rate"] == pytest.approx(0.2 * 0.02)
+
+
+def test_a_new_run_starts_from_the_best_step(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    jd.train(make_experiment(), "first")
+    source = (
+        f"from {__name__} import make_experiment\ndef experiment(): return make_experiment(steps=1)"
+    )
+    (tmp_path / "next.py").write_text(source)
+    assert main.main(["train", "next.py", "--init-from", "first", "--init-from-step", "best"]) == 0
+    assert jd.load_model("runs/next").params["w"] == pytest.approx(1 - 0.9**7)

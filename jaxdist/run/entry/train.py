@@ -14,6 +14,7 @@ from jaxdist.run.loop import input_pipeline, outcome, overwrite
 from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.last_lines import describe_ending
+from jaxdist.run.loop.late_evaluations import evaluate_earlier_winners
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.preparing import prepare
 from jaxdist.run.loop.tracker import open_tracker
@@ -115,6 +116,7 @@ def train(
         context = context._replace(watch=watch, stop_requested=stop_requested)
         with contextlib.ExitStack() as training:
             training.enter_context(run_folder.marking_errors(folder, assert_lock_held))
+            evaluate_earlier_winners(run, context)
             tracker = training.enter_context(
                 open_tracker(run, context, hooks, after_report_or_save=after_report_or_save)
             )

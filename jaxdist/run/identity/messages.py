@@ -8,7 +8,7 @@ from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity.decision import REJECT, Situation, decide
 from jaxdist.run.identity.difference import Difference, Kind
-from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
+from jaxdist.run.identity.fingerprint import DATA_PARTS, HYPERPARAMETERS
 from jaxdist.utils.policies import policy_of
 
 # After a change of one of these, the checkpoint is unlikely to have the arrays of the new state.
@@ -90,7 +90,10 @@ def make_refusal(
             f"choose another folder, or train the changed runs of this sweep again with {overwrite}"
         ]
     else:
-        fixes = [suggest_new_run(config), *_suggest_continuations(config, stored, changes)]
+        fixes = [
+            suggest_new_run(config),
+            *_suggest_continuations(config, stored, changes, situation),
+        ]
         fixes += _suggest_sweep(config, changes)
     return Refused(f"{stored.folder} holds {problem}: undo the change, {'; '.join(fixes)}")
 
@@ -109,15 +112,17 @@ def suggest_new_run(config: Config) -> str:
 
 
 def _suggest_continuations(
-    config: Config, stored: StoredRun, changes: Sequence[Difference]
+    config: Config, stored: StoredRun, changes: Sequence[Difference], situation: Situation
 ) -> list[str]:
     """The ways to keep what a run has learned."""
     experiment = config.experiment
-    if stored.saved_step is None or experiment.joint is not None:
+    names = {change.name for change in changes}
+    # A site's data are its own, but the other sites compare its training step.
+    is_site = experiment.joint is not None
+    if stored.saved_step is None or (is_site and not names & DATA_PARTS):
         return []
 
     fixes = []
-    names = {change.name for change in changes}
     if HYPERPARAMETERS in names:
         names.discard("initial_state")
     can_be_forced = decide(changes, Situation.FORCED).answer is not REJECT
@@ -125,10 +130,13 @@ def _suggest_continuations(
         force = _spell_resume(config, "force")
         if stored.saved_step >= experiment.steps:
             force += " and more steps"
-        elif stored.ending.is_complete and stored.saved_step != stored.steps:
-            force += " and more patience"
+        elif situation is Situation.FINISHED:
+            force += (
+                " and more patience, because the evaluations so far meet its stopping criterion"
+            )
         fixes.append(f"to continue it with the change, write {force}")
-    if config.source and experiment.privacy is None and not names & {"parameters", "steps"}:
+    is_plain = experiment.privacy is None and not is_site
+    if config.source and is_plain and not names & {"parameters", "steps"}:
         folder = shlex.quote(str(stored.folder))
         if "workers" in names and stored.saved_step >= experiment.steps:
             folder += " with more steps"

@@ -11,6 +11,7 @@ from jaxdist.run.identity.decision import VERIFY, Situation, decide
 from jaxdist.run.identity.difference import Kind
 from jaxdist.run.identity.field_classes import describe_fields
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
+from jaxdist.run.state.best_checkpoint import LATE_EVALUATION
 from jaxdist.storage import run_files
 
 
@@ -86,6 +87,8 @@ def _record_differences(start: Start, comparison: Comparison, step: int) -> dict
     for name, entry in entries.items():
         if step and entry["changed"]:
             fields[name] = [*list_entries(start.stored.record, name), {"step": step, **entry}]
+    if entries[run_files.CHANGES]["of_evaluations"]:
+        fields[LATE_EVALUATION] = {}
     for difference in harmless:
         if difference.kind is Kind.LENGTH and difference.old < difference.new:
             fields[run_files.EXTENDED] = [*start.stored.earlier_lengths, difference.old]

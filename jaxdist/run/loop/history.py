@@ -10,10 +10,12 @@ from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.experiment import Experiment, better_of, get_best_metric
-from jaxdist.run.state.best_checkpoint import comparable_scores
+from jaxdist.run.state.best_checkpoint import comparable_scores, list_earlier_winners, read_extras
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_EARLY
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
+
+KEEP_EVERY = "keep_every"  # The key in the `extra` of a checkpoint.
 
 History = list[dict[str, float]]
 SelectCheckpoints = Callable[[list[int]], Collection[int]]
@@ -78,12 +80,32 @@ def is_run_finished(experiment: Experiment, folder: Path) -> bool:
 
 
 def make_ranking_extra(experiment: Experiment) -> dict[str, Any]:
-    """What a checkpoint stores so that `best_step` can choose without the experiment."""
+    """What a checkpoint stores of `Experiment.keep`, for readers and for starts that lack it."""
+    extra: dict[str, Any] = {}
     best = get_best_metric(experiment)
-    return {} if best is None else {BEST: [best, better_of(experiment, best)]}
+    if best is not None:
+        extra[BEST] = [best, better_of(experiment, best)]
+    if experiment.keep.every is not None:
+        extra[KEEP_EVERY] = experiment.keep.every
+    return extra
 
 
-def make_retention_policy(experiment: Experiment, saves: Path) -> SelectCheckpoints:
+def find_protected_steps(experiment: Experiment, folder: Path) -> set[int]:
+    """The checkpoints that earlier starts have kept on purpose, and this one would remove."""
+    extras = read_extras(folder)
+    steps = set()
+    if experiment.joint is None:
+        steps = list_earlier_winners(StoredRun.read(folder), extras, get_best_metric(experiment))
+    if experiment.keep.every is None:
+        steps |= {
+            step for step, x in extras.items() if KEEP_EVERY in x and step % x[KEEP_EVERY] == 0
+        }
+    return steps
+
+
+def make_retention_policy(
+    experiment: Experiment, saves: Path, protected: Collection[int] = ()
+) -> SelectCheckpoints:
     """Returns a function that selects the checkpoints to keep, according to `Experiment.keep`.
 
     Each checkpoint stores its evaluation, so the choice of the best does not depend on metrics.jsonl, which
@@ -91,6 +113,7 @@ def make_retention_policy(experiment: Experiment, saves: Path) -> SelectCheckpoi
 
     Args:
       saves: the folder of the checkpoints.
+      protected: steps to keep in any case.
     """
     keep = experiment.keep._replace(best=get_best_metric(experiment))
     better = better_of(experiment, keep.best or "")
@@ -115,4 +138,4 @@ def make_retention_policy(experiment: Experiment, saves: Path) -> SelectCheckpoi
             return {best_step, *kept(keep, steps, scores={})}
         return kept(keep, steps, scores=scores, better=better)
 
-    return select_checkpoints
+    return lambda steps: {*select_checkpoints(steps), *protected}

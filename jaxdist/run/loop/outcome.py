@@ -25,7 +25,7 @@ from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.identity.fingerprint import list_examples
 from jaxdist.run.loop import samples
-from jaxdist.run.loop.last_lines import evaluate_best_step
+from jaxdist.run.loop.late_evaluations import evaluate_best_step
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import checksum_model, describe_pending_gradients
 from jaxdist.run.reports.quality_section import QUALITY
@@ -51,6 +51,7 @@ class Shapes:
     model: Any = field(repr=False, compare=False)
     manifest: bytes = field(default=b"", repr=False, compare=False)
     first_metrics: str = field(default="", repr=False, compare=False)
+    last_step: int = field(default=0, repr=False, compare=False)
 
     def check_not_overwritten(self, folder: Path, step: int, wanted: str) -> None:
         """Rejects a folder in which another run has replaced the one that has saved this step."""
@@ -144,8 +145,9 @@ class Outcome(NamedTuple, Generic[ModelT]):
     def _load_params(self, like: Any) -> Any:
         folder = self._check_folder("model")
         if not self.finished:
+            last_step = self.module.last_step if self.module else self.step
             warn(
-                f"the run in {self.folder} was stopped after step {self.step}: its parameters are not those "
+                f"the run in {self.folder} was stopped after step {last_step}: its parameters are not those "
                 f"of its end; resume it by jd.train(experiment, {str(self.folder)!r})",
                 stacklevel=3,
             )
@@ -199,6 +201,7 @@ def finish_run(
         model=jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)),
         manifest=_read_manifest(folder, step),
         first_metrics=_read_first_metrics(folder),
+        last_step=step,
     )
     return Outcome(step, finished, last, folder, module)
 

@@ -29,7 +29,7 @@ from jaxdist.run.checks.task import Checked, check_next_step, check_start
 from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.evaluation.evaluate import Evaluator, check_first_data, evaluator_of
 from jaxdist.run.evaluation.metric_checks import directions
-from jaxdist.run.experiment import trainer_of
+from jaxdist.run.experiment import get_best_metric, trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import handshake, messages
 from jaxdist.run.identity.batch_digests import BatchDigests
@@ -52,7 +52,7 @@ from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
 from jaxdist.run.loop.start_messages import log_start, warn_of_settings
 from jaxdist.run.loop.unused_steps import checksum_model, renew_unused_steps
-from jaxdist.run.loop.watched_metric import check_plateau
+from jaxdist.run.loop.watched_metric import check_plateau, find_rates, get_plateau_scale
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
 from jaxdist.run.record import run_folder
@@ -143,7 +143,7 @@ def prepare(
         if source:
             # This comes first, because parameters of other shapes would fail in the task, with a traceback.
             inherited_state, origin = warm_start.inherit_state(
-                config, trainer, source, context, named=init_from.config
+                config, trainer, source, context, named=init_from.config, step=init_from.step
             )
 
     has_begun = start.has_begun
@@ -185,6 +185,7 @@ def prepare(
         initial = restore_or_init(context, trainer, checked.initial, make, resume=resume)
     initial = _apply_new_hyperparameters(initial, start.stored, comparison)
     config = _mark_other_base_model(config, context, checked, initial)
+    config = _inherit_best_metric(config, context, initial)
     run = _assemble_run(config, context, checked, initial, evaluator=evaluator, meter=meter)
     run = run._replace(loaded_overlap=loaded_overlap)
 
@@ -285,7 +286,24 @@ def _apply_new_hyperparameters(
         if change["step"] >= initial.step:  # That start was killed before it saved.
             values |= change.get(HYPERPARAMETERS, {})
     values = coordinator.broadcast_json("hyperparameters", values | comparison.hyperparameters)
+    # The user has changed the initial rate, and the reductions so far apply to the new one too.
+    for path in values.keys() & find_rates(initial.state).keys():
+        values[path] *= get_plateau_scale(initial.extra or {})
     return initial._replace(state=replace_hyperparameters(initial.state, values))
+
+
+def _inherit_best_metric(config: Config, context: RunContext, initial: InitialState) -> Config:
+    """Lets a run that resumes without `--best` choose its best model as before."""
+    experiment = config.experiment
+    metric, _ = (initial.extra or {}).get(saved_state.BEST, (None, None))
+    if metric is None or get_best_metric(experiment) or experiment.joint is not None:
+        return config
+    try:
+        experiment = dataclasses.replace(experiment, keep=experiment.keep._replace(best=metric))
+    except Refused:  # The experiment no longer has that metric.
+        return config
+    context.log(f"{metric} still chooses the best model, as it did before")
+    return config._replace(experiment=experiment)
 
 
 def _mark_other_base_model(

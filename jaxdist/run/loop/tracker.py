@@ -20,6 +20,7 @@ from jaxdist.run.experiment import get_best_metric
 from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop.history import (
     evaluation_record,
+    find_protected_steps,
     make_ranking_extra,
     make_retention_policy,
     stops_early,
@@ -77,7 +78,10 @@ def open_tracker(
         best_metric=get_best_metric(experiment),
         loss_metrics=tuple(run.loss_metrics),
     )
-    keep = make_retention_policy(experiment, folder / saved_state.CHECKPOINTS)
+    protected = set()
+    if run.first_step and not run.is_complete and coordinator.is_first():
+        protected = find_protected_steps(experiment, folder)
+    keep = make_retention_policy(experiment, folder / saved_state.CHECKPOINTS, protected)
     with (
         recording(
             for_writers,

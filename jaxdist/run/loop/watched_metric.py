@@ -21,9 +21,11 @@ from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.experiment import Experiment, better_of, get_best_metric
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.plateau import Plateau
-from jaxdist.run.state.best_checkpoint import evaluations_changed_at
-from jaxdist.run.state.saved_state import CHECKPOINTS, EVALUATION
-from jaxdist.storage import manifest
+from jaxdist.run.state.best_checkpoint import (
+    evaluations_changed_at,
+    find_current_scores,
+    read_extras,
+)
 
 PLATEAU = "plateau"  # The key in the `extra` of a checkpoint.
 SMALLEST_DELTA = 1e-30  # optax needs a positive tolerance.
@@ -58,13 +60,9 @@ class WatchedMetric:
     def _read_best_cost(self, context: RunContext) -> list[float]:
         """The best cost that has a checkpoint, and the step since which costs are comparable."""
         stored = StoredRun.read(context.folder)
-        changed_at = evaluations_changed_at(context.folder)
-        best_cost = math.inf
-        for step in manifest.saved(context.folder / CHECKPOINTS):
-            value = stored.read_extra(step).get(EVALUATION, {}).get(self._name)
-            if step > changed_at and value is not None:
-                best_cost = min(best_cost, self._sign * value)
-        return [best_cost, changed_at]
+        scores = find_current_scores(stored, read_extras(context.folder), self._name or "")
+        best_cost = min((self._sign * score for score in scores.values()), default=math.inf)
+        return [best_cost, evaluations_changed_at(context.folder)]
 
     def update(self, step: int, metrics: Mapping[str, float]) -> bool:
         """Takes the evaluations of a step, and returns whether none so far was better."""
@@ -164,3 +162,8 @@ def check_plateau(experiment: Experiment, state: State) -> None:
             "optax.inject_hyperparams(optax.adam)(learning_rate=0.01), and add any schedule to it with "
             "optax.chain and optax.scale_by_schedule"
         )
+
+
+def get_plateau_scale(extra: Mapping[str, Any]) -> float:
+    """The factor by which plateaus have lowered the rate of a checkpoint."""
+    return extra.get(PLATEAU, {}).get("state", {}).get("scale", 1.0)

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
@@ -31,6 +31,7 @@ from jaxdist.run.identity import messages
 from jaxdist.run.identity.changed_settings import compare_settings, get_own_options
 from jaxdist.run.record import config_diff, run_folder
 from jaxdist.run.restore import role_migration
+from jaxdist.run.state.best_checkpoint import read_best, resolve_step
 from jaxdist.run.state.reshuffled_examples import describe_reshuffling
 from jaxdist.run.state.saved_state import MODEL
 from jaxdist.storage import paths
@@ -50,10 +51,12 @@ class InitFrom(NamedTuple):
       folder: the folder of that run, or None.
       config: the config file of that run. None uses the new run's config if both have the same code, and
         otherwise follows `config_file.read_recorded`. Without any, the stored model of the run is read.
+      step: its checkpoint; None means the newest intact one.
     """
 
     folder: Path | None = None
     config: str | None = None
+    step: int | Literal["best"] | None = None
 
 
 NOTHING = InitFrom()
@@ -100,6 +103,7 @@ def inherit_state(
     context: RunContext,
     *,
     named: str | None,
+    step: int | Literal["best"] | None = None,
 ) -> tuple[State, str]:
     """The first state of a run that starts from another one, and a message for the user about its origin.
 
@@ -113,12 +117,19 @@ def inherit_state(
       folder: the folder of the other run, which is not changed.
       context: the log and the watchdog of the new run.
       named: the config file of the other run, see `InitFrom`.
+      step: the checkpoint of the other run.
 
     Raises:
       Refused: the other run has no checkpoint, its parameters do not match the new model, it has already
         reached the last step, or see `jd.resize`.
     """
     stored = StoredRun.read(folder)
+    best = read_best(stored) if step is None and coordinator.is_first() else None
+    if best is not None and best.step != stored.saved_step:
+        context.log(
+            f"--init-from-step best would start from step {best.step}, the best of {folder}"
+        )
+    step = resolve_step(folder, step)
     try:
         other = _read_other(config, stored, named, context.log)
         old_options = get_own_options(other)
@@ -127,12 +138,12 @@ def inherit_state(
         is_same = config_diff.same_source(other.source, config.source) and differs <= MEMBERSHIP
         is_alike = is_same and "workers" not in differs
         old, restored = _restore_other(
-            config if is_alike else other, trainer, folder, context, is_alike=is_alike
+            config if is_alike else other, trainer, folder, context, step=step, is_alike=is_alike
         )
     except Exception:  # The old config may be edited or gone, and so may its modules and its data.
         if named or not paths.exists(folder / MODEL):
             raise
-        model = stored_model(folder, None, None)
+        model = stored_model(folder, step, None)
         arrays = dict(zip(map(name_of, model.names), model.data, strict=True))
         # A stored model has no types of variables, so its random streams are known by their names.
         streams = {name for name in arrays if "rngs" in name}
@@ -174,7 +185,13 @@ def inherit_state(
 
 
 def _restore_other(
-    other: Config, trainer: Trainer, folder: Path, context: RunContext, *, is_alike: bool
+    other: Config,
+    trainer: Trainer,
+    folder: Path,
+    context: RunContext,
+    *,
+    step: int | None,
+    is_alike: bool,
 ) -> tuple[Trainer, Restored]:
     """Restores the state of the other run, of which each device reads its share."""
     experiment = other.experiment
@@ -185,7 +202,7 @@ def _restore_other(
         mesh = make_mesh_for(experiment.workers, trainer.mesh, model_axes=axes)
         trainer = trainer_of(experiment, mesh=mesh)
         like = split_further(trainer.abstract_state(initializer(experiment)), mesh)
-    restored = role_migration.read(folder, trainer, like, heartbeat=context.heartbeat)
+    restored = role_migration.read(folder, trainer, like, step=step, heartbeat=context.heartbeat)
     if restored is None:
         raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
     return trainer, restored

@@ -1,5 +1,6 @@
 """Finds the checkpoint of a run that has the best evaluation."""
 
+import bisect
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -10,7 +11,8 @@ from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, EVALUATION
 from jaxdist.storage import manifest
 
-# The field of a record with the evaluations that were made of the best step when the run had ended.
+# The field of a record with the evaluations that were made of checkpoints afterwards, by their steps. A
+# change of the evaluations empties it.
 LATE_EVALUATION = "late_evaluation"
 
 
@@ -55,9 +57,10 @@ def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
     Raises:
       Refused: the run does not rank its checkpoints, or none of them has that metric.
     """
-    saves = folder / CHECKPOINTS
-    extras = {step: manifest.read_extra(saves / str(step)) for step in step_folders.steps(saves)}
-    if chosen := extras and extras[max(extras)].get(BEST_STEP):
+    extras = read_extras(folder)
+    if not extras:
+        raise Refused(f"step='best', but {folder} has no checkpoints: expected the folder of a run")
+    if chosen := extras[max(extras)].get(BEST_STEP):
         if chosen not in extras or extras[chosen].get(BEST_STEP, chosen) != chosen:
             raise Refused(
                 f"the sites have chosen step {chosen} as the best, which {folder} has missed or not kept: "
@@ -76,14 +79,53 @@ def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
 
 def evaluations_changed_at(folder: Path) -> int:
     """The step after which a run last resumed with other evaluations or data for them; 0 if it never has."""
-    changes = StoredRun.read(folder).changes
-    return max((x["step"] for x in changes if x["of_evaluations"]), default=0)
+    return max(_list_evaluation_changes(StoredRun.read(folder)), default=0)
+
+
+def read_extras(folder: Path) -> dict[int, dict[str, Any]]:
+    """What each checkpoint of a run holds besides its arrays."""
+    saves = folder / CHECKPOINTS
+    return {step: manifest.read_extra(saves / str(step)) for step in step_folders.steps(saves)}
 
 
 def comparable_scores(folder: Path, extras: Mapping[int, Any], metric: str) -> dict[int, float]:
-    """The metric of each checkpoint since the evaluations were last changed, or of all if none has it yet."""
-    scores = {
+    """The result of `find_current_scores`, or all scores if no checkpoint has a current one yet."""
+    scores = _get_scores(extras, metric)
+    return scores and (find_current_scores(StoredRun.read(folder), extras, metric) or scores)
+
+
+def find_current_scores(
+    stored: StoredRun, extras: Mapping[int, Any], metric: str
+) -> dict[int, float]:
+    """The metric of each checkpoint that the run's present evaluations have measured."""
+    changed_at = max(_list_evaluation_changes(stored), default=0)
+    scores = {step: x for step, x in _get_scores(extras, metric).items() if step > changed_at}
+    for step, metrics in stored.record.get(LATE_EVALUATION, {}).items():
+        if int(step) in extras and metric in metrics:
+            scores[int(step)] = metrics[metric]
+    return scores
+
+
+def list_earlier_winners(
+    stored: StoredRun, extras: Mapping[int, Any], metric: str | None
+) -> set[int]:
+    """The checkpoints that were the best by another metric, or by evaluations that have changed since."""
+    changes = sorted(_list_evaluation_changes(stored))
+    contests: dict[tuple[int, str], list[tuple[float, int]]] = {}
+    for step, extra in extras.items():
+        name, better = extra.get(BEST, ("", ""))
+        score = extra.get(EVALUATION, {}).get(name)
+        contest = bisect.bisect_left(changes, step), name
+        if score is not None and contest != (len(changes), metric):
+            contests.setdefault(contest, []).append((score if better == "higher" else -score, step))
+    return {max(entries)[1] for entries in contests.values()}
+
+
+def _get_scores(extras: Mapping[int, Any], metric: str) -> dict[int, float]:
+    return {
         step: x[EVALUATION][metric] for step, x in extras.items() if metric in x.get(EVALUATION, {})
     }
-    since = evaluations_changed_at(folder) if scores else 0
-    return {step: x for step, x in scores.items() if step > since} or scores
+
+
+def _list_evaluation_changes(stored: StoredRun) -> list[int]:
+    return [change["step"] for change in stored.changes if change["of_evaluations"]]

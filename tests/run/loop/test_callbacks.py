@@ -67,16 +67,15 @@ def test_the_best_checkpoint_is_loaded(better, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:changed after step 4. the evaluations")
-@pytest.mark.filterwarnings("ignore:keep.best chooses only")
-def test_scores_of_an_earlier_evaluation_do_not_compete_and_unsaved_ones_are_named(tmp_path):
+def test_scores_of_an_earlier_evaluation_do_not_compete(tmp_path):
     first, lines = experiment(4, keep=jd.checkpoint.Keep(newest=1, best="test/distance")), []
     jd.train(first, tmp_path, log=lines.append)
     farther = jd.tasks.evaluation.mean(
-        lambda w, x: {"distance": 100 + w + 0 * x}, X, better="lower"
+        lambda w, x: {"distance": 100 - w + 0 * x}, X, better="lower"
     )
     task = first.task._replace(evaluations={"test": farther})
     jd.train(dataclasses.replace(first, task=task, steps=8), tmp_path, log=lines.append)
-    assert jd.load_model(tmp_path, step="best").step == 6
+    assert jd.load_model(tmp_path, step="best").step == 8
 
 
 def test_an_invalid_callback_is_rejected():

@@ -10,7 +10,7 @@ from jaxdist.storage import home
 from jaxdist.utils.package_versions import versions
 
 # These options may name the same thing differently on another host, or matter only at the start.
-OF_HOST = ("--workdir", "--resume", "--init-from", "--init-config")
+OF_HOST = ("--workdir", "--resume", "--init-from", "--init-config", "--init-from-step")
 UNSET = "not given"
 
 

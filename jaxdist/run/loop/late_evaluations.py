@@ -1,0 +1,92 @@
+"""Evaluates earlier checkpoints of a run, whose metrics are incomplete or outdated."""
+
+import math
+from collections.abc import Sequence
+
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import get_frozen_arrays
+from jaxdist.errors import Refused
+from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.context import RunContext
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run import memory
+from jaxdist.run.experiment import get_best_metric
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.record import run_folder
+from jaxdist.run.state import saved_state
+from jaxdist.run.state.best_checkpoint import (
+    LATE_EVALUATION,
+    evaluations_changed_at,
+    list_earlier_winners,
+    read_best,
+    read_extras,
+)
+
+
+def evaluate_best_step(run: PreparedRun, context: RunContext, state: State, step: int) -> None:
+    """Runs the evaluations that were not due at the best step, such as a test at the end of the run."""
+    experiment = run.experiment
+    if experiment.joint is not None or get_best_metric(experiment) is None:
+        return
+
+    barriers.wait_for_all("evaluate", step, folder=context.folder)
+    best = read_best(StoredRun.read(context.folder)) if coordinator.is_first() else None
+    missing = []
+    if best is not None:
+        evaluated = {name.partition("/")[0] for name in best.metrics}
+        missing = [name for name in experiment.task.evaluations if name not in evaluated]
+    best_step, missing = coordinator.broadcast_json("best step", [best and best.step, missing])
+    if missing:
+        _evaluate_checkpoint(run, context, state, best_step, missing)
+
+
+def evaluate_earlier_winners(run: PreparedRun, context: RunContext) -> None:
+    """Lets the best checkpoints from before a change of the evaluations compete under the present ones."""
+    experiment = run.experiment
+    metric = get_best_metric(experiment)
+    if experiment.joint is not None or metric is None or not run.first_step or run.is_complete:
+        return
+
+    steps = []
+    if coordinator.is_first():
+        stored = StoredRun.read(context.folder)
+        winners = list_earlier_winners(stored, read_extras(context.folder), metric)
+        winners -= set(map(int, stored.record.get(LATE_EVALUATION, {})))
+        changed_at = evaluations_changed_at(context.folder)
+        steps = sorted(step for step in winners if step <= changed_at)
+    for step in coordinator.broadcast_json("earlier winners", steps):
+        context.watch.enter("evaluate", run.first_step)
+        context.log(
+            f"evaluating step {step} again, which was the best before the evaluations changed"
+        )
+        _evaluate_checkpoint(run, context, run.state, step, list(experiment.task.evaluations))
+
+
+def _evaluate_checkpoint(
+    run: PreparedRun, context: RunContext, state: State, step: int, names: Sequence[str]
+) -> None:
+    """Restores a checkpoint beside the present state, and adds its metrics to the record."""
+
+    def evaluate() -> None:
+        restored = saved_state.read(
+            context.folder,
+            state,
+            step=step,
+            heartbeat=context.heartbeat,
+            held=lambda: get_frozen_arrays(state),
+        )
+        assert restored is not None, "a named step is read or rejected"
+        metrics = run.evaluator.measure(restored.state, names)
+        if coordinator.is_first():
+            finite = {name: x for name, x in metrics.items() if math.isfinite(x)}
+            record = run_folder.read_record(context.folder)
+            evaluations = record.get(LATE_EVALUATION, {})
+            evaluations.setdefault(str(step), {}).update(finite)
+            run_folder.renew(context.folder, record, {LATE_EVALUATION: evaluations})
+
+    try:
+        problem = memory.shortage(evaluate)
+    except Refused as error:  # The run does not need that checkpoint.
+        problem = f"failed: {error}"
+    if problem:
+        context.log(f"the evaluation of step {step} {problem}")
