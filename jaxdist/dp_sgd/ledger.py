@@ -51,11 +51,18 @@ def count_ledger_steps(entries: Entries, training: str | None = None) -> Steps:
 
 
 class Ledger(NamedTuple):
-    """The steps that count, and the limit for all of them together."""
+    """The steps that count, and the limit for all of them together.
+
+    Attributes:
+      follows_file: whether `total_epsilon` comes from a consortium file, so that another may raise it.
+      own_epsilon: the epsilon that the site has last chosen in place of that of a consortium file.
+    """
 
     total_epsilon: float
     delta: float
     entries: Entries
+    follows_file: bool = False
+    own_epsilon: float | None = None
 
     def to_json(self) -> dict[str, Any]:
         """The same as a JSON-serializable dict."""
@@ -66,7 +73,13 @@ class Ledger(NamedTuple):
     def from_json(cls, fields: Mapping[str, Any]) -> "Ledger":
         """Reads what `to_json` has written."""
         entries = {name: Entry(**x) for name, x in fields["entries"].items()}
-        return cls(fields["total_epsilon"], fields["delta"], entries)
+        return cls(
+            fields["total_epsilon"],
+            fields["delta"],
+            entries,
+            follows_file=fields.get("follows_file", False),
+            own_epsilon=fields.get("own_epsilon"),
+        )
 
 
 class LedgerFile:

@@ -84,6 +84,7 @@ def train(
                     context,
                     lambda: privacy_hook.budget if privacy_hook else None,
                     overwrites=resume == "overwrite",
+                    check_limits=privacy_hook.check_limits if privacy_hook else None,
                 )
             )
             config = site.config

@@ -17,11 +17,12 @@ from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.run.checks.privacy import check_finite, records_of
+from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop import call_sizes, input_pipeline
 from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.privacy import clipping_bias, earlier_steps, model_checks, planning
+from jaxdist.run.privacy import clipping_bias, earlier_steps, model_checks, own_limits, planning
 from jaxdist.run.restore.warm_start import InitFrom
 from jaxdist.storage import paths
 from jaxdist.storage.privacy_status import PRIVACY, STATUS_FILE, describe
@@ -81,6 +82,11 @@ class PrivacyHook:
         if self._ledger_path is not None:
             self._ledger_file = stack.enter_context(ledger.lock_ledger(self._ledger_path))
 
+    def check_limits(self, config: Config) -> None:
+        """Rejects a site that has been stricter than its consortium file, and now lacks that flag."""
+        stored = self._ledger_file.ledger if self._ledger_file else None
+        self._on_first_process(partial(own_limits.check_site, config, self._context.folder, stored))
+
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
         """Rejects an optimizer that reads the loss."""
         model_checks.check_optimizer(self._experiment.algorithm, shapes)
@@ -120,6 +126,7 @@ class PrivacyHook:
         training, spent, seen = earlier_steps.merge_run(
             run, self._settings, self._ledger_path, stored
         )
+        spent = own_limits.choose_limits(run.config, spent, stored)
         step = run.first_step
         joint = self._experiment.joint
         if joint is not None and joint.continue_at is not None:

@@ -30,7 +30,7 @@ from jaxdist.sites.identity import site_facts
 from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.member import Outcome
 from jaxdist.sites.settings import RUN_FILES, Agreed, Joint, find_earlier_folder, read_keys
-from jaxdist.storage import manifest, paths, privacy_status, scratch
+from jaxdist.storage import manifest, paths, scratch
 from jaxdist.type_aliases import PyTree, StopRequested
 
 
@@ -42,17 +42,21 @@ def open_site_hook(
     budget: Callable[[], Budget | None],
     *,
     overwrites: bool = False,
+    check_limits: Callable[[Config], None] | None = None,
 ) -> Iterator["SiteHook"]:
     """Locks the number of this site in the shared folder, and agrees with the others on the inputs.
 
     `budget()` returns the privacy budget of the prepared run, if it has one. If the run `overwrites` another,
-    its files wait in a temporary folder until that one is removed.
+    its files wait in a temporary folder until that one is removed. `check_limits` checks the limits on
+    privacy after the consortium files are compared, and before anything is written.
 
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
-    check = partial(_check_consortium, joint, config, context.folder)
+    check = partial(site_facts.check_consortium, joint, config.experiment.privacy, context.folder)
     first_process.on_first_process(context.heartbeat, check)
+    if check_limits is not None:
+        check_limits(config)
 
     protocol = protocol_setup.make_protocol_config(config.experiment, joint)
     choose_step = partial(
@@ -81,29 +85,6 @@ def open_site_hook(
             )
             hook.earlier_run = EarlierRun(earlier, restore)
         yield hook
-
-
-def _check_consortium(joint: Joint, config: Config, folder: Path) -> None:
-    """Also rejects a site that has been stricter than its file, and now lacks that flag."""
-    privacy = config.experiment.privacy
-    site_facts.check_consortium(joint, privacy, folder)
-    if privacy is None or not config.agreed_options:
-        return
-
-    status = privacy_status.read(folder).get(privacy_status.PRIVACY)
-    if not status:
-        return
-    earlier_limits = {
-        "epsilon": status["planned_epsilon"],
-        "total_epsilon": status["total_epsilon"],
-    }
-    for name, earlier in earlier_limits.items():
-        limit = getattr(privacy, name)
-        if name in config.agreed_options and earlier < limit:
-            raise Refused(
-                f"the run in {folder} has been stricter than its consortium file: write {name}={earlier:g} "
-                f"again, or, if these data may reveal more, {name}={limit:g}"
-            )
 
 
 def describe_start(experiment: Experiment, folder: Path | None) -> str:
