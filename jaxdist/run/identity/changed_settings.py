@@ -1,5 +1,7 @@
 """Lists the fields and options that differ from the record of a run, without tracing anything."""
 
+import filecmp
+import hashlib
 import inspect
 import os
 from collections.abc import Iterator, Mapping
@@ -15,7 +17,7 @@ from jaxdist.run.identity import field_classes
 from jaxdist.run.identity.difference import Difference, Kind, Origin
 from jaxdist.run.identity.field_classes import classify_field, describe_fields
 from jaxdist.run.identity.options import upgrade_signature
-from jaxdist.run.record import config_diff, provenance
+from jaxdist.run.record import config_dependencies, config_diff, provenance
 from jaxdist.run.record.as_json import as_json, with_defaults
 from jaxdist.storage import privacy_status
 from jaxdist.utils import data_versions
@@ -146,7 +148,8 @@ def _compare_options(config: Config, stored: StoredRun) -> list[Difference]:
 
     options = []
     for name, before, after in _pair_values(old, new, is_nested=bool(config.source)):
-        if before != after and not _are_same_files(before, after):
+        is_same = before == after or _are_same_files(before, after)
+        if not (is_same or _is_copy_of_options(before, after, config, stored)):
             description = _describe_option(config, name, before, after)
             options.append(
                 Difference(name, Kind.RESULT, description, old=before, new=after, option=name)
@@ -215,6 +218,21 @@ def _are_same_files(old: Any, new: Any) -> bool:
     return old == new or (
         os.path.exists(old) and os.path.exists(new) and os.path.samefile(old, new)
     )
+
+
+def _is_copy_of_options(old: Any, new: Any, config: Config, stored: StoredRun) -> bool:
+    """Whether two values of an option name TOML files with the same content."""
+    are_toml = all(isinstance(path, str) and path.endswith(".toml") for path in (old, new))
+    if not are_toml or config.path is None or not os.path.isfile(new):
+        return False
+
+    # The old file may have been renamed or edited since, so its recorded checksum comes first.
+    name = config_dependencies.BESIDE + os.path.relpath(old, config.path.resolve().parent)
+    checksum = stored.record.get("modules", {}).get(name)
+    if checksum:
+        with open(new, "rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest() == checksum
+    return os.path.isfile(old) and filecmp.cmp(old, new, shallow=False)
 
 
 def _flatten_signature(signature: Mapping[str, Any]) -> dict[str, Any]:
