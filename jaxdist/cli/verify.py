@@ -97,4 +97,7 @@ def _describe_privacy(site: "Contribution") -> str:
     if not site.guarantees:
         return "unknown"
     weakest = max(filter(None, site.guarantees))
-    return f"{weakest}, earlier unknown" if site.is_unattested else str(weakest)
+    description = str(weakest)
+    if len(site.guarantees) > 1:
+        description += f" (the weakest of {len(site.guarantees)} declarations)"
+    return f"{description}, earlier unknown" if site.is_unattested else description

@@ -106,9 +106,12 @@ def compare_terms(root: Path, recorded: Identity, facts: Identity, *, is_member:
     if fixed:
         raise Refused(
             f"{message}: get the file of the other sites; if all agree on the change, choose a new shared "
-            "folder, in which continue_from= can continue this training"
+            "folder and new workdirs, and add continue_from= only if this training has finished a round"
         )
-    return f"{message}; make the same change at all sites"
+    return (
+        f"the consortium file has changed since the training in {root} began ({difference}), which is "
+        "fine if all sites have this change"
+    )
 
 
 def _read_file(joint: Joint) -> tuple[key_files.File | None, dict[str, Any]]:

@@ -9,6 +9,9 @@ from jaxdist.data.readers.text_files import as_text
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 
+# What tomllib says about a backslash between double quotes.
+ESCAPE_ERRORS = "Invalid hex value", "Unescaped", "Escaped character"
+
 
 def read_options(file: str | os.PathLike[str]) -> dict[str, Any]:
     """The entries of a local file. As in a flag, `-` and `_` in the name of an option are the same."""
@@ -20,9 +23,10 @@ def read_options(file: str | os.PathLike[str]) -> dict[str, Any]:
     except OSError as error:
         raise Refused(f"the options in {file} cannot be read: {error.strerror}") from None
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise Refused(
-            f'{file} is not TOML ({error}): write lines such as steps = 400 or label = "ill"'
-        ) from None
+        fix = 'write lines such as steps = 400 or label = "ill"'
+        if any(words in str(error) for words in ESCAPE_ERRORS):
+            fix = r"write a path in single quotes, as in 'C:\Users\me', or with forward slashes"
+        raise Refused(f"{file} is not TOML ({error}): {fix}") from None
 
     options = {}
     for key, value in entries.items():

@@ -101,7 +101,8 @@ def format_html_section(trainings: Iterable[dict[str, Any]]) -> str:
 
 def _format_privacy(site: SiteStatus) -> str:
     if site.epsilon is None or site.delta is None:
-        return "none"
+        has_sent = site.counted > 0 or site.behind is not None
+        return "none" if has_sent else "unknown"
     return str(Guarantee(site.epsilon, site.delta))
 
 

@@ -72,7 +72,10 @@ def check_step(joint: Joint, steps: Collection[int], advice: str) -> None:
     ):
         return
     if not steps:
-        raise Refused(f"{joint.continue_from} has no outer state to continue from: {advice}")
+        raise Refused(
+            f"{joint.continue_from} has no outer state to continue from: {advice}; if it has "
+            "finished no round, leave out continue_from and continue_at to start from scratch"
+        )
 
     available = ", ".join(map(str, sorted(steps)[-20:]))
     noun = "steps" if len(steps) > 1 else "step"
@@ -129,6 +132,10 @@ def await_opening(joint: Joint, log: Log, heartbeat: Callable[[], None]) -> None
     seconds = max(joint.deadline_seconds, PATIENCE_SECONDS)
     deadline = time.monotonic() + seconds
     keys = read_keys(joint)
+    advice = (
+        "if this site took part in the earlier training, start it with its earlier workdir as "
+        "--continue-from (continue_from in Python)"
+    )
     for attempt, pause in enumerate(poll_intervals(*transport.choose_pauses(joint.root))):
         if agreement.read(joint.root):
             facts = agreement.read_facts(joint.root, keys)
@@ -139,9 +146,11 @@ def await_opening(joint: Joint, log: Log, heartbeat: Callable[[], None]) -> None
         if time.monotonic() > deadline:
             raise Refused(
                 f"no site has brought the earlier training to {joint.root} within {seconds:g} s: start one "
-                "with continue_from=, and then this one again"
+                f"with continue_from=, and then this one again; {advice}"
             )
         if not attempt:
-            log(f"waiting up to {seconds:g} s for a site with continue_from= in {joint.root}")
+            log(
+                f"waiting up to {seconds:g} s for a site with continue_from= in {joint.root}; {advice}"
+            )
         heartbeat()
         time.sleep(pause)
