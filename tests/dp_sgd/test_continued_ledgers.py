@@ -61,8 +61,10 @@ def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, 
     ids=["federated", "streaming"],
 )
 def test_a_new_site_spends_its_epsilon_on_the_steps_that_it_takes(tmp_path, algorithm):
-    def train(name, site, sites, steps, epsilon, **origin):
-        joint = jd.Joint(tmp_path / name, site=site, sites=sites, deadline_seconds=100, **origin)
+    def train(name, site, sites, steps, epsilon, seconds=100, **origin):
+        joint = jd.Joint(
+            tmp_path / name, site=site, sites=sites, deadline_seconds=seconds, **origin
+        )
         settings = privacy(epsilon=epsilon, total_epsilon=3, ledger=tmp_path / f"{site}.ledger")
         task = TASK._replace(stream=stream(sizes=[48] * sites))
         options = {"algorithm": algorithm, "joint": joint, "privacy": settings, "steps": steps}
@@ -75,6 +77,11 @@ def test_a_new_site_spends_its_epsilon_on_the_steps_that_it_takes(tmp_path, algo
         train("old", 0, sites=1, steps=16, epsilon=1)
 
     join = partial(train, "new", sites=2, steps=24, epsilon=3, continue_at=16)
+    spent = ledger.read(tmp_path / "0.ledger").entries
+    with pytest.raises(jd.Refused, match="has sent no update"):
+        join(0, continue_from=tmp_path / "old0", seconds=0)
+    assert ledger.read(tmp_path / "0.ledger").entries == spent
+
     _, newcomer = together(partial(join, 0, continue_from=tmp_path / "old0"), partial(join, 1))
     # The last message leaves before the steps of the delay.
     assert newcomer["steps"] == 8 - algorithm.outer_step.delay

@@ -51,6 +51,7 @@ def make_protocol_config(experiment: Experiment, joint: Joint, examples: int = 1
         examples=examples,
         evaluate_every=shared_evaluation.list_intervals(experiment, joint),
         has_budget=experiment.privacy is not None,
+        awaits_partner=experiment.privacy is not None and protocol.min_sites > 1,
     )
 
 

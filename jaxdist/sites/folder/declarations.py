@@ -4,9 +4,8 @@ import contextlib
 from typing import NamedTuple
 
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
+from jaxdist.sites.protocol.requests import DECLARATIONS
 from jaxdist.storage import paths
-
-FOLDER = "privacy"
 
 
 class Guarantee(NamedTuple):
@@ -21,18 +20,18 @@ class Guarantee(NamedTuple):
 
 def declare(shared: Shared, site: int, guarantee: Guarantee | None) -> None:
     """Publishes the guarantee of a site, or withdraws that of an earlier start."""
-    name = f"{FOLDER}/{site}"
+    name = f"{DECLARATIONS}/{site}"
     if guarantee is not None:
         shared.write_json(name, guarantee._asdict())
-    elif site in shared.list_numbers(FOLDER):
+    elif site in shared.list_numbers(DECLARATIONS):
         paths.unlink(shared.path(name), missing_ok=True)
 
 
 def read_guarantees(shared: Shared) -> dict[int, Guarantee]:
     """The guarantee of each site that has a valid declaration."""
     guarantees = {}
-    for site in shared.list_numbers(FOLDER):
+    for site in shared.list_numbers(DECLARATIONS):
         with contextlib.suppress(Invalid, KeyError, TypeError, ValueError):
-            fields = shared.read_json(f"{FOLDER}/{site}")
+            fields = shared.read_json(f"{DECLARATIONS}/{site}")
             guarantees[site] = Guarantee(float(fields["epsilon"]), float(fields["delta"]))
     return guarantees

@@ -8,7 +8,7 @@ from jaxdist.sites.folder import agreement, declarations, message_headers, prese
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.records import Round
-from jaxdist.sites.protocol.requests import ROUNDS
+from jaxdist.sites.protocol.requests import DECLARATIONS, ROUNDS
 from jaxdist.sites.protocol.weights import normalize
 from jaxdist.storage import paths
 
@@ -63,7 +63,9 @@ def find_shared_folder(folder: Path) -> Path | None:
     if not paths.exists(folder / agreement.RECORD):
         return None
     # In object storage the locks are gone after the end.
-    has_sites = any(paths.children(folder / name) for name in (presence.LOCKS, ROUNDS))
+    has_sites = any(
+        paths.children(folder / name) for name in (presence.LOCKS, ROUNDS, DECLARATIONS)
+    )
     return folder if has_sites else None
 
 

@@ -32,6 +32,7 @@ class ProtocolConfig(NamedTuple):
       has_statistics: whether messages have batch statistics, which are outdated after a delay.
       has_feedback: whether messages and slices are compressed with error feedback.
       has_budget: whether the local steps of this site spend a privacy budget, and so are never repeated.
+      awaits_partner: whether the site takes its first steps only after another one has registered.
       first_step: the step at which the training continues another; 0 if it continues none.
     """
 
@@ -62,6 +63,7 @@ class ProtocolConfig(NamedTuple):
     has_statistics: bool = False
     has_feedback: bool = False
     has_budget: bool = False
+    awaits_partner: bool = False
     first_step: int = 0
 
     @property

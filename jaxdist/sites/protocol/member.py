@@ -15,6 +15,7 @@ from jaxdist.sites.protocol import (
     cleanup,
     continuation,
     observers,
+    partners,
     recovery,
     requests,
     retirement,
@@ -95,7 +96,7 @@ class Member:
 
     def join(self, step: int) -> Procedure[Outcome]:
         """Finishes the round in which this site was stopped, or catches up with the others."""
-        return (yield from self._advance(step, self._resume()))
+        return (yield from self._advance(step, self._start()))
 
     def exchange(self, step: int) -> Procedure[Outcome]:
         """Ends a round after its local steps, or launches one."""
@@ -151,6 +152,13 @@ class Member:
             self._idle_seconds = 0.0
         seconds = self._pacing.seconds_left(now + self._writing_seconds, self._record)
         return Outcome(self._position, self._step, metrics, self._evaluation, seconds)
+
+    def _start(self) -> Procedure[None]:
+        # This comes first, because the new sites of a continuation need its model to register.
+        yield from self._resume()
+        is_first_round = self._position.taken == self._config.opening_round
+        if self._config.awaits_partner and is_first_round and not self._is_over():
+            yield from partners.await_partner(self._config, self._log)
 
     def _prepare_steps(self) -> Procedure[None]:
         # If this site's last update missed its round, it counts in a further one, without new steps.

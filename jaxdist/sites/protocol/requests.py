@@ -25,6 +25,7 @@ EVALUATIONS = "verdicts"
 MESSAGES = "messages"
 SNAPSHOTS = "snapshots"
 REPORTS = "reports"
+DECLARATIONS = "privacy"
 LOCKS = "jobs"
 # `slices/N/plans` has the plans of round N, and `slices/N/A` the slices of plan A.
 SLICES = "slices"

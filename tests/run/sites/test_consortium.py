@@ -19,11 +19,17 @@ from stand_ins import object_stores
 from support import joint_jobs, pages
 
 import jaxdist as jd
+from jaxdist.cli import verify as verify_command
 from jaxdist.cli.main import main
+from jaxdist.dp_sgd.ledger import Entry, Ledger
 from jaxdist.run.config import config_file
 from jaxdist.run.entry.train import train
+from jaxdist.run.identity import changed_settings
+from jaxdist.run.privacy import own_limits
 from jaxdist.sites import consortium
 from jaxdist.sites.folder import agreement
+from jaxdist.sites.folder.declarations import Guarantee
+from jaxdist.sites.folder.history_summary import Contribution
 from jaxdist.sites.identity.site_facts import check_consortium
 from jaxdist.sites.settings import read_keys
 from jaxdist.utils import data_versions
@@ -148,7 +154,7 @@ def test_a_member_may_edit_its_file_but_not_its_privacy():
         check_consortium(experiment.joint, experiment.privacy, workdir)
 
     check("epsilon = 3", 'epsilon = 3.0 # agreed\nledger = "mine"', None)
-    with pytest.warns(jd.ResultWarning, match="another value for steps"):
+    with pytest.warns(jd.ResultWarning, match="another value for steps.*fine if all"):
         check("steps = 40", "steps = 60", Path("run"))
     with pytest.raises(jd.Refused, match="another value for epsilon"):
         check("steps = 40\nepsilon = 3", "steps = 60\nepsilon = 4", Path("run"))
@@ -174,6 +180,49 @@ def test_a_stricter_site_does_not_resume_with_the_epsilon_of_the_file():
         train(read("--signing-key-file south --epsilon 1 --deadline-seconds 0"), Path("run"))
     with pytest.raises(jd.Refused, match="write epsilon=1 again"):
         train(read("--signing-key-file south --deadline-seconds 0"), Path("run"))
+    with pytest.raises(jd.Refused, match="epsilon=3 and total_epsilon=3"):
+        train(read("--signing-key-file south --deadline-seconds 0"), Path("other"))
+
+    advised = read("--signing-key-file south --epsilon 3 --total-epsilon 3")
+    results = joint_jobs.together(
+        partial(train, advised, Path("run")),
+        partial(train, read("--signing-key-file north"), Path("partner")),
+    )
+    assert all(result.finished for result in results)
+
+
+@pytest.mark.usefixtures("_hospitals")
+def test_a_file_raises_only_the_limits_that_came_from_a_file():
+    def start(stored, flags="", limits="epsilon = 5\ntotal_epsilon = 5"):
+        config = read(f"--signing-key-file south {flags}", "epsilon = 3", limits)
+        return Ledger.from_json(own_limits.choose_limits(config, released, stored).to_json())
+
+    released = Ledger(2, 1e-5, {"start": Entry("training", 20, 0.1, 1.0, 2, 40)})
+    assert start(start(None, limits="epsilon = 3")).total_epsilon == 5
+    strict = start(None, "--epsilon 2")
+    assert strict.total_epsilon == start(strict, "--epsilon 2").total_epsilon == 2
+    for stored in strict, released, start(None, "--epsilon 2 --total-epsilon 5"):
+        with pytest.raises(jd.Refused, match="write epsilon=2 again"):
+            start(stored)
+    assert start(strict, "--epsilon 5 --total-epsilon 5").total_epsilon == 5
+
+
+@pytest.mark.usefixtures("_hospitals")
+def test_a_renamed_file_is_no_changed_option_unless_it_is_edited():
+    first = read()
+    stored = mock.Mock(keywords=first.keywords, record=config_file.record_fields(first))
+    copy = Path("own.toml").rename("copy.toml")
+    flags = ["--options", "copy.toml", "--file", "a.csv", "--signing-key-file", "south"]
+    assert not changed_settings._compare_options(config_file.read(TABLE, flags), stored)
+    copy.write_text(copy.read_text().replace("max = 80", "max = 90"))
+    assert changed_settings._compare_options(config_file.read(TABLE, flags), stored)
+
+
+@pytest.mark.usefixtures("_hospitals")
+@pytest.mark.parametrize("path", [r"C:\Users\me", r"C:\data"])
+def test_a_path_with_backslashes_gets_advice(path):
+    with pytest.raises(jd.Refused, match="single quotes"):
+        read(old="shared", new=path)
 
 
 @pytest.mark.usefixtures("_hospitals")
@@ -184,6 +233,11 @@ def test_a_continuation_can_begin_its_schedule_again():
     assert [float(schedule(step)) for step in (20, 30)] == pytest.approx([0.1, 0.05])
     with pytest.raises(jd.Refused, match="is for a continued training"):
         read("--signing-key-file south --restart-schedule")
+
+
+def test_verify_says_which_of_several_guarantees_it_shows():
+    site = Contribution(guarantees={Guarantee(5, 1e-5), Guarantee(4, 1e-5)})
+    assert verify_command._describe_privacy(site).startswith("epsilon 5, delta 1e-05 (the weakest")
 
 
 def test_a_config_may_have_its_own_flags_for_signing():
@@ -202,13 +256,16 @@ def test_a_private_site_waits_for_a_partner_which_is_told_that_it_has_no_privacy
     with pytest.raises(jd.Refused, match="min_sites=2"):
         train_without_file(0, f"{private} --deadline-seconds 0")()
     status = json.loads(Path("run0/privacy.json").read_text())
-    assert status["steps"] == 20
-    assert status["mechanisms"][0]["sampling_rate"] == 4 * 5 / 80
+    assert status["steps"] == 0
     assert "1 worker on" in capsys.readouterr().out
+    assert main(["status", "shared"]) == 0
+    assert capsys.readouterr().out.rstrip().endswith("unknown")
 
     with pytest.warns(jd.ResultWarning, match="without differential privacy, unlike site 0"):
         first, second = joint_jobs.together(train_without_file(0, private), train_without_file(1))
     assert first.finished
+    status = json.loads(Path("run0/privacy.json").read_text())
+    assert status["mechanisms"][0]["sampling_rate"] == 4 * 5 / 80
     kernels = [jd.load_model(x.folder).params["Dense_0"]["kernel"] for x in (first, second)]
     np.testing.assert_allclose(*kernels, rtol=1e-6)
     assert main(["status", "shared"]) == 0
