@@ -7,8 +7,8 @@ from jaxdist.errors import Refused
 from jaxdist.run.config.config_file import Config
 from jaxdist.sites.folder import agreement
 from jaxdist.sites.settings import find_earlier_folder
-from jaxdist.utils.policies import TERMS
 from jaxdist.storage import privacy_status
+from jaxdist.utils.policies import TERMS
 
 
 def choose_limits(config: Config, ledger: Ledger, stored: Ledger | None) -> Ledger:
