@@ -92,7 +92,7 @@ def test_the_batches_of_a_data_loader_train_and_are_evaluated(tmp_path):
     ("batch", "message"),
     [
         ({"x": X[:6]}, "6 examples, which 4 workers cannot share evenly.*drop_last=True"),
-        ({"x": X, "classes": WEIGHTS}, "lengths .*classes.*np.stack"),
+        ({"x": X, "classes": WEIGHTS}, "lengths .*classes.*batch_axes="),
         ({"x": X, "path": ["a.jpg"] * 8}, r"batch\['path'\]\[0\] is a str"),
         ({"tokens": [[1, 2], [3], [4], [5]]}, "lists of different lengths.*pad"),
     ],

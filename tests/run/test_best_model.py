@@ -242,3 +242,26 @@ def test_a_new_run_starts_from_the_best_step(tmp_path, monkeypatch):
     (tmp_path / "next.py").write_text(source)
     assert main.main(["train", "next.py", "--init-from", "first", "--init-from-step", "best"]) == 0
     assert jd.load_model("runs/next").params["w"] == pytest.approx(1 - 0.9**7)
+
+
+OTHER_ALGORITHMS = {
+    "downpour": lambda inner: jd.downpour(inner, clock=jd.clock.constant(2)),
+    "sign_majority": jd.sign_majority,
+    "local_sgd": lambda inner: jd.local_sgd(inner, period=3),
+    "accumulating": lambda inner: jd.all_reduce(
+        optax.MultiSteps(inner, 2).gradient_transformation()
+    ),
+    "chained": lambda inner: jd.all_reduce(
+        optax.chain(inner, optax.scale_by_schedule(lambda t: 1.0))
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.* updates the model only every")
+@pytest.mark.parametrize("name", OTHER_ALGORITHMS)
+def test_a_plateau_with_a_tiny_factor_halts_any_algorithm(name, tmp_path):
+    plateau = jd.Plateau(patience=2, factor=1e-9, min_delta=100)
+    experiment = make_experiment(algorithm=OTHER_ALGORITHMS[name](inject()), plateau=plateau)
+    losses = jd.train(experiment, tmp_path).history.set_index("step")["valid/loss"]
+    assert losses[24] == losses[8] != losses[2]

@@ -128,7 +128,7 @@ ROWS = {
     "reproducible overlap compiler_options bucket_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
     "peak_flops callbacks evaluate_workers": "",
-    "save_every keep stop": "",
+    "save_every keep stop plateau": "",
 }
 
 
