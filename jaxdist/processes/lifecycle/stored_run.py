@@ -181,11 +181,11 @@ class StoredRun:
 
     @property
     def is_finished(self) -> bool | None:
-        """Whether the run is complete; None if it is too old to say that it has stopped early."""
-        step = self.saved_step
-        if self.state is not RunState.INTERRUPTED or step is None:
+        """Whether the run is complete; None if it is too old to say where it was to end."""
+        if self.state is not RunState.INTERRUPTED:
             return self.state.is_complete
-        if self.ends_at(step) is None and step == self.logged_step:
+        step = self.logged_step
+        if self.steps is None or (step == self.saved_step and self.ends_at(step) is None):
             return None
         return False
 

@@ -78,7 +78,7 @@ def test_a_run_that_cannot_resume_from_another_leaves_no_record(tmp_path, capsys
     """`--init-from` first puts the state of the other run into the folder."""
     once = """
     inner = jd.data.from_iterable(
-        ({"x": x, "y": examples["y"]} for _ in iter(int, 1)), workers=workers
+        ({"x": x, "y": examples["y"]} for _ in range(8)), workers=workers
     )
 
     class Spoiled"""

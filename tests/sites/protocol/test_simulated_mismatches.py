@@ -4,7 +4,7 @@ import pytest
 from site_simulation import PERIOD, TOLERANCE, File, Site, World
 
 from jaxdist.errors import Refused
-from jaxdist.sites.protocol import observers, recovery, restart, slices
+from jaxdist.sites.protocol import observers, partners, recovery, restart, slices
 from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.protocol.inbox import Inbox
 from jaxdist.sites.protocol.member import Member
@@ -295,3 +295,26 @@ def test_a_folder_without_its_rounds_is_rejected():
 
     timed = config._replace(round_seconds=6.0)
     carry_out(site, restart.check_checkpoint(timed, restart.LoopCheckpoint(PERIOD + 1), site._log))
+
+
+def make_first_site():
+    config = ProtocolConfig(0, 2, PERIOD, 6 * PERIOD, deadline_seconds=10, pauses=(0.5, 1.0))
+    site = World(config._replace(min_sites=2, awaits_partner=True)).sites[0]
+    site.boot()
+    return site
+
+
+def test_a_private_site_without_a_partner_ends_before_it_sends_anything():
+    site = make_first_site()
+    outcome = carry_out(site, make_member(site, Position(0, 0, "")).join(0))
+    assert "no other site came" in outcome.error
+    assert not site.world.uploads
+
+
+@pytest.mark.parametrize(("seconds", "has_begun"), [(-5, False), (5, True)])
+def test_a_partner_that_declares_nothing_counts_once_it_has_outlived_its_checks(seconds, has_begun):
+    site = make_first_site()
+    site.world.sites[1].boot()
+    joining = make_member(site, Position(0, 0, "")).join(0)
+    outcome = carry_out(site, joining, partners.REGISTRATION_SECONDS + seconds)
+    assert (outcome is not None and not outcome.error) == has_begun
