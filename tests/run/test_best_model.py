@@ -242,6 +242,11 @@ def test_a_new_run_starts_from_the_best_step(tmp_path, monkeypatch):
     (tmp_path / "next.py").write_text(source)
     assert main.main(["train", "next.py", "--init-from", "first", "--init-from-step", "best"]) == 0
     assert jd.load_model("runs/next").params["w"] == pytest.approx(1 - 0.9**7)
+    assert (
+        main.main(["train", "next.py", "--init-from", "./first", "--init-from-step", "best"]) == 0
+    )
+    assert main.main(["train", "next.py", "--init-from", "first"]) == 2
+    assert main.main(["train", "next.py", "--init-from", "other", "--init-from-step", "best"]) == 2
 
 
 OTHER_ALGORITHMS = {
@@ -265,3 +270,26 @@ def test_a_plateau_with_a_tiny_factor_halts_any_algorithm(name, tmp_path):
     experiment = make_experiment(algorithm=OTHER_ALGORITHMS[name](inject()), plateau=plateau)
     losses = jd.train(experiment, tmp_path).history.set_index("step")["valid/loss"]
     assert losses[24] == losses[8] != losses[2]
+
+
+@pytest.mark.filterwarnings("ignore:changed after step")
+@pytest.mark.parametrize(("target", "last_step"), [(0.5, 12), (5.0, 24)])
+def test_early_stopping_compares_only_scores_of_the_present_evaluation(target, last_step, tmp_path):
+    first = make_experiment(steps=8, stop=jd.early_stopping(patience=3))
+    jd.train(first, tmp_path)
+    valid = jd.tasks.evaluation.mean(measure, np.full(4, target, np.float32), better="lower")
+    task = first.task._replace(evaluations={"valid": valid})
+    for _ in range(2):
+        assert jd.train(dataclasses.replace(first, steps=24, task=task), tmp_path).step == last_step
+
+
+def test_a_sweep_continues_with_more_patience(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "study.py").write_text(
+        f"from {__name__} import jd, make_experiment\n"
+        "def experiment(*, seed: int = 0, patience: int = 1):\n"
+        "    return make_experiment(stop=jd.early_stopping(patience=patience))"
+    )
+    for patience, step in (("1", 8), ("3", 12), ("3", 12)):
+        assert main.main(["sweep", "study.py", "--seeds", "1", "--patience", patience]) == 0
+        assert jd.load_model("runs/study_sweep/seed=0").step == step

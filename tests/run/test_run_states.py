@@ -103,7 +103,7 @@ def test_more_patience_reopens_a_run_before_its_next_checkpoint(tmp_path):
 
     train(1)
     assert StoredRun.read(tmp_path).state == "stopped early"
-    with pytest.warns(jd.ResultWarning), killed_at_first_save(has_saved=False):
+    with killed_at_first_save(has_saved=False):
         train(5)
     stored = StoredRun.read(tmp_path)
     assert (stored.state, stored.saved_step, stored.logged_step) == ("interrupted", 8, 12)

@@ -15,6 +15,7 @@ from jaxdist.run.identity.changed_settings import Settings
 from jaxdist.run.identity.difference import Difference, Kind, Origin
 from jaxdist.run.identity.fingerprint import (
     DEFAULT_REMAT,
+    EARLY_STOPPING,
     EVALUATION_ROWS,
     HYPERPARAMETERS,
     NAMED_ARRAYS,
@@ -31,6 +32,7 @@ UNTRACED_FIELDS = "fsdp", "sharding", "spread_examples", "compiler_options"
 ARITHMETIC = "jax", "jaxlib", "numpy", "on"
 
 OTHER_REMAT = Difference("remat", Kind.EXECUTION, "activation checkpointing has changed")
+MORE_PATIENCE = Difference("patience", Kind.MONITORING, "early stopping has more patience")
 OTHER_METRICS = Difference(
     "loss_metrics",
     Kind.LOSS_METRICS,
@@ -60,6 +62,10 @@ def compare_fingerprints(old: Fingerprint, new: Fingerprint, config: Config) -> 
         parts.remove("step")
         remarks.append(OTHER_METRICS)
 
+    if "stop" in parts and _has_more_patience(old, new):
+        parts.remove("stop")
+        remarks.append(MORE_PATIENCE)
+
     results = []
     for part in parts:
         description = fingerprint.describe_part(part, old, new)
@@ -68,9 +74,19 @@ def compare_fingerprints(old: Fingerprint, new: Fingerprint, config: Config) -> 
     return [*results, *remarks]
 
 
+def _has_more_patience(old: Fingerprint, new: Fingerprint) -> bool:
+    """Whether the new criterion would have taken all steps that the old one has."""
+    if EARLY_STOPPING not in old or EARLY_STOPPING not in new:
+        return False
+    old_metric, old_patience, old_delta = old[EARLY_STOPPING]
+    new_metric, new_patience, new_delta = new[EARLY_STOPPING]
+    return (old_metric, old_delta) == (new_metric, new_delta) and new_patience > old_patience
+
+
 def _classify_part(part: str, old: Fingerprint, new: Fingerprint, config: Config) -> Kind:
-    # Other evaluations leave the model as it is, unless they decide when to stop.
-    if not allows("fingerprint", part, UNFINISHED) or config.stop is not None:
+    if part == "stop":
+        return Kind.ADJUSTABLE
+    if not allows("fingerprint", part, UNFINISHED):
         return Kind.RESULT
 
     can_verify = coordinator.rank_and_size()[1] == 1 and config.experiment.joint is None
@@ -107,7 +123,7 @@ def weigh_evidence(
     distance = sketches.measure_distance(part.name, old, new)
     if distance is not None and distance <= sketches.ROUNDING:
         return of_machine
-    if not is_upgraded(old, new) or part.name == HYPERPARAMETERS:
+    if not is_upgraded(old, new) or part.name in (HYPERPARAMETERS, MORE_PATIENCE.name):
         return part
     if part.name in (OTHER_REMAT.name, OTHER_METRICS.name):
         return None

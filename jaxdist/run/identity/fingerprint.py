@@ -37,6 +37,7 @@ from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import equations, propagate
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
+from jaxdist.run.early_stopping import get_settings
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity.changed_step import describe_step
 from jaxdist.run.identity.sketches import SKETCHES, sketch_tree
@@ -62,6 +63,7 @@ NAMED_ARRAYS = "named_arrays"
 EVALUATION_ROWS = "evaluation_rows"  # The size of the first batch of each evaluation.
 # It stands for the checksum of examples that are too large to be read whole.
 SAMPLED_ONLY = "sampled"
+EARLY_STOPPING = "early_stopping"  # Its metric, its patience and its `min_delta`.
 BATCH_PARTS = {"batch", "batch_of_worker_0"}
 DATA_PARTS = {*BATCH_PARTS, "examples", "evaluation_data"}
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
@@ -116,6 +118,9 @@ def of(config: Config, checked: Checked) -> Fingerprint:
     # Unlike a digest, a sketch is a statistic of the data.
     if experiment.privacy is None and experiment.joint is None:
         made[SKETCHES] = {name: sketch_tree(tree) for name, tree in arrays.items()}
+    early_stopping = get_settings(config.stop)
+    if early_stopping is not None and experiment.joint is None:
+        made[EARLY_STOPPING] = as_json(early_stopping[:3])
     made[BATCH_SIZE] = count_examples(checked.batch)
     synchronization = experiment.algorithm.synchronization
     if synchronization is not None:

@@ -1,5 +1,6 @@
 """The evaluations and checkpoints of a run: when it ends, and which checkpoints are saved and kept."""
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
@@ -9,8 +10,15 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.early_stopping import get_settings
 from jaxdist.run.experiment import Experiment, better_of, get_best_metric
-from jaxdist.run.state.best_checkpoint import comparable_scores, list_earlier_winners, read_extras
+from jaxdist.run.state.best_checkpoint import (
+    LATE_EVALUATION,
+    comparable_scores,
+    evaluations_changed_at,
+    list_earlier_winners,
+    read_extras,
+)
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_EARLY
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
@@ -37,7 +45,27 @@ def read_evaluations(experiment: Experiment, folder: Path, step: int) -> History
             # The loss may return metrics whose names have a slash, too.
             metrics = {name: x for name, x in record.items() if name.split("/")[0] in evaluations}
             history.append(evaluation_record(record["step"], metrics))
-    return history
+
+    settings = get_settings(experiment.stop)
+    if settings is None or experiment.joint is not None:
+        return history
+    return _drop_outdated_scores(history, folder, settings.metric or "")
+
+
+def _drop_outdated_scores(history: History, folder: Path, metric: str) -> History:
+    """If other evaluations give the earlier best model another score, early stopping begins from that."""
+    changed_at = evaluations_changed_at(folder)
+    late_evaluations = StoredRun.read(folder).record.get(LATE_EVALUATION, {})
+    renewed = []
+    is_outdated = False
+    for record in history:
+        score = late_evaluations.get(str(record["step"]), {}).get(metric)
+        if score is not None and record["step"] <= changed_at:
+            renewed.append({"step": record["step"], metric: score})
+            is_outdated |= not math.isclose(score, record.get(metric, math.nan), rel_tol=1e-4)
+    if not is_outdated:
+        return history
+    return renewed + [record for record in history if record["step"] > changed_at]
 
 
 def evaluation_record(step: int, record: Mapping[str, Any]) -> dict[str, float]:

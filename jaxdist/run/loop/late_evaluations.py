@@ -11,6 +11,7 @@ from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run import memory
 from jaxdist.run.experiment import get_best_metric
+from jaxdist.run.loop.history import read_evaluations
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.record import run_folder
 from jaxdist.run.state import saved_state
@@ -60,6 +61,8 @@ def evaluate_earlier_winners(run: PreparedRun, context: RunContext) -> None:
             f"evaluating step {step} again, which was the best before the evaluations changed"
         )
         _evaluate_checkpoint(run, context, run.state, step, list(experiment.task.evaluations))
+    if steps:
+        run.history[:] = read_evaluations(experiment, context.folder, run.first_step)
 
 
 def _evaluate_checkpoint(

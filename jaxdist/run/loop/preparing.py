@@ -63,7 +63,7 @@ from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import Sums, metric_names
 from jaxdist.storage.run_files import EXTENDED, IS_LAST
 from jaxdist.storage.truncated_metrics import truncate_metrics
-from jaxdist.type_aliases import Resume
+from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import result_warnings
 
 
@@ -183,7 +183,7 @@ def prepare(
     else:
         make = compiled.init if compiled else None
         initial = restore_or_init(context, trainer, checked.initial, make, resume=resume)
-    initial = _apply_new_hyperparameters(initial, start.stored, comparison)
+    initial = _apply_new_hyperparameters(initial, start.stored, comparison, context.log)
     config = _mark_other_base_model(config, context, checked, initial)
     config = _inherit_best_metric(config, context, initial)
     run = _assemble_run(config, context, checked, initial, evaluator=evaluator, meter=meter)
@@ -192,6 +192,8 @@ def prepare(
     answer = decide(comparison.differences, comparison.situation).answer
     if answer is VERIFY and not _gives_recorded_metrics(run):
         raise make_refusal(start, comparison.differences, comparison.situation)
+
+    _check_source_is_used(run, start, init_from)
 
     # Warnings precede all writing, because a filter may turn them into errors.
     warn_of_settings(run)
@@ -206,6 +208,8 @@ def prepare(
         start, comparison, step=run.first_step, is_complete=run.is_complete
     )
     renewed_fields |= renew_unused_steps(experiment, record)
+    if source and init_from.step is not None:
+        renewed_fields[warm_start.INIT_STEP] = init_from.step
     _write_folder(run, context, source, record, renewed_fields)
     if coordinator.is_first():
         skips = any(hook.skips_steps for hook in hooks)
@@ -219,6 +223,20 @@ def prepare(
     if coordinator.broadcast_json("extended", is_extended):
         return run._replace(model_checksum=checksum_model(trainer, run.state))
     return run
+
+
+def _check_source_is_used(run: PreparedRun, start: Start, init_from: InitFrom) -> None:
+    """Rejects a complete run that has started from another model, and warns of one that continues."""
+    if run.origin != "checkpoint":
+        return
+    with barriers.refusing_together("source"):
+        message = coordinator.is_first() and warm_start.describe_unused_source(
+            start.stored, init_from
+        )
+        if message and run.is_complete:
+            raise Refused(message)
+    if message:
+        warn_in_first_process(message)
 
 
 def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
@@ -275,7 +293,7 @@ def _read_start(config: Config, context: RunContext, resume: Resume) -> tuple[St
 
 
 def _apply_new_hyperparameters(
-    initial: InitialState, stored: StoredRun, comparison: Comparison
+    initial: InitialState, stored: StoredRun, comparison: Comparison, log: Log
 ) -> InitialState:
     """Gives a restored state the injected hyperparameters that have changed since it was saved."""
     if initial.origin != "checkpoint":
@@ -287,8 +305,11 @@ def _apply_new_hyperparameters(
             values |= change.get(HYPERPARAMETERS, {})
     values = coordinator.broadcast_json("hyperparameters", values | comparison.hyperparameters)
     # The user has changed the initial rate, and the reductions so far apply to the new one too.
-    for path in values.keys() & find_rates(initial.state).keys():
-        values[path] *= get_plateau_scale(initial.extra or {})
+    scale = get_plateau_scale(initial.extra or {})
+    if scale != 1:
+        for path in values.keys() & find_rates(initial.state).keys():
+            values[path] *= scale
+            log(f"the plateaus so far lower the new learning rate to {values[path]:.3g}")
     return initial._replace(state=replace_hyperparameters(initial.state, values))
 
 
@@ -302,7 +323,7 @@ def _inherit_best_metric(config: Config, context: RunContext, initial: InitialSt
         experiment = dataclasses.replace(experiment, keep=experiment.keep._replace(best=metric))
     except Refused:  # The experiment no longer has that metric.
         return config
-    context.log(f"{metric} still chooses the best model, as it did before")
+    context.log(f"although keep.best is None now, {metric} still chooses the best model")
     return config._replace(experiment=experiment)
 
 

@@ -75,7 +75,10 @@ def _check_ledger(config: Config, stored: Ledger | None) -> None:
     looser = f"epsilon={privacy.epsilon:g}"
     if total < privacy.epsilon and not follows_file:
         allowed = total
-        looser += f" and total_epsilon={privacy.total_epsilon or privacy.epsilon:g}"
+        # A site that names its own epsilon is not advised to take the larger total of the file.
+        follows_epsilon = "epsilon" in config.agreed_options
+        file_total = privacy.total_epsilon if follows_epsilon else None
+        looser += f" and total_epsilon={file_total or privacy.epsilon:g}"
     if "epsilon" in config.agreed_options and stored.own_epsilon is not None:
         allowed = min(allowed, stored.own_epsilon)
 
@@ -107,6 +110,6 @@ def _check_run(config: Config, folder: Path, stored: Ledger | None) -> None:
 
 def _describe_choice(owner: str, stricter: str, looser: str) -> str:
     return (
-        f"{owner} has been stricter than the consortium file: write {stricter} again, or, if these data "
-        f"may reveal more, {looser}"
+        f"{owner} has been stricter than the consortium file: write {stricter} again to spend no more "
+        f"than that, or, if these data may reveal more, {looser}"
     )

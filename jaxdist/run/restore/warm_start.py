@@ -41,6 +41,7 @@ from jaxdist.worker import AXIS
 
 # The config options that may differ if the new run is to continue at the step of the old one.
 MEMBERSHIP = {"workers", "steps"}
+INIT_STEP = "init_from_step"  # The field of a record.
 ONLY_PARAMETERS = "copied the parameters only, starting at step 0"
 
 
@@ -94,6 +95,31 @@ def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | No
             f"checkpoints of {folder} as soon as it has one"
         )
     return init_from
+
+
+def describe_unused_source(stored: StoredRun, init_from: InitFrom) -> str:
+    """Says that a run has started from something else than `--init-from` names now; empty if it has not."""
+    if init_from.folder is None:
+        return ""
+    origin = "from scratch"
+    if stored.init_from:
+        recorded = paths.folder(stored.init_from)
+        step = stored.record.get(INIT_STEP)
+        if paths.exists(recorded):
+            is_same = recorded.resolve() == init_from.folder.resolve()
+        else:  # Both runs may have moved.
+            is_same = recorded.name == init_from.folder.name
+        if is_same and step == init_from.step:
+            return ""
+        origin = (
+            f"from the last step of {recorded}"
+            if step is None
+            else f"from step {step} of {recorded}"
+        )
+    return (
+        f"this --init-from has no effect, because the run in {stored.folder} has started {origin}: choose "
+        "another folder, write --resume overwrite, or leave --init-from out"
+    )
 
 
 def inherit_state(

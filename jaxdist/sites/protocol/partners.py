@@ -31,7 +31,8 @@ def await_partner(config: ProtocolConfig, log: Log) -> Procedure[None]:
             raise requests.Interrupted(
                 f"a round needs min_sites={config.min_sites}, and no other site came within "
                 f"{now - began:.0f} s, so this one has sent no update: start the others, and this one "
-                "again; to spend its privacy budget alone, write min_sites=1"
+                "again, perhaps with a larger deadline_seconds; to spend its privacy budget alone, write "
+                "min_sites=1"
             )
         if not attempt:
             log(
