@@ -39,7 +39,7 @@ def run(
       resume: auto resumes if there is a checkpoint; must fails if there is none; never fails if there is
         one; overwrite replaces the run in the folder; force continues it with a changed experiment
       init_from: start from the checkpoint of another run, which may have other workers or another algorithm
-      init_config: the config of that run, if it has moved and its model is too large for one host
+      init_config: the config of that run, as for jaxdist eval --config; only a very large model needs it
       arguments: the options of the config
       init_from_step: the step of the checkpoint of --init-from, or best (default: the newest intact one)
 

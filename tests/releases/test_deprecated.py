@@ -26,8 +26,10 @@ FUNCTIONS = (len, min, max, sum)
         for old, new in names.items()
     ],
 )
-def test_an_old_name_is_the_new_one(module, old, new):
+def test_an_old_name_is_the_new_one(module, old, new, monkeypatch):
     namespace = importlib.import_module(module)
+    # The import of an old module by an earlier test has bound its name.
+    monkeypatch.delitem(vars(namespace), old, raising=False)
     with pytest.warns(DeprecationWarning, match=rf"\.{new}$") as caught:
         assert getattr(namespace, old) is getattr(namespace, new)
     assert caught[0].filename == __file__

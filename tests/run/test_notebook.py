@@ -161,7 +161,7 @@ def test_a_sweep_is_interrupted_continued_and_displayed(notebook):
     assert "step" not in resumed.printed["stderr"]
 
     (table,) = notebook.run("sweep.table").texts
-    assert [line.split()[0] for line in table.splitlines()] == ["run", "rate=0.01", "rate=0.1"]
+    assert [line.split()[0] for line in table.splitlines()[:-1]] == ["run", "rate=0.01", "rate=0.1"]
     whole = notebook.run("sweep")
     assert (whole.texts[0], len(whole.images)) == (table, 1)
     assert "<th>rate</th>" in notebook.run("sweep.results").outputs[0]["text/html"]

@@ -6,10 +6,10 @@ from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.utils.result_warnings import warn
 
 REASONS = {
-    RunState.RUNNING: "is still running; wait for its end for the final model",
-    RunState.INTERRUPTED: "was interrupted; resume it for the final model",
-    RunState.FAILED: "has failed; fix the error and resume it for the final model",
-    RunState.DIVERGED: "has diverged after that step",
+    RunState.RUNNING: "it is still running, so wait for its end for the final model",
+    RunState.INTERRUPTED: "it was interrupted, so resume it for the final model",
+    RunState.FAILED: "it has failed, so fix the error and resume it for the final model",
+    RunState.DIVERGED: "it has diverged after that step",
 }
 
 
@@ -20,6 +20,6 @@ def warn_if_unfinished(folder: Path, step: int) -> None:
     if stored.steps is None or stored.ends_at(step) is not False:
         return
     warn(
-        f"the model of {folder} is that of step {step:,} of {stored.steps:,}, because the run "
-        f"{REASONS.get(stored.state, 'has no later intact checkpoint; resume it for the final model')}"
+        f"the model of {folder} is that of step {step:,} of {stored.steps:,}, because the run has no "
+        f"later intact checkpoint; {REASONS.get(stored.state, 'resume it for the final model')}"
     )

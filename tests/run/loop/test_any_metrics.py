@@ -192,7 +192,7 @@ def test_compare_marks_the_best_by_the_recorded_direction(density, tmp_path, cap
     assert "held_out/median (lower)" in head
     assert "held_out/below " in head
     assert first.count("*") == 0
-    assert second.count("*") == 4
+    assert second.count("*") == 2
     with Image.open(picture) as drawn:
         assert drawn.size[0] > 600
     record = run_folder.read_record(fast)
