@@ -126,7 +126,7 @@ def test_seeds_of_different_code_are_not_averaged(tmp_path, capsys, standard_pro
     file.write_text(json.dumps(record))
     with pytest.warns(jd.ResultWarning, match="seed=0: .* module rule_of_a_study has changed"):
         out = swept(2)
-    assert [line.split()[:2] for line in out.splitlines()[-5:-2]] == [
+    assert [line.split()[:2] for line in out.splitlines()[-6:-3]] == [
         ["run", "runs"],
         ["all", "seeds"],
         ["seed=1", "1"],

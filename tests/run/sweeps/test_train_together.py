@@ -174,7 +174,7 @@ def test_runs_end_at_a_target_and_the_first_to_reach_it_leads_the_table(config, 
         assert lengths[:2] == [20, 20]
         assert max(lengths[2:]) < 20
     rows = results_table.table(chosen, tmp_path, until=target).splitlines()
-    assert [row.split()[0] for row in rows] == ["run", "rate=0.1", "rate=0.0001"]
+    assert [row.split()[0] for row in rows[:-1]] == ["run", "rate=0.1", "rate=0.0001"]
 
 
 def test_a_target_that_no_evaluation_has_is_rejected_before_the_first_run(config, tmp_path):
