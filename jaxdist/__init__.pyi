@@ -90,10 +90,10 @@ from .run import options as options
 from .run import writers as writers
 from .run.callback import Callback as Callback
 from .run.early_stopping import early_stopping as early_stopping
-from .run.plateau import Plateau as Plateau
 from .run.entry.script import train as train
 from .run.experiment import Experiment as Experiment
 from .run.export.exported_model import load_model as load_model
+from .run.plateau import Plateau as Plateau
 from .run.predict_scaling import predict_scaling as predict_scaling
 from .run.replay import replay as replay
 from .run.reports.frames import load_history as load_history
