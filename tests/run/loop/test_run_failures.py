@@ -175,7 +175,7 @@ def test_a_disk_that_is_read_only_is_named(tmp_path, shell, disk):
 def test_a_disk_that_is_full_for_a_while_is_no_frozen_process(tmp_path, disk):
     body = f"""
 import os, time
-if step == 15 and os.environ["JAX_PROCESS_ID"] == "1":
+if step == 17 and os.environ["JAX_PROCESS_ID"] == "1":
     with open({str(disk / "fill")!r}, "wb", buffering=0) as fill:
         free = os.statvfs({str(disk)!r})
         fill.write(bytes(free.f_bavail * free.f_frsize))
