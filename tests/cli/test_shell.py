@@ -416,7 +416,7 @@ def test_compare_shows_runs_side_by_side(finished, tmp_path, shell):
     assert shell("train", config, "--rate", 0.01, "--steps", 20, "--workdir", other)[0] == 0
     code, out, err = shell("compare", folder, other, "--output", picture)
     assert code == 0, err
-    head, first, second, _ = out.splitlines()
+    head, first, second, _, _ = out.splitlines()
     assert head.split()[:3] == ["run", "step", "loss"]
     assert first.split()[:2] == [str(folder), "40"]
     assert second.split()[:2] == [str(other), "20"]
