@@ -154,7 +154,7 @@ def test_a_site_below_the_minimum_ends_and_its_resumed_round_can_be_the_last(tmp
 def test_a_site_with_another_outer_step_is_stopped_and_then_takes_over_the_model(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(registration, "digest_formulas", lambda *given: {})
+    monkeypatch.setattr(registration, "digest_formulas", lambda *given, **options: {})
     lines = []
     messages = []
 
