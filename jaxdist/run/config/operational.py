@@ -75,7 +75,7 @@ def read_flags(
     names &= command_line.find_unknown_flags(function, words, program=program)
     own_words = []
     operational_words = []
-    given = set()
+    typed_names = set()
     for flag in flags:
         name = _get_option_name(flag)
         if flag.name not in names:
@@ -84,9 +84,9 @@ def read_flags(
             own_words += _spell_out(flag)
         else:
             operational_words += _spell_out(flag)
-            given.add(name)
+            typed_names.add(name)
     parsed = command_line.read(declare_options, operational_words, program=program).arguments
-    return own_words, {name: value for name, value in parsed.items() if name in given}
+    return own_words, {name: value for name, value in parsed.items() if name in typed_names}
 
 
 def split_keywords(

@@ -189,13 +189,13 @@ def _config(
         result_warnings.report_to(warnings.append),
         data_versions.use_version(data_version) as version,
     ):
-        made = experiment(**own)
-    if not isinstance(made, Experiment):
+        result = experiment(**own)
+    if not isinstance(result, Experiment):
         raise Refused(
-            f"experiment() returned a {type(made).__name__}: expected a jd.Experiment; write def "
+            f"experiment() returned a {type(result).__name__}: expected a jd.Experiment; write def "
             "experiment(*, learning_rate=0.1): return jd.Experiment(...)"
         )
-    config = as_config(operational.apply_options(made, options, parameters))
+    config = as_config(operational.apply_options(result, options, parameters))
     return config._replace(
         keywords={**config.keywords, **as_json(dict(keywords))},
         warnings=tuple(warnings),

@@ -141,8 +141,8 @@ class ProgressLines:
 
     def _tell(self, step: int, more: str = "") -> None:
         rate = f"{self._per_second:.2f} steps a second" if self._per_second else ""
-        known = ", ".join(filter(None, (self._format_metrics(), more, rate)))
-        self._say(f"step {step} of {self._steps}: {known or 'compiled'}")
+        summary = ", ".join(filter(None, (self._format_metrics(), more, rate)))
+        self._say(f"step {step} of {self._steps}: {summary or 'compiled'}")
 
 
 def of_workers(line: MetricsRecord) -> str:
