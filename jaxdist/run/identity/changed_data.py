@@ -39,7 +39,10 @@ def judge_first_batch(
     stream = config.experiment.task.stream
     old_size = old.get(BATCH_SIZE, new[BATCH_SIZE])
     if old_size == new[BATCH_SIZE] and has_unseen_data(config.experiment) and _is_unseeded(stream):
-        description = "the stream has no seed, so its batches are fresh ones at every start"
+        description = (
+            "the stream has no seed, so its batches are fresh ones, and its data cannot be compared with "
+            "those of the run; if you have changed them, train in another folder"
+        )
         # An adapter says so by itself when it continues.
         kind = Kind.UNCOMPARED if getattr(stream, "has_fresh_batches", False) else Kind.RESULT
         return [*others, Difference("unseeded", kind, description, Origin.MACHINE, False)]
