@@ -1,4 +1,4 @@
-"""Measurements of jaxdist; `python -m benchmarks` runs those of docs/benchmarks.md."""
+"""Measurements of jaxdist; `python -m benchmarks` runs those of docs/evidence/benchmarks.md."""
 
 from pathlib import Path
 

@@ -1,8 +1,8 @@
 """Measures the speed of jaxdist: `python -m benchmarks`, or a single benchmark by name.
 
-python -m benchmarks                                  # all but those by request, into docs/benchmarks.md
+python -m benchmarks                                  # all but those by request, with --write
 python -m benchmarks hand_written                     # one, printed
-python -m benchmarks hand_written --write             # and written into docs/benchmarks.md
+python -m benchmarks hand_written --write             # and written into docs/evidence/benchmarks.md
 python -m benchmarks hand_written --batches 32        # one row
 """
 
@@ -34,7 +34,7 @@ BENCHMARKS = (*SELF_CONTAINED, *BY_REQUEST)
 
 
 def run(name: str, words: Sequence[str]) -> None:
-    """Runs a benchmark and prints its results; `--write` also puts them into docs/benchmarks.md."""
+    """Runs a benchmark and prints its results; `--write` also puts them into docs/evidence/benchmarks.md."""
     measure = importlib.import_module(f"benchmarks.{name}").measure  # sets JAX's environment first
     options = [word for word in words if word != "--write"]
     bound = command_line.read(measure, options, program=f"python -m benchmarks {name}")

@@ -12,7 +12,7 @@ lower loss. A pretrained model is tuned with AdamW and `all_reduce`. Sites on a 
 `--recipe fine_tuning` or `--recipe pre_training`.
 
 `--model` needs the extra `pretrained`. A run records `tokens_per_second`, `mfu` and `test/perplexity`, and
-writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and two TPU slices.
+writes `samples/text.txt`. docs/training/language_models.md shows LoRA, two sites, and two TPU slices.
 """
 
 from dataclasses import dataclass
@@ -26,7 +26,8 @@ from optax.contrib import MuonDimensionNumbers
 
 import jaxdist as jd
 
-# The settings for slow links that docs/benchmarks.md measures. `choose_learning_rate` has their rates.
+# The settings for slow links that docs/evidence/benchmarks.md measures. `choose_learning_rate` has their
+# rates.
 RECIPES = {
     "fine_tuning": {
         "lora": 8,

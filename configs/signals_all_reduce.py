@@ -6,7 +6,7 @@ The data set is MNIST-1D (Greydanus and Kobak, arXiv:2011.14439). It needs the p
 `pip install 'jaxdist[mnist1d]'`.
 
 The training recipe is that of the authors, except that a step has 104 signals instead of 100, each epoch is
-shuffled again, and Flax initializes the parameters. docs/published.md compares the accuracy of each
+shuffled again, and Flax initializes the parameters. docs/evidence/published.md compares the accuracy of each
 `--model` with the published one.
 """
 

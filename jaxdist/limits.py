@@ -1,4 +1,4 @@
-"""The limits on the size of inputs and options, which are far above real use and listed in docs/limits.md."""
+"""The limits on the size of inputs and options, which are far above real use (docs/reference/limits.md)."""
 
 import json
 import os
@@ -77,12 +77,13 @@ def check(limit: Limit, count: int, subject: object) -> None:
 
     >>> check(WORKERS, 10**7, "the topology")
     Traceback (most recent call last):
-    jaxdist.Refused: the topology has 10,000,000 workers, and the limit is 65,536; see docs/limits.md
+    jaxdist.Refused: the topology has 10,000,000 workers, and the limit is 65,536; see ...
     """
     if count > limit.most and not are_lifted():
         amount = f"{count:,}" if count < 10**18 else "more than 10**18"
         raise Refused(
-            f"{subject} has {amount} {limit.unit}, and the limit is {limit.most:,}; see docs/limits.md"
+            f"{subject} has {amount} {limit.unit}, and the limit is {limit.most:,}; "
+            "see docs/reference/limits.md"
         )
 
 
@@ -113,7 +114,7 @@ def parsed_json(
 
     >>> parsed_json("[" * 101 + "]" * 101, "a.json")
     Traceback (most recent call last):
-    jaxdist.Refused: a.json has more than 100 levels of nesting, which is the limit; see docs/limits.md
+    jaxdist.Refused: a.json has more than 100 levels of nesting, which is the limit; see ...
     """
     try:
         value = json.loads(text, object_hook=hook)
@@ -136,5 +137,6 @@ def check_nesting(value: Any, name: object) -> None:
 def too_deep(name: object) -> Refused:
     """The error for JSON that is nested too deeply."""
     return Refused(
-        f"{name} has more than {JSON_DEPTH.most} {JSON_DEPTH.unit}, which is the limit; see docs/limits.md"
+        f"{name} has more than {JSON_DEPTH.most} {JSON_DEPTH.unit}, which is the limit; "
+        "see docs/reference/limits.md"
     )

@@ -14,7 +14,7 @@ Everything else is the model's: bytes from the parameters, links from `jaxdist.s
    of ImageNet on 32 nodes and 10 Gb/s Ethernet take SGP 1.6 hours and AllReduce-SGD "over 5"; 256 images a
    node, by its `job_scripts/submit_SGP_ETH.sh`.
 
-    python -m benchmarks.plan_against_published > docs/plan.md
+    python -m benchmarks.plan_against_published > docs/scale/plan.md
 """
 
 import numpy as np
@@ -37,8 +37,8 @@ TENSORFLOW = {
     "ResNet-50": (25.6e6, 8 * 64, (378, 751, 1388, 2744)),
     "ResNet-152": (60.4e6, 8 * 32, (146, 291, 565, 981)),
 }
-# Of docs/studies.md, "Killed processes": seconds of a run without kills, and with eight. It saves 180
-# times, and the next step comes 2.43 s after a kill.
+# Of docs/evidence/studies.md, "Killed processes": seconds of a run without kills, and with eight. It saves
+# 180 times, and the next step comes 2.43 s after a kill.
 KILLED = ((38, 68), (40, 63))
 
 INTRODUCTION = """# Predicting step times
@@ -57,8 +57,8 @@ jaxdist plan configs/gpt_sharded.py --size 1B --fsdp 8 --target v5e:16x16 --work
 | `a100:4` | a host with four GPUs: `a100` (80 GB), `a100-40gb`, `l4`, `l40s`, `h100`, `h200`, `b200` |
 | `'h100:8*4'` or `h100:32`, `'v5e:4x4*2'` | four hosts, or two slices |
 
-More workers use more slices or hosts. [chips.py](../jaxdist/plan/chips.py) has the figures of each chip and
-their sources. Each GPU has its own link to other hosts: InfiniBand, or 100 Gb/s Ethernet for the L40S.
+More workers use more slices or hosts. [chips.py](../../jaxdist/plan/chips.py) has the figures of each chip
+and their sources. Each GPU has its own link to other hosts: InfiniBand, or 100 Gb/s Ethernet for the L40S.
 Eight L4 share one such link. A TPU7x chip is two devices, and counts as two chips.
 
 `plan` and `inspect` need only the shapes of a pretrained language model, and do not download its weights.
@@ -214,7 +214,7 @@ The second table compares absolute figures.
 | TFLOP/s of a v5e chip in MaxText | 99 to 120 | {assumed:.0f} |
 | how much longer a step of all-reduce SGD takes than one of stochastic gradient push, on 32 nodes at \
 10 Gb/s | at least {published:.2f} s | {predicted:.2f} s |
-| the duration of two [runs with killed processes](studies.md#killed-processes) | {walls} s | {expected} s |
+| the duration of two [killed runs](../evidence/studies.md#killed-processes) | {walls} s | {expected} s |
 
 - The predicted speed of a chip is {predict.UTILISATION:.0%} of its peak rate. Set `--utilisation` to the \
 value of your model.

@@ -13,7 +13,7 @@ little less. Step sizes are a grid of factors 2^(1/2), refined around the best; 
 
     python -m benchmarks.relaysgd_quadratics
 
-docs/published.md has the results, and those on the authors' own draw.
+docs/evidence/published.md has the results, and those on the authors' own draw.
 """
 
 import argparse

@@ -50,12 +50,12 @@ GAPS = {
     "detection": (
         "The gap of DiLoCo comes from the local steps and the outer momentum. `federated` also resets "
         "Adam's moments in every round. Gossip needs [lazy "
-        "weights](../docs/gossip.md#momentum-and-lazy-weights)."
+        "weights](../docs/algorithms/gossip.md#momentum-and-lazy-weights)."
     ),
     "gpt": (
         "DiLoCo is behind because of the local steps, and because each worker's Adam sees only its own "
         "small batch. A longer run with a shorter period [comes close to data "
-        "parallelism](../docs/benchmarks.md#less-communication)."
+        "parallelism](../docs/evidence/benchmarks.md#less-communication)."
     ),
     "translation": (
         "`federated` stays far behind because it resets Adam's moments in every round."

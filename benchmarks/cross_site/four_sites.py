@@ -240,6 +240,8 @@ def measure(
     sizes = (SMALL, small_seeds), (LARGE, large_seeds)
     results = [compare(size, seeds, megabits, folder) for size, seeds in sizes if seeds]
     draw(results[-1], megabits, plot)
-    image = f"![Test loss against the time on a link of {megabits:g} Mbit/s](results/{plot.name})"
+    image = (
+        f"![Test loss against the time on a link of {megabits:g} Mbit/s](../results/{plot.name})"
+    )
     about = f"The corpus is that of Python {platform.python_version()}."
     return "\n\n".join([image, *map(table, reversed(results)), about])

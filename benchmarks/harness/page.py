@@ -1,4 +1,4 @@
-"""Writes the results of a benchmark into docs/benchmarks.md, with their command, date and machine.
+"""Writes the results of a benchmark into docs/evidence/benchmarks.md, with their command, date and machine.
 
 The conclusions and descriptions on that page are not generated. Only what stands between the two comments of
 a benchmark is replaced.
@@ -12,7 +12,7 @@ import jax
 
 from jaxdist.errors import Refused
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/evidence/benchmarks.md"
 BEGIN, END = "<!-- measured: {} -->\n", "<!-- end of measured -->"
 
 
@@ -41,5 +41,5 @@ def replaced(page: str, name: str, results: str) -> str:
 
 
 def write(name: str, results: str) -> None:
-    """Writes the results of a benchmark into docs/benchmarks.md."""
+    """Writes the results of a benchmark into docs/evidence/benchmarks.md."""
     PAGE.write_text(replaced(PAGE.read_text("utf-8"), name, results), "utf-8")

@@ -1,1 +1,1 @@
-"""Repeats published experiments with jaxdist, one source a file; docs/published.md has the results."""
+"""Repeats published experiments, one source a file; docs/evidence/published.md has the results."""

@@ -13,7 +13,7 @@ Pfisterer and Detrano; CC BY 4.0), from archive.ics.uci.edu/ml/machine-learning-
 tcga: FOLDER is `flamby/datasets/fed_tcga_brca` in a clone of FLamby. The data are from The Cancer Genome
 Atlas; read their terms of use in the README of that folder first.
 
-docs/published.md has the results.
+docs/evidence/published.md has the results.
 """
 
 import argparse

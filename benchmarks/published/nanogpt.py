@@ -4,7 +4,7 @@
 
 The settings are those of the command with `--device=cpu` in the README of github.com/karpathy/nanoGPT, which
 reports a loss of 1.88. FOLDER has `input.txt`, Andrej Karpathy's excerpt of Shakespeare: it is
-`data/tinyshakespeare` in a clone of github.com/karpathy/char-rnn. docs/published.md has the results.
+`data/tinyshakespeare` in a clone of github.com/karpathy/char-rnn. docs/evidence/published.md has the results.
 """
 
 import argparse

@@ -7,8 +7,8 @@ The settings and the published accuracies are those of `baselines/niid_bench` in
 Aashish Kolluri, which follows Li et al., Federated Learning on Non-IID Data Silos, arXiv:2102.02079.
 
 FOLDER has the four files `*-ubyte.gz` of Fashion-MNIST (Xiao, Rasul and Vollgraf, Zalando Research). Debian's
-package `dataset-fashion-mnist` puts them into /usr/share/datasets/fashion-mnist. docs/published.md has the
-results.
+package `dataset-fashion-mnist` puts them into /usr/share/datasets/fashion-mnist. docs/evidence/published.md
+has the results.
 """
 
 import argparse

@@ -8,7 +8,7 @@ numbers are the outputs of two notebooks in `paper-figures/` of github.com/epfml
 32 workers minimize the mean of |A_i x - b_i|^2 in 10 dimensions without noise, and we count the steps until
 the mean of their parameters is within 1e-6 of the minimum. The authors draw A and b with PyTorch from the
 seed 0; this file draws the same numbers with NumPy. `benchmarks.relaysgd_quadratics` tunes the learning
-rates on other draws instead. docs/published.md has the results.
+rates on other draws instead. docs/evidence/published.md has the results.
 """
 
 import argparse

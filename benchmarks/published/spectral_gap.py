@@ -6,7 +6,7 @@ Vogels, Hendrikx and Jaggi, Beyond spectral gap: The role of the topology in dec
 The formula is from `random_isotropic_quadratics.py` in github.com/epfml/topology-in-decentralized-learning.
 
 In each step a worker draws d from N(0, I), takes an SGD step on (d'x)^2 / 2, and averages with its neighbors.
-The rate r is defined by E|x(t)|^2 = (1 - r)^t |x(0)|^2. docs/published.md has the results.
+The rate r is defined by E|x(t)|^2 = (1 - r)^t |x(0)|^2. docs/evidence/published.md has the results.
 """
 
 import argparse

@@ -5,7 +5,7 @@
 An MLP on scikit-learn's digits, 8 images per worker and step, until test accuracy 0.97. The predicted order
 comes from MNIST-1D alone; `ERROR` in jaxdist/plan/advise.py comes from these runs. A gradient takes one
 simulated millisecond. Both orders have the same seconds per step, so this tests the steps only.
-docs/studies.md has the results.
+docs/evidence/studies.md has the results.
 """
 
 import itertools

@@ -6,56 +6,57 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-# What stands in the side bar below which heading. A page has its own title, or one that is shorter.
+# The headings and pages of the side bar and of docs/README.md. Each heading has a folder in docs/.
+# A page has its own title, or one that is shorter.
 HEADINGS = {
     "Start": {
-        "docs/installation": "",
-        "docs/tutorial": "Tutorial",
-        "docs/concepts": "",
-        "docs/flax_walkthrough": "Move a Flax script",
-        "docs/paper_walkthrough": "Compare algorithms for a paper",
-        "docs/csv_walkthrough": "From a CSV to predictions",
+        "docs/start/installation": "",
+        "docs/start/tutorial": "Tutorial",
+        "docs/start/concepts": "",
+        "docs/start/flax_walkthrough": "Move a Flax script",
+        "docs/start/paper_walkthrough": "Compare algorithms for a paper",
+        "docs/start/csv_walkthrough": "From a CSV to predictions",
         "examples/README": "",
     },
     "Training": {
-        "docs/models": "",
-        "docs/several_networks": "",
-        "docs/own_loop": "",
-        "docs/data": "",
-        "docs/evaluation": "",
-        "docs/checkpointing": "",
-        "docs/fine_tuning": "",
-        "docs/language_models": "",
-        "docs/text_data": "",
-        "docs/configs_and_sweeps": "",
-        "docs/comparing": "Comparing runs",
-        "docs/tasks": "",
-        "docs/debugging": "",
+        "docs/training/models": "",
+        "docs/training/several_networks": "",
+        "docs/training/own_loop": "",
+        "docs/training/data": "",
+        "docs/training/evaluation": "",
+        "docs/training/checkpointing": "",
+        "docs/training/fine_tuning": "",
+        "docs/training/language_models": "",
+        "docs/training/text_data": "",
+        "docs/training/configs_and_sweeps": "",
+        "docs/training/comparing": "Comparing runs",
+        "docs/training/tasks": "",
+        "docs/training/debugging": "",
     },
     "Algorithms": {
-        "docs/choosing": "",
-        "docs/local_sgd": "",
-        "docs/federated": "",
-        "docs/gossip": "",
-        "docs/compression": "",
-        "docs/simulation": "",
-        "docs/custom_algorithms": "",
+        "docs/algorithms/choosing": "",
+        "docs/algorithms/local_sgd": "",
+        "docs/algorithms/federated": "",
+        "docs/algorithms/gossip": "",
+        "docs/algorithms/compression": "",
+        "docs/algorithms/simulation": "",
+        "docs/algorithms/custom_algorithms": "",
     },
     "Scale": {
-        "docs/sharding": "",
-        "docs/overlap": "",
-        "docs/plan": "Predicting step times",
-        "docs/multi_host": "Multi-GPU and multi-host",
-        "docs/streaming": "",
+        "docs/scale/sharding": "",
+        "docs/scale/overlap": "",
+        "docs/scale/plan": "Predicting step times",
+        "docs/scale/multi_host": "Multi-GPU and multi-host",
+        "docs/scale/streaming": "",
     },
     "Sites": {
-        "docs/two_sites": "",
-        "docs/slow_links": "",
-        "docs/site_in_your_loop": "An existing script as a site",
-        "docs/table_sites": "",
-        "docs/consortium": "",
-        "docs/changing_sites": "",
-        "docs/differential_privacy": "",
+        "docs/sites/two_sites": "",
+        "docs/sites/slow_links": "",
+        "docs/sites/site_in_your_loop": "An existing script as a site",
+        "docs/sites/table_sites": "",
+        "docs/sites/consortium": "",
+        "docs/sites/changing_sites": "",
+        "docs/sites/differential_privacy": "",
     },
     "Reference": {
         "docs/reference/api": "",
@@ -63,34 +64,34 @@ HEADINGS = {
         "docs/reference/algorithms": "",
         "docs/reference/configs": "",
         "docs/reference/run_folder": "",
-        "docs/model_reference": "",
-        "docs/data_reference": "",
-        "docs/language_model_reference": "",
-        "docs/sharding_reference": "",
-        "docs/results_reference": "",
-        "docs/multi_host_reference": "",
-        "docs/site_security": "",
-        "docs/site_reference": "",
-        "docs/privacy_reference": "",
-        "docs/resuming": "",
-        "docs/combining": "",
-        "docs/migrating": "Migrating",
-        "docs/troubleshooting": "",
-        "docs/upgrading_jax": "",
-        "docs/limits": "",
+        "docs/reference/model_reference": "",
+        "docs/reference/data_reference": "",
+        "docs/reference/language_model_reference": "",
+        "docs/reference/sharding_reference": "",
+        "docs/reference/results_reference": "",
+        "docs/reference/multi_host_reference": "",
+        "docs/reference/site_security": "",
+        "docs/reference/site_reference": "",
+        "docs/reference/privacy_reference": "",
+        "docs/reference/resuming": "",
+        "docs/reference/combining": "",
+        "docs/reference/migrating": "Migrating",
+        "docs/reference/troubleshooting": "",
+        "docs/reference/upgrading_jax": "",
+        "docs/reference/limits": "",
         "docs/reference/environment": "",
         "docs/reference/exit_codes": "",
         "docs/reference/extras": "",
     },
     "Evidence": {
-        "docs/benchmarks": "Benchmarks",
-        "docs/studies": "Studies",
-        "docs/published": "",
+        "docs/evidence/benchmarks": "Benchmarks",
+        "docs/evidence/studies": "Studies",
+        "docs/evidence/published": "",
         "configs/README": "Results of the configs",
     },
     "Project": {
-        "docs/engine": "",
-        "docs/decisions": "",
+        "docs/project/engine": "",
+        "docs/project/decisions": "",
         "CONTRIBUTING": "",
         "CHANGELOG": "",
     },
@@ -100,6 +101,18 @@ BELOW = {
     "docs/reference/api": ["docs/reference/api/*"],
     "examples/README": ["examples/*"],
 }
+
+
+def list_pages(root: Path) -> str:
+    """A page for docs/ that links to all pages of the side bar."""
+    lines = ["# Documentation"]
+    for heading, pages in HEADINGS.items():
+        lines += ["", f"## {heading}", ""]
+        for page in pages:
+            path = root / f"{page}.md"
+            title = path.read_text("utf-8").splitlines()[0].removeprefix("# ")
+            lines.append(f"- [{title}]({os.path.relpath(path, root / 'docs')})")
+    return "\n".join(lines)
 
 
 def with_another_page(folder: Path) -> list[Path]:
@@ -123,6 +136,7 @@ def add(app, docname: str, source: list[str]) -> None:
     for path in with_another_page(Path(app.srcdir, "examples")):
         text = re.sub(rf"\]\(((?:[\w./]+/)?{path.name})\)", r"](path:\1)", text)
     if docname == app.config.root_doc:
+        text += toctree(["All pages </docs/README>"])
         for heading, pages in HEADINGS.items():
             titled = (
                 f"{title} </{page}>" if title else f"/{page}" for page, title in pages.items()

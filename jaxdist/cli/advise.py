@@ -10,7 +10,7 @@ from jaxdist.cli import accelerators, printing
 SLOW_BYTES_PER_SECOND = 100e6 / 8
 RECIPES = (
     "this ranking is by the time to a modest accuracy; for the final loss, start from --recipe fine_tuning "
-    "or --recipe pre_training of configs/language_model.py (docs/slow_links.md)"
+    "or --recipe pre_training of configs/language_model.py (docs/sites/slow_links.md)"
 )
 
 
@@ -101,7 +101,8 @@ def run(
     printing.row("network", f"{link.network.bytes_per_second / 1e9:g} GB/s, {link.network.source}")
     printing.row("steps", advise.described(split, workers))
     printing.row(
-        "error", f"up to {advise.ERROR} times; see docs/choosing.md in the jaxdist repository"
+        "error",
+        f"up to {advise.ERROR} times; see docs/algorithms/choosing.md in the jaxdist repository",
     )
 
 

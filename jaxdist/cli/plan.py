@@ -125,7 +125,7 @@ def _warn_of_omissions(experiment: "Experiment") -> None:
     if experiment.joint is not None:
         print(
             "jaxdist: warning: plan does not model jd.Joint, so its hosts and its communication are wrong "
-            "for sites; plan one site without joint, and see docs/slow_links.md for the exchange",
+            "for sites; plan one site without joint, and see docs/sites/slow_links.md for the exchange",
             file=sys.stderr,
         )
     if experiment.privacy is not None:
@@ -197,7 +197,7 @@ def _show(config: str, scaling: "Scaling", jobs: "Sequence[Job]", store_bandwidt
         "memory of a host", f"{job.size(host.memory_bytes)}, {host.chips} chips ({host.source})"
     )
     printing.row("storage", f"{job.size(store_bandwidth)}/s for all hosts (--store-bandwidth)")
-    printing.row("cost model", "see docs/plan.md for its assumptions and errors")
+    printing.row("cost model", "see docs/scale/plan.md for its assumptions and errors")
 
 
 def _show_goodput(

@@ -82,7 +82,7 @@ def memory_explained() -> Iterator[None]:
             f"out of device memory: {str(error).splitlines()[0][:200]}; jaxdist inspect CONFIG shows the "
             "memory of a step. Use a smaller batch or jd.execute(accumulate=...), use jax.checkpoint on "
             "layers of the model, or shard each worker over several devices with a mesh axis fsdp "
-            "(docs/sharding.md)"
+            "(docs/scale/sharding.md)"
         ) from error
 
 

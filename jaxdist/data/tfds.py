@@ -132,7 +132,7 @@ def stream(
     data_dir: str | os.PathLike[str] | None = None,
     open_shards: int | None = None,
 ) -> Any:
-    """Streams a large split of TFRecord or ArrayRecord files, also from a bucket; see docs/streaming.md.
+    """Streams a large split of TFRecord or ArrayRecord files, also from a bucket (docs/scale/streaming.md).
 
     A host fetches only the shards of its own examples, into a cache of limited size. Each example comes once
     in an epoch, and the batches depend only on the arguments and the step.

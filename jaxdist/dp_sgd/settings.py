@@ -24,7 +24,7 @@ class DPSGD:
     noise is calibrated so that all steps of the experiment together spend `epsilon`. Samples and noise come
     from a secret that is new at each start and is never stored, so no two runs give the same model.
 
-    It needs the extra `privacy`. docs/differential_privacy.md says what is protected, and what is not.
+    It needs the extra `privacy`. docs/sites/differential_privacy.md says what is protected, and what is not.
 
     Args:
       epsilon: what this training may spend. Smaller values are more private; 1 to 8 are common.

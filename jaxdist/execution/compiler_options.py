@@ -1,7 +1,7 @@
 """Chooses the options with which XLA compiles a training step, and gives them to its `jax.jit`.
 
-The defaults let GPUs compute while they communicate; docs/overlap.md has their effect. They are separate
-options and not the optimization level O1, because XLA lets no flag switch off a pass of that level.
+The defaults let GPUs compute while they communicate; docs/scale/overlap.md has their effect. They are
+separate options and not the optimization level O1, because XLA lets no flag switch off a pass of that level.
 """
 
 import contextlib

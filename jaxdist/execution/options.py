@@ -40,7 +40,7 @@ class Execution(NamedTuple):
         different from step to step (a fragment in turn, a time-varying graph). An accelerator then computes
         the gradient while the message is in flight. The results are the same; compile time grows with the
         number of variants. No effect if the message depends on the gradient. On GPUs a model that scans over
-        its layers needs it even if all steps are alike; see docs/overlap.md.
+        its layers needs it even if all steps are alike; see docs/scale/overlap.md.
       clock: simulated compute times, reported in `metrics["simulated_seconds"]` (see `jd.timed`). Algorithms
         that take a clock themselves always report it.
       network: simulated cost of messages in seconds; needs a clock.

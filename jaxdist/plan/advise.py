@@ -5,7 +5,8 @@ The time of an algorithm is the product of two factors:
     seconds of a step    predicted from the network and the bytes that the algorithm declares
     steps to a target    measured by configs/studies/steps_to_target.py, relative to all_reduce
 
-The steps were measured with one small model. docs/choosing.md reports how well they transfer to others.
+The steps were measured with one small model. docs/algorithms/choosing.md reports how well they transfer to
+others.
 """
 
 import json
@@ -31,7 +32,8 @@ TABLE = Path(__file__).with_name("steps_to_target.json")
 BASELINE = "all_reduce"
 # Both compute the same steps; only the first is measured.
 SAME_STEPS = {"sharded_all_reduce": BASELINE}
-# The largest ratio between the relative step counts of two tasks with similar data (docs/choosing.md).
+# The largest ratio between the relative step counts of two tasks with similar data
+# (docs/algorithms/choosing.md).
 ERROR = 1.4
 FARTHEST = 4  # advice is given for up to this many times the largest measured number of workers
 

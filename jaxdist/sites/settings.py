@@ -111,7 +111,7 @@ class Joint:
         file that `JAXDIST_SIGNING_KEY_FILE` names, if that is set. It needs the extra `sealed`.
       members_file: the file with the public keys of all sites, of which each has a copy. None means the file
         that `JAXDIST_MEMBERS_FILE` names, or no signatures if that is not set. It may be a consortium file
-        (docs/consortium.md), whose limits on privacy then hold.
+        (docs/sites/consortium.md), whose limits on privacy then hold.
       continue_from: the workdir that this site had in an earlier training, which this one continues in a new
         shared folder and workdir. The members, keys, period, delay and compressor may differ. A site that is
         new leaves it out, and gets the model from the others.

@@ -1,7 +1,7 @@
 """Replaces an attribute of another library for the duration of a block.
 
 Blocks may overlap in any order and in any threads. When the last one ends, the owner is as it was before.
-docs/upgrading_jax.md lists what is patched.
+docs/reference/upgrading_jax.md lists what is patched.
 """
 
 import contextlib

@@ -297,7 +297,7 @@ def test_worker_dropouts_are_rejected_and_lost_messages_change_nothing():
 def test_the_page_of_bytes_is_what_the_benchmark_prints(standard_promotion, capsys):
     root = pathlib.Path(__file__).parents[2]
     runpy.run_path(str(root / "benchmarks/memory_use/sharding.py"), run_name="__main__")
-    page = (root / "docs" / "studies.md").read_text()
+    page = (root / "docs/evidence/studies.md").read_text()
     page = page.split("\n## Memory per device\n")[1].split("\n## ")[0]
     # The state is exact; the compiler's temporaries may be other ones in another version.
     printed = capsys.readouterr().out

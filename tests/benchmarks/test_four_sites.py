@@ -53,7 +53,7 @@ def test_runs_of_the_same_new_seed_are_compared_and_none_is_repeated(tmp_path, m
 def test_the_guide_has_the_options_of_the_benchmark(tmp_path, monkeypatch, standard_promotion):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "corpus.txt").write_text(str(list(range(5000))))
-    guide = (four_sites.ROOT / "docs" / "slow_links.md").read_text("utf-8").replace("\\\n", "")
+    guide = (four_sites.ROOT / "docs/sites/slow_links.md").read_text("utf-8").replace("\\\n", "")
     command = re.search(r"(?m)^jaxdist train \S+ (--recipe pre_training .*)", guide)[1]
     words = re.sub(r"s3://|--workdir \S+", "", command).split()
     config = config_file.read(str(site_tuning.CONFIG), words)

@@ -1,4 +1,4 @@
-"""A benchmark replaces its own results in docs/benchmarks.md, and nothing else."""
+"""A benchmark replaces its own results in docs/evidence/benchmarks.md, and nothing else."""
 
 import doctest
 import re

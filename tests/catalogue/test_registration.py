@@ -15,7 +15,7 @@ import jaxdist as jd
 ROOT = Path(__file__).resolve().parents[2]
 STUB = (ROOT / "jaxdist" / "__init__.pyi").read_text("utf-8")
 # Where many are named for people to read: a command prints the tables.
-PRINTED = {"docs/benchmarks.md", "docs/studies.md"}
+PRINTED = {"docs/evidence/benchmarks.md", "docs/evidence/studies.md"}
 # It has the arguments of each method; test_comparison.py holds it to the catalogue.
 STUDY = "configs/studies/all_methods.py"
 PLACES = (

@@ -12,7 +12,7 @@ import scaling
 from cases import essential_if
 from support import scaling_cases
 
-# The cases that cannot scale. They warn with the size, and docs/sharding_reference.md lists them.
+# The cases that cannot scale. They warn with the size, and docs/reference/sharding_reference.md lists them.
 WHOLE = {"random_k: all_reduce", "random_k: feedback"}
 
 

@@ -207,7 +207,7 @@ def test_the_page_of_errors_is_what_the_benchmark_prints(capsys):
     runpy.run_path(
         str(ROOT / "benchmarks/accelerators/plan_against_published.py"), run_name="__main__"
     )
-    assert capsys.readouterr().out == (ROOT / "docs" / "plan.md").read_text()
+    assert capsys.readouterr().out == (ROOT / "docs/scale/plan.md").read_text()
 
 
 @pytest.mark.parametrize(

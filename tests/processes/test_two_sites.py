@@ -1,4 +1,4 @@
-"""The config of docs/two_sites.md trains one model from two files."""
+"""The config of docs/sites/two_sites.md trains one model from two files."""
 
 import json
 import re
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 def test_two_sites_end_with_one_model_that_knows_the_digits_of_both(tmp_path):
     config, (x, label) = tmp_path / "sites.py", load_digits(return_X_y=True)
     config.write_text(
-        re.findall(r"```python\n(.*?)```", (ROOT / "docs/two_sites.md").read_text(), re.S)[0]
+        re.findall(r"```python\n(.*?)```", (ROOT / "docs/sites/two_sites.md").read_text(), re.S)[0]
     )
     x, jobs = np.float32(x / 16), []
     for job, rows in enumerate([label < 5, label >= 5]):

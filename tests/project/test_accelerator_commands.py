@@ -9,6 +9,7 @@ import shlex
 import subprocess
 import sys
 
+import generate
 import pytest
 import runs
 from stand_ins import small_llama
@@ -18,7 +19,8 @@ import jaxdist as jd
 from jaxdist.processes.supervise.schedulers.job import option
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
-PAGES = [runs.ROOT / "README.md", *sorted((runs.ROOT / "docs").glob("*.md"))]
+MANUAL = {*(runs.ROOT / "docs").rglob("*.md")} - generate.find_generated(generate.FOLDER)
+PAGES = [runs.ROOT / "README.md", *sorted(MANUAL)]
 FOR_ACCELERATORS = r"--target (?!cpu)\w+:|--bfloat16|--fsdp|--gpus-per-node|--topology \d"
 NOT_OF_CONFIGS = r" --(target|workdir|picture) \S+| --check"
 

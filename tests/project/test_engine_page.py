@@ -1,11 +1,11 @@
-"""docs/engine.md: its program prints what it says, and the files that it names exist."""
+"""docs/project/engine.md: its program prints what it says, and the files that it names exist."""
 
 import re
 
 import pytest
 from support.source_tree import ROOT
 
-PAGE = (ROOT / "docs" / "engine.md").read_text("utf-8")
+PAGE = (ROOT / "docs/project/engine.md").read_text("utf-8")
 
 
 @pytest.mark.medium

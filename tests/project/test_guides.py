@@ -31,40 +31,44 @@ import contents
 
 PARTS = ("Start", "Training", "Algorithms", "Scale", "Sites")
 # The first two have tests of their own, and the others are indexes and tables that programs print.
-OTHERS = {"docs/tutorial", "docs/consortium", "examples/README", "docs/plan"}
+OTHERS = {"docs/start/tutorial", "docs/sites/consortium", "examples/README", "docs/scale/plan"}
 GUIDES = [page for part in PARTS for page in contents.HEADINGS[part] if page not in OTHERS]
-GUIDES += ["docs/migrating", "docs/combining", "docs/limits"]  # Reference pages with programs.
+GUIDES += [
+    "docs/reference/migrating",
+    "docs/reference/combining",
+    "docs/reference/limits",
+]  # Reference pages with programs.
 # tests/processes/test_two_sites.py and tests/tasks/tables/test_table_sites.py run the configs of these.
-OF_TWO_SITES = {"docs/two_sites", "docs/table_sites"}
+OF_TWO_SITES = {"docs/sites/two_sites", "docs/sites/table_sites"}
 
 # What people search for: the page that answers, and code in it that the test below runs.
 RECIPES = {
-    "federated learning": ("federated", "jd.federated("),
-    "non-IID": ("data", "split.dirichlet("),
-    "differential privacy": ("federated", "jd.privacy.gaussian_noise("),
-    "Byzantine": ("federated", "jd.byzantine("),
-    "mixed precision": ("models", "compute_dtype=jnp.bfloat16"),
-    "gradient accumulation": ("models", "accumulate="),
-    "gradient clipping": ("models", "clip_by_global_norm("),
-    "ZeRO": ("sharding", "jd.sharded_all_reduce("),
-    "FSDP": ("sharding", '("worker", "fsdp")'),
-    "tensor parallelism": ("sharding", '("worker", "model")'),
-    "activation checkpointing": ("sharding", "jax.checkpoint("),
-    "remat": ("sharding", "jax.checkpoint("),
-    "out of memory": ("debugging", "temporary_bytes"),
-    "LoRA": ("fine_tuning", "lora.init("),
-    "quantization": ("compression", "jd.compress.int8("),
-    "error feedback": ("compression", "jd.compress.error_feedback("),
-    "checkpointing": ("checkpointing", "jd.checkpoint.save("),
-    "fault tolerance": ("checkpointing", "jd.checkpoint.restore("),
-    "preemption": ("multi_host", "signal.SIGTERM"),
-    "straggler": ("simulation", "jd.clock.speeds("),
-    "multi-GPU": ("multi_host", "trainer.mesh.size"),
-    "multi-host": ("multi_host", "jaxdist launch"),
-    "logging": ("evaluation", "jd.writers.Writer("),
-    "TensorBoard": ("evaluation", "jd.writers.tensorboard("),
-    "early stopping": ("evaluation", "jd.early_stopping("),
-    "data loader": ("data", "jd.data.from_grain("),
+    "federated learning": ("algorithms/federated", "jd.federated("),
+    "non-IID": ("training/data", "split.dirichlet("),
+    "differential privacy": ("algorithms/federated", "jd.privacy.gaussian_noise("),
+    "Byzantine": ("algorithms/federated", "jd.byzantine("),
+    "mixed precision": ("training/models", "compute_dtype=jnp.bfloat16"),
+    "gradient accumulation": ("training/models", "accumulate="),
+    "gradient clipping": ("training/models", "clip_by_global_norm("),
+    "ZeRO": ("scale/sharding", "jd.sharded_all_reduce("),
+    "FSDP": ("scale/sharding", '("worker", "fsdp")'),
+    "tensor parallelism": ("scale/sharding", '("worker", "model")'),
+    "activation checkpointing": ("scale/sharding", "jax.checkpoint("),
+    "remat": ("scale/sharding", "jax.checkpoint("),
+    "out of memory": ("training/debugging", "temporary_bytes"),
+    "LoRA": ("training/fine_tuning", "lora.init("),
+    "quantization": ("algorithms/compression", "jd.compress.int8("),
+    "error feedback": ("algorithms/compression", "jd.compress.error_feedback("),
+    "checkpointing": ("training/checkpointing", "jd.checkpoint.save("),
+    "fault tolerance": ("training/checkpointing", "jd.checkpoint.restore("),
+    "preemption": ("scale/multi_host", "signal.SIGTERM"),
+    "straggler": ("algorithms/simulation", "jd.clock.speeds("),
+    "multi-GPU": ("scale/multi_host", "trainer.mesh.size"),
+    "multi-host": ("scale/multi_host", "jaxdist launch"),
+    "logging": ("training/evaluation", "jd.writers.Writer("),
+    "TensorBoard": ("training/evaluation", "jd.writers.tensorboard("),
+    "early stopping": ("training/evaluation", "jd.early_stopping("),
+    "data loader": ("training/data", "jd.data.from_grain("),
 }
 
 
@@ -132,7 +136,7 @@ def options_of(command: str, capsys) -> str:
 
 @pytest.mark.medium
 def test_the_commands_on_the_pages_have_their_options(capsys):
-    pages = ["README", "docs/tutorial", "examples/README", "examples/tpu_vm", *GUIDES]
+    pages = ["README", "docs/start/tutorial", "examples/README", "examples/tpu_vm", *GUIDES]
     helps = {command: options_of(command, capsys) for command in main.COMMANDS}
     unknown = []
     for page in pages:

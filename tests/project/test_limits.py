@@ -23,7 +23,7 @@ DEEP = "[" * 100_000 + "]" * 100_000
 
 
 def test_the_page_has_every_limit():
-    page = (runs.ROOT / "docs/limits.md").read_text()
+    page = (runs.ROOT / "docs/reference/limits.md").read_text()
     for limit in (x for x in vars(limits).values() if isinstance(x, limits.Limit)):
         forms = (
             f" {limit.most:,} ",
@@ -131,7 +131,8 @@ def test_a_command_reports_a_limit_in_a_one_line_error_and_a_variable_lifts_it(c
     assert main.main(["check", str(runs.CONFIGS / "digits_gossip.py"), "--workers", "1e7"]) == 2
     assert (
         capsys.readouterr().err
-        == "jaxdist: --workers has 10,000,000 workers, and the limit is 65,536; see docs/limits.md\n"
+        == "jaxdist: --workers has 10,000,000 workers, and the limit is 65,536; "
+        "see docs/reference/limits.md\n"
     )
     monkeypatch.setenv(limits.LIFTED, "1")
     assert jd.topology.star(65_537).size == 65_537

@@ -36,11 +36,10 @@ def test_the_first_screen_has_the_status_and_both_commands():
     assert "<!-- end of test command -->" in screen
 
 
-def test_the_readme_links_to_every_page():
-    pages = [path for path in PAGES if re.fullmatch(r"docs/(reference/)?\w+\.md", path)]
-    assert "docs/tutorial.md" in pages
-    linked = TEXT + PAGES["docs/reference/api.md"].replace("](", "](docs/reference/")
-    assert not [path for path in pages if f"]({path})" not in linked]
+def test_the_index_links_to_every_page():
+    pages = [x.removeprefix("docs/") for x in PAGES if re.fullmatch(r"docs/\w+/\w+\.md", x)]
+    assert "start/tutorial.md" in pages
+    assert not [path for path in pages if f"]({path})" not in PAGES["docs/README.md"]]
 
 
 def anchors(page: str) -> set[str]:
@@ -70,24 +69,34 @@ def test_every_link_of_the_pages_leads_somewhere():
 
 
 def test_a_broken_link_is_noticed():
-    page = "[a](docs/gossip.md#non-iid-data) [b](docs/gossip.md#gone) [c](gone.md) [d](#limits)"
-    assert broken_links(README, page) == ["README.md: docs/gossip.md#gone", "README.md: gone.md"]
+    page = "[a](docs/algorithms/gossip.md#non-iid-data) [b](docs/algorithms/gossip.md#gone)"
+    page += " [c](gone.md) [d](#limits)"
+    assert broken_links(README, page) == [
+        "README.md: docs/algorithms/gossip.md#gone",
+        "README.md: gone.md",
+    ]
 
 
-def test_the_pages_that_programs_name_exist():
-    # Programs written for earlier releases name the pages of that time.
-    named = {
-        (path, page, anchor)
-        for path, text in tracked_files().items()
-        if not path.startswith(("tests/", "CHANGELOG.md"))
-        for page, anchor in re.findall(r"(?<![\w./-])(docs/[\w/]+\.md)(?:#([\w-]+))?", text)
-    }
-    assert named
-    assert not [
-        f"{path}: {page}#{anchor}"
-        for path, page, anchor in sorted(named)
+def broken_mentions(text: str) -> list[str]:
+    """The pages and headings that a program or a notebook names, and that do not exist."""
+    mentions = re.findall(r"(?<![\w./-])(?:\.\./)*(docs/[\w/.]+\.md)(?:#([\w-]+))?", text)
+    return [
+        f"{page}#{anchor}"
+        for page, anchor in mentions
         if page not in PAGES or (anchor and anchor not in anchors(PAGES[page]))
     ]
+
+
+def test_the_links_in_messages_and_docstrings_lead_somewhere():
+    # Programs written for earlier releases name the pages of that time.
+    files = {path: text for path, text in tracked_files().items() if not path.startswith("tests/")}
+    assert "docs/reference/limits.md" in files["jaxdist/limits.py"]
+    assert not [(path, link) for path, text in files.items() for link in broken_mentions(text)]
+
+
+def test_a_broken_link_in_a_message_is_noticed():
+    message = "see docs/README.md#start, docs/README.md#gone and (../docs/gone.md)."
+    assert broken_mentions(message) == ["docs/README.md#gone", "docs/gone.md#"]
 
 
 @pytest.mark.parametrize(

@@ -24,8 +24,8 @@ NOT_VARIABLES = re.compile(
 
 @pytest.fixture(scope="module")
 def pages():
-    """The committed pages, by their paths in docs/reference."""
-    paths = generate.FOLDER.rglob("*.md")
+    """The generated pages as committed, by their paths in docs/reference."""
+    paths = generate.find_generated(generate.FOLDER)
     return {x.relative_to(generate.FOLDER).as_posix(): x.read_text("utf-8") for x in paths}
 
 
@@ -33,6 +33,18 @@ def test_the_reference_is_current(pages):
     expected = generate.pages()
     stale = sorted(x for x in pages.keys() | expected.keys() if pages.get(x) != expected.get(x))
     assert not stale, f"run {generate.COMMAND}"
+
+
+def test_the_list_of_pages_is_current():
+    assert generate.INDEX.read_text("utf-8") == generate.index(), f"run {generate.COMMAND}"
+
+
+def test_the_generator_removes_only_its_own_pages(tmp_path, monkeypatch):
+    (tmp_path / "stale.md").write_text(generate.NOTICE)
+    (tmp_path / "limits.md").write_text("# Limits")
+    monkeypatch.setattr(generate, "pages", lambda: {"new.md": generate.NOTICE})
+    generate.write(tmp_path)
+    assert {path.name for path in tmp_path.iterdir()} == {"limits.md", "new.md"}
 
 
 def test_the_api_begins_with_training_and_links_its_types(pages):

@@ -18,10 +18,15 @@ PAGES = [path for path in tracked_files() if path.startswith("docs/") and path.e
 def test_each_page_has_a_place():
     placed = [page for pages in contents.HEADINGS.values() for page in pages]
     below = [page.rstrip("*") for pages in contents.BELOW.values() for page in pages]
-    assert "docs/tutorial.md" in PAGES
-    for page in PAGES:
+    assert "docs/start/tutorial.md" in PAGES
+    for page in {*PAGES} - {"docs/README.md"}:
         name = page.removesuffix(".md")
         assert name in placed or name.startswith(tuple(below)), f"add {name} to contents.py"
+
+
+def test_the_folders_are_those_of_the_side_bar():
+    for heading, pages in contents.HEADINGS.items():
+        assert {x.split("/")[1] for x in pages if x.startswith("docs/")} == {heading.lower()}
 
 
 @pytest.mark.parametrize("page", PAGES)

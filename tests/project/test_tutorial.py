@@ -4,7 +4,7 @@ import pytest
 from support.pages import assert_shown, blocks, outputs
 from support.source_tree import ROOT
 
-PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
+PAGE = (ROOT / "docs/start/tutorial.md").read_text("utf-8")
 LIBRARY, COMMANDS = PAGE.split("## 6. A config")
 
 

@@ -51,7 +51,7 @@ assert_type(jd.load_model("run").params, Any)
 @pytest.mark.essential
 def test_pyright_accepts_the_programs_of_users(tmp_path):
     (tmp_path / "typed.py").write_text(TYPED)
-    for page in [ROOT / "docs/tutorial.md", *(ROOT / "docs").rglob("*_walkthrough.md")]:
+    for page in [ROOT / "docs/start/tutorial.md", *(ROOT / "docs").rglob("*_walkthrough.md")]:
         blocks = [x.code for x in pages.blocks(page.read_text("utf-8")) if x.language == "python"]
         (tmp_path / f"{page.stem}.py").write_text("\n\n".join(blocks), "utf-8")
 

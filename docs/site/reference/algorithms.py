@@ -11,7 +11,7 @@ from docstrings import bullets, prose, publications, references, table
 import jaxdist as jd
 from reference import api
 
-STUDIES = "../studies.md"
+STUDIES = "../evidence/studies.md"
 # Authors and a year, which tell a citation from other text.
 CITATION = re.compile(r"[A-Z][\w-]+(?: et al\.| and \w+)?, [A-Z\d].*\b(?:19|20)\d\d\b")
 
@@ -25,7 +25,7 @@ def page() -> str:
     introduction = f"""# Algorithms
 
 jaxdist has {len(CATALOGUE)} algorithms in {len(FAMILIES)} families. Try those in **bold** first, or see
-[how to choose](../choosing.md). Each name links to the algorithm's formula, arguments and example."""
+[how to choose](../algorithms/choosing.md). Each name links to its formula, arguments and example."""
     return "\n\n".join([introduction, *families, _wrappers(), _comparison(), _papers()])
 
 

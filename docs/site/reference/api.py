@@ -248,8 +248,10 @@ def _signature(path: str, node: signatures.Definition, owner: Any) -> str:
 @functools.cache
 def _class_links() -> dict[type, str]:
     """The link to each public class, from a page in docs/reference/api."""
-    links: dict[type, str] = {Outcome: "[`Outcome`](../../evaluation.md#the-result-of-a-run)"}
-    links[Comparison] = "[`Comparison`](../../comparing.md#the-comparison-and-its-report)"
+    links: dict[type, str] = {
+        Outcome: "[`Outcome`](../../training/evaluation.md#the-result-of-a-run)"
+    }
+    links[Comparison] = "[`Comparison`](../../training/comparing.md#the-comparison-and-its-report)"
     for path, module in public_modules("jd", jd):
         for name, value in members(module).items():
             if inspect.isclass(value):

@@ -20,16 +20,16 @@ VARIABLES: dict[str, dict[str, str]] = {
         "`0` the training process does this work itself. The batches are the same. In these processes, "
         "`OMP_NUM_THREADS`, `OPENBLAS_NUM_THREADS`, `MKL_NUM_THREADS` and `OPENCV_FOR_THREADS_NUM` are 1, "
         "`LOKY_MAX_MEMORY_LEAK_SIZE` has no limit, and `TOKENIZERS_PARALLELISM` is off.",
-        "JAXDIST_NO_LIMITS": "`1` lifts the [limits](../limits.md) on the size of files and options.",
-        "JAXDIST_KEY": "The text of the key that [seals the messages](../site_security.md) of "
+        "JAXDIST_NO_LIMITS": "`1` lifts the [limits](limits.md) on the size of files and options.",
+        "JAXDIST_KEY": "The text of the key that [seals the messages](site_security.md) of "
         "`jd.Joint`, unless it has a `key_file`.",
         "JAXDIST_SIGNING_KEY_FILE JAXDIST_MEMBERS_FILE": "The `signing_key_file` and the `members_file` of "
         "`jd.Joint`, unless it has its own.",
         "JAXDIST_DATA_VERSION": "`1` chooses files and held-out examples as jaxdist 0.4 did, and `2` as "
         "jaxdist 0.5 did, for example to resume a loop of your own. A run folder keeps its version without "
         "it.",
-        "JAXDIST_SHARD_CACHE_GB": "The limit of the cache for [streamed shards](../streaming.md), which "
-        "the processes of a host share (default: half of the space that is free without it).",
+        "JAXDIST_SHARD_CACHE_GB": "The limit of the cache for [streamed shards](../scale/streaming.md), "
+        "which the processes of a host share (default: half of the space that is free without it).",
         "JAXDIST_OFFLINE": "`1` makes jaxdist assume that there is no network when it prepares a data set.",
         "JAXDIST_ASYNC_SAVES": "`0` saves checkpoints synchronously, a few arrays at a time, and `1` always "
         "asynchronously. By default a save is asynchronous if the host has memory for a copy of its shards.",

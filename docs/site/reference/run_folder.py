@@ -5,7 +5,7 @@ from docstrings import table
 FILES = {
     "experiment.json": "The record of the run: the options, text and imports of the config, package "
     "versions, devices, and whether each metric is better high or low. It also has the "
-    "[fingerprint](../resuming.md#what-is-compared) of what the run computes, and the steps at "
+    "[fingerprint](resuming.md#what-is-compared) of what the run computes, and the steps at "
     "which that has changed, and the warnings of the run. It is signed, and it has digests in "
     "place of your home folder and working directory.",
     "experiment.first-release.json": "The record as the first release wrote it, if a later release has "

@@ -117,7 +117,7 @@ def streaming_diloco(
     So every fragment is sent once in a period, and one fragment every period / F steps, which makes the peak
     traffic F times lower than that of DiLoCo. A message has `delay` local steps to arrive: it is sent before
     the gradient of step s - delay + 1, and `jd.execute(..., overlap=True)` lets an accelerator compute that
-    gradient at the same time. Within one launch, a delay thus hides at most one step (docs/overlap.md).
+    gradient at the same time. Within one launch, a delay thus hides at most one step (docs/scale/overlap.md).
     The sites of `jd.Joint` exchange it in the background, and hide all steps of the delay.
     `blend` keeps part of the worker's own progress during the delay, and `merge="progress"` all of it:
 

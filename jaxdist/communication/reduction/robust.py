@@ -7,9 +7,9 @@ Each worker receives 1/W of every message by an all-to-all, and sends its share 
 bytes as a ring all-reduce moves. Distances need an additional small all-reduce.
 
 If the honest workers have non-IID data, these aggregators also discard correct information (see
-docs/studies.md). With `jd.Joint`, a message is the mean of a site's workers, and each process keeps its shard
-of all decoded messages in a temporary file, in `TMPDIR`. The weights of a quorum count in all aggregators
-except `median`, `trimmed_mean` and `krum`.
+docs/evidence/studies.md). With `jd.Joint`, a message is the mean of a site's workers, and each process keeps
+its shard of all decoded messages in a temporary file, in `TMPDIR`. The weights of a quorum count in all
+aggregators except `median`, `trimmed_mean` and `krum`.
 """
 
 from collections.abc import Callable

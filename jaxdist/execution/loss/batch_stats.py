@@ -66,7 +66,8 @@ def check_returned(name: str, written: list[Any], preserved: PyTree, trained: Py
         warn(
             f"{name} updates the running statistics of a BatchNorm, and drops them, so that evaluations "
             f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '
-            "under this name; if the model nests them, use their whole path for both (docs/models.md). "
+            "under this name; if the model nests them, use their whole path for both "
+            "(docs/training/models.md). "
             f'If nothing reads them, as in a discriminator, keep them in the model with frozen="{STATISTICS}"'
         )
 

@@ -53,7 +53,8 @@ def train(
 
     A run resumes with other devices, gradient accumulation, saving or logging, and more `steps` extend it. A
     finished run is rejected for an experiment that is seen to give another result. An unfinished one
-    continues with another loss or learning rate, with a `jd.ResultWarning`. docs/resuming.md has the details.
+    continues with another loss or learning rate, with a `jd.ResultWarning`. docs/reference/resuming.md has
+    the details.
 
     With several processes, all call this function after `jd.processes.initialize()`.
 

@@ -1,4 +1,4 @@
-"""Decides from a list of differences whether a run continues; docs/resuming.md has the same table."""
+"""Decides from a list of differences whether a run continues, by the table in docs/reference/resuming.md."""
 
 import enum
 from collections.abc import Iterable

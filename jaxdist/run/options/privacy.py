@@ -15,7 +15,8 @@ class Privacy:
     """The options of `jd.DPSGD`. A record is a row or a person of a table, an image, or a chat.
 
     Attributes:
-      epsilon: protect each record by differential privacy, and spend this much (docs/differential_privacy.md)
+      epsilon: protect each record by differential privacy, and spend this much
+        (docs/sites/differential_privacy.md)
       delta: of that guarantee; it has to be below one over the number of records
       clip_norm: the norm to which the gradient of each record is clipped (default: 1 for chats and image
         folders, and what follows from the schema of a table; other tasks need it)

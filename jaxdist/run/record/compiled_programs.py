@@ -1,10 +1,10 @@
 """Keeps the compiled programs of a run in its folder, so that a restart does not compile them again.
 
 A compiled program is executed without further checks, and a folder may be a copy from somebody else
-(docs/decisions.md). So a program is used only if this user signed it, on a machine with the same instruction
-set. JAX itself reads and writes a temporary folder of this process, because it does not write its cache
-atomically, and a process can be killed at any time: JAX 0.10.2 never replaces a truncated entry, and compiles
-that program again at each start.
+(docs/project/decisions.md). So a program is used only if this user signed it, on a machine with the same
+instruction set. JAX itself reads and writes a temporary folder of this process, because it does not write its
+cache atomically, and a process can be killed at any time: JAX 0.10.2 never replaces a truncated entry, and
+compiles that program again at each start.
 
 JAX expects that all processes of a job find the programs of the first one. On CPU they do not, because XLA
 describes the devices of each process differently, and this description is part of the cache key. So there

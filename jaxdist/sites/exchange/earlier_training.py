@@ -88,7 +88,7 @@ def check_step(joint: Joint, steps: Collection[int], advice: str) -> None:
         problem = f"continue_at is missing, and {problem}"
     if joint.continue_at and joint.continue_at < max(steps):
         raise Refused(
-            f"{problem}: {fixes}; docs/changing_sites.md says how to keep more steps in future"
+            f"{problem}: {fixes}; docs/sites/changing_sites.md says how to keep more steps in future"
         )
     raise Refused(f"{problem}: {fixes}; for a newer one, {advice}")
 

@@ -19,8 +19,8 @@ from jaxdist.sites.signing import Signer, strip_signature
 from jaxdist.storage import paths
 
 CHECKSUM_BYTES = 32
-# All files that a site may write, where S is a site and N a round. docs/site_reference.md has their fields,
-# and a test compares that page with a real folder.
+# All files that a site may write, where S is a site and N a round. docs/reference/site_reference.md has their
+# fields, and a test compares that page with a real folder.
 ALLOWED = (
     *("training.json", "joint.json", "inputs/S", "inputs/agreed", "privacy/S"),
     *("messages/S/N.head", "messages/S/arrays/N/*", "snapshots/S/N.head", "snapshots/S/arrays/N/*"),

@@ -44,8 +44,8 @@ def load(
       name: the name of the data set, see `jd.data.tfds.load`.
       part: the split in TFDS syntax, for example `"train[:90%]"`.
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
-      streaming: fetches shards only while they are read; see docs/streaming.md. `PhotographStream` then has
-        another order.
+      streaming: fetches shards only while they are read; see docs/scale/streaming.md. `PhotographStream` then
+        has another order.
 
     Returns:
       A sequence of examples with `image`, the bytes of a JPEG or PNG file, and `label` if the set has one.

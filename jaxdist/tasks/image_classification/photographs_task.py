@@ -69,7 +69,7 @@ def photographs(
         `jd.data.photographs.PhotographStream`.
       decoder: `"opencv"` decodes the training images faster, and with slightly other pixels.
       streaming: each host fetches only the shards that it needs next, as it should from a bucket. The
-        photographs then have another order; see docs/streaming.md.
+        photographs then have another order; see docs/scale/streaming.md.
       open_shards: for streaming, see `jd.data.tfds.stream`.
 
     Returns:

@@ -98,7 +98,7 @@ def text(
 
     A record with `text` is a document. One with `messages`, `conversations`, `prompt` and `completion`, or
     `instruction` and `output` is a chat. Chats are rendered with a chat template and packed into rows, and
-    only the assistant's tokens count. `Task.read` names whatever is not used; see docs/text_data.md.
+    only the assistant's tokens count. `Task.read` names whatever is not used; see docs/training/text_data.md.
 
     The documents and chats of a row do not attend to each other. There are two exceptions: a `GPT` on text
     files, unless `end_token`, `held_out` or `sites` is given; and texts for a model that takes neither a mask
@@ -169,7 +169,7 @@ def text(
       private: prepares chats for `jd.DPSGD`. Each chat has a row of its own, and the same weight in the loss.
         None is held out, so an evaluation needs `held_out`.
       streaming: reads `tokens` in blocks, so that they can be in a bucket: `"gs://bucket/train_*.bin"`. The
-        rows then have another order; see docs/streaming.md.
+        rows then have another order; see docs/scale/streaming.md.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [workers, batch_size, context + 1]; for a `GPT` on bytes their

@@ -4,7 +4,7 @@ import itertools
 import re
 from pathlib import Path
 
-PAGE = Path(__file__).parents[3] / "docs" / "combining.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/combining.md"
 BEGIN, END = "<!-- generated tables -->", "<!-- end of generated tables -->"
 
 # The name of each feature, which is also that of its invariant, and how the manual calls it.

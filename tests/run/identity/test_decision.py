@@ -48,7 +48,7 @@ def test_uncertain_differences_strand_no_run(differences, situation):
 
 
 def test_the_manual_has_the_table_of_the_code():
-    page = (Path(__file__).parents[3] / "docs" / "resuming.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/resuming.md").read_text()
     columns = Situation.FORCED, Situation.UNFINISHED, Situation.SWEPT, Situation.FINISHED
     for kind in Kind:
         row = re.search(rf"^\| {kind.name.lower().replace('_', ' ')} \|.*", page, re.MULTILINE)

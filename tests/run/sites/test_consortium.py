@@ -295,7 +295,7 @@ def test_a_stored_private_table_keeps_its_workers():
 @pytest.mark.slow
 @pytest.mark.parametrize("store", [pytest.param("folder", marks=pytest.mark.essential), "s3"])
 def test_the_walkthrough_ends_with_a_signed_private_model(tmp_path, store):
-    page = (ROOT / "docs/consortium.md").read_text("utf-8")
+    page = (ROOT / "docs/sites/consortium.md").read_text("utf-8")
     shutil.copy(TABLE, tmp_path)
     with contextlib.ExitStack() as stack:
         if store == "s3":

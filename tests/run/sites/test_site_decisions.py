@@ -271,7 +271,7 @@ def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, m
     assert not [x for x in (*losses, b"770003") for data in files.values() if x in data]
 
     page = (
-        (ROOT / "docs/site_reference.md")
+        (ROOT / "docs/reference/site_reference.md")
         .read_text()
         .partition("## The files that a site writes")[2]
     )

@@ -1,4 +1,4 @@
-"""The commands of docs/language_models.md, with a tiny model in place of SmolLM2."""
+"""The commands of docs/training/language_models.md, with a tiny model in place of SmolLM2."""
 
 import re
 import shlex
@@ -16,7 +16,7 @@ import jaxdist as jd
 from jaxdist.cli import main
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
-PAGE = (ROOT / "docs" / "language_models.md").read_text("utf-8")
+PAGE = (ROOT / "docs/training/language_models.md").read_text("utf-8")
 PARAMS = random_params(MODEL)
 
 

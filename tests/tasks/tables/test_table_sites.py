@@ -166,7 +166,7 @@ def test_a_site_that_dies_within_the_exchange_is_left_out(tmp_path):
 
 @pytest.mark.essential
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["configs/table.py", "docs/table_sites.md"])
+@pytest.mark.parametrize("source", ["configs/table.py", "docs/sites/table_sites.md"])
 def test_the_config_of_tables_trains_one_model_that_is_evaluated_without_the_folder(
     tmp_path, source, standard_promotion
 ):
