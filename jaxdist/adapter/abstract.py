@@ -40,13 +40,13 @@ def abstract_model(model: Any) -> Any:
         return model
     structures = []
 
-    def arrays() -> list[Any]:
+    def build_arrays() -> list[Any]:
         flat = flatten(build_model(partial(call_with_key_if_needed, model)))
         structures.append(flat.structure)
         return [jnp.asarray(leaf.value) for leaf in flat.leaves]
 
     try:
-        shapes = jax.eval_shape(arrays)
+        shapes = jax.eval_shape(build_arrays)
     except Exception:  # A library that gets a tracer may raise any exception.
         return build_model(partial(call_with_key_if_needed, model))
     return structures[-1].merge(shapes)

@@ -16,40 +16,45 @@ from jaxdist.type_aliases import PyTree
 def spec_of(leaf: Leaf) -> PartitionSpec | None:
     """The sharding annotation of an array, with logical axis rules applied; None if it has none."""
     if _is_partitioned(leaf.box):
-        spec = _of_linen(leaf.box)
+        spec = _read_linen_spec(leaf.box)
     elif is_instance(leaf.box, "flax.nnx", "Variable"):
-        spec = _of_nnx(leaf.box)
+        spec = _read_nnx_spec(leaf.box)
     else:
         return None
+
     # A box may hold several arrays, such as quantized weights and their scales.
-    return spec if spec is not None and len(spec) <= np.ndim(leaf.value) else None
+    if spec is None or len(spec) > np.ndim(leaf.value):
+        return None
+    return spec
 
 
 def _is_partitioned(x: Any) -> bool:
     return is_instance(x, "flax.core.meta", "Partitioned")
 
 
-def _of_linen(box: Any) -> PartitionSpec:
+def _read_linen_spec(box: Any) -> PartitionSpec:
     from flax.core.spmd import get_logical_axis_rules
     from flax.linen import spmd
 
     rules = getattr(box, "rules", None) or get_logical_axis_rules()
     if not rules:
         return PartitionSpec(*box.names)
-    logical = {name for name, _ in rules}
-    axes = zip(box.names, [*(spmd.logical_to_mesh_axes(box.names, rules) or ())], strict=True)
-    return PartitionSpec(*(axis if name in logical else name for name, axis in axes))
+
+    logical_names = {name for name, _ in rules}
+    mesh_axes = [*(spmd.logical_to_mesh_axes(box.names, rules) or ())]
+    pairs = zip(box.names, mesh_axes, strict=True)
+    return PartitionSpec(*(axis if name in logical_names else name for name, axis in pairs))
 
 
-def _of_nnx(variable: Any) -> PartitionSpec | None:
+def _read_nnx_spec(variable: Any) -> PartitionSpec | None:
     from flax import nnx
 
     metadata = variable.get_metadata()
-    given = metadata.get("out_sharding", metadata.get("sharding_names"))
-    if given is None:
+    annotation = metadata.get("out_sharding", metadata.get("sharding_names"))
+    if annotation is None:
         return None
-    if hasattr(given, "spec"):
-        return given.spec
+    if hasattr(annotation, "spec"):
+        return annotation.spec
     specs = jax.tree.leaves(
         nnx.get_partition_spec(variable), lambda x: isinstance(x, PartitionSpec)
     )
@@ -67,8 +72,14 @@ def restricted(spec: Any, axes: Collection[str]) -> PartitionSpec:
     >>> tuple(restricted(PartitionSpec("tp", ("data", "fsdp")), ["fsdp"]))
     (None, 'fsdp')
     """
-    kept = [tuple(axis for axis in _as_tuple(part) if axis in axes) for part in spec]
-    return PartitionSpec(*(part[0] if len(part) == 1 else part or None for part in kept))
+    dimensions = []
+    for dimension in spec:
+        remaining_axes = tuple(axis for axis in _as_tuple(dimension) if axis in axes)
+        if len(remaining_axes) == 1:
+            dimensions.append(remaining_axes[0])
+        else:
+            dimensions.append(remaining_axes or None)
+    return PartitionSpec(*dimensions)
 
 
 def _as_tuple(part: Any) -> tuple[Any, ...]:
@@ -87,27 +98,32 @@ def without_foreign_constraints(model: PyTree) -> PyTree:
     def is_foreign(x: Any) -> bool:
         if not _is_partitioned(x):
             return False
-        is_logical = isinstance(x, nn.LogicallyPartitioned)
-        return not axes_in(_of_linen(x) if is_logical else x.names) <= {
-            *get_abstract_mesh().auto_axes
-        }
+        spec = _read_linen_spec(x) if isinstance(x, nn.LogicallyPartitioned) else x.names
+        return not axes_in(spec).issubset(get_abstract_mesh().auto_axes)
+
+    def disable_if_foreign(x: PyTree) -> PyTree:
+        if is_foreign(x):
+            return nn.LogicallyPartitioned(x.value, x.names, rules=())
+        return x
 
     def is_leaf(x: Any) -> bool:
         return _is_partitioned(x) or is_instance(x, "flax.nnx", "Module")
 
     if not any(map(is_foreign, jax.tree.leaves(model, is_leaf))):
         return model
-    return jax.tree.map(
-        lambda x: nn.LogicallyPartitioned(x.value, x.names, rules=()) if is_foreign(x) else x,
-        model,
-        is_leaf=is_leaf,
-    )
+    return jax.tree.map(disable_if_foreign, model, is_leaf=is_leaf)
 
 
 def rules_of_this_mesh() -> contextlib.AbstractContextManager[None]:
     """A context in which Flax's logical axis rules name only axes over which a worker is spread."""
     linen = sys.modules.get("flax.linen")
-    if linen is None or not (rules := linen.get_logical_axis_rules()):
+    if linen is None:
         return contextlib.nullcontext()
-    axes = {*get_abstract_mesh().auto_axes, *get_abstract_mesh().explicit_axes}
-    return linen.logical_axis_rules([(name, restricted([x], axes)[0]) for name, x in rules])
+    rules = linen.get_logical_axis_rules()
+    if not rules:
+        return contextlib.nullcontext()
+
+    mesh = get_abstract_mesh()
+    worker_axes = {*mesh.auto_axes, *mesh.explicit_axes}
+    worker_rules = [(name, restricted([axes], worker_axes)[0]) for name, axes in rules]
+    return linen.logical_axis_rules(worker_rules)

@@ -26,7 +26,7 @@ def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Nam
     Args:
       like: a model, split or not, with arrays or their shapes.
       stored: the arrays by their paths in the model, or in the pytree that the engine makes of it.
-      ties: the `ties_of` the stored model, which `like` need not have.
+      ties: the result of `ties_of` for the stored model. `like` need not have these ties.
 
     Raises:
       Refused: an array is missing, is left over, or has another shape or dtype.
@@ -34,10 +34,14 @@ def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Nam
     >>> filled([np.zeros(1), {"b": np.zeros(2)}], {("1", "b"): np.ones(2), ("0",): np.ones(1)})
     [array([1.]), {'b': array([1., 1.])}]
     """
-    pairs = zip(arrays_for(like, stored, ties=ties), entries_of(like), strict=True)
-    return _structure(like).merge(
-        [x if _is_key(old) else _sharded_like(x, old, entry) for x, (entry, old) in pairs]
-    )
+    stored_arrays = arrays_for(like, stored, ties=ties)
+    arrays = []
+    for array, (entry, template) in zip(stored_arrays, entries_of(like), strict=True):
+        if _is_key(template):
+            arrays.append(array)
+        else:
+            arrays.append(_shard_like(array, template, entry))
+    return _get_structure(like).merge(arrays)
 
 
 def arrays_for(
@@ -55,38 +59,37 @@ def arrays_for(
       needs_keys: whether a random key that is not stored is an error.
     """
     pairs = entries_of(like)
-    entries, wanted = [entry for entry, _ in pairs], [x for _, x in pairs]
+    entries = [entry for entry, _ in pairs]
     aliases = {
         name_of(other): stored[name_of(first)] for first, other in ties if name_of(first) in stored
     }
-    unused, stored = stored.keys(), {**aliases, **stored}
-    names = max(
-        _namings(_structure(like), entries, stored), key=lambda x: len({*x} & stored.keys())
-    )
+    available = {**aliases, **stored}
+    names = _choose_stored_names(_get_structure(like), entries, available)
+
     arrays = []
-    for i, (entry, name, x) in enumerate(zip(entries, names, wanted, strict=True)):
-        is_key, path = _is_key(x), text_of(entry.path)
-        if name in stored and is_key and not keys.is_key(stored[name]):
-            data = _checked(stored[name], jax.eval_shape(jax.random.key_data, x), path, called)
-            arrays.append(keys.wrapped_like(x, data))
-        elif name in stored:
-            arrays.append(_checked(stored[name], x, path, called))
-        elif is_key and not needs_keys:
-            arrays.append(
-                x if isinstance(x, jax.Array) and not isinstance(x, Tracer) else new_key(x, i)
-            )
+    for index, (entry, template) in enumerate(pairs):
+        name = names[index]
+        path = text_of(entry.path)
+        if name in available:
+            arrays.append(_convert_stored_array(available[name], template, path, called))
+        elif _is_key(template) and not needs_keys:
+            is_concrete = isinstance(template, jax.Array) and not isinstance(template, Tracer)
+            arrays.append(template if is_concrete else new_key(template, index))
         else:
-            others = [text_of(x) for x in stored if x not in {*names}]
-            instead = f"; it has {', '.join(others[:3])} instead" if others else ""
-            raise Refused(f"{called} has the array {path!r}, which the stored model lacks{instead}")
-    tied = {name_of(path) for entry in entries for path in entry.paths}
-    if left := sorted(unused - {*names} - tied):
-        raise Refused(f"the stored model has the array {text_of(left[0])!r}, which {called} lacks")
-    _check_ties(entries, names, stored, called)
+            other_paths = [text_of(other) for other in available if other not in names]
+            hint = f"; it has {', '.join(other_paths[:3])} instead" if other_paths else ""
+            raise Refused(f"{called} has the array {path!r}, which the stored model lacks{hint}")
+
+    model_names = {name_of(path) for entry in entries for path in entry.paths}
+    unused_names = stored.keys() - set(names) - model_names
+    if unused_names:
+        path = text_of(min(unused_names))
+        raise Refused(f"the stored model has the array {path!r}, which {called} lacks")
+    _check_ties(entries, names, available, called)
     return arrays
 
 
-def _structure(model: Any) -> Structure:
+def _get_structure(model: Any) -> Structure:
     return model.layout.structure if isinstance(model, SplitModel) else flatten(model).structure
 
 
@@ -94,17 +97,22 @@ def _is_key(x: Any) -> bool:
     return hasattr(x, "dtype") and keys.is_key(x)
 
 
-def _namings(
-    structure: Structure, entries: Sequence[Entry], stored: Mapping[Name, Any]
-) -> list[list[Name]]:
-    """The alternative lists of names under which the arrays of a model may be stored."""
-
-    def plain(entry: Entry) -> Name:
+def _choose_stored_names(
+    structure: Structure, entries: Sequence[Entry], stored: Mapping[Name, object]
+) -> list[Name]:
+    """The names under which the arrays of a model are stored, in the naming that matches most of them."""
+    model_names = []
+    for entry in entries:
         name = name_of(entry.path)
         # A stored name may omit a final "value", which is also the name of a box's field.
-        return name[:-1] if name[-1:] == ("value",) and name not in stored else name
+        if name[-1:] == ("value",) and name not in stored:
+            name = name[:-1]
+        model_names.append(name)
 
-    return [[*map(plain, entries)], *([views.module_names(entries)] if structure.is_module else [])]
+    namings = [model_names]
+    if structure.is_module:
+        namings.append(views.module_names(entries))
+    return max(namings, key=lambda names: len(stored.keys() & names))
 
 
 def _check_ties(
@@ -125,24 +133,35 @@ def _are_equal(x: Any, y: Any) -> bool:
     return np.shape(x) == np.shape(y) and bool(np.all(x == y))
 
 
-def _checked(x: Any, like: Any, path: str, called: str) -> Any:
-    has, wants = _type_text(x), _type_text(like)
-    if has != wants:
-        raise Refused(f"the array {path!r} is {has} in the stored model and {wants} in {called}")
-    return x
+def _convert_stored_array(array: Any, template: Any, path: str, called: str) -> Any:
+    """Checks the type of a stored array, and wraps it if it is the data of a random key."""
+    if _is_key(template) and not keys.is_key(array):
+        _check_type(array, jax.eval_shape(jax.random.key_data, template), path, called)
+        return keys.wrapped_like(template, array)
+    _check_type(array, template, path, called)
+    return array
 
 
-def _sharded_like(x: Any, like: Any, entry: Entry) -> Any:
+def _check_type(array: object, template: object, path: str, called: str) -> None:
+    stored_type = _format_type(array)
+    model_type = _format_type(template)
+    if stored_type != model_type:
+        raise Refused(
+            f"the array {path!r} is {stored_type} in the stored model and {model_type} in {called}"
+        )
+
+
+def _shard_like(x: Any, like: Any, entry: Entry) -> Any:
     """Shards an array like `like`. If that is only a shape, uses its annotation on the current mesh."""
-    where = None if isinstance(like, Tracer) else getattr(like, "sharding", None)
-    if not (isinstance(where, NamedSharding) and isinstance(where.mesh, Mesh)):
+    sharding = None if isinstance(like, Tracer) else getattr(like, "sharding", None)
+    if not (isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh)):
         mesh = jax.sharding.get_mesh()
         if mesh.empty:
             return x
-        spec = getattr(where, "spec", ()) if entry.spec is None else entry.spec
-        where = NamedSharding(mesh, restricted(spec, mesh.axis_names))
-    on_host = np.asarray(x)
-    return jax.make_array_from_callback(on_host.shape, where, on_host.__getitem__)
+        spec = getattr(sharding, "spec", ()) if entry.spec is None else entry.spec
+        sharding = NamedSharding(mesh, restricted(spec, mesh.axis_names))
+    host_array = np.asarray(x)
+    return jax.make_array_from_callback(host_array.shape, sharding, host_array.__getitem__)
 
 
 def with_frozen_key_data(params: Any) -> Any:
@@ -150,37 +169,42 @@ def with_frozen_key_data(params: Any) -> Any:
     if not isinstance(params, SplitModel):
         return params
 
-    def stored(entry: Entry, x: Any) -> Any:
+    def unwrap_if_frozen_key(entry: Entry, x: Any) -> Any:
         if entry.role != Role.FROZEN or entry.is_stream or not keys.is_key(x):
             return x
-        return (
-            jax.random.key_data(x)
-            if isinstance(x, jax.Array)
-            else jax.eval_shape(jax.random.key_data, x)
-        )
+        if isinstance(x, jax.Array):
+            return jax.random.key_data(x)
+        return jax.eval_shape(jax.random.key_data, x)
 
-    return params.layout.of([*map(stored, params.layout.entries, params.arrays)])
+    return params.layout.of([*map(unwrap_if_frozen_key, params.layout.entries, params.arrays)])
 
 
 def ties_of(params: Any) -> list[list[Name]]:
     """The ties of a split model, as pairs of an array's stored name and another path of the same array."""
     if not isinstance(params, SplitModel):
         return []
-    entries, is_module = params.layout.entries, params.layout.structure.is_module
-    names = views.module_names(entries) if is_module else [name_of(x.path) for x in entries]
-    return [
-        [name, (*name[:is_module], *name_of(path))]
-        for name, entry in zip(names, entries, strict=True)
-        for path in entry.paths[1:]
-    ]
+
+    entries = params.layout.entries
+    if params.layout.structure.is_module:
+        names = views.module_names(entries)
+        prefix_length = 1  # These names begin with `PARAMS` or `VARIABLES`.
+    else:
+        names = [name_of(entry.path) for entry in entries]
+        prefix_length = 0
+
+    ties = []
+    for name, entry in zip(names, entries, strict=True):
+        for path in entry.paths[1:]:
+            ties.append([name, name[:prefix_length] + name_of(path)])
+    return ties
 
 
-def _type_text(x: Any) -> str:
+def _format_type(x: Any) -> str:
     dtype = x.dtype if hasattr(x, "dtype") else jnp.result_type(x)
     return f"{jax.dtypes.canonicalize_dtype(dtype, allow_extended_dtype=True)}{[*np.shape(x)]}"
 
 
-def new_key(like: Any, number: int) -> jax.Array:
+def new_key(like: Any, seed: int) -> jax.Array:
     """New random keys with the shape and dtype of `like`."""
-    key = jax.random.key(number, dtype=like.dtype)
+    key = jax.random.key(seed, dtype=like.dtype)
     return jax.random.split(key, like.shape) if like.shape else key

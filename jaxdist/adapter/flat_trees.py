@@ -44,10 +44,10 @@ def flatten_if_nnx(tree: PyTree) -> PyTree:
     return FlatTree(leaves, _structures.setdefault(treedef, SharedTreeDef(treedef)))
 
 
-def is_nnx_type(kind: type) -> bool:
+def is_nnx_type(node_type: type) -> bool:
     """Whether this is the type of an NNX module or variable."""
     nnx = sys.modules["flax.nnx"]
-    return issubclass(kind, (nnx.Variable, nnx.Pytree))
+    return issubclass(node_type, (nnx.Variable, nnx.Pytree))
 
 
 def _has_nnx_node(treedef: Any) -> bool:

@@ -14,7 +14,7 @@ from jaxdist.type_aliases import PyTree
 
 # The keys, attributes and positions on the way to an array. The field of a box is not among them.
 Path = tuple[Any, ...]
-# The same as strings. Flax NNX writes a position as a number in some places, and as a string in others.
+# A path as strings. Flax NNX writes a position as a number in some places, and as a string in others.
 Name = tuple[str, ...]
 
 
@@ -34,30 +34,29 @@ class Leaf(NamedTuple):
     owner: Any = None
 
 
-def is_instance(x: Any, module: str, name: str) -> bool:
+def is_instance(x: object, module: str, name: str) -> bool:
     """`isinstance` for a class of an optional library, without importing that library."""
-    kind = getattr(sys.modules.get(module), name, None)
-    return kind is not None and isinstance(x, kind)
+    library_class = getattr(sys.modules.get(module), name, None)
+    return library_class is not None and isinstance(x, library_class)
 
 
-def is_module(x: Any) -> bool:
+def is_module(x: object) -> bool:
     """Whether this is a module of Flax NNX."""
     return is_instance(x, "flax.nnx", "Module")
 
 
-def is_box(x: Any) -> bool:
+def is_box(x: object) -> bool:
     """Whether this is a value with metadata, as Flax NNX and Flax Linen wrap their arrays."""
-    return is_instance(x, "flax.nnx", "Variable") or is_instance(
-        x, "flax.core.meta", "AxisMetadata"
-    )
+    is_nnx_box = is_instance(x, "flax.nnx", "Variable")
+    return is_nnx_box or is_instance(x, "flax.core.meta", "AxisMetadata")
 
 
-def is_equinox_state(x: Any) -> bool:
+def is_equinox_state(x: object) -> bool:
     """Whether this is an `eqx.nn.State`."""
     return is_instance(x, "equinox.nn", "State")
 
 
-def _is_equinox(x: Any) -> bool:
+def _is_equinox(x: object) -> bool:
     return is_instance(x, "equinox", "Module") or is_equinox_state(x)
 
 
@@ -69,37 +68,41 @@ def leaves_of(tree: PyTree, is_leaf: Callable[[Any], bool] = lambda x: False) ->
     [('bias',), ('layers', 0)]
     """
 
-    def walk(tree: PyTree, prefix: Path, owner: Any) -> Iterator[Leaf]:
-        def stops(x: Any) -> bool:
-            return is_leaf(x) or is_box(x) or (owner is None and _is_equinox(x))
+    def walk(tree: PyTree, prefix: Path, owner: object) -> Iterator[Leaf]:
+        def should_stop(node: object) -> bool:
+            return is_leaf(node) or is_box(node) or (owner is None and _is_equinox(node))
 
-        for keys, x in jax.tree.leaves_with_path(tree, is_leaf=stops):
+        for keys, node in jax.tree.leaves_with_path(tree, is_leaf=should_stop):
             path = (*prefix, *path_of(keys))
-            if is_box(x) and not is_leaf(x):
-                for inner, value in jax.tree.leaves_with_path(x, is_leaf=is_leaf):
-                    yield Leaf((*path, *path_of(inner[1:])), value, x, owner)
-            elif owner is None and _is_equinox(x):
-                yield from walk(x, path, x)
+            if is_box(node) and not is_leaf(node):
+                for inner_keys, value in jax.tree.leaves_with_path(node, is_leaf=is_leaf):
+                    yield Leaf((*path, *path_of(inner_keys[1:])), value, node, owner)
+            elif owner is None and _is_equinox(node):
+                yield from walk(node, path, node)
             else:
-                yield Leaf(path, x, None, owner)
+                yield Leaf(path, node, None, owner)
 
     return [*walk(tree, (), None)]
 
 
-def path_of(keys: Sequence[Any]) -> Path:
+def path_of(keys: Sequence[object]) -> Path:
     """A key path of JAX as plain keys, attribute names and positions."""
-    return tuple(
-        next((getattr(key, kind) for kind in ("key", "name", "idx") if hasattr(key, kind)), key)
-        for key in keys
-    )
+    return tuple(map(_unwrap_key, keys))
 
 
-def name_of(path: Sequence[Any]) -> Name:
+def _unwrap_key(key: object) -> object:
+    for attribute in ("key", "name", "idx"):
+        if hasattr(key, attribute):
+            return getattr(key, attribute)
+    return key
+
+
+def name_of(path: Sequence[object]) -> Name:
     """A path as strings."""
     return tuple(map(str, path))
 
 
-def text_of(path: Sequence[Any]) -> str:
+def text_of(path: Sequence[object]) -> str:
     """A path as users write it.
 
     >>> text_of(("layers", 0, "kernel"))

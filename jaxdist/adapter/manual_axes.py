@@ -17,13 +17,16 @@ from jaxdist.utils import patches
 @contextlib.contextmanager
 def patch_libraries() -> Iterator[None]:
     """The context in which a user's model is traced."""
-    changes = [(jax.sharding, "auto_axes", _auto_axes)]
-    if layers := sys.modules.get("equinox.nn"):
-        changes += [(layers.State, "set", _set), (layers.BatchNorm, "__call__", _normalize)]
+    replacements = [(jax.sharding, "auto_axes", _auto_axes)]
+    equinox_nn = sys.modules.get("equinox.nn")
+    if equinox_nn is not None:
+        replacements.append((equinox_nn.State, "set", _set_state))
+        replacements.append((equinox_nn.BatchNorm, "__call__", _call_batch_norm))
     consequence = "Layers that use it may fail inside a step."
+
     with contextlib.ExitStack() as stack:
-        for change in changes:
-            stack.enter_context(patches.replaced(*change, consequence=consequence))
+        for replacement in replacements:
+            stack.enter_context(patches.replaced(*replacement, consequence=consequence))
         yield
 
 
@@ -37,28 +40,40 @@ def _auto_axes(original: Any, *args: Any, axes: Any = None, **options: Any) -> A
 
 
 @patches.wrapper
-def _set(original: Any, state: Any, item: Any, value: Any) -> Any:
+def _set_state(original: Any, state: Any, item: Any, value: Any) -> Any:
     """Equinox wants a new state value to have the old one's type, including its mesh; constants have none."""
 
-    def like(old: Any, new: Any) -> Any:
+    def match_type(old: Any, new: Any) -> Any:
         if jnp.result_type(new) in (jnp.bfloat16, jnp.float16) and old.dtype == jnp.float32:
             new = new.astype(old.dtype)  # `compute_dtype` casts the examples, but not the state.
-        before, after = jax.typeof(old), jax.typeof(jnp.asarray(new))
-        fits = (before.shape, before.dtype) == (after.shape, after.dtype)
-        return jnp.where(True, new, old) if fits and before != after else new
+        old_type = jax.typeof(old)
+        new_type = jax.typeof(jnp.asarray(new))
+        is_compatible = old_type.shape == new_type.shape and old_type.dtype == new_type.dtype
+        if is_compatible and old_type != new_type:
+            return jnp.where(True, new, old)
+        return new
 
-    if jax.tree.structure(old := state.get(item)) == jax.tree.structure(value):
-        value = jax.tree.map(like, old, value)
+    old_value = state.get(item)
+    if jax.tree.structure(old_value) == jax.tree.structure(value):
+        value = jax.tree.map(match_type, old_value, value)
     return original(state, item, value)
 
 
 @patches.wrapper
-def _normalize(original: Any, norm: Any, x: Any, state: Any, **options: Any) -> Any:
+def _call_batch_norm(original: Any, norm: Any, x: Any, state: Any, **options: Any) -> Any:
     """In the mode "ema", Equinox's BatchNorm trains only on inputs with the dtype of its statistics."""
-    index, inference = getattr(norm, "ema_state_index", None), options.get("inference")
-    if index is None or (norm.inference if inference is None else inference):
+    index = getattr(norm, "ema_state_index", None)
+    if index is None:
         return original(norm, x, state, **options)
-    if (dtype := state.get(index)[0].dtype).itemsize <= x.dtype.itemsize:
+
+    is_inference = options.get("inference")
+    if is_inference is None:
+        is_inference = norm.inference
+    if is_inference:
+        return original(norm, x, state, **options)
+
+    dtype = state.get(index)[0].dtype
+    if dtype.itemsize <= x.dtype.itemsize:
         return original(norm, x, state, **options)
     y, state = original(norm, x.astype(dtype), state, **options)
     return y.astype(x.dtype), state

@@ -53,25 +53,29 @@ def select(
             "jd.select needs either a selector or labels; write jd.select(model, '**/kernel') for a mask, "
             "or jd.select(model, muon='**/kernel', adam=...) for labels"
         )
+
     flat = flatten(abstract_model(model))
-    values: dict[int, Any] = {}
+    values: dict[int, str | bool] = {}
     if labels:
-        for label, given in labels.items():
-            chosen = _selected(label, given, flat)
-            if chosen and chosen <= values.keys() and given is not ...:
+        for label, label_selector in labels.items():
+            matches = _select_indices(label, label_selector, flat)
+            if matches and matches <= values.keys() and label_selector is not ...:
                 warn(
                     f"no array gets the label {label!r}, because the first label that matches counts; write "
-                    f"it before {values[min(chosen)]!r}",
+                    f"it before {values[min(matches)]!r}",
                     stacklevel=2,
                 )
-            values = dict.fromkeys(chosen, label) | values
+            for index in matches:
+                values.setdefault(index, label)
     else:
-        chosen = _selected("selector", selector, flat)
-        values = {i: i in chosen for i in range(len(flat.entries))}
+        matches = _select_indices("selector", selector, flat)
+        values = {i: i in matches for i in range(len(flat.entries))}
     indices = {name_of(path): i for i, entry in enumerate(flat.entries) for path in entry.paths}
 
-    def value_of(name: Name, x: Any) -> Any:
-        if name not in indices and getattr(x, "size", 1) == 0:  # all arrays are personal
+    # The names of these two functions are in the digest of a user's callback that refers to the result.
+    def value_of(name: Name, array: object) -> str | bool:
+        # The optimizer gets an empty placeholder if all arrays are personal.
+        if name not in indices and getattr(array, "size", 1) == 0:
             return next(iter(labels), False)
         if name not in indices:
             raise Refused(
@@ -87,20 +91,23 @@ def select(
 
     def of(params: PyTree) -> PyTree:
         leaves = leaves_of(params)
-        names = _in_model([name_of(leaf.path) for leaf in leaves], indices, flat)
-        made = [value_of(name, leaf.value) for name, leaf in zip(names, leaves, strict=True)]
-        return jax.tree.structure(params).unflatten(made)
+        names = _to_model_names([name_of(leaf.path) for leaf in leaves], indices, flat)
+        leaf_labels = [value_of(name, leaf.value) for name, leaf in zip(names, leaves, strict=True)]
+        return jax.tree.structure(params).unflatten(leaf_labels)
 
     return of
 
 
-def _selected(argument: str, given: Selector, flat: Flat) -> set[int]:
-    each = selectors.as_tuple(argument, given)
-    return {i for selector in each for i in selectors.select(argument, selector, flat)}
+def _select_indices(argument: str, selection: Selector, flat: Flat) -> set[int]:
+    indices = set()
+    for selector in selectors.as_tuple(argument, selection):
+        indices |= selectors.select(argument, selector, flat)
+    return indices
 
 
-def _in_model(names: list[Name], known: Mapping[Name, int], flat: Flat) -> list[Name]:
+def _to_model_names(names: list[Name], model_indices: Mapping[Name, int], flat: Flat) -> list[Name]:
     """The paths in the model, from those in the pytree of an optimizer."""
-    below = [name[1:] for name in names if name[:1] == (PARAMS,)]
-    is_split = flat.structure.is_module and len(below) == len(names)
-    return below if is_split and all(name in known for name in below) else names
+    is_split = flat.structure.is_module and all(name[:1] == (PARAMS,) for name in names)
+    if is_split and all(name[1:] in model_indices for name in names):
+        return [name[1:] for name in names]
+    return names

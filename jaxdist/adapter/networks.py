@@ -55,7 +55,7 @@ class Network(NamedTuple):
 
 
 def make_network(model: Any, inputs: Inputs, *, overrides: Collection[str] = ()) -> Network:
-    """Makes the functions of a model; docs/tasks.md says what it may be.
+    """Makes the functions of a model; docs/training/tasks.md says what it may be.
 
     Args:
       model: the model.
@@ -64,7 +64,7 @@ def make_network(model: Any, inputs: Inputs, *, overrides: Collection[str] = ())
         parameters are all of its variables, which stored runs of the other modules do not have.
 
     Raises:
-      Refused: it is no model.
+      Refused: `model` is not a model of a supported library.
     """
     if any(is_instance(model, "haiku", name) for name in ("Transformed", "TransformedWithState")):
         return _from_haiku(model, inputs)
@@ -93,18 +93,18 @@ def copy_model(model: Params) -> Params:
     return flat.structure.merge([leaf.value for leaf in flat.leaves])
 
 
-def get_weight_dtype(params: Params) -> Any:
+def get_weight_dtype(params: Params) -> jnp.dtype:
     """The dtype of the first weight, which in a loss is the `compute_dtype`."""
     weights = [x for entry, x in entries_of(_get_weights(params)) if entry.role == Role.TRAINED]
     return weights[0].dtype
 
 
-def takes_train(model: Any) -> bool:
+def takes_train(model: object) -> bool:
     """Whether this is a Linen module with the argument `train`."""
     return _is_like_linen(model) and "train" in _list_arguments(model)
 
 
-def _is_like_linen(model: Any) -> bool:
+def _is_like_linen(model: object) -> bool:
     holds_arrays = is_module(model) or is_instance(model, "equinox", "Module")
     return hasattr(model, "init") and hasattr(model, "apply") and not holds_arrays
 
@@ -119,7 +119,7 @@ def _get_weights(params: Params) -> Params:
     return params.get("params", params) if isinstance(params, Mapping) else params
 
 
-def _list_arguments(model: Any) -> Mapping[str, inspect.Parameter]:
+def _list_arguments(model: object) -> Mapping[str, inspect.Parameter]:
     return inspect.signature(type(model).__call__).parameters
 
 
@@ -127,20 +127,26 @@ def _is_required(argument: inspect.Parameter) -> bool:
     return argument.default is inspect.Parameter.empty
 
 
-def _set_modes(names: Sequence[str], *, is_training: bool) -> dict[str, bool]:
+def _make_mode_options(names: Sequence[str], *, is_training: bool) -> dict[str, bool]:
     return {name: MODES[name] == is_training for name in names}
 
 
 def _make_inputs(inputs: Inputs) -> list[jax.Array]:
     """Zeros, but ones for integers, among which a zero often marks padding."""
-    return [(jnp.ones if x.dtype.kind == "i" else jnp.zeros)(x.shape, x.dtype) for x in inputs]
+    arrays = []
+    for spec in inputs:
+        make_array = jnp.ones if spec.dtype.kind == "i" else jnp.zeros
+        arrays.append(make_array(spec.shape, spec.dtype))
+    return arrays
 
 
 def _from_linen(model: Any, inputs: Inputs, overrides: Collection[str]) -> Network:
     """The parameters are all variables of a module that has modes, and else the collection `params`."""
     arguments = _list_arguments(model)
     modes = []
-    for name in filter(arguments.__contains__, MODES):
+    for name in MODES:
+        if name not in arguments:
+            continue
         if _is_required(arguments[name]) or name in overrides:
             modes.append(name)
         else:
@@ -167,22 +173,24 @@ def _from_linen(model: Any, inputs: Inputs, overrides: Collection[str]) -> Netwo
     mutable = sorted({*jax.eval_shape(init, jax.random.key(0))} - {"params"})
 
     def train(variables: Params, key: jax.Array, *inputs: Any) -> tuple[Any, Updates]:
-        options = _set_modes(modes, is_training=True)
+        options = _make_mode_options(modes, is_training=True)
         output, updates = model.apply(
             variables, *inputs, **options, mutable=mutable, rngs={"dropout": key}
         )
         return output, dict(updates)
 
-    predict = partial(model.apply, **_set_modes(modes, is_training=False))
+    predict = partial(model.apply, **_make_mode_options(modes, is_training=False))
     return Network(init, predict, train, tuple(mutable), compiled_init)
 
 
 def _init_model(model: Any, inputs: Inputs, modes: Sequence[str], key: jax.Array) -> Params:
-    variables = model.init(key, *_make_inputs(inputs), **_set_modes(modes, is_training=False))
+    variables = model.init(
+        key, *_make_inputs(inputs), **_make_mode_options(modes, is_training=False)
+    )
     return variables if modes else variables["params"]
 
 
-def _is_built_in(model: Any) -> bool:
+def _is_built_in(model: object) -> bool:
     """Whether a model is described by its fields alone. A user's own may read variables that change."""
     try:
         hash(model)
@@ -203,8 +211,8 @@ def _make_constructor(model_class: type) -> Callable[[jax.Array], Any]:
     from flax import nnx
 
     _, *arguments = inspect.signature(model_class.__init__).parameters.values()
-    named = [x for x in arguments if x.kind not in (x.VAR_POSITIONAL, x.VAR_KEYWORD)]
-    required = [x.name for x in named if _is_required(x)]
+    named_arguments = [x for x in arguments if x.kind not in (x.VAR_POSITIONAL, x.VAR_KEYWORD)]
+    required = [x.name for x in named_arguments if _is_required(x)]
     if required == ["key"]:
         return lambda key: model_class(key=key)
     if required == ["rngs"]:
@@ -248,11 +256,16 @@ def _has_equinox_state(model: Any) -> bool:
 
 def _call_pytree(model: Any, key: jax.Array | None, *inputs: Any) -> tuple[Any, Updates]:
     """Calls a model in training, or without a key in evaluation. An NNX module updates itself."""
-    module, *state = model if _has_equinox_state(model) else (model,)
+
+    if _has_equinox_state(model):
+        module, *state = model
+    else:
+        module = model
+        state = []
+
     arguments = _list_arguments(module)
-    options: dict[str, Any] = _set_modes(
-        [name for name in MODES if name in arguments], is_training=key is not None
-    )
+    modes = [name for name in MODES if name in arguments]
+    options = _make_mode_options(modes, is_training=key is not None)
 
     random_name = "rngs" if is_module(module) else "key"
     if random_name not in arguments:
@@ -278,7 +291,11 @@ def _call_pytree(model: Any, key: jax.Array | None, *inputs: Any) -> tuple[Any, 
             "take the channels first; if it has any, begin with x = jnp.moveaxis(x, -1, 0)."
         )
         raise
-    return (result[0], {1: result[1]}) if state else (result, {})
+
+    if not state:
+        return result, {}
+    output, new_state = result
+    return output, {1: new_state}  # The state is at index 1 of the model.
 
 
 def _wrap_key(module: Any, key: jax.Array) -> Any:
@@ -297,7 +314,9 @@ def _from_haiku(model: Any, inputs: Inputs) -> Network:
 
     def init(key: jax.Array) -> Params:
         # The batch norm of Haiku creates its state only in training.
-        arrays = model.init(key, *_make_inputs(inputs), **_set_modes(modes, is_training=True))
+        arrays = model.init(
+            key, *_make_inputs(inputs), **_make_mode_options(modes, is_training=True)
+        )
         params, state = arrays if has_state else (arrays, {})
         return {"params": params, "state": state}
 
@@ -307,7 +326,9 @@ def _from_haiku(model: Any, inputs: Inputs) -> Network:
             arguments.append(variables["state"])
         if takes_key:
             arguments.append(key)
-        result = model.apply(*arguments, *inputs, **_set_modes(modes, is_training=key is not None))
+        result = model.apply(
+            *arguments, *inputs, **_make_mode_options(modes, is_training=key is not None)
+        )
         output, state = result if has_state else (result, {})
         return output, {"state": state} if state else {}
 

@@ -2,7 +2,7 @@
 
 import inspect
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -19,7 +19,7 @@ def split(modules: Sequence[Any]) -> tuple[Any, PyTree, list[list[Path]]]:
     """
     from flax import nnx
 
-    modules = _with_traced_arrays([*modules])
+    modules = _mark_traced_arrays([*modules])
     graph, state = nnx.split(modules)
     # NNX gives each attribute its own array, also if two of them hold the same one.
     ties = nnx.find_duplicates(modules, only=(nnx.Variable, nnx.Pytree))
@@ -37,7 +37,8 @@ def arrays_of(modules: Sequence[Any]) -> list[Leaf]:
     """The arrays that modules have now."""
     from flax import nnx
 
-    return leaves_of(nnx.split(_with_traced_arrays([*modules]))[1])
+    _, state = nnx.split(_mark_traced_arrays([*modules]))
+    return leaves_of(state)
 
 
 def is_kind(variable: type | None, name: str) -> bool:
@@ -45,23 +46,25 @@ def is_kind(variable: type | None, name: str) -> bool:
     return variable is not None and issubclass(variable, getattr(sys.modules["flax.nnx"], name))
 
 
-def _with_traced_arrays(modules: list[Any]) -> list[Any]:
+def _mark_traced_arrays(modules: list[Any]) -> list[Any]:
     """Marks every traced array attribute of the modules as NNX data.
 
     NNX treats an array as a static attribute if the module is made under a trace, as by `nnx.eval_shape`.
     """
     from flax import nnx
 
-    def traced(modules: list[Any]) -> Iterator[tuple[Any, str, Any]]:
+    def find_traced_attributes(modules: list[Any]) -> Iterator[tuple[Any, str, Any]]:
         for _, node in nnx.iter_graph(modules):
-            for name, x in vars(node).items() if is_module(node) else ():
+            if not is_module(node):
+                continue
+            for name, x in vars(node).items():
                 if isinstance(x, Tracer | jax.ShapeDtypeStruct):
                     yield node, name, x
 
-    if not any(traced(modules)):
+    if not any(find_traced_attributes(modules)):
         return modules
     modules = nnx.clone(modules)
-    for node, name, x in [*traced(modules)]:
+    for node, name, x in [*find_traced_attributes(modules)]:
         setattr(node, name, nnx.data(x))
     return modules
 
@@ -72,16 +75,20 @@ def all_paths(path: Path, ties: Sequence[Sequence[Path]]) -> list[Path]:
     >>> all_paths(("a", "w"), [[("a",), ("b",)], [("a", "w"), ("c", "w")]])
     [('a', 'w'), ('b', 'w'), ('c', 'w')]
     """
-    paths, unused = [path], {path: [*ties]}
-    for known in paths:
-        for tie in unused[known]:
-            first, *others = tie
-            for other in others if known[: len(first)] == first else ():
-                new = (*other, *known[len(first) :])
-                if new not in unused and not _is_cycle(first, other):
-                    paths.append(new)
-                    # Submodules that refer to each other would give infinitely many paths.
-                    unused[new] = [x for x in unused[known] if x is not tie]
+    paths = [path]
+    # A path uses each tie once, because submodules that refer to each other would give infinitely many paths.
+    unused_ties = {path: list(ties)}
+    for current_path in paths:  # The list grows during this breadth-first search.
+        for tie in unused_ties[current_path]:
+            prefix, *aliases = tie
+            if current_path[: len(prefix)] != prefix:
+                continue
+            for alias in aliases:
+                new_path = (*alias, *current_path[len(prefix) :])
+                if new_path in unused_ties or _is_cycle(prefix, alias):
+                    continue
+                paths.append(new_path)
+                unused_ties[new_path] = [x for x in unused_ties[current_path] if x is not tie]
     return paths
 
 
@@ -99,18 +106,20 @@ def set_evaluation_mode(module: Any) -> None:
     from flax import nnx
 
     flags: dict[str, Any] = {"deterministic": True, "use_running_average": True}
-    for _, node in nnx.iter_graph(module):  # as `nnx.view`, but in place
+    for _, node in nnx.iter_graph(module):  # This does what `nnx.view` does, but in place.
         if is_module(node) and hasattr(node, "set_view"):
             names = flags.keys() & inspect.signature(node.set_view).parameters.keys()
-            if names and _accepts(node.set_view, **dict.fromkeys(names, True)):
+            if names and _accepts_arguments(node.set_view, **dict.fromkeys(names, True)):
                 node.set_view(**dict.fromkeys(names, True))
     module.set_attributes(raise_if_not_found=False, **flags)
+
     # A module may override `eval` to set flags of its own, or use that name for a function of its inputs.
-    if _accepts(method := type(module).eval, module):
-        method(module)
+    eval_method = type(module).eval
+    if _accepts_arguments(eval_method, module):
+        eval_method(module)
 
 
-def _accepts(function: Any, *args: Any, **options: Any) -> bool:
+def _accepts_arguments(function: Callable[..., object], *args: object, **options: object) -> bool:
     try:
         inspect.signature(function).bind(*args, **options)
     except TypeError:

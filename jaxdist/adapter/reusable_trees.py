@@ -89,9 +89,8 @@ class ReusableTree:
     def fill(self, leaves: Sequence[Any]) -> PyTree:
         """The tree of these objects, after their arrays have been replaced in place."""
         values = map(leaves.__getitem__, self._variable_indices)
-        deque(
-            map(self._value_slot.__set__, self._objects.variables, values), maxlen=0
-        )  # a loop in C
+        # A deque without capacity runs the loop in C.
+        deque(map(self._value_slot.__set__, self._objects.variables, values), maxlen=0)
 
         items = self._items.copy()
         for position, index in self._plain_indices.items():
@@ -147,12 +146,14 @@ def make_reusable(flat: FlatTree) -> ReusableTree | None:
     return reusable
 
 
-def _copy_metadata(of_variables: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _copy_metadata(variable_metadata: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Copies of the dicts. Equal neighbors share one, which then stays in the processor's cache."""
     copies: list[dict[str, Any]] = []
-    for metadata in of_variables:
-        is_repeated = copies and copies[-1] == metadata
-        copies.append(copies[-1] if is_repeated else dict(metadata))
+    for metadata in variable_metadata:
+        if copies and copies[-1] == metadata:
+            copies.append(copies[-1])
+        else:
+            copies.append(dict(metadata))
     return copies
 
 
@@ -165,14 +166,16 @@ def _collect_objects(root: Any, objects: _Objects) -> int:
     from flax import nnx
 
     def visit(node: Any) -> bool:
-        kind = type(node)
+        node_type = type(node)
         # Every module has a node with Flax's bookkeeping, whose class is defined next to `nnx.Pytree`.
-        is_constant = node is None or kind is tuple or kind.__module__ == nnx.Pytree.__module__
-        if issubclass(kind, nnx.Pytree):
+        is_constant = (
+            node is None or node_type is tuple or node_type.__module__ == nnx.Pytree.__module__
+        )
+        if issubclass(node_type, nnx.Pytree):
             objects.modules.append(node)
-        elif not is_constant and not issubclass(kind, nnx.Variable):
-            raise NotImplementedError(kind)
-        return issubclass(kind, nnx.Variable)
+        elif not is_constant and not issubclass(node_type, nnx.Variable):
+            raise NotImplementedError(node_type)
+        return issubclass(node_type, nnx.Variable)
 
     value_slot, _ = compat.nnx_variable_slots()
     count_before = len(objects.variables)

@@ -34,32 +34,42 @@ class Untrained(NamedTuple):
 NOTHING = Untrained()
 
 
-def paths_in(given: tuple[Selector, ...]) -> frozenset[str]:
+def paths_in(selection: tuple[Selector, ...]) -> frozenset[str]:
     """The paths and globs among some selectors."""
-    return frozenset(x for x in given if isinstance(x, str))
+    return frozenset(selector for selector in selection if isinstance(selector, str))
 
 
 def checked(
-    mutable: Any, frozen: Any, *, average: Any, personal: Any = (), after_update: Any = None
+    mutable: Selector,
+    frozen: Selector,
+    *,
+    average: object,
+    personal: Selector = (),
+    after_update: Callable[..., Any] | None = None,
 ) -> Untrained:
     """An `Untrained` from the arguments of the user."""
     if not isinstance(average, bool):
         raise Refused(f"average_mutable={average!r}: expected True or False")
     untrained = Untrained(
-        selectors.as_tuple("mutable", mutable),
-        selectors.as_tuple("frozen", frozen),
-        average,
-        selectors.as_tuple("personal", personal),
-        after_update,
+        mutable=selectors.as_tuple("mutable", mutable),
+        frozen=selectors.as_tuple("frozen", frozen),
+        average=average,
+        personal=selectors.as_tuple("personal", personal),
+        after_update=after_update,
     )
-    mutable, frozen = paths_in(untrained.mutable), paths_in(untrained.frozen)
-    if twice := mutable & frozen:
-        raise Refused(f"{min(twice)!r} is mutable and frozen: expected one of them")
-    for name in sorted(paths_in(untrained.personal)):
-        if others := sorted(x for x in mutable | frozen if f"{name}/".startswith(f"{x}/")):
-            raise Refused(
-                f"{name!r} is personal, but {others[0]!r} is not trained: expected one of them"
-            )
+
+    mutable_paths = paths_in(untrained.mutable)
+    frozen_paths = paths_in(untrained.frozen)
+    conflicts = mutable_paths & frozen_paths
+    if conflicts:
+        raise Refused(f"{min(conflicts)!r} is mutable and frozen: expected one of them")
+
+    for personal_path in sorted(paths_in(untrained.personal)):
+        for path in sorted(mutable_paths | frozen_paths):
+            if f"{personal_path}/".startswith(f"{path}/"):
+                raise Refused(
+                    f"{personal_path!r} is personal, but {path!r} is not trained: expected one of them"
+                )
     return untrained
 
 
@@ -69,40 +79,52 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
     Raises:
       Refused: a selector matches nothing, or nothing is left to train.
     """
-    roles = [entry.role for entry in flat.entries]
-    named: set[int] = set()
-    frozen = {i for selector in untrained.frozen for i in _frozen_by(selector, flat)}
+    frozen = {i for selector in untrained.frozen for i in _select_frozen(selector, flat)}
+    mutable: set[int] = set()
     for selector in untrained.mutable:
-        mutable = selectors.select("mutable", selector, flat)
-        if mutable and mutable <= frozen:
+        matches = selectors.select("mutable", selector, flat)
+        if matches and matches <= frozen:
             warn(
                 f"mutable={selectors.shown(selector)} has no effect, because frozen= also selects all of its "
                 "arrays, which then never change; leave them out of one of the two",
                 stacklevel=2,
             )
-        named |= mutable
-    for i in named | frozen:
-        roles[i] = Role.FROZEN if i in frozen else Role.MUTABLE
+        mutable |= matches
+
+    roles = [entry.role for entry in flat.entries]
+    for i in mutable:
+        roles[i] = Role.MUTABLE
+    for i in frozen:
+        roles[i] = Role.FROZEN
+
     for selector in untrained.personal:
-        chosen = sorted(selectors.select("personal", selector, flat))
-        trained = [i for i in chosen if roles[i] in (Role.TRAINED, Role.PERSONAL)]
+        matches = sorted(selectors.select("personal", selector, flat))
+        trained = [i for i in matches if roles[i] in (Role.TRAINED, Role.PERSONAL)]
         # Statistics that are not averaged already belong to each worker.
-        are_local = all(flat.entries[i].is_optional and i not in frozen for i in chosen)
-        if chosen and not trained and (untrained.average or not are_local):
+        are_local = all(flat.entries[i].is_optional and i not in frozen for i in matches)
+        if matches and not trained and (untrained.average or not are_local):
             raise Refused(
-                f"{text_of(flat.entries[chosen[0]].path)!r} is personal, but also "
-                f"{roles[chosen[0]].value}: expected one of them"
+                f"{text_of(flat.entries[matches[0]].path)!r} is personal, but also "
+                f"{roles[matches[0]].value}: expected one of them"
             )
         for i in trained:
             roles[i] = Role.PERSONAL
-    if not {*roles} & {Role.TRAINED, Role.PERSONAL}:
+
+    if Role.TRAINED not in roles and Role.PERSONAL not in roles:
         names = sorted({text_of(entry.path[:1]) for entry in flat.entries})
         problem = f"nothing is left to train: all of {names} are mutable or frozen"
-        raise Refused(problem + _suggest_param(flat, named | frozen))
-    optional = {i for i, x in enumerate(flat.entries) if x.is_optional} - named
-    optional = (optional | named if untrained.after_update else optional) - frozen
+        raise Refused(problem + _suggest_param(flat, mutable | frozen))
+
+    # The loss must return what the user has named as mutable, unless `after_update` may change it instead.
+    optional = {i for i, entry in enumerate(flat.entries) if entry.is_optional}
+    if untrained.after_update:
+        optional |= mutable
+    else:
+        optional -= mutable
+    optional -= frozen
     return tuple(
-        x._replace(role=roles[i], is_optional=i in optional) for i, x in enumerate(flat.entries)
+        entry._replace(role=roles[i], is_optional=i in optional)
+        for i, entry in enumerate(flat.entries)
     )
 
 
@@ -118,19 +140,21 @@ def _suggest_param(flat: Flat, selected: set[int]) -> str:
     return ""
 
 
-def _frozen_by(selector: Selector, flat: Flat) -> set[int]:
+def _select_frozen(selector: Selector, flat: Flat) -> set[int]:
     """The arrays that a selector freezes.
 
     As with `wrt=` in NNX, a layer whose weights are frozen still updates its statistics and its random
     streams. These are frozen by a selector that matches no weight, or by the path of a whole module.
     """
-    chosen = selectors.select("frozen", selector, flat)
+    matches = selectors.select("frozen", selector, flat)
     modules = flat.structure.modules
-    parts = (*selector.split("/"),) if isinstance(selector, str) else None
 
     def stays_mutable(entry: Entry) -> bool:
         if entry.module is None or entry.is_param:
             return False
-        return parts is None or name_of(modules[entry.module])[: len(parts)] != parts
+        if not isinstance(selector, str):
+            return True
+        parts = tuple(selector.split("/"))
+        return name_of(modules[entry.module])[: len(parts)] != parts
 
-    return {i for i in chosen if not stays_mutable(flat.entries[i])} or chosen
+    return {i for i in matches if not stays_mutable(flat.entries[i])} or matches

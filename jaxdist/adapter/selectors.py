@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist.adapter.leaves import Name, is_box, leaves_of, name_of, path_of, text_of
+from jaxdist.adapter.leaves import Leaf, Name, Path, is_box, leaves_of, name_of, path_of, text_of
 from jaxdist.adapter.structure import Flat
 from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
@@ -17,37 +17,46 @@ from jaxdist.utils.result_warnings import warn
 Selector = Any
 
 # The keys under which an algorithm sees the arrays of an NNX module that is split.
-PARAMS, VARIABLES = "params", "nnx_variables"
+PARAMS = "params"
+VARIABLES = "nnx_variables"
 
+_MAX_LISTED_PATHS = 6
+_MAX_SELECTOR_CHARACTERS = 80
 _NO_LABELS = (
     "{0} was given labels: expected booleans; write {0}=jax.tree.map(lambda x: x == 'NAME', labels)"
 )
 
 
-def as_tuple(argument: str, given: Selector) -> tuple[Selector, ...]:
+def as_tuple(argument: str, selection: Selector) -> tuple[Selector, ...]:
     """The single selectors of an argument.
 
     >>> as_tuple("frozen", "head"), as_tuple("frozen", ["a", ("b", "c")]), as_tuple("frozen", [True, False])
     (('head',), ('a', 'b', 'c'), ([True, False],))
     """
-    if given is None or given is False:
+    if selection is None or selection is False:
         return ()
-    if isinstance(given, Set | ValuesView | Iterator):
-        given = [*given]
-    if given is ... or isinstance(given, str) or _is_boolean_tree(given):
-        return (given,)
-    if isinstance(given, Mapping) and any(isinstance(x, str) for x in jax.tree.leaves(given)):
+    if isinstance(selection, Set | ValuesView | Iterator):
+        selection = [*selection]
+    if selection is ... or isinstance(selection, str) or _is_boolean_tree(selection):
+        return (selection,)
+    if isinstance(selection, Mapping) and any(
+        isinstance(x, str) for x in jax.tree.leaves(selection)
+    ):
         warn(
-            f"{_NO_LABELS.format(argument)}. All of {[*given]} are selected, whatever their labels are",
+            f"{_NO_LABELS.format(argument)}. All of {[*selection]} are selected, whatever their labels are",
             stacklevel=2,
         )
-    if callable(given) and jax.tree_util.all_leaves([given]):
-        return (given,)
-    if isinstance(given, Iterable) and not hasattr(given, "shape") and not isinstance(given, bytes):
-        return tuple(x for each in given for x in as_tuple(argument, each))
+    if callable(selection) and jax.tree_util.all_leaves([selection]):
+        return (selection,)
+    if (
+        isinstance(selection, Iterable)
+        and not hasattr(selection, "shape")
+        and not isinstance(selection, bytes)
+    ):
+        return tuple(x for item in selection for x in as_tuple(argument, item))
     raise Refused(
-        f"{argument}={shown(given)}: expected paths, globs, NNX filters, predicates or a tree of booleans; "
-        f"write {argument}=['params/encoder']"
+        f"{argument}={shown(selection)}: expected paths, globs, NNX filters, predicates or a tree of "
+        f"booleans; write {argument}=['params/encoder']"
     )
 
 
@@ -71,28 +80,38 @@ def select(argument: str, selector: Selector, flat: Flat) -> set[int]:
       Refused: it matches nothing.
     """
     if isinstance(selector, str):
-        return _by_path(argument, selector, flat)
+        return _select_by_path(argument, selector, flat)
     if selector is ...:
         return {*range(len(flat.entries))}
+
     if _is_boolean_tree(selector):
-        chosen = _by_tree(argument, selector, flat)
-    elif (mask := _mask_of(argument, selector, flat)) is not None:
-        chosen = _by_tree(argument, mask, flat)
+        indices = _select_by_tree(argument, selector, flat)
     else:
-        matches = _predicate(selector)
-        chosen = {
-            i
-            for i, (entry, leaf) in enumerate(zip(flat.entries, flat.leaves, strict=True))
-            if any(matches(path, leaf) for path in entry.paths)
-        }
-    if not chosen:
+        indices = _select_by_callable(argument, selector, flat)
+
+    if not indices:
         raise Refused(
-            f"{argument}={shown(selector)} matches no array of the model; its arrays are {_listed(flat)}"
+            f"{argument}={shown(selector)} matches no array of the model; its arrays are "
+            f"{_format_array_paths(flat)}"
         )
-    return chosen
+    return indices
 
 
-def _mask_of(argument: str, function: Any, flat: Flat) -> Any:
+def _select_by_callable(argument: str, selector: Selector, flat: Flat) -> set[int]:
+    """The arrays that a mask function, a type or a predicate selects."""
+    mask = _call_mask_function(argument, selector, flat)
+    if mask is not None:
+        return _select_by_tree(argument, mask, flat)
+
+    predicate = _make_predicate(selector)
+    indices = set()
+    for i, (entry, leaf) in enumerate(zip(flat.entries, flat.leaves, strict=True)):
+        if any(predicate(path, leaf) for path in entry.paths):
+            indices.add(i)
+    return indices
+
+
+def _call_mask_function(argument: str, function: Any, flat: Flat) -> Any:
     """The result of a function from all parameters to a tree of booleans, as optax takes it; else None."""
     if isinstance(function, type):
         return None
@@ -101,6 +120,7 @@ def _mask_of(argument: str, function: Any, flat: Flat) -> Any:
         mask = function(flat.structure.merge([leaf.value for leaf in flat.leaves]))
     except Exception:  # A predicate of one array may fail for a whole model in any way.
         return None
+
     if jax.tree_util.all_leaves([mask]):
         return None
     if any(isinstance(x, str) for x in jax.tree.leaves(mask)):
@@ -108,39 +128,53 @@ def _mask_of(argument: str, function: Any, flat: Flat) -> Any:
     return mask if _is_boolean_tree(mask) else None
 
 
-def _by_path(argument: str, pattern: str, flat: Flat) -> set[int]:
+def _select_by_path(argument: str, pattern: str, flat: Flat) -> set[int]:
     """The arrays at or below a path. A literal key wins over a glob that reads the same."""
-    parts = (*pattern.split("/"),)
-    searches = [(_begins_with, parts), (_matches, parts)]
-    if flat.structure.is_module and parts[0] == PARAMS:
-        searches.append((_matches, parts[1:]))
-    for matches, wanted in searches:
-        if chosen := _indices_matching(flat, lambda name, m=matches, w=wanted: m(name, w)):
-            return chosen
-    children = _empty_subtrees(flat.structure.outer.unflatten([0] * len(flat.structure.slots)))
-    if parts in children:  # as the statistics of a model without batch normalization
+    parts = tuple(pattern.split("/"))
+    indices = _find_matches(flat, _begins_with, parts) or _find_matches(flat, _matches_glob, parts)
+    if not indices and flat.structure.is_module and parts[0] == PARAMS:
+        indices = _find_matches(flat, _matches_glob, parts[1:])
+    if indices:
+        return indices
+
+    # An empty subtree is no mistake: a model without batch normalization has empty statistics.
+    skeleton = flat.structure.outer.unflatten([0] * len(flat.structure.slots))
+    if parts in _find_empty_subtrees(skeleton):
         return set()
-    names = [name_of(path) for entry in flat.entries for path in entry.paths]
-    depth = max(n for n in range(len(parts)) for x in [(), *names] if x[:n] == parts[:n])
-    known = sorted({x[depth] for x in names if x[:depth] == parts[:depth] and len(x) > depth})
-    hint = f"; to match at any depth write '**/{pattern}'"
-    if not _indices_matching(flat, lambda name: _matches(name, ("**", *parts))):
-        hint = ""
-    below = f" below {text_of(parts[:depth])!r}" if depth else ""
     raise Refused(
-        f"{argument}={pattern!r}: the parameters have no such key; expected one of {known}{below}{hint}"
+        f"{argument}={pattern!r}: the parameters have no such key; {_suggest_keys(pattern, flat)}"
     )
 
 
-def _empty_subtrees(tree: Any) -> set[Name]:
+def _suggest_keys(pattern: str, flat: Flat) -> str:
+    """Lists the keys below the longest prefix of a pattern that the model has."""
+    parts = tuple(pattern.split("/"))
+    names = [name_of(path) for entry in flat.entries for path in entry.paths]
+    prefix = parts[:-1]
+    while prefix and not any(name[: len(prefix)] == prefix for name in names):
+        prefix = prefix[:-1]
+
+    depth = len(prefix)
+    keys = {name[depth] for name in names if name[:depth] == prefix and len(name) > depth}
+    suggestion = f"expected one of {sorted(keys)}"
+    if prefix:
+        suggestion += f" below {text_of(prefix)!r}"
+    if _find_matches(flat, _matches_glob, ("**", *parts)):
+        suggestion += f"; to match at any depth write '**/{pattern}'"
+    return suggestion
+
+
+def _find_empty_subtrees(tree: Any) -> set[Name]:
     """The paths of the subtrees that have no leaves."""
     empty = jax.tree.leaves_with_path(tree, is_leaf=lambda x: not jax.tree.leaves(x))
     return {name_of(path_of(keys)) for keys, x in empty if not jax.tree.leaves(x)}
 
 
-def _indices_matching(flat: Flat, matches: Callable[[Name], bool]) -> set[int]:
+def _find_matches(flat: Flat, is_match: Callable[[Name, Name], bool], parts: Name) -> set[int]:
     entries = enumerate(flat.entries)
-    return {i for i, entry in entries if any(matches(name_of(path)) for path in entry.paths)}
+    return {
+        i for i, entry in entries if any(is_match(name_of(path), parts) for path in entry.paths)
+    }
 
 
 def _begins_with(name: Name, parts: Sequence[str]) -> bool:
@@ -148,51 +182,59 @@ def _begins_with(name: Name, parts: Sequence[str]) -> bool:
     return text_of(name).split("/")[: len(parts)] == [*parts]
 
 
-def _matches(name: Name, parts: Sequence[str]) -> bool:
+def _matches_glob(name: Name, parts: Sequence[str]) -> bool:
     """Whether a glob matches a path or one of its prefixes; the keys of Haiku contain "/".
 
-    >>> _matches(("layers", "0", "kernel"), ["layers", "*"]), _matches(("a", "b", "w"), ["*", "w"])
-    (True, False)
-    >>> _matches(("mlp/~/linear_0", "w"), ["**", "linear_?", "w"])
+    >>> _matches_glob(("layers", "0", "kernel"), ["layers", "*"])
+    True
+    >>> _matches_glob(("a", "b", "w"), ["*", "w"])
+    False
+    >>> _matches_glob(("mlp/~/linear_0", "w"), ["**", "linear_?", "w"])
     True
     """
-    left = [text_of(name).split("/")]
+    suffixes = [text_of(name).split("/")]
     for part in parts:
         if part == "**":
-            left = [rest[i:] for rest in left[:1] for i in range(len(rest) + 1)]
+            suffixes = [suffix[i:] for suffix in suffixes[:1] for i in range(len(suffix) + 1)]
         else:
-            left = [
-                rest[1:]
-                for rest in left
-                if rest and (rest[0] == part or fnmatchcase(rest[0], part))
+            suffixes = [
+                suffix[1:]
+                for suffix in suffixes
+                if suffix and (suffix[0] == part or fnmatchcase(suffix[0], part))
             ]
-    return bool(left)
+    return bool(suffixes)
 
 
-def _by_tree(argument: str, tree: Any, flat: Flat) -> set[int]:
+def _select_by_tree(argument: str, tree: Any, flat: Flat) -> set[int]:
     """The arrays at or below the leaves of a boolean tree that are true."""
-    below: dict[Name, set[int]] = {name_of(slot.path): set() for slot in flat.structure.slots}
+    indices_below: dict[Name, set[int]] = {
+        name_of(slot.path): set() for slot in flat.structure.slots
+    }
     for i, entry in enumerate(flat.entries):
         for name in map(name_of, entry.paths):
             for n in range(len(name) + 1):
-                below.setdefault(name[:n], set()).add(i)
-    chosen: set[int] = set()
+                indices_below.setdefault(name[:n], set()).add(i)
+
+    indices: set[int] = set()
     for leaf in leaves_of(tree):
+        if not leaf.value:
+            continue
         name = name_of(leaf.path)
-        if leaf.value and name not in below:
+        if name not in indices_below:
             raise Refused(
                 f"{argument} is true at {text_of(name)!r}, which the model does not have; its arrays are "
-                f"{_listed(flat)}"
+                f"{_format_array_paths(flat)}"
             )
-        chosen |= below[name] if leaf.value else set()
-    return chosen
+        indices |= indices_below[name]
+    return indices
 
 
-def _predicate(selector: Any) -> Callable[[Any, Any], bool]:
+def _make_predicate(selector: Selector) -> Callable[[Path, Leaf], bool]:
     """A filter of NNX takes a path and a variable; one of Equinox takes an array."""
 
-    def variable(leaf: Any) -> Any:
-        return leaf.box if is_box(leaf.box) and hasattr(leaf.box, "get_metadata") else leaf.value
+    def get_variable(leaf: Leaf) -> object:
+        is_nnx_variable = is_box(leaf.box) and hasattr(leaf.box, "get_metadata")
+        return leaf.box if is_nnx_variable else leaf.value
 
     if isinstance(selector, type):
         return lambda path, leaf: isinstance(leaf.box, selector) or isinstance(leaf.value, selector)
@@ -200,16 +242,22 @@ def _predicate(selector: Any) -> Callable[[Any, Any], bool]:
         inspect.signature(selector).bind(None, None)
     except TypeError:
         return lambda path, leaf: selector(leaf.value)
-    return lambda path, leaf: selector(path, variable(leaf))
+    return lambda path, leaf: selector(path, get_variable(leaf))
 
 
-def shown(selector: Any) -> str:
+def shown(selector: Selector) -> str:
     """A selector, for messages."""
     if _is_boolean_tree(selector):
         return "<a tree of booleans>"
-    return getattr(selector, "__name__", None) or " ".join(repr(selector).split())[:80]
+    name = getattr(selector, "__name__", None)
+    if name:
+        return name
+    return " ".join(repr(selector).split())[:_MAX_SELECTOR_CHARACTERS]
 
 
-def _listed(flat: Flat) -> str:
-    texts = [text_of(entry.path) for entry in flat.entries]
-    return ", ".join(texts[:6]) + (f" and {len(texts) - 6} more" if len(texts) > 6 else "")
+def _format_array_paths(flat: Flat) -> str:
+    paths = [text_of(entry.path) for entry in flat.entries]
+    text = ", ".join(paths[:_MAX_LISTED_PATHS])
+    if len(paths) > _MAX_LISTED_PATHS:
+        text += f" and {len(paths) - _MAX_LISTED_PATHS} more"
+    return text

@@ -15,7 +15,7 @@ from jaxdist.adapter.structure import Entry, Flat, Role, Structure, flatten
 from jaxdist.adapter.views import View
 from jaxdist.type_aliases import PyTree
 
-_LEARNING = Role.TRAINED, Role.PERSONAL
+_ROLES_WITH_GRADIENT = Role.TRAINED, Role.PERSONAL
 
 
 @jax.tree_util.register_static
@@ -64,15 +64,16 @@ class Layout:
             getattr(self, name) == getattr(other, name) for name in names
         )
 
-    def indices(self, *wanted: Role) -> set[int]:
+    def indices(self, *wanted_roles: Role) -> set[int]:
         """The indices of the arrays that have one of these roles."""
-        return {i for i, entry in enumerate(self.entries) if entry.role in wanted}
+        return {i for i, entry in enumerate(self.entries) if entry.role in wanted_roles}
 
     @functools.cached_property
     def personal(self) -> View:
         """The arrays that each worker trains for itself."""
-        part = views.with_gaps if self.has_gaps else views.part
-        return part(self.trained, self.indices(Role.PERSONAL))
+        if self.has_gaps:
+            return views.with_gaps(self.trained, self.indices(Role.PERSONAL))
+        return views.part(self.trained, self.indices(Role.PERSONAL))
 
     @functools.cached_property
     def common(self) -> View:
@@ -87,9 +88,15 @@ class Layout:
 
         An NNX module is updated in place, so a metric may have the name of one of its attributes.
         """
-        outside = [x for x in self.entries if x.role == Role.MUTABLE and x.module is None]
-        paths = [*(text_of(entry.path) for entry in outside if not entry.is_optional), *self.named]
-        return frozenset(() if self.structure.is_module else (x.split("/")[0] for x in paths))
+        if self.structure.is_module:
+            return frozenset()
+
+        paths = []
+        for entry in self.entries:
+            if entry.role == Role.MUTABLE and entry.module is None and not entry.is_optional:
+                paths.append(text_of(entry.path))
+        paths.extend(self.named)
+        return frozenset(path.split("/")[0] for path in paths)
 
     def join(self, trained: PyTree, frozen: PyTree, mutable: PyTree) -> "SplitModel":
         """The model with these parts."""
@@ -133,7 +140,8 @@ class SplitModel:
 
     def parts(self) -> tuple[PyTree, PyTree, PyTree]:
         """The trained, the frozen and the mutable arrays."""
-        arrays, layout = self.arrays, self.layout
+        arrays = self.arrays
+        layout = self.layout
         return layout.trained.of(arrays), layout.frozen.of(arrays), layout.mutable.of(arrays)
 
 
@@ -156,29 +164,47 @@ def split(model: Any, untrained: Untrained = NOTHING) -> Any:
     flat = flatten(model)
     if not flat.entries:
         return model
+
     entries = roles.assigned(flat, untrained)
-    is_whole = not (untrained.mutable or untrained.frozen)
-    is_whole = is_whole and all(entry.role in _LEARNING for entry in entries)
-    is_whole = is_whole and views.is_pytree(flat.structure, entries, model)
+    is_whole = (
+        not (untrained.mutable or untrained.frozen)
+        and all(entry.role in _ROLES_WITH_GRADIENT for entry in entries)
+        and views.is_pytree(flat.structure, entries, model)
+    )
     if is_whole and not untrained.personal:
         return model
-    return _split(flat._replace(entries=entries), model, untrained, is_whole=is_whole)
+    return _make_split_model(flat._replace(entries=entries), model, untrained, is_whole=is_whole)
 
 
-def _split(flat: Flat, model: Any, untrained: Untrained, *, is_whole: bool) -> SplitModel:
+def _make_split_model(
+    flat: Flat, model: Any, untrained: Untrained, *, is_whole: bool
+) -> SplitModel:
     structure, entries, leaves = flat
     whole = views.whole(structure, entries, model)
 
-    def part(*wanted: Role, **options: Any) -> View:
-        kept = {i for i, entry in enumerate(entries) if entry.role in wanted}
-        return views.part(whole, kept, **options)
+    def find_indices(*wanted_roles: Role) -> set[int]:
+        return {i for i, entry in enumerate(entries) if entry.role in wanted_roles}
 
-    named, frozen = (roles.paths_in(x) for x in (untrained.mutable, untrained.frozen))
-    parts = part(*_LEARNING, empty=named | frozen), part(Role.FROZEN), part(Role.MUTABLE)
-    if jax.tree_util.all_leaves([whole.numbered]):  # a single array has no children
+    mutable_paths = roles.paths_in(untrained.mutable)
+    untrained_paths = mutable_paths | roles.paths_in(untrained.frozen)
+    trained = views.part(whole, find_indices(*_ROLES_WITH_GRADIENT), empty=untrained_paths)
+    frozen = views.part(whole, find_indices(Role.FROZEN))
+    mutable = views.part(whole, find_indices(Role.MUTABLE))
+
+    # A `SplitModel` takes over the children of its tree, and a single array has none.
+    if jax.tree_util.all_leaves([whole.numbered]):
         whole = views.view_of({PARAMS: 0})
-    is_whole = is_whole and not structure.is_module
-    layout = Layout(structure, entries, whole, *parts, named, is_whole)
+
+    layout = Layout(
+        structure=structure,
+        entries=entries,
+        whole=whole,
+        trained=trained,
+        frozen=frozen,
+        mutable=mutable,
+        named=mutable_paths,
+        is_whole=is_whole and not structure.is_module,
+    )
     return layout.of([leaf.value for leaf in leaves])
 
 
@@ -192,12 +218,7 @@ def merge(params: Any) -> Any:
 def to_evaluate(params: Any) -> Any:
     """A new model from a split one, without dropout, and with the running statistics of its norms."""
     if isinstance(params, SplitModel):
-        structure = params.layout.structure
-        slots = [  # as `eqx.nn.inference_mode`
-            x._replace(value=True) if x.kind == "static" and x.path[-1:] == ("inference",) else x
-            for x in structure.slots
-        ]
-        model = structure._replace(slots=(*slots,)).merge(params.arrays)
+        model = _set_inference_flags(params.layout.structure).merge(params.arrays)
     else:
         model = jax.tree.map(lambda x: x, params)
 
@@ -206,9 +227,21 @@ def to_evaluate(params: Any) -> Any:
     return model
 
 
+def _set_inference_flags(structure: Structure) -> Structure:
+    """Does to a structure what `eqx.nn.inference_mode` does to a model."""
+    slots = list(structure.slots)
+    for i, slot in enumerate(slots):
+        if slot.kind == "static" and slot.path[-1:] == ("inference",):
+            slots[i] = slot._replace(value=True)
+    return structure._replace(slots=tuple(slots))
+
+
 def trained_part(params: Any) -> PyTree:
     """The arrays of a result of `split` that have a gradient."""
-    return params.parts()[0] if isinstance(params, SplitModel) else params
+    if not isinstance(params, SplitModel):
+        return params
+    trained, _, _ = params.parts()
+    return trained
 
 
 def common_part(params: Any) -> PyTree:
@@ -216,7 +249,8 @@ def common_part(params: Any) -> PyTree:
     if not isinstance(params, SplitModel):
         return params
     layout = params.layout
-    return (layout.common if layout.common.indices else layout.trained).of(params.arrays)
+    view = layout.common if layout.common.indices else layout.trained
+    return view.of(params.arrays)
 
 
 def entries_of(params: Any) -> list[tuple[Entry, Any]]:
@@ -233,7 +267,9 @@ def other_views(params: Any) -> Iterator[SplitModel]:
         flat = flatten(params)
         if not flat.structure.is_module:
             return
-        yield (params := _split(flat, params, NOTHING, is_whole=False))
+        params = _make_split_model(flat, params, NOTHING, is_whole=False)
+        yield params
+
     layout = params.layout
     if layout.structure.is_module:
         for view in views.states_of_module(layout.structure, layout.trained.indices):
@@ -244,11 +280,14 @@ def views_with_gaps(params: Any) -> Iterator[SplitModel]:
     """The same model for masks and labels that also cover arrays which the optimizer does not get."""
     if not isinstance(params, SplitModel):
         return
-    layout, kept = params.layout, {*params.layout.trained.indices}
-    covered = [layout.trained, layout.whole]
+
+    layout = params.layout
+    trained_indices = set(layout.trained.indices)
+    mask_views = [layout.trained, layout.whole]
     if layout.structure.is_module:
         weights = {i for i, entry in enumerate(layout.entries) if entry.is_param}
-        covered += views.states_of_module(layout.structure, weights)
-    for view in covered:
-        trained = views.with_gaps(view, kept)
+        mask_views += views.states_of_module(layout.structure, weights)
+
+    for view in mask_views:
+        trained = views.with_gaps(view, trained_indices)
         yield SplitModel(params.tree, dataclasses.replace(layout, trained=trained, has_gaps=True))

@@ -2,7 +2,7 @@
 
 import enum
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -19,6 +19,8 @@ from jaxdist.adapter.leaves import (
     is_static,
     leaves_of,
 )
+
+_NNX_STATE_TYPES = ("BatchStat", "Cache", "Intermediate")
 
 
 class Role(enum.Enum):
@@ -76,10 +78,9 @@ class Entry(NamedTuple):
         """Whether it is optional, or NNX state other than a `Param` or `BatchStat`, such as a table."""
         if self.is_optional:
             return True
-        kinds = "Param", "BatchStat"
-        return self.module is not None and not any(
-            nnx_modules.is_kind(self.variable, x) for x in kinds
-        )
+        if self.module is None:
+            return False
+        return not self.is_param and not nnx_modules.is_kind(self.variable, "BatchStat")
 
 
 class Slot(NamedTuple):
@@ -91,7 +92,7 @@ class Slot(NamedTuple):
       value: the leaf itself, if it is static.
     """
 
-    kind: str
+    kind: Literal["array", "module", "static"]
     path: Path
     value: Any = None
 
@@ -125,14 +126,18 @@ class Structure(NamedTuple):
 
     def merge(self, arrays: Sequence[Any]) -> Any:
         """A new model with these arrays."""
-        count = sum(slot.kind == "array" for slot in self.slots)
+        outer_array_count = sum(slot.kind == "array" for slot in self.slots)
         modules = []
         if self.graph is not None:
-            modules = nnx_modules.merge(self.graph, self.state.unflatten(arrays[count:]))
-        given = {"array": iter(arrays), "module": iter(modules)}
-        return self.outer.unflatten(
-            [slot.value if slot.kind == "static" else next(given[slot.kind]) for slot in self.slots]
-        )
+            modules = nnx_modules.merge(
+                self.graph, self.state.unflatten(arrays[outer_array_count:])
+            )
+
+        sources = {"array": iter(arrays), "module": iter(modules)}
+        leaves = [
+            slot.value if slot.kind == "static" else next(sources[slot.kind]) for slot in self.slots
+        ]
+        return self.outer.unflatten(leaves)
 
 
 class Flat(NamedTuple):
@@ -158,48 +163,67 @@ def flatten(model: Any) -> Flat:
     >>> flat.structure.merge([3.0])["layers"]
     [3.0]
     """
-    outer = leaves_of(model, is_module)
-    slots = tuple(map(_slot, outer))
+    outer_leaves = leaves_of(model, is_module)
+    slots = tuple(map(_make_slot, outer_leaves))
     structure = Structure(jax.tree.structure(model, is_module), slots)
-    leaves = [leaf for leaf, slot in zip(outer, slots, strict=True) if slot.kind == "array"]
+    leaves = [leaf for leaf, slot in zip(outer_leaves, slots, strict=True) if slot.kind == "array"]
     collections = linen_collections.without_weights(model)
-    entries = [_entry(leaf, collections) for leaf in leaves]
-    if modules := [leaf.value for leaf in outer if is_module(leaf.value)]:
+    entries = [_make_outer_entry(leaf, collections) for leaf in leaves]
+
+    modules = [leaf.value for leaf in outer_leaves if is_module(leaf.value)]
+    if modules:
         graph, state, ties = nnx_modules.split(modules)
-        places, inner = structure.modules, leaves_of(state)
-        for leaf in inner:
-            paths = [(*places[x[0]], *x[1:]) for x in nnx_modules.all_paths(leaf.path, ties)]
-            variable = None if leaf.box is None else type(leaf.box)
-            role = Role.TRAINED if nnx_modules.is_kind(variable, "Param") else Role.MUTABLE
-            entries.append(
-                Entry((*paths,), role, spec_of(leaf), leaf.path[0], variable, role == Role.MUTABLE)
-            )
-            leaves.append(leaf._replace(path=paths[0]))
+        module_paths = structure.modules
+        for leaf in leaves_of(state):
+            entry = _make_module_entry(leaf, module_paths, ties)
+            entries.append(entry)
+            leaves.append(leaf._replace(path=entry.path))
         structure = structure._replace(
             graph=graph, state=jax.tree.structure(state), has_cycle=nnx_modules.has_cycle(ties)
         )
-    return Flat(structure, (*entries,), leaves)
+    return Flat(structure, tuple(entries), leaves)
 
 
-def _slot(leaf: Leaf) -> Slot:
+def _make_slot(leaf: Leaf) -> Slot:
     if is_module(leaf.value):
         return Slot("module", leaf.path)
-    return Slot("static", leaf.path, leaf.value) if is_static(leaf) else Slot("array", leaf.path)
+    if is_static(leaf):
+        return Slot("static", leaf.path, leaf.value)
+    return Slot("array", leaf.path)
 
 
-def _entry(leaf: Leaf, collections: set[Path]) -> Entry:
+def _make_module_entry(
+    leaf: Leaf, module_paths: Sequence[Path], ties: Sequence[Sequence[Path]]
+) -> Entry:
+    """An array of an NNX module. The path of the leaf begins with the index of that module."""
+    paths = []
+    for module_index, *inner_path in nnx_modules.all_paths(leaf.path, ties):
+        paths.append((*module_paths[module_index], *inner_path))
+
+    variable = None if leaf.box is None else type(leaf.box)
+    is_param = nnx_modules.is_kind(variable, "Param")
+    return Entry(
+        paths=tuple(paths),
+        role=Role.TRAINED if is_param else Role.MUTABLE,
+        spec=spec_of(leaf),
+        module=leaf.path[0],
+        variable=variable,
+        is_state=not is_param,
+    )
+
+
+def _make_outer_entry(leaf: Leaf, collections: set[Path]) -> Entry:
     """An array outside of NNX modules, in the role that its library gives it; see `without_weights`."""
     entry = Entry((leaf.path,), Role.TRAINED, spec_of(leaf))
     collection = next((x[-1] for x in collections if leaf.path[: len(x)] == x), None)
     if is_equinox_state(leaf.owner):
         return entry._replace(role=Role.MUTABLE, is_state=True)
-    is_nnx_state = any(
-        is_instance(leaf.box, "flax.nnx", x) for x in ("BatchStat", "Cache", "Intermediate")
-    )
+
+    is_nnx_state = any(is_instance(leaf.box, "flax.nnx", name) for name in _NNX_STATE_TYPES)
     if is_nnx_state or collection == linen_collections.STATISTICS:
         return entry._replace(role=Role.MUTABLE, is_state=True, is_optional=True)
     if collection is not None:
         return entry._replace(role=Role.FROZEN, is_state=True)
     if leaf.owner is not None and not jnp.issubdtype(leaf.value.dtype, jnp.inexact):
-        return entry._replace(role=Role.FROZEN)  # as by `eqx.filter_grad`
+        return entry._replace(role=Role.FROZEN)  # `eqx.filter_grad` skips it too.
     return entry

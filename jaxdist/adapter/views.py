@@ -54,15 +54,19 @@ def whole(structure: Structure, entries: Sequence[Entry], model: Any) -> View:
     An NNX module becomes nested dicts instead, with its `Param`s under one key and the rest under another.
     """
     if structure.is_module:
-        return view_of(_of_module(entries))
-    modules = iter(enumerate(x for x in jax.tree.leaves(model, is_module) if is_module(x)))
-    arrays, leaves = iter(range(len(entries))), []
+        return view_of(_index_module(entries))
+
+    modules = enumerate(filter(is_module, jax.tree.leaves(model, is_module)))
+    array_indices = iter(range(len(entries)))
+    leaves = []
     for slot in structure.slots:
         if slot.kind == "module":
-            number, module = next(modules)
-            leaves.append(_of_part(structure, entries, module, number))
+            module_index, module = next(modules)
+            leaves.append(_index_submodule(structure, entries, module, module_index))
+        elif slot.kind == "array":
+            leaves.append(next(array_indices))
         else:
-            leaves.append(next(arrays) if slot.kind == "array" else None)
+            leaves.append(None)
     return view_of(structure.outer.unflatten(leaves))
 
 
@@ -76,33 +80,43 @@ def is_pytree(structure: Structure, entries: Sequence[Entry], model: Any) -> boo
     return names == Counter(name_of(entry.path) for entry in entries)
 
 
-def _of_part(structure: Structure, entries: Sequence[Entry], module: Any, number: int) -> PyTree:
+def _index_submodule(
+    structure: Structure, entries: Sequence[Entry], module: Any, module_index: int
+) -> PyTree:
     """A submodule with indices in place of its arrays; nested dicts if it hides some arrays from JAX."""
-    depth = len(structure.modules[number])
-    mine = {i: entry for i, entry in enumerate(entries) if entry.module == number}
-    indices = {name_of(entry.path[depth:]): i for i, entry in mine.items()}
+    module_path = structure.modules[module_index]
+    depth = len(module_path)
+    own_entries = {i: entry for i, entry in enumerate(entries) if entry.module == module_index}
+    indices = {name_of(entry.path[depth:]): i for i, entry in own_entries.items()}
     if structure.has_cycle:
         return nested_dicts(indices)
+
     # A module that is frozen as a whole is stored with a copy at each path of a tied array.
-    is_frozen = all(entry.role == Role.FROZEN for entry in mine.values())
-    paths = [(path, i) for i, entry in mine.items() for path in entry.paths if is_frozen]
-    copies = {name_of(x[depth:]): i for x, i in paths if x[:depth] == structure.modules[number]}
-    known = indices | copies
-    numbers = [known.get(name_of(leaf.path)) for leaf in leaves_of(module)]
-    if {*numbers} - {None} != {*indices.values()}:
+    stored_indices = dict(indices)
+    if all(entry.role == Role.FROZEN for entry in own_entries.values()):
+        for i, entry in own_entries.items():
+            for path in entry.paths:
+                if path[:depth] == module_path:
+                    stored_indices[name_of(path[depth:])] = i
+
+    leaf_indices = [stored_indices.get(name_of(leaf.path)) for leaf in leaves_of(module)]
+    if set(leaf_indices) - {None} != set(indices.values()):
         return nested_dicts(indices)
-    return jax.tree.structure(module).unflatten(numbers)
+    return jax.tree.structure(module).unflatten(leaf_indices)
 
 
-def _of_module(entries: Sequence[Entry]) -> dict[str, Any]:
+def _index_module(entries: Sequence[Entry]) -> dict[str, Any]:
+    """An NNX module as nested dicts of indices. The index of a sharded weight is in a box of Linen."""
     from flax.core import meta
 
-    def leaf(i: int) -> Any:
+    leaves = {}
+    for i, name in enumerate(module_names(entries)):
         spec = entries[i].spec
-        is_split = entries[i].is_param and spec is not None and any(spec)
-        return meta.Partitioned(i, names=(*(spec or ()),)) if is_split else i
-
-    return nested_dicts({name: leaf(i) for i, name in enumerate(module_names(entries))})
+        if entries[i].is_param and spec is not None and any(spec):
+            leaves[name] = meta.Partitioned(i, names=(*spec,))
+        else:
+            leaves[name] = i
+    return nested_dicts(leaves)
 
 
 def module_names(entries: Sequence[Entry]) -> list[Name]:
@@ -111,70 +125,75 @@ def module_names(entries: Sequence[Entry]) -> list[Name]:
     A plain array has the path of its module, if that has no other state.
     """
     names = [(PARAMS if x.is_param else VARIABLES, *name_of(x.path)) for x in entries]
-    below = Counter(name[:n] for name in names for n in range(len(name)))
-    return [
-        name[:-1] if entry.is_plain and len(name) > 2 and below[name[:-1]] == 1 else name
-        for name, entry in zip(names, entries, strict=True)
-    ]
+    arrays_below = Counter(name[:n] for name in names for n in range(len(name)))
+    for i, entry in enumerate(entries):
+        parent = names[i][:-1]
+        is_in_submodule = len(parent) > 1
+        if entry.is_plain and is_in_submodule and arrays_below[parent] == 1:
+            names[i] = parent
+    return names
 
 
 def nested_dicts(leaves: Mapping[Any, Any]) -> dict[Any, Any]:
     """The leaves in nested dicts, by their paths."""
     tree: dict[Any, Any] = {}
-    for (*path, last), leaf in leaves.items():
-        inside = tree
+    for (*path, last_key), leaf in leaves.items():
+        subtree = tree
         for key in path:
-            inside = inside.setdefault(key, {})
-        inside[last] = leaf
+            subtree = subtree.setdefault(key, {})
+        subtree[last_key] = leaf
     return tree
 
 
-def part(view: View, kept: Collection[int], *, empty: Collection[str] | None = None) -> View:
+def part(view: View, indices: Collection[int], *, empty: Collection[str] | None = None) -> View:
     """Some arrays of a view. A dict loses the keys of the others, and other nodes have None in their place.
 
     Args:
       view: the view to select from.
-      kept: the indices of the arrays.
+      indices: the indices of the arrays.
       empty: if given, subtrees without any array are kept, except those at these paths.
 
     >>> part(view_of({"a": [0, 1], "b": {"c": 2}}), {1}).numbered
     {'a': [None, 1]}
     """
 
-    def pruned(node: PyTree, path: tuple[Any, ...]) -> PyTree:
-        inside = [i in kept for i in jax.tree.leaves(node)]
-        if not inside:
+    def prune(node: PyTree, path: tuple[Any, ...]) -> PyTree:
+        is_selected = [i in indices for i in jax.tree.leaves(node)]
+        if not is_selected:
             return _ABSENT if empty is None or text_of(path) in empty else node
-        if not any(inside):
+        if not any(is_selected):
             return _ABSENT
-        is_named = any(f"/{name}".startswith(text_of(("", *path, ""))) for name in empty or ())
-        if all(inside) and not (is_named and isinstance(node, Mapping)):
+
+        prefix = text_of(("", *path, ""))
+        has_excluded_path = any(f"/{name}".startswith(prefix) for name in empty or ())
+        if all(is_selected) and not (has_excluded_path and isinstance(node, Mapping)):
             return node
+
         if isinstance(node, Mapping):
-            items = ((key, pruned(x, (*path, key))) for key, x in node.items())
+            items = ((key, prune(x, (*path, key))) for key, x in node.items())
             return {key: x for key, x in items if x is not _ABSENT}
         children, treedef = jax.tree.flatten(node, lambda x: x is not node)
-        made = [pruned(x, (*path, None)) if jax.tree.leaves(x) else x for x in children]
-        return treedef.unflatten([None if x is _ABSENT else x for x in made])
+        new_children = [prune(x, (*path, None)) if jax.tree.leaves(x) else x for x in children]
+        return treedef.unflatten([None if x is _ABSENT else x for x in new_children])
 
-    tree = pruned(view.numbered, ())
+    tree = prune(view.numbered, ())
     return view_of({} if tree is _ABSENT else tree)
 
 
-def with_gaps(view: View, kept: Collection[int]) -> View:
-    """Some arrays of a view with None in place of each other, which an optax mask for all of them fits.
+def with_gaps(view: View, indices: Collection[int]) -> View:
+    """Some arrays of a view, with None in place of the others, so that an optax mask for all arrays fits.
 
     >>> with_gaps(view_of({"a": 0, "b": {"c": 1}}), {0}).numbered
     {'a': 0, 'b': {'c': None}}
     """
-    return view_of(view.treedef.unflatten([i if i in kept else None for i in view.indices]))
+    return view_of(view.treedef.unflatten([i if i in indices else None for i in view.indices]))
 
 
-def states_of_module(structure: Structure, kept: Collection[int]) -> Iterator[View]:
+def states_of_module(structure: Structure, indices: Collection[int]) -> Iterator[View]:
     """Some arrays of an NNX module as `nnx.state` and as `nnx.to_pure_dict` would return them."""
     from flax import nnx
 
     state = structure.state.unflatten(range(structure.state.num_leaves))[0]
-    state = nnx.filter_state(state, lambda path, x: any(i in kept for i in jax.tree.leaves(x)))
+    state = nnx.filter_state(state, lambda path, x: any(i in indices for i in jax.tree.leaves(x)))
     yield view_of(state)
     yield view_of(nnx.to_pure_dict(state))
