@@ -38,10 +38,11 @@ def run(name: str, words: Sequence[str]) -> None:
     measure = importlib.import_module(f"benchmarks.{name}").measure  # sets JAX's environment first
     options = [word for word in words if word != "--write"]
     bound = command_line.read(measure, options, program=f"python -m benchmarks {name}")
-    from benchmarks.harness import page
+    from benchmarks.harness import page, provenance
 
+    commit = provenance.describe_commit()
     command = shlex.join(["python", "-m", "benchmarks", name, *options])
-    results = page.signed(measure(*bound.args, **bound.kwargs), command=command)
+    results = page.signed(measure(*bound.args, **bound.kwargs), command=command, commit=commit)
     print(results, flush=True)
     if "--write" in words:
         page.write(name, results)

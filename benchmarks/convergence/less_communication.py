@@ -6,8 +6,6 @@ Four workers train the smallest Llama of configs/language_model.py on the source
 library. Finished runs are kept in `runs/less_communication`, so a stopped command continues where it was.
 """
 
-import hashlib
-import json
 import platform
 import sys
 import sysconfig
@@ -20,6 +18,7 @@ import numpy as np
 
 import jaxdist as jd
 from benchmarks.convergence import curves
+from benchmarks.harness.provenance import load_or_run
 from jaxdist.run.config import config_module
 from jaxdist.run.config.recipes import format_flags
 from jaxdist.run.reports.comparison import spread
@@ -150,17 +149,12 @@ def train(options: Options, *, seed: int, held_out: str, evaluations: int) -> Cu
 
 def curve(options: Options, seed: int, folder: Path) -> Curve:
     """The curve of a run, which is trained unless the folder has it. Seed 0 is for tuning."""
-    options = SETTING | dict(options)
-    name = json.dumps([options, seed], sort_keys=True)
-    file = folder / f"{hashlib.sha256(name.encode()).hexdigest()[:16]}.json"
-    if not file.exists():
-        print(f"training {name}", file=sys.stderr, flush=True)
-        held_out, evaluations = ("test", 5) if seed else ("validation", 1)
-        result = train(options, seed=seed, held_out=held_out, evaluations=evaluations)
-        folder.mkdir(parents=True, exist_ok=True)
-        file.with_suffix(".new").write_text(json.dumps(result), "utf-8")
-        file.with_suffix(".new").replace(file)
-    return Curve(*json.loads(file.read_text("utf-8")))
+    held_out, evaluations = ("test", 5) if seed else ("validation", 1)
+
+    def run(*, seed: int, **setting: Any) -> Curve:
+        return train(setting, seed=seed, held_out=held_out, evaluations=evaluations)
+
+    return Curve(*load_or_run(folder, run, seed=seed, **(SETTING | dict(options))))
 
 
 def tuned(inner: str, method: str, folder: Path) -> Options:

@@ -5,6 +5,7 @@ python -m benchmarks.results --fields vision gpt --one-by-one    # 40 minutes on
 python -m benchmarks.results --fields sentiment --tune    # first choose its options again, see tuning.py
 
 Runs are kept in `runs/results`: a stopped command resumes where it was, and a finished run is not repeated.
+After a change of the code or of a library, all runs start from scratch in another subfolder.
 """
 
 import dataclasses
@@ -23,6 +24,7 @@ import numpy as np
 
 import jaxdist as jd
 from benchmarks.convergence import curves, tuning
+from benchmarks.harness import provenance
 from jaxdist.errors import Refused
 from jaxdist.run.config import command_line, config_module
 from jaxdist.run.config.config_file import Config
@@ -336,13 +338,13 @@ def replaced(page: str, title: str, text: str) -> str:
     return "\n".join([INTRODUCTION, *parts])
 
 
-def write(field: str, results: Sequence[Result], folder: Path) -> str:
+def write(field: str, results: Sequence[Result], folder: Path, commit: str) -> str:
     """Writes the section of a field into the page, and returns it."""
     title, seeds = FIELDS[field], len(results[0].runs)
     day = f"{datetime.datetime.now(datetime.UTC):%d %B %Y}".lstrip("0")
     text = section(title, results) + picture(field, results)
     text += text_of(field, results, folder)
-    text += f"\nMeasured on {day} with {seeds} seed{'s' * (seeds > 1)}, on a CPU.\n"
+    text += f"\nMeasured at {commit} on {day} with {seeds} seed{'s' * (seeds > 1)}, on a CPU.\n"
     before = PAGE.read_text("utf-8") if PAGE.exists() else ""
     PAGE.write_text(replaced(before, title, text), "utf-8")
     return text
@@ -367,6 +369,9 @@ def measure(
     """
     if unknown := {*fields} - {*FIELDS}:
         raise Refused(f"no field is called {', '.join(unknown)}; write some of {', '.join(FIELDS)}")
+
+    folder = folder / provenance.identify_code()
+    commit = provenance.describe_commit()
     for field in fields or FIELDS:
         files = [
             file
@@ -378,7 +383,7 @@ def measure(
             for file in files
             for method in methods_of(file)
         ]
-        print(write(field, results, folder), flush=True)
+        print(write(field, results, folder, commit), flush=True)
 
 
 if __name__ == "__main__":

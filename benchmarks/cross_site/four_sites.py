@@ -1,9 +1,10 @@
 """Four sites pre-train a Llama through an S3 server on a slow link, compared with data parallelism.
 
     python -m benchmarks four_sites    # needs the extra test, root, util-linux and iproute2, and takes hours
+    python -m benchmarks four_sites --small-seeds 0 --large-seeds 1 --first-seed 3 --plot seed3.svg
 
 Both sides have the settings that `site_tuning` has chosen, and new seeds. Finished runs are kept in
-`runs/four_sites`, so a stopped command continues with the run that it had begun.
+`runs/four_sites`, so a stopped command continues with the run that it had begun, unless the code has changed.
 """
 
 import itertools
@@ -27,9 +28,9 @@ from benchmarks.cross_site.site_tuning import (
     SMALL,
     Options,
     corpus,
-    stored,
     train,
 )
+from benchmarks.harness.provenance import load_or_run
 from benchmarks.harness.site_network import ROOT, Network, isolated
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle.goodput import KINDS, Goodput, read_goodput
@@ -141,8 +142,8 @@ def settings(size: Options) -> tuple[Options, Options]:
     return chosen[BASELINE], recipe
 
 
-def compare(size: Options, seeds: int, megabits: float, folder: Path) -> dict[str, list[Run]]:
-    """The runs of each row with the seeds from 1 on. The last two rows have only the first seed."""
+def compare(size: Options, seeds: range, megabits: float, folder: Path) -> dict[str, list[Run]]:
+    """The runs of each row. The last two rows have only seed 1, and are left out without it."""
     baseline, recipe = settings(size)
     variants = {
         BASELINE: (32, {}),
@@ -150,17 +151,17 @@ def compare(size: Options, seeds: int, megabits: float, folder: Path) -> dict[st
         ALONE: (0, {"workers": 1}),
     }
     rows: dict[str, list[Run]] = {name: [] for name in (BASELINE, RECIPE, *variants)}
-    for seed in range(1, seeds + 1):
-        sites = stored(
+    for seed in seeds:
+        sites = load_or_run(
             folder, partial(isolated, train_sites), **recipe, seed=seed, megabits=megabits
         )
         costs = {"steps": size["steps"], "step_seconds": sites.pop("step_seconds")}
         for name in variants if seed == 1 else [BASELINE]:
             bits, variant = variants[name]
-            result = stored(folder, train, **baseline, **variant, seed=seed, held_out="test")
+            result = load_or_run(folder, train, **baseline, **variant, seed=seed, held_out="test")
             rows[name].append(on_ring(result, bits, **costs, megabits=megabits))
         rows[RECIPE].append(Run(rows[BASELINE][0].parameters, **sites))
-    return rows
+    return {name: runs for name, runs in rows.items() if runs}
 
 
 def table(rows: Mapping[str, Sequence[Run]]) -> str:
@@ -220,6 +221,7 @@ def measure(
     megabits: float = 40.0,
     folder: Path = FOLDER,
     plot: Path = PLOT,
+    first_seed: int = 1,
 ) -> str:
     """Measures a table for each size, and plots the larger one.
 
@@ -229,7 +231,12 @@ def measure(
       megabits: the rate of the link, which the uploads and downloads of all sites share
       folder: keeps the finished runs
       plot: the .svg file of the plot
+      first_seed: the seed to begin with; above 1, only the sites and plain data parallelism train
     """
+    if first_seed < 1:
+        raise Refused(
+            f"--first-seed {first_seed}: expected at least 1, because the tuning has used seed 0"
+        )
     if min(small_seeds, large_seeds) < 0 or not small_seeds + large_seeds:
         raise Refused(
             f"--small-seeds {small_seeds} --large-seeds {large_seeds}: expected two counts that are not "
@@ -238,7 +245,11 @@ def measure(
     if not 0 < megabits < math.inf:
         raise Refused(f"--megabits {megabits:g}: expected a positive rate; write --megabits 40")
     sizes = (SMALL, small_seeds), (LARGE, large_seeds)
-    results = [compare(size, seeds, megabits, folder) for size, seeds in sizes if seeds]
+    results = [
+        compare(size, range(first_seed, first_seed + seeds), megabits, folder)
+        for size, seeds in sizes
+        if seeds
+    ]
     draw(results[-1], megabits, plot)
     image = (
         f"![Test loss against the time on a link of {megabits:g} Mbit/s](../results/{plot.name})"

@@ -26,7 +26,8 @@ from benchmarks.cross_site.lora_in_one_launch import (
     train_alone,
     train_together,
 )
-from benchmarks.cross_site.site_tuning import CONFIG, SITES, Options, stored
+from benchmarks.cross_site.site_tuning import CONFIG, SITES, Options
+from benchmarks.harness.provenance import load_or_run
 from jaxdist.errors import Refused
 from jaxdist.run.config.recipes import format_flags
 from jaxdist.storage.metric_records import read_metrics
@@ -91,7 +92,7 @@ def _wait_for_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
 
 def run_once(folder: Path, function: Callable[..., Any], options: Options) -> dict[str, Any]:
     """The result of a training, which is repeated only if the folder does not have it."""
-    return stored(folder / function.__name__, partial(function, folder), **options)
+    return load_or_run(folder / function.__name__, partial(function, folder), **options)
 
 
 def tune(folder: Path, size: Options) -> tuple[dict[str, Options], str]:

@@ -6,7 +6,6 @@ Four workers train the smallest Llama of configs/language_model.py on the source
 library. Finished runs are kept in `runs/four_sites`, so a stopped command continues where it was.
 """
 
-import hashlib
 import itertools
 import json
 import math
@@ -21,6 +20,7 @@ from unittest import mock
 import jax
 
 import jaxdist as jd
+from benchmarks.harness.provenance import load_or_run
 from jaxdist.run.config import config_module
 from jaxdist.run.config.recipes import format_flags
 from jaxdist.run.options.diloco import COMPRESSORS
@@ -109,21 +109,6 @@ def train(
     return {"losses": losses, "parameters": sum(x.size for x in jax.tree.leaves(params))}
 
 
-def stored(folder: Path, run: Callable[..., Any], **options: Any) -> Any:
-    """The result of `run(**options)`, which is called unless the folder has it for these versions."""
-    name = json.dumps([options, platform.python_version(), jax.__version__], sort_keys=True)
-    file = folder / f"{hashlib.sha256(name.encode()).hexdigest()[:16]}.json"
-    if not file.exists():
-        result = run(**options)
-        folder.mkdir(parents=True, exist_ok=True)
-        file.with_suffix(".new").write_text(json.dumps([options, result]), "utf-8")
-        file.with_suffix(".new").replace(file)
-        print(
-            f"loss {result['losses'][-1]:.4f}: {format_flags(options)}", file=sys.stderr, flush=True
-        )
-    return json.loads(file.read_text("utf-8"))[1]
-
-
 def search(start: Options, loss_of: Callable[[Options], float]) -> Iterator[tuple[float, Options]]:
     """A coordinate search on `GRID`, which yields the best loss and setting after each trial.
 
@@ -157,7 +142,7 @@ def measure(*, trials: int = TRIALS, folder: Path = FOLDER, chosen: Path = CHOSE
     trials = check_count("trials", trials)
 
     def loss_of(options: Options) -> float:
-        result = stored(folder, train, **SMALL, **options, seed=0, held_out="validation")
+        result = load_or_run(folder, train, **SMALL, **options, seed=0, held_out="validation")
         return result["losses"][-1]
 
     searches, ends = {name: search(x, loss_of) for name, x in STARTS.items()}, {}

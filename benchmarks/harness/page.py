@@ -1,4 +1,4 @@
-"""Writes the results of a benchmark into docs/evidence/benchmarks.md, with their command, date and machine.
+"""Writes the results of a benchmark into docs/evidence/benchmarks.md, with their command, commit and machine.
 
 The conclusions and descriptions on that page are not generated. Only what stands between the two comments of
 a benchmark is replaced.
@@ -16,13 +16,13 @@ PAGE = Path(__file__).resolve().parents[2] / "docs/evidence/benchmarks.md"
 BEGIN, END = "<!-- measured: {} -->\n", "<!-- end of measured -->"
 
 
-def signed(results: str, *, command: str) -> str:
+def signed(results: str, *, command: str, commit: str) -> str:
     """The results, followed by how, when and where they were measured."""
     day = f"{datetime.datetime.now(datetime.UTC):%d %B %Y}".lstrip("0")
     device = jax.devices()[0]
     kind = "" if device.platform == "cpu" else f"{device.device_kind}, "
     machine = f"{kind}{os.cpu_count()} CPU cores, JAX {jax.__version__}"
-    return f"{results.strip()}\n\nMeasured with `{command}` on {day}; {machine}.\n"
+    return f"{results.strip()}\n\nMeasured with `{command}` at {commit} on {day}; {machine}.\n"
 
 
 def replaced(page: str, name: str, results: str) -> str:

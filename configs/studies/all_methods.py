@@ -24,7 +24,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import tyro
-from steps_to_target import Programs, initial, programs, steps_to_target
+from steps_to_target import (
+    Programs,
+    describe_code,
+    initial,
+    programs,
+    report_older_rows,
+    steps_to_target,
+)
 from stragglers import LOCAL_STEPS as PERIOD
 from stragglers import SLOWER, WORKERS
 
@@ -306,13 +313,15 @@ def study(
             f"the rows of {output} were not measured with {head}; write --output other.json"
         )
     rows = {(row["method"], row["split"]): row for row in table["rows"]}
+    origin = describe_code()
     for name in methods:
         for row in measured(name, splits, seeds=seeds, target=target, most=most):
-            rows[name, row["split"]] = row
+            rows[name, row["split"]] = row | origin
             print(row, flush=True)
         lines = ",\n".join(f"  {json.dumps(row)}" for row in rows.values())
         dated = json.dumps({"date": time.strftime("%Y-%m-%d"), **head})
         output.write_text(f'{dated[:-1]}, "rows": [\n{lines}\n]}}\n')
+    report_older_rows(rows.values(), origin["code"])
 
 
 if __name__ == "__main__":

@@ -8,8 +8,9 @@ the accuracy. That rate counts. It is chosen by test accuracy, so the numbers co
 """
 
 import json
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -114,6 +115,23 @@ def steps_to_target(
     return rates[best], [int(x) if np.isfinite(x) else None for x in reached[best]]
 
 
+def describe_code() -> dict[str, str]:
+    """The entries that tie a row of a table to the code that measures it."""
+    sys.path.append(str(Path(__file__).resolve().parents[2]))  # A script sees only its own folder.
+    from benchmarks.harness import provenance
+
+    return {"code": provenance.identify_code(), "measured_at": provenance.describe_commit()}
+
+
+def report_older_rows(rows: Collection[dict[str, Any]], code: str) -> None:
+    """Says how many of the rows that a table keeps are not from this code."""
+    older = sum(row.get("code") != code for row in rows)
+    if older:
+        print(
+            f"{older} of {len(rows)} rows were measured with other code; measure them again to compare"
+        )
+
+
 def study(
     *,
     workers: tuple[int, ...] = (4, 8, 16),
@@ -136,6 +154,7 @@ def study(
       output: the file of the table.
     """
     rows = json.loads(output.read_text())["rows"] if output.exists() else []
+    origin = describe_code()
     for count in workers:
         tasks = {
             split: [
@@ -151,9 +170,10 @@ def study(
                 rate, steps = steps_to_target(compiled, tasks[split], target=target, most=most)
                 row = {"method": method, "split": split, "workers": count}
                 rows = [old for old in rows if {**old, **row} != old]
-                rows.append({**row, "learning_rate": rate, "steps": steps})
+                rows.append({**row, "learning_rate": rate, "steps": steps, **origin})
                 print(rows[-1], flush=True)
                 write(rows, output, target=target, most=most)
+    report_older_rows(rows, origin["code"])
 
 
 def write(rows: list[dict[str, Any]], output: Path, *, target: float, most: int) -> None:

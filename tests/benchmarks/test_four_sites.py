@@ -1,6 +1,7 @@
 """The comparison of four sites with data parallelism is fair, resumes, and runs the guide's command."""
 
 import doctest
+import functools
 import json
 import re
 
@@ -8,7 +9,13 @@ import numpy as np
 import pytest
 
 from benchmarks.cross_site import four_sites, site_tuning
+from benchmarks.harness import provenance
 from jaxdist.run.config import config_file
+
+
+@pytest.fixture(autouse=True)
+def read_the_sources_once(monkeypatch):
+    monkeypatch.setattr(provenance, "hash_sources", functools.cache(provenance.hash_sources))
 
 
 def test_both_sides_reach_their_optimum_on_the_validation_set(tmp_path, monkeypatch):
@@ -43,10 +50,15 @@ def test_runs_of_the_same_new_seed_are_compared_and_none_is_repeated(tmp_path, m
     monkeypatch.setattr(four_sites, "train", train)
     monkeypatch.setattr(four_sites, "isolated", sites)
     for _ in range(2):
-        text = four_sites.table(four_sites.compare(site_tuning.SMALL, 2, 40, tmp_path))
+        text = four_sites.table(four_sites.compare(site_tuning.SMALL, range(1, 3), 40, tmp_path))
     assert seeds == [1, 1, 1, 1, 2, 2]
     assert "| 4.0, 2.0 | 0.1 | 144 | 97.0 | 1.5 |" in text  # A ring moves 1,200 x 12 x 1,000 bytes.
     assert doctest.testmod(four_sites).failed == 0
+
+    monkeypatch.setattr(four_sites, "draw", lambda *_: None)
+    text = four_sites.measure(small_seeds=0, large_seeds=1, first_seed=3, folder=tmp_path)
+    assert seeds[6:] == [3, 3]
+    assert "| four sites | 1 |" in text
 
 
 @pytest.mark.medium

@@ -1,5 +1,6 @@
 """The comparison of DiLoCo with data parallelism is fair, and trains what `jaxdist train` trains."""
 
+import functools
 import math
 
 import pytest
@@ -7,7 +8,13 @@ import runs
 from support.source_tree import ROOT
 
 from benchmarks.convergence import less_communication as benchmark
+from benchmarks.harness import provenance
 from jaxdist.cli import main
+
+
+@pytest.fixture(autouse=True)
+def read_the_sources_once(monkeypatch):
+    monkeypatch.setattr(provenance, "hash_sources", functools.cache(provenance.hash_sources))
 
 
 def test_all_four_are_tuned_on_equally_many_settings_and_on_files_of_their_own():
