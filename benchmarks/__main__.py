@@ -1,6 +1,6 @@
 """Measures the speed of jaxdist: `python -m benchmarks`, or a single benchmark by name.
 
-python -m benchmarks                                  # all but those by request, with --write
+python -m benchmarks                                  # all but those by request; renews their tables
 python -m benchmarks hand_written                     # one, printed
 python -m benchmarks hand_written --write             # and written into docs/evidence/benchmarks.md
 python -m benchmarks hand_written --batches 32        # one row
@@ -40,6 +40,9 @@ def run(name: str, words: Sequence[str]) -> None:
     bound = command_line.read(measure, options, program=f"python -m benchmarks {name}")
     from benchmarks.harness import page, provenance
 
+    if "--write" in words and not page.has_table(name):
+        raise errors.Refused(f"{page.PAGE.name} has no table of {name}; leave out --write")
+
     commit = provenance.describe_commit()
     command = shlex.join(["python", "-m", "benchmarks", name, *options])
     results = page.signed(measure(*bound.args, **bound.kwargs), command=command, commit=commit)
@@ -62,11 +65,15 @@ def main() -> int:
         print(inspect.getdoc(sys.modules[__name__]))
         print("\nbenchmarks:", ", ".join(BENCHMARKS))
         return 0 if name in command_line.HELP else 2
+    from benchmarks.harness import page
+
     # Each in a process of its own, because the number of simulated devices is fixed at the first use.
     codes = []
     for section in SELF_CONTAINED:
         print(f"measuring {section}", file=sys.stderr, flush=True)
-        command = [sys.executable, "-m", "benchmarks", section, "--write"]
+        command = [sys.executable, "-m", "benchmarks", section]
+        if page.has_table(section):
+            command.append("--write")
         codes.append(subprocess.run(command, check=False).returncode)
     return max(codes)
 

@@ -1,6 +1,13 @@
 """Steps compiled for TPUs and GPUs that are not present, compared with the same steps in plain JAX.
 
 Each row has a process of its own, whose program this file is, too: XLA may abort it.
+
+Both programs train `jd.models.GPT` with AdamW in bfloat16, on 8 sequences of 1,024 tokens per chip. The
+layers are as wide as those of a model with 124M parameters (`all_reduce`, `gossip`) or 1B parameters (the
+others). More layers repeat the same loop. In `fsdp` one worker has all chips. In `diloco` two workers share
+them, and the step has no outer update. In the other workloads each chip is a worker. `-bfloat16` also sums
+gradients in bfloat16, with `jd.compress.cast(jnp.bfloat16, summed=True)`. `llama-` trains a `jd.models.Llama`
+of the same width with `tiled_cross_entropy`.
 """
 
 import collections

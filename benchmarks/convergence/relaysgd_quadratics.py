@@ -14,6 +14,9 @@ little less. Step sizes are a grid of factors 2^(1/2), refined around the best; 
     python -m benchmarks.relaysgd_quadratics
 
 docs/evidence/published.md has the results, and those on the authors' own draw.
+
+On non-IID data, gossip stops at a residual error that grows with the learning rate, so a draw with a larger
+residual needs a smaller rate and more steps.
 """
 
 import argparse

@@ -5,6 +5,28 @@
 
 Both sides have the settings that `site_tuning` has chosen, and new seeds. Finished runs are kept in
 `runs/four_sites`, so a stopped command continues with the run that it had begun, unless the code has changed.
+
+Four sites pre-train the Llama of language_model.py with one command each, through a local S3 server (moto).
+Each has a quarter of the files of CPython's standard library. They use streaming DiLoCo with Muon, a period
+of 30 steps and four-bit messages, and train while these travel. Data parallelism has the same batch size, and
+also sees ten tokens for each parameter, which is 1.2 epochs for the large model. One site alone sees a
+quarter of them. The loss is in nats per byte.
+
+- The bytes and times of the sites are measured. The bytes are all that crossed the link, with headers,
+  polling and five uncompressed snapshots. The minutes include compiling, evaluating and saving. The share of
+  training compares only the steps and the pauses for messages, after the first period, which compiles.
+- The other rows are trained in one process, and their bytes and times are computed. A step takes as long as
+  that of a site, which shares the cores with three others, and overlaps perfectly with a ring all-reduce
+  without headers. In float32, a worker uploads 6 bytes per parameter in a step, and downloads as many.
+  Gradients in bfloat16 would halve that.
+- The bytes are those on a site's own connection. A ring needs no server, so a byte crosses the shared link
+  only once, and the sites' saving on that link is half of the table's. The times account for this.
+
+Both sides are tuned by the same coordinate search with the same limit on trials, on a validation set with
+seed 0 and 115,008 parameters. The batch size is not tuned. The large model has five layers in place of two,
+twice the width and the batch, and half the learning rate. Its sites send five fragments with a delay of 5
+steps, which gives the larger messages more time. Nothing was tuned for its loss. Compressed data parallelism
+and the single site have the settings of data parallelism.
 """
 
 import itertools

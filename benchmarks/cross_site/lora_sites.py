@@ -3,6 +3,19 @@
     python -m benchmarks lora_sites    # needs the extra `pretrained` and apt-get, and takes about three hours
 
 Finished runs are kept in `runs/lora_sites`, so a stopped command continues with the run that it had begun.
+
+Four sites fine-tune SmolLM2-135M with `--recipe fine_tuning`: LoRA of rank 8, and DiLoCo with a period of 30.
+Each has another kind of text: the source of CPython's standard library, German quotations from fortunes-de,
+the GNU Collaborative International Dictionary of English, or the troff source of the Linux man-pages. A site
+takes 150 steps of 64 tokens. Pooled training is data parallelism on the same batches. The loss is in nats per
+token, on 4,032 tokens of held-out documents of each kind.
+
+Both sides try three settings in one launch, with seed 0 on a validation set. The best of each are repeated
+with seeds 1 to 5, and the table shows seed 1. In all five, the sites are separate `jaxdist train`
+commands with a shared folder.
+
+A site alone sees a quarter of the tokens, with the learning rate of pooled training. All adapters begin with
+the same matrices, and their mean is that of each matrix.
 """
 
 import contextlib
@@ -172,6 +185,7 @@ def measure(
     versions = four_texts.prepare(folder)
     size = {"model": model, "lora": 8, "context": context, "batch_size": batch_size, "steps": steps}
     best, tuning_table = tune(folder, size)
+    print(tuning_table, file=sys.stderr)
 
     trials = [size | TESTING | {"seed": seed} for seed in range(1, seeds + 1)]
     confirmations = [confirm(folder, trial, best) for trial in trials]
@@ -186,4 +200,4 @@ def measure(
         f"The messages of a site had {sites['message_bytes'] / 1e6:.1f} MB in all. The texts are those of "
         f"Python {platform.python_version()}, {versions}."
     )
-    return "\n\n".join([format_losses(rows), format_seeds(confirmations), tuning_table, about])
+    return "\n\n".join([format_losses(rows), format_seeds(confirmations), about])

@@ -3,6 +3,9 @@
     python -m benchmarks second_compression
 
 Four sites, which are threads, train an MLP to predict the next byte of CPython's standard library.
+
+The settings are untuned, and the last three compressors have error feedback. The loss is in nats per byte,
+and the increase is the mean and the range over three seeds.
 """
 
 import sys

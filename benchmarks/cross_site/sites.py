@@ -4,6 +4,22 @@
     python -m benchmarks sites --scenarios link --programs jaxdist --repeats 1
 
 Times and memory are those of site 0. benchmarks/programs/site_workload.py has the model.
+
+Sites of `jd.Joint(wait_for_restart=False)` and replica groups of torchft 0.2.0 train an MLP of one million
+parameters with DiLoCo, without compression. A round has ten steps, and each step sleeps for 0.4 s in place of
+an accelerator. The bucket is a local S3 server (moto). torchft connects its sites directly and needs a
+coordinator, so it has the same figures for a folder and a bucket.
+
+- The programs run in alternating order. A cell has the median and the range of two runs, and traffic is
+  counted once.
+- The slow link carries one model in 0.8 s, for two sites and both directions together, and adds no latency.
+  Both programs stream two fragments. torchft then allows a delay of at most 4 steps, and jaxdist of 9. The
+  rows without a delay use plain DiLoCo.
+- A pause is the time by which the longest step of a surviving site exceeds its median step. One of three
+  sites is killed in the middle of a round.
+- The table leaves out the requests by which a site verifies its own message: one for each of its files.
+- Traffic is counted over four rounds without checkpoints or snapshots, with all headers. Memory leaves out
+  mapped files, the coordinator and the server.
 """
 
 import collections

@@ -10,6 +10,9 @@ where that is installed. Up to three faults strike at a time.
 The model has one number for each step of each site, and a step adds 1 to its own number. So in the end the
 model itself shows with which weight each step has counted. That is compared with the messages and the rounds
 that the server has received.
+
+The sites take a step every 20, 50 and 250 ms, in rounds of 6 s with `quorum=1`. They start at different
+times, their clocks are up to a day apart, and they meet in a sealed folder on a local S3 server.
 """
 
 import contextlib

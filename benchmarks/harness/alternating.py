@@ -1,4 +1,9 @@
-"""Times warm programs in turn, and formats the ratios of such timings."""
+"""Times warm programs in turn, and formats the ratios of such timings.
+
+Tables give absolute values. The programs of a table take turns in several rounds. The first program's figure
+is its median, and each other figure is that median times the median ratio within a round. Quartiles follow in
+parentheses if they are more than 10 % away. The baseline is timed twice, and the difference shows the noise.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

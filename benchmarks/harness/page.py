@@ -25,6 +25,11 @@ def signed(results: str, *, command: str, commit: str) -> str:
     return f"{results.strip()}\n\nMeasured with `{command}` at {commit} on {day}; {machine}.\n"
 
 
+def has_table(name: str) -> bool:
+    """Whether the page shows the table of a benchmark. The others are only printed."""
+    return BEGIN.format(name) in PAGE.read_text("utf-8")
+
+
 def replaced(page: str, name: str, results: str) -> str:
     """The page with new results of a benchmark.
 

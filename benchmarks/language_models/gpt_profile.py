@@ -1,4 +1,9 @@
-"""Where the time of a transformer's step goes on a CPU, by XLA's own profile."""
+"""Where the time of a transformer's step goes on a CPU, by XLA's own profile.
+
+Both libraries spend most of a step in matrix products, which leaves little to gain. jaxdist also copies
+weights, activations and gradients into and out of the stacks of its scan over the layers. That is the price
+of a compile time that does not grow with the depth.
+"""
 
 import os
 import re

@@ -1,4 +1,15 @@
-"""Speed and peak memory of `Llama` and `GPT` with one core for each process, compared with transformers."""
+"""Speed and peak memory of `Llama` and `GPT` with one core for each process, compared with transformers.
+
+Both programs load the same random weights, and train on 4 rows of 256 tokens per step, with AdamW in float32
+and one core for each process. transformers uses its fused attention, GELU and AdamW. The benchmark fails
+unless both reach the same loss.
+
+- In the rows "command", both programs get the setting for huge pages that `jaxdist train` gives itself.
+- Each timed step follows an untimed one of the same program. A ratio is the median of the rounds, with its
+  quartiles.
+- The share of plain products compares the model's FLOP/s with those of PyTorch's products of 1024 x 1024
+  matrices in the same round.
+"""
 
 import os
 import sys

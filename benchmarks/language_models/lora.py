@@ -1,4 +1,9 @@
-"""Tokens per second and peak memory of LoRA on SmolLM2, compared with transformers and PEFT."""
+"""Tokens per second and peak memory of LoRA on SmolLM2, compared with transformers and PEFT.
+
+Both programs train LoRA of rank 8 on all dense layers of the blocks of SmolLM2-135M, in one process with all
+cores. A step has 4 rows of 256 tokens, with AdamW in float32. The benchmark fails unless both reach the same
+loss. Accelerators are not measured.
+"""
 
 import numpy as np
 

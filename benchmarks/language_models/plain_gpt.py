@@ -1,4 +1,8 @@
-"""A GPT in plain JAX, which only the engine can speed up, compared with the same model in PyTorch."""
+"""A GPT in plain JAX, which only the engine can speed up, compared with the same model in PyTorch.
+
+It has 4 layers of width 256, and two workers train it with Adam on 8 sequences of 128 tokens. All programs
+are scripts. A ratio is the median of the rounds, with its quartiles.
+"""
 
 from benchmarks.harness import alternating, environments
 from benchmarks.speed.frameworks import REFERENCE, Row, fairness, rate, timed

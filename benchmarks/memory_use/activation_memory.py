@@ -1,4 +1,8 @@
-"""The temporary memory of a language model's step, with and without the recomputation of cheap operations."""
+"""The temporary memory of a language model's step, with and without the recomputation of cheap operations.
+
+These steps have 4 rows of 512 tokens, and were only compiled: in float32 for the CPU, and in bfloat16 without
+cuDNN's attention for the H100.
+"""
 
 import os
 from typing import Any

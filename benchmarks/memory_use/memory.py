@@ -1,4 +1,8 @@
-"""The peak memory of a training process, in multiples of its parameters."""
+"""The peak memory of a training process, in multiples of its parameters.
+
+The state of DiLoCo with AdamW is five times the parameters, which are 268 MB here. On a CPU the host's copy
+of an asynchronous save counts too. On an accelerator that copy is in the host's memory.
+"""
 
 import os
 import subprocess

@@ -8,8 +8,6 @@ arguments and temporaries together, a bound from above that has the batch, gradi
 (what XLA itself calls the peak leaves temporaries out on CPU). With a mesh axis "fsdp" the worker's
 parameters, its state and its examples are spread over that many devices.
 
-It prints the section of docs/evidence/studies.md:
-
     python -m benchmarks.sharding
 """
 

@@ -1,4 +1,8 @@
-"""The time and the memory of a step of DP-SGD, compared with Opacus."""
+"""The time and the memory of a step of DP-SGD, compared with Opacus.
+
+Ghost clipping, which never forms the gradient of an example, is faster for the MLP; `jax-privacy` does not
+have it. jaxdist sums eight draws of noise for each parameter, and Opacus by default takes one.
+"""
 
 import sys
 from contextlib import ExitStack

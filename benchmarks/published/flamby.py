@@ -14,6 +14,11 @@ tcga: FOLDER is `flamby/datasets/fed_tcga_brca` in a clone of FLamby. The data a
 Atlas; read their terms of use in the README of that folder first.
 
 docs/evidence/published.md has the results.
+
+The models are linear. A round has 100 local steps of SGD, and clients are weighted by their sizes. "Pooled"
+is Adam on all data together.
+
+FLamby has five seeds. We start from the same five initial models, each with ten orders of the batches.
 """
 
 import argparse

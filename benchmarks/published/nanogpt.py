@@ -5,6 +5,9 @@
 The settings are those of the command with `--device=cpu` in the README of github.com/karpathy/nanoGPT, which
 reports a loss of 1.88. FOLDER has `input.txt`, Andrej Karpathy's excerpt of Shakespeare: it is
 `data/tinyshakespeare` in a clone of github.com/karpathy/char-rnn. docs/evidence/published.md has the results.
+
+We split each batch over four workers with `jd.all_reduce`, and train `jd.models.GPT` with its biases frozen
+at zero. Our model approximates the GELU by a tanh, and nanoGPT's does not.
 """
 
 import argparse

@@ -9,6 +9,10 @@ Aashish Kolluri, which follows Li et al., Federated Learning on Non-IID Data Sil
 FOLDER has the four files `*-ubyte.gz` of Fashion-MNIST (Xiao, Rasul and Vollgraf, Zalando Research). Debian's
 package `dataset-fashion-mnist` puts them into /usr/share/datasets/fashion-mnist. docs/evidence/published.md
 has the results.
+
+Ten clients take part in every round, each with ten epochs of SGD: batches of 64, a learning rate of 0.01,
+momentum 0.9 and weight decay 1e-5. Its README gives the best test accuracy of 50 rounds. Ours is the best of
+fewer rounds, with one seed and our own draw of the split.
 """
 
 import argparse

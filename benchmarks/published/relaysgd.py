@@ -9,6 +9,16 @@ numbers are the outputs of two notebooks in `paper-figures/` of github.com/epfml
 the mean of their parameters is within 1e-6 of the minimum. The authors draw A and b with PyTorch from the
 seed 0; this file draws the same numbers with NumPy. `benchmarks.relaysgd_quadratics` tunes the learning
 rates on other draws instead. docs/evidence/published.md has the results.
+
+Three details matter for these counts:
+
+- Except for gossip, they belong to twice the learning rate that the notebooks print, because the authors'
+  `tune_fastest` halves the best rate before it stores it. The notebooks then plot the errors at the printed
+  rate. For `d2` and `gradient_tracking` in figure 8 with ζ² = 0, our errors after 100 steps at that rate
+  equal theirs to ten digits.
+- The authors' gradient tracking is `order="push_diging"`.
+- `jd.d2` rejects the authors' ring, whose eigenvalue −1/3 is the limit of stability. The script moves a
+  millionth of the weight to the diagonal.
 """
 
 import argparse

@@ -1,4 +1,28 @@
-"""How busy jaxdist keeps eight devices, compared with a plain loop of `jit` and Orbax. No chip is needed."""
+"""How busy jaxdist keeps eight devices, compared with a plain loop of `jit` and Orbax. No chip is needed.
+
+This compares `jd.train` with a plain loop of `jit` and Orbax's `CheckpointManager`. Both train an NNX model
+with Adam, record the loss of every step, report every 10 steps, and save in the background every 200. The
+plain loop passes the model as a list of arrays, and stays one step ahead. On eight devices, jaxdist has two
+workers with `spread_examples=True`.
+
+- A blocking read fetches one array from the devices. The plain loop starts its ten together. jaxdist's two in
+  a save tell whether the parameters are finite and whether the state has a NaN, which the plain loop does not
+  check. Tests hold these counts.
+- The passes are those of `all_reduce` with eight workers.
+- The bytes are those of data parallelism for a Llama, which is only compiled. That needs the extra `aot`, and
+  without it the row says "not measured". overlap.py has the method, and the figures for FSDP and for a delayed
+  exchange.
+- The time of a step is the CPU time of the thread that calls `trainer.step`, or the jitted function. That of
+  a report or a save is wall time. The arrays are tiny, so a save shows the cost for each array, and not that
+  of a large copy. jaxdist copies so small a state on the devices. For a larger one it waits for Orbax as the
+  plain loop does, and its checks come on top.
+- The idle share is that of a stand-in device, on which a step takes 20 ms from its dispatch or from the end
+  of the step before. Other programs, such as the one that packs the metrics, count only if they delay a
+  dispatch. Between two saves, the first is being written in the background. Its Python code competes with the
+  loop, which costs both programs alike. The blocking part of a save is not included. The simulated devices
+  also compute the real step, on the same cores as the host, so on a machine with few cores the idle share of
+  eight devices says little about chips.
+"""
 
 import os
 

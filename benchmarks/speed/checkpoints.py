@@ -1,6 +1,10 @@
 """Time and memory of a save and a restore, compared with Orbax alone.
 
 Each measurement has a process of its own, whose program this file is, too.
+
+A table of random numbers is saved to a local disk, and a new process restores it while the files are still in
+the page cache. The percentage is the peak of additional memory, relative to the table. The number of rows is
+a power of two, or a prime, which cannot be cut into equal chunks.
 """
 
 import json

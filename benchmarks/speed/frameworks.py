@@ -1,4 +1,16 @@
-"""Compares jaxdist with other frameworks on the same batches and parameters, each in its own process."""
+"""Compares jaxdist with other frameworks on the same batches and parameters, each in its own process.
+
+- `mlp-32`: an MLP (784-64-10) with Adam, on 32 examples.
+- `convnet`: 3x3 convolutions of 16 and 32 channels, with Adam, on 64 images of 28x28 pixels.
+- `gossip`: SGD; each worker averages its MLP with one other worker in every step.
+- `diloco`: Adam, with an outer step every 50 steps.
+- `fedavg`: SGD on 64 clients, whose MLPs are averaged every 10 steps.
+
+All programs take the same steps in float32 from the same parameters and batches, each as its documentation
+recommends. Here jaxdist has all workers on one CPU device and sends nothing.
+
+Keras does not allow `steps_per_execution` under a `MirroredStrategy`.
+"""
 
 import sys
 import time

@@ -7,6 +7,11 @@ once and take turns. CPU times are those of all processes of a program, without 
 
 Streaming fetches its next shards in bursts, at the larger size every 20 batches. The timed turns cover one
 such period. A shard has a tenth of the images of one of ImageNet, so its cost counts ten times as much.
+
+- The time in the training process limits the rate of a host: 100 µs allow 10,000 images a second. That of
+  tf.data is spent in threads that do not hold Python's lock, so it sets no such limit.
+- The first batch of tf.data waits for its shuffle buffer of 10,000 records. Without streaming, jaxdist first
+  copies the whole split.
 """
 
 import contextlib

@@ -1,4 +1,17 @@
-"""A process for each worker: jaxdist compared with hand-written JAX, PyTorch DDP and Decent-DP."""
+"""A process for each worker: jaxdist compared with hand-written JAX, PyTorch DDP and Decent-DP.
+
+`jax.lax.pmean` runs gloo's ring, which sends parts of an array in several rounds. Between CPU processes of
+one host, jaxdist exchanges whole arrays in pairs, which takes one round for two processes. With the same
+pairwise sums, hand-written JAX is about as fast as `trainer.step`. With more processes, jaxdist uses them
+only for arrays of up to 1 MiB, and if the number of processes is a power of two.
+
+Each worker has its own process, and all programs communicate through gloo, over loopback unless a link is
+named. The JAX programs read their batches from memory-mapped files, and PyTorch holds them in memory. PyTorch
+is DDP with fused Adam, or Decent-DP for gossip, where each process reports only its own loss
+(`metrics="workers"`).
+
+frameworks.py describes the workloads.
+"""
 
 from contextlib import nullcontext
 

@@ -1,4 +1,8 @@
-"""The CPU time of the README's run, alone and as one of many in a sweep."""
+"""The CPU time of the README's run, alone and as one of many in a sweep.
+
+The runs of a sweep share their imports and their compiled programs. Most of what remains for each run is
+tracing: of its step, its evaluations, its fingerprint and its stored model.
+"""
 
 import os
 import subprocess

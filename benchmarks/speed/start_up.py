@@ -1,4 +1,8 @@
-"""The CPU time until the first step of a deep NNX model is done, compared with plain Flax."""
+"""The CPU time until the first step of a deep NNX model is done, compared with plain Flax.
+
+The model has 12 transformer blocks. Most of the time is XLA's compilation. jaxdist also has its import, its
+checks, and dropout keys that differ by worker and step.
+"""
 
 import os
 import subprocess

@@ -1,4 +1,7 @@
-"""Examples per second of `jd.data.from_torch` and of its DataLoader, which decodes JPEG files."""
+"""Examples per second of `jd.data.from_torch` and of its DataLoader, which decodes JPEG files.
+
+The two take turns, and starting the processes is not timed.
+"""
 
 import itertools
 import random

@@ -1,4 +1,8 @@
-"""The training loop of `jaxdist train` compared with `trainer.steps` alone, on the digits configs."""
+"""The training loop of `jaxdist train` compared with `trainer.steps` alone, on the digits configs.
+
+The batches of `trainer.steps` are already on the device. Compilation, evaluation and checkpoints are not
+timed.
+"""
 
 import dataclasses
 import os

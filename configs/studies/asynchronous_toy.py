@@ -7,6 +7,9 @@ an MLP of 34 million parameters. Each takes 20 steps of a fresh AdamW, and the s
 each update. Each result is printed with what the authors' notebook printed, whose data and first parameters
 are other draws. Updates within its grace of 0.5 s are one outer step here, and one each there. A thousand
 updates take about 15 minutes and 8 GB on two CPU cores.
+
+The notebook names its outer optimizer "nesterov", but in this run it does not turn on Nesterov momentum, and
+neither do we. We apply the cosine schedule to the workers' updates instead of their learning rate.
 """
 
 import os

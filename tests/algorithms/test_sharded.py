@@ -294,13 +294,19 @@ def test_worker_dropouts_are_rejected_and_lost_messages_change_nothing():
 
 
 @pytest.mark.slow
-def test_the_page_of_bytes_is_what_the_benchmark_prints(standard_promotion, capsys):
+def test_the_benchmark_prints_the_share_of_the_state_on_a_device(standard_promotion, capsys):
     root = pathlib.Path(__file__).parents[2]
     runpy.run_path(str(root / "benchmarks/memory_use/sharding.py"), run_name="__main__")
-    page = (root / "docs/evidence/studies.md").read_text()
-    page = page.split("\n## Memory per device\n")[1].split("\n## ")[0]
     # The state is exact; the compiler's temporaries may be other ones in another version.
     printed = capsys.readouterr().out
-    row = re.compile(r"^((?:\|[^|\n]*){5}\|)", re.M)
-    assert row.findall(printed) == row.findall(page)
-    assert len(row.findall(page)) == 10
+    for row in (
+        "| all_reduce | 8 | 1 | 1.000 | 2.000 |",
+        "| sharded_all_reduce | 8 | 1 | 1.000 | 0.250 |",
+        "| gossip, ring | 8 | 1 | 1.000 | 2.000 |",
+        "| all_reduce | 4 | 2 | 0.500 | 1.000 |",
+        "| all_reduce | 1 | 8 | 0.125 | 0.250 |",
+        "| gossip, ring | 4 | 2 | 0.500 | 1.000 |",
+        "| gossip, ring | 2 | 4 | 0.250 | 0.500 |",
+        "| diloco | 2 | 4 | 0.500 | 0.500 |",
+    ):
+        assert row in printed

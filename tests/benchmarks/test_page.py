@@ -2,10 +2,12 @@
 
 import doctest
 import re
+import sys
+from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.__main__ import BENCHMARKS
+from benchmarks.__main__ import BENCHMARKS, run
 from benchmarks.harness import alternating, page
 from jaxdist.errors import Refused
 
@@ -24,10 +26,22 @@ def test_results_replace_only_the_earlier_results_of_their_benchmark():
         page.replaced(before, "fourth", "new\n")
 
 
-def test_the_page_has_a_place_for_every_benchmark():
+def test_every_table_of_the_page_has_a_benchmark():
     text = page.PAGE.read_text("utf-8")
-    assert sorted(re.findall(page.BEGIN.format(r"(\w+)"), text)) == sorted(BENCHMARKS)
-    assert text.count(page.END) == len(BENCHMARKS)
+    names = re.findall(page.BEGIN.format(r"(\w+)"), text)
+    assert sorted(names) == sorted(filter(page.has_table, BENCHMARKS))
+    assert text.count(page.END) == len(names) > 0
+
+
+def test_a_benchmark_without_a_table_prints_and_rejects_write_at_once(monkeypatch, capsys):
+    results = ["the only result"]
+    monkeypatch.setitem(
+        sys.modules, "benchmarks.memory", SimpleNamespace(measure=lambda: results.pop())
+    )
+    with pytest.raises(Refused, match="leave out --write"):
+        run("memory", ["--write"])
+    run("memory", [])
+    assert "the only result" in capsys.readouterr().out
 
 
 def test_the_doctests_pass():

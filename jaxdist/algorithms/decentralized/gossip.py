@@ -54,7 +54,7 @@ def gossip(
     updates. Their disagreement shrinks by a factor of 1 - spectral_gap per step, down to a level that depends
     on the learning rate, on how different their data are, and on the order. `combine_while_adapt` is D-PSGD
     as published: its messages do not depend on the gradient of the step, so the exchange can overlap the
-    backward pass (if the graph varies, with `jd.execute(..., overlap=True)`: docs/evidence/studies.md).
+    backward pass (if the graph varies, with `jd.execute(..., overlap=True)`: docs/scale/overlap.md).
 
     With a compressor C only compressed payloads are sent, and
 

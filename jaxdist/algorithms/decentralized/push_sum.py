@@ -101,7 +101,7 @@ def push_sum(
     With `delay` = d > 0 (overlap SGP) a worker keeps its own share A_ii immediately, and messages arrive d
     steps later, weighted by the matrix of the step in which they were sent. The exchange of a step then does
     not depend on its gradient, and XLA can overlap the two (if the graph varies, with `jd.execute(...,
-    overlap=True)`: docs/evidence/studies.md). The price is staler averages. The last d messages are stored by
+    overlap=True)`: docs/scale/overlap.md). The price is staler averages. The last d messages are stored by
     their senders, and are part of the state, of checkpoints and of the readout.
 
     With a compressor C every worker keeps a copy h_i of its numerator that the others know, and sends
