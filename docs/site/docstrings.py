@@ -6,8 +6,8 @@ import textwrap
 from collections.abc import Iterable, Sequence
 
 # Sections that consist of `name: description` items.
-LISTS = ("Args", "Attributes", "Raises")
-SECTION = re.compile(r"^([A-Z][a-z]+):\n(?= )", re.MULTILINE)
+LISTS = ("Args", "Attributes", "Advanced attributes", "Raises")
+SECTION = re.compile(r"^([A-Z][a-z]+(?: attributes)?):\n(?= )", re.MULTILINE)
 TITLES = {"Args": "Arguments"}
 
 

@@ -144,6 +144,9 @@ class Site(NamedTuple):
 class Task(NamedTuple, Generic[ModelT]):
     """Data, model, loss and evaluations of an experiment.
 
+    Only `init`, `loss_fn` and `stream` are required, and most tasks need none of the advanced attributes.
+    Pass the fields by name.
+
     Attributes:
       init: `init(key)` -> the initial model: any pytree, which may be or contain modules of Flax NNX or
         Equinox. When a launcher restarts a run from a checkpoint, it is only traced.
@@ -153,6 +156,13 @@ class Task(NamedTuple, Generic[ModelT]):
       stream: the batches of all workers, a pure function of the step, for example a `jd.data.Stream`.
       evaluations: by name: the metrics of `{"test": evaluation}` are recorded as `test/accuracy` and
         `test/worst_accuracy`.
+      mutable: the arrays that the loss updates, such as `batch_stats`; see `jd.execute`.
+      frozen: the arrays that are not trained; see `jd.execute`. A run saves them once.
+      predict: `predict(params, inputs)` -> the model's output for inputs `[examples, ...]`, that of each
+        example from this example alone. Needed for `jaxdist export --to model.stablehlo`.
+      example: inputs for `predict`, leaves `[examples, ...]`, or their shapes.
+
+    Advanced attributes:
       check: `check(batch)` raises `jd.Refused` if the first batch, leaves `[workers, ...]`, is not fit for
         training. It is called before anything is compiled. None accepts any numbers, also missing ones that
         the loss masks, except under DP-SGD. `jd.data.check_batch` rejects those.
@@ -160,13 +170,8 @@ class Task(NamedTuple, Generic[ModelT]):
         saved in `samples/` of its folder. A str is saved as text; an array `[height, width]` or
         `[height, width, 1, 3 or 4]`, uint8 or floats from 0 to 1, as an image; a pair of an array `[samples]`
         or `[samples, channels]` and a sample rate as audio; a list of these as one file each.
-      predict: `predict(params, inputs)` -> the model's output for inputs `[examples, ...]`, that of each
-        example from this example alone. Needed for `jaxdist export --to model.stablehlo`.
-      example: inputs for `predict`, leaves `[examples, ...]`, or their shapes.
       metadata: a JSON-serializable dict of what is needed to use the trained model in addition to its
         parameters, such as the names of the classes.
-      mutable: the arrays that the loss updates, such as `batch_stats`; see `jd.execute`.
-      frozen: the arrays that are not trained; see `jd.execute`. A run saves them once.
       average_mutable: whether all workers share the mean of the mutable collections.
       read: lines that say how the data were read. `jaxdist train` and `jaxdist check` print the first ones,
         and `model/model.json` of the run has them all.

@@ -53,6 +53,15 @@ def test_the_api_begins_with_training_and_links_its_types(pages):
     assert "**Types:** [`jd.Experiment`](jaxdist.md#jdexperiment), [`Outcome`](" in train
 
 
+def test_the_common_names_and_fields_come_first(pages):
+    assert pages["api.md"].split("## All algorithms")[0].count("\n| [`jd.") == 30
+    sections = dict(docstrings.sections(jd.tasks.Task.__doc__))
+    common = docstrings.items(sections["Attributes"])
+    advanced = docstrings.items(sections["Advanced attributes"])
+    assert len(common) == 8
+    assert sorted([*common, *advanced]) == sorted(jd.tasks.Task._fields)
+
+
 def variables_in(source):
     """The environment variables that a source file names."""
     spelled = re.findall(r'"([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+)"', source)

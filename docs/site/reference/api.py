@@ -21,9 +21,10 @@ from jaxdist.run.reports.compared_runs import Comparison
 FIRST = ("train", "Experiment", "execute", "Trainer", "State", "load_model", "Joint", "Site")
 # The names that most programs need, with which the index begins.
 ESSENTIALS = {
-    "A run": "train Experiment tasks.Task data.Stream data.from_iterable load_model replay",
+    "A run": "train Experiment Execution tasks.Task early_stopping load_model replay",
+    "Data and evaluation": "data.Stream data.split.iid data.from_iterable tasks.evaluation.mean",
     "Your own loop": "execute Trainer State make_mesh data.shard_batch checkpoint.save checkpoint.restore",
-    "The usual algorithms": "all_reduce diloco streaming_diloco federated gossip",
+    "The usual algorithms": "all_reduce diloco streaming_diloco federated gossip topology.ring",
     "Results": "sweep compare load_history",
     "Sites and privacy": "Joint Site DPSGD",
 }
@@ -134,8 +135,8 @@ def index(modules: dict[str, ModuleType]) -> str:
     return f"""# API
 
 All names are reached through `import jaxdist as jd`. These pages show the same text as `help(jd.execute)`.
-Start with {link("jd.execute")} to write your own training loop, or with {link("jd.Experiment")} and
-{link("jd.train")} for a complete run with checkpoints and metrics.
+The {len(essentials)} names that most programs need come first. Start with {link("jd.Experiment")} and
+{link("jd.train")}, and use {link("jd.execute")} only if you need your own loop.
 
 {sections}
 
