@@ -4,12 +4,11 @@
 
 Each site runs configs/language_model.py on its own cores, with its own part of CPython's standard library.
 
-Two sites fine-tune all weights of SmolLM2-135M with language_model.py, through a local S3 server. Each has
-one core, and their uploads and downloads share one slow link. The share of training compares the steps, each
-counted as the median one, with the pauses for outer steps (`outer_seconds`). It leaves out loading,
-evaluating and saving. After the last step the sites upload an uncompressed snapshot of 1.1 GB, for which the
-benchmark lifts the limit: it would take about seven minutes on this link. An accelerator takes much shorter
-steps, and needs a period and a delay that last as many seconds as here.
+The uploads and downloads of both sites share one link. The share of training compares the steps, each counted
+as the median one, with the pauses for outer steps (`outer_seconds`). It leaves out loading, evaluating and
+saving. After the last step the sites upload an uncompressed snapshot of 1.1 GB, for which the benchmark lifts
+the limit: it would take about seven minutes on this link. An accelerator takes much shorter steps, and needs
+a period and a delay that last as many seconds as here.
 """
 
 import os

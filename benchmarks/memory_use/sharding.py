@@ -86,9 +86,8 @@ def inspect(setup: Setup, rule: Rule) -> tuple[int, int, int]:
 
 
 def main() -> None:
-    """Prints the section."""
+    """Prints the table."""
     jax.config.update("jax_num_cpu_devices", DEVICES)
-    print("## Memory per device\n\n`python -m benchmarks.sharding`\n")
     print(
         f"Memory of one of {DEVICES} devices with Adam, in multiples of the parameters' size "
         f"({PARAMETERS >> 20} MiB), and what a device sends\n"

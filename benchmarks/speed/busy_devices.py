@@ -10,8 +10,8 @@ workers with `spread_examples=True`.
   check. Tests hold these counts.
 - The passes are those of `all_reduce` with eight workers.
 - The bytes are those of data parallelism for a Llama, which is only compiled. That needs the extra `aot`, and
-  without it the row says "not measured". overlap.py has the method, and the figures for FSDP and for a delayed
-  exchange.
+  without it the row says "not measured". overlap.py has the method, and the figures for FSDP and for a
+  delayed exchange.
 - The time of a step is the CPU time of the thread that calls `trainer.step`, or the jitted function. That of
   a report or a save is wall time. The arrays are tiny, so a save shows the cost for each array, and not that
   of a large copy. jaxdist copies so small a state on the devices. For a larger one it waits for Orbax as the

@@ -124,7 +124,7 @@ def time_reading(write: Any, size: int, tokenizer: Any) -> np.ndarray:
 
 
 def main() -> None:
-    """Prints the table of docs/reference/language_model_reference.md, or the rows whose writers are named."""
+    """Prints the table, or the rows whose writers are named."""
     os.environ["JAXDIST_DATA_PROCESSES"] = "2"  # Both sizes start the same number.
     tokenizer = jd.models.load_pretrained(MODEL, weights=False).tokenizer
     time_reading(write_lines, SMALL, tokenizer)  # It imports the modules of the pool.

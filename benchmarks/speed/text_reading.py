@@ -54,7 +54,7 @@ def measured(kind: str, size: int) -> str:
 
 
 def main() -> None:
-    """Prints the table of docs/reference/language_model_reference.md."""
+    """Prints a row for each kind and size of data."""
     print("| data | CPU seconds | MiB |\n|---|--:|--:|")
     with ProcessPoolExecutor(
         1, multiprocessing.get_context("spawn"), max_tasks_per_child=1
