@@ -185,7 +185,6 @@ def measure(
     versions = four_texts.prepare(folder)
     size = {"model": model, "lora": 8, "context": context, "batch_size": batch_size, "steps": steps}
     best, tuning_table = tune(folder, size)
-    print(tuning_table, file=sys.stderr)
 
     trials = [size | TESTING | {"seed": seed} for seed in range(1, seeds + 1)]
     confirmations = [confirm(folder, trial, best) for trial in trials]
@@ -200,4 +199,4 @@ def measure(
         f"The messages of a site had {sites['message_bytes'] / 1e6:.1f} MB in all. The texts are those of "
         f"Python {platform.python_version()}, {versions}."
     )
-    return "\n\n".join([format_losses(rows), format_seeds(confirmations), about])
+    return "\n\n".join([format_losses(rows), format_seeds(confirmations), tuning_table, about])
