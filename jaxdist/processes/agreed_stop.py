@@ -29,7 +29,7 @@ class StopAgreement:
     """A context that all processes enter at the same step."""
 
     def __init__(self, step: int) -> None:
-        self._key = coordinator.unique_key("agreed stop")
+        self._key = coordinator.make_unique_key("agreed stop")
         self._thread = threading.Thread(target=self._listen, name="jaxdist-stop", daemon=True)
         # It guards all fields below, and no step begins while the processes negotiate.
         self._changed = threading.Condition()
@@ -66,11 +66,11 @@ class StopAgreement:
             return None
 
     def _start_round(self, notice: str) -> None:
-        number = self._round
+        current_round = self._round
         with contextlib.suppress(RuntimeError):  # The first notice of a round counts.
-            coordinator.client().key_value_set(f"{self._key}/{number}", notice)
+            coordinator.get_client().key_value_set(f"{self._key}/{current_round}", notice)
         if not self._changed.wait_for(
-            lambda: self._is_closed or self._round > number, ANSWER_SECONDS
+            lambda: self._is_closed or self._round > current_round, ANSWER_SECONDS
         ):
             self._is_closed = True
 
@@ -90,7 +90,7 @@ class StopAgreement:
         key = f"{self._key}/{self._round}"
         while True:
             try:
-                return coordinator.client().blocking_key_value_get(key, LISTEN_MILLISECONDS)
+                return coordinator.get_client().blocking_key_value_get(key, LISTEN_MILLISECONDS)
             except RuntimeError as error:
                 if not error_texts.search(error_texts.TIMEOUT, error):
                     raise
@@ -101,5 +101,8 @@ class StopAgreement:
         positions = coordinator.all_gather_json(self._key, position, seconds=ANSWER_SECONDS)
         if None in positions:
             return None
-        stop = min(Stop(step, i) for i, (_, step) in enumerate(positions) if step is not None)
-        return stop if all(begun <= stop.step for begun, _ in positions) else None
+
+        stop = min(Stop(step, rank) for rank, (_, step) in enumerate(positions) if step is not None)
+        if any(begun_steps > stop.step for begun_steps, _ in positions):
+            return None
+        return stop

@@ -32,14 +32,16 @@ def wait_for_all(phase: str, step: int, *, folder: Path) -> None:
     except RuntimeError as error:
         if not error_texts.search(error_texts.TIMEOUT, error):
             raise
-        mine = coordinator.rank_and_size()[0]
-        others = [
-            f"process {status['process']} is {heartbeats.position(status['phase'], status['step'])}"
+
+        rank, _ = coordinator.rank_and_size()
+        positions = {
+            status["process"]: heartbeats.position(status["phase"], status["step"])
             for status in heartbeats.read(folder)
-            if status["process"] != mine
-        ]
+        }
+        others = [f"process {other} is {positions[other]}" for other in positions if other != rank]
+        position = heartbeats.position(phase, step)
         raise RuntimeError(
-            f"process {mine} has waited {seconds:.0f} s, {heartbeats.position(phase, step)}, for the others: "
+            f"process {rank} has waited {seconds:.0f} s, {position}, for the others: "
             f"{'; '.join(others) or 'they have no status'}: expected all at the same step; look for code in "
             "the config that runs in one process only"
         ) from None
@@ -53,9 +55,11 @@ def check_same_step(step: int) -> None:
     """
     steps = coordinator.all_gather_json("first step", step)
     if {*steps} != {step}:
-        differing = ", ".join(f"process {i} from step {at}" for i, at in enumerate(steps))
+        listing = ", ".join(
+            f"process {rank} from step {first_step}" for rank, first_step in enumerate(steps)
+        )
         raise Refused(
-            f"the processes would resume from different steps ({differing}): expected a folder that all "
+            f"the processes would resume from different steps ({listing}): expected a folder that all "
             "processes share; write a --workdir on a file system that all hosts mount"
         )
 
@@ -70,5 +74,7 @@ def refusing_together(name: str) -> Iterator[None]:
         if coordinator.rank_and_size()[1] == 1:
             raise
         reason = str(error)
-    if reasons := [*filter(None, coordinator.all_gather_json(name, reason))]:
-        raise Refused(reasons[0])
+
+    for any_reason in coordinator.all_gather_json(name, reason):
+        if any_reason:
+            raise Refused(any_reason)

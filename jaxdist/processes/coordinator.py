@@ -23,10 +23,16 @@ from jaxdist.processes.lifecycle import environment, exits, protocol, tcp_table
 from jaxdist.utils import compat, error_texts
 from jaxdist.utils.host_cores import LOOPBACK
 
-SECONDS = 600.0  # default time to wait for other processes
-START_SECONDS, CURE_SECONDS = 300, 30
-LOOK_SECONDS = 0.02
-CURE = "start the same command once for each process (on TPU VMs: --worker=all)"
+SECONDS = 600.0  # The default time to wait for other processes.
+START_SECONDS = 300  # The default time in which all processes must connect.
+HINT_SECONDS = 30  # A process that has waited this long prints how to start the others.
+SHUTDOWN_SECONDS = 60
+# JAX's timeout is longer than ours, because JAX aborts without saying which processes are missing.
+JAX_MARGIN_SECONDS = 60
+# The others wait longer than process 0, which publishes a gathered list only after its own timeout.
+GATHER_MARGIN_SECONDS = 30
+POLL_SECONDS = 0.02
+START_HINT = "start the same command once for each process (on TPU VMs: --worker=all)"
 VARIABLES = "JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID"
 UNREAD_JOB = (
     "JAX could not read the Job of this pod from Kubernetes: {}; {}allow its service account to read pods, "
@@ -36,8 +42,8 @@ UNREAD_JOB = (
 INITIALIZE_FIRST = (
     "write jd.processes.initialize() before the script makes its first array or asks for devices"
 )
-# Number of uses of each name. It is the same in all processes, because they use names in the same order.
-_used: Counter[str] = Counter()
+# The counts are the same in all processes, because they use the names in the same order.
+_name_counts: Counter[str] = Counter()
 _alone: ContextVar[bool] = ContextVar("alone", default=False)
 _connecting = threading.Event()
 
@@ -63,48 +69,61 @@ def join() -> bool:
         cannot read the Indexed Job of a pod.
     """
     address = os.environ.get(protocol.COORDINATOR_ADDRESS, "")
-    count, mine = environment.given()
-    if count == 1 and not address:  # JAX would still look for the other hosts of a TPU slice.
-        return False
-    seconds = environment.number(protocol.START_TIMEOUT) or START_SECONDS
-    if mine == 0 and address.startswith(LOOPBACK):
-        _check_free(address)
+    process_count, rank = environment.read_size_and_rank()
+    if process_count == 1 and not address:
+        return False  # JAX would still look for the other hosts of a TPU slice.
+
+    seconds = environment.read_integer(protocol.START_TIMEOUT) or START_SECONDS
+    is_loopback = address.startswith(LOOPBACK)
+    if rank == 0 and is_loopback:
+        _check_port_is_free(address)
+
     try:
-        with _ending_after(seconds), environment.kubernetes_if_indexed():
-            if mine and address.startswith(LOOPBACK):
-                _await(address)
+        with _exit_on_timeout(seconds), environment.limit_kubernetes_detection():
+            if rank and is_loopback:
+                _wait_for_listener(address)
             jax.distributed.initialize(
                 # JAX itself reads the address from the environment, but not these two.
-                num_processes=count,
-                process_id=mine,
-                local_device_ids=environment.local_devices(),
-                coordinator_bind_address=address if address.startswith(LOOPBACK) else None,
-                # Longer than ours: JAX aborts the process without saying which processes are missing.
-                initialization_timeout=seconds + 60,
-                shutdown_timeout_seconds=60,
+                num_processes=process_count,
+                process_id=rank,
+                local_device_ids=environment.choose_local_devices(),
+                coordinator_bind_address=address if is_loopback else None,
+                initialization_timeout=seconds + JAX_MARGIN_SECONDS,
+                shutdown_timeout_seconds=SHUTDOWN_SECONDS,
             )
     except Exception as error:
-        text = " ".join(str(error).split())
         if error_texts.search(error_texts.ALREADY_INITIALIZED, error):
-            return False  # this process has used JAX already, and so runs alone
+            return False  # This process has used JAX already, and so runs alone.
         if error_texts.search(error_texts.NO_CLUSTER, error):
-            if cure := environment.unjoined():
-                raise Refused(cure) from None
-            if environment.in_indexed_job():
-                missing = "the package kubernetes is missing", "pip install kubernetes and "
-                raise Refused(UNREAD_JOB.format(*missing)) from None
-            return False  # there are no other processes
+            _check_no_cluster_expected()
+            return False
+
+        message = " ".join(str(error).split())
         if address and error_texts.search(error_texts.INCOMPLETE_CLUSTER, error):
-            raise Refused(f"{text.rstrip('.')}: set all of {VARIABLES}") from None
+            raise Refused(f"{message.rstrip('.')}: set all of {VARIABLES}") from None
         # JAX stores the address once it has read a pod's Job.
-        if environment.in_indexed_job() and not _address():
-            raise Refused(UNREAD_JOB.format(text[:200], "")) from error
+        if environment.is_in_indexed_job() and not _get_address():
+            raise Refused(UNREAD_JOB.format(message[:200], "")) from error
         raise
+
     # jax.process_count() would initialize the devices of all processes together, and hang if counts differ.
-    return _numbers()[1] > 1
+    _, process_count = _get_job_rank_and_size()
+    return process_count > 1
 
 
-def connected() -> bool:
+def _check_no_cluster_expected() -> None:
+    """Rejects a process that is one of several by its environment, after JAX has found no cluster."""
+    message = environment.explain_missing_address()
+    if message:
+        raise Refused(message) from None
+    if environment.is_in_indexed_job():
+        message = UNREAD_JOB.format(
+            "the package kubernetes is missing", "pip install kubernetes and "
+        )
+        raise Refused(message) from None
+
+
+def is_connected() -> bool:
     """Whether this process has a coordinator, by `join` or by `jax.distributed.initialize`."""
     return jax.distributed.is_initialized()
 
@@ -118,26 +137,29 @@ def check_connected(caller: str) -> None:
     Raises:
       Refused: the message names `jd.processes.initialize`.
     """
-    if not connected() and not is_alone() and jax.process_count() > 1:
+    if not is_connected() and not is_alone() and jax.process_count() > 1:
         raise Refused(
             f"JAX sees {jax.process_count()} hosts, and {caller} needs them to be connected: "
             f"{INITIALIZE_FIRST}"
         )
 
 
-def client() -> Any:
+def get_client() -> Any:
     """The coordinator's client.
 
     Raises:
       RuntimeError: this process is not connected to others.
       Refused: neither JAX nor Orbax has the client where jaxdist looks for it.
     """
-    if not connected():
+    if not is_connected():
         raise RuntimeError("there is no coordinator: coordinator.join() found no other processes")
-    if state := compat.distributed_state():
+
+    state = compat.distributed_state()
+    if state:
         return state.client
-    if get_client := compat.orbax_client_getter():
-        return get_client()
+    orbax_getter = compat.orbax_client_getter()
+    if orbax_getter:
+        return orbax_getter()
     raise Refused(
         f"jaxdist cannot find the coordinator of several processes in JAX {jax.__version__}; run a single "
         "process, upgrade jaxdist, or install the versions in its constraints.txt"
@@ -146,7 +168,9 @@ def client() -> Any:
 
 def rank_and_size() -> tuple[int, int]:
     """Returns (rank, process count) without initializing devices."""
-    return _numbers() if connected() and not is_alone() else (0, 1)
+    if not is_connected() or is_alone():
+        return 0, 1
+    return _get_job_rank_and_size()
 
 
 def is_first() -> bool:
@@ -158,20 +182,23 @@ def is_first() -> bool:
     return rank_and_size()[0] == 0
 
 
-def _numbers() -> tuple[int, int]:
+def _get_job_rank_and_size() -> tuple[int, int]:
     """Returns (rank, process count) as they were passed to the coordinator."""
-    if state := compat.distributed_state():
+    state = compat.distributed_state()
+    if state:
         return state.process_id, state.num_processes
-    mine, count = environment.expected()
-    if count > 1 or _connecting.is_set():
-        return mine, count
+
+    rank, process_count = environment.expected()
+    if process_count > 1 or _connecting.is_set():
+        return rank, process_count
     # Only JAX knows the numbers, as on a TPU slice. Its public functions initialize the devices.
     return jax.process_index(), jax.process_count()
 
 
-def _address() -> str:
+def _get_address() -> str:
     """The address of the coordinator; empty if there is none or it is unknown."""
-    if state := compat.distributed_state():
+    state = compat.distributed_state()
+    if state:
         return state.coordinator_address or ""
     return os.environ.get(protocol.COORDINATOR_ADDRESS, "")
 
@@ -179,11 +206,11 @@ def _address() -> str:
 @contextlib.contextmanager
 def alone() -> Iterator[None]:
     """A context for work that one process does without the others. Nothing in it waits for them."""
-    before = _alone.set(True)
+    token = _alone.set(True)
     try:
         yield
     finally:
-        _alone.reset(before)
+        _alone.reset(token)
 
 
 def is_alone() -> bool:
@@ -193,7 +220,9 @@ def is_alone() -> bool:
 
 def expected() -> tuple[int, int]:
     """Like `rank_and_size`, but before `join` the values are taken from environment variables."""
-    return rank_and_size() if connected() else environment.expected()
+    if is_connected():
+        return rank_and_size()
+    return environment.expected()
 
 
 def on_one_host() -> bool:
@@ -202,55 +231,62 @@ def on_one_host() -> bool:
     >>> on_one_host()
     False
     """
-    return _address().startswith(LOOPBACK)
+    return _get_address().startswith(LOOPBACK)
 
 
 def joining() -> str:
     """Describes which processes have connected, from the TCP connections of this host; empty if unknown."""
-    mine, count = rank_and_size()
-    _, _, port = _address().rpartition(":")
-    if count == 1 or not port.isdecimal():
+    rank, process_count = rank_and_size()
+    _, _, port = _get_address().rpartition(":")
+    if process_count == 1 or not port.isdecimal():
         return ""
-    if mine == 0:
-        connected = tcp_table.connected_peers(int(port))
-        return f"{len(connected)} of {count} processes connected ({', '.join(sorted(connected)) or 'none'})"
-    if tcp_table.reaches(int(port)):
+    if rank == 0:
+        peers = tcp_table.list_peers(int(port))
+        addresses = ", ".join(sorted(peers)) or "none"
+        return f"{len(peers)} of {process_count} processes connected ({addresses})"
+    if tcp_table.is_connected_to(int(port)):
         return "connected to process 0, which waits for others"
-    return f"process 0 does not answer at {_address()}"
+    return f"process 0 does not answer at {_get_address()}"
 
 
 @contextlib.contextmanager
-def _ending_after(seconds: int) -> Iterator[None]:
+def _exit_on_timeout(seconds: int) -> Iterator[None]:
     """Ends the process if the block takes longer; before that, prints how to start the other processes."""
-    begun = time.monotonic()
-    over = threading.Event()
+    start_time = time.monotonic()
+    done = threading.Event()
 
-    def look() -> None:
-        for limit in sorted({min(CURE_SECONDS, seconds), seconds}):
-            if over.wait(begun + limit - time.monotonic()):
+    def wait_then_exit() -> None:
+        for limit in sorted({min(HINT_SECONDS, seconds), seconds}):
+            if done.wait(start_time + limit - time.monotonic()):
                 return
-            mine = rank_and_size()[0]
-            came = joining() or "no process connected"
-            print(f"[process {mine}] {came} in {limit} s: {CURE}", file=sys.stderr, flush=True)
-        # If a supervisor or scheduler restarts the job, the missing process may connect next time.
-        again = exits.supervised() or exits.restarted()
-        os._exit(protocol.RESTART if again else protocol.REFUSAL)
+            rank, _ = rank_and_size()
+            progress = joining() or "no process connected"
+            print(
+                f"[process {rank}] {progress} in {limit} s: {START_HINT}",
+                file=sys.stderr,
+                flush=True,
+            )
 
-    thread = threading.Thread(target=look, name="joining", daemon=True)
+        # If a supervisor or scheduler restarts the job, the missing process may connect next time.
+        if exits.supervised() or exits.restarted():
+            os._exit(protocol.RESTART)
+        os._exit(protocol.REFUSAL)
+
+    thread = threading.Thread(target=wait_then_exit, name="joining", daemon=True)
     _connecting.set()
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        done.set()
         thread.join()
         _connecting.clear()
 
 
-def unique_key(name: str) -> str:
+def make_unique_key(name: str) -> str:
     """A unique key for the coordinator; all processes must ask for the same names in the same order."""
-    _used[name] += 1
-    return f"jaxdist/{name}/{_used[name]}"
+    _name_counts[name] += 1
+    return f"jaxdist/{name}/{_name_counts[name]}"
 
 
 def all_gather_json(name: str, value: Any, *, seconds: float = SECONDS) -> list[Any]:
@@ -267,15 +303,21 @@ def all_gather_json(name: str, value: Any, *, seconds: float = SECONDS) -> list[
     Returns:
       One value for each process, ordered by process; None for a process that did not answer in time.
     """
-    mine, count = rank_and_size()
-    if count == 1:
+    rank, process_count = rank_and_size()
+    if process_count == 1:
         return [value]
-    key, store = unique_key(name), client()
-    if mine:
-        store.key_value_set(f"{key}/{mine}", json.dumps(value))
-        return json.loads(store.blocking_key_value_get(f"{key}/all", int(1000 * (seconds + 30))))
-    end = time.monotonic() + seconds
-    values = [value, *[_answer(f"{key}/{i}", end) for i in range(1, count)]]
+
+    key = make_unique_key(name)
+    store = get_client()
+    if rank != 0:
+        store.key_value_set(f"{key}/{rank}", json.dumps(value))
+        milliseconds = int(1000 * (seconds + GATHER_MARGIN_SECONDS))
+        return json.loads(store.blocking_key_value_get(f"{key}/all", milliseconds))
+
+    deadline = time.monotonic() + seconds
+    values = [value]
+    for sender in range(1, process_count):
+        values.append(_receive_json(f"{key}/{sender}", deadline))
     store.key_value_set(f"{key}/all", json.dumps(values))
     return values
 
@@ -288,11 +330,13 @@ def broadcast_json(name: str, value: Any, *, seconds: float = SECONDS) -> Any:
       value: the value of this process.
       seconds: time to wait.
     """
-    mine, count = rank_and_size()
-    if count == 1:
+    rank, process_count = rank_and_size()
+    if process_count == 1:
         return value
-    key, store = unique_key(name), client()
-    if mine:
+
+    key = make_unique_key(name)
+    store = get_client()
+    if rank != 0:
         return json.loads(store.blocking_key_value_get(key, int(1000 * seconds)))
     store.key_value_set(key, json.dumps(value))
     return value
@@ -305,30 +349,31 @@ def barrier(name: str, step: int, *, seconds: float = SECONDS) -> None:
       RuntimeError: raised by JAX if a process is missing after `seconds`.
     """
     if rank_and_size()[1] > 1:
-        client().wait_at_barrier(unique_key(f"{name} step {step}"), int(1000 * seconds))
+        get_client().wait_at_barrier(make_unique_key(f"{name} step {step}"), int(1000 * seconds))
 
 
-def _answer(key: str, end: float) -> Any:
-    left = max(end - time.monotonic(), 0.001)
+def _receive_json(key: str, deadline: float) -> object:
+    """Waits for the value of a key. Returns None if it is not set by the deadline."""
+    seconds_left = max(deadline - time.monotonic(), 0.001)
     try:
-        return json.loads(client().blocking_key_value_get(key, int(1000 * left) + 1))
+        return json.loads(get_client().blocking_key_value_get(key, int(1000 * seconds_left) + 1))
     except RuntimeError as error:
         if not error_texts.search(error_texts.TIMEOUT, error):
             raise
         return None
 
 
-def _await(address: str) -> None:
+def _wait_for_listener(address: str) -> None:
     """Polls until the local coordinator listens, because gRPC would retry only after a second."""
     host, _, port = address.rpartition(":")
     while True:
         with contextlib.suppress(OSError):
             socket.create_connection((host.strip("[]"), int(port))).close()
             return
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
-def _check_free(address: str) -> None:
+def _check_port_is_free(address: str) -> None:
     host, _, port = address.rpartition(":")
     family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
     try:

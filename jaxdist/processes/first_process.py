@@ -9,25 +9,33 @@ from jaxdist.utils.result_warnings import warn
 
 
 def on_first_process(
-    heartbeat: Callable[[], None], function: Callable[[], Any], tells: list[Any] | None = None
+    heartbeat: Callable[[], None],
+    function: Callable[[], Any],
+    progress_callbacks: list[Callable[[], None]] | None = None,
 ) -> Any:
     """Calls a function in process 0, and broadcasts its result or its `Refused`.
 
-    The keepalive callback is stored in `tells`, so that the function can report progress to the waiting
-    processes.
+    The keepalive callback is stored in `progress_callbacks`, so that the function can report progress to
+    the waiting processes.
     """
-    others, result, refused = keepalive.exchange("inputs", heartbeat), None, None
-    others.collect(None)
-    if tells is not None:
-        tells[:] = [others.tell]
+    exchange = keepalive.exchange("inputs", heartbeat)
+    exchange.collect(None)
+    if progress_callbacks is not None:
+        progress_callbacks[:] = [exchange.tell]
+
+    result = None
+    refusal = None
     try:
-        result = function() if coordinator.is_first() else None
+        if coordinator.is_first():
+            result = function()
     except Refused as error:
-        refused = error
-    result = others.announce(result)
+        refusal = error
+
+    # The others wait for this message, so it is sent even after a refusal.
+    result = exchange.announce(result)
     with barriers.refusing_together("inputs"):
-        if refused:
-            raise refused
+        if refusal:
+            raise refusal
     return result
 
 

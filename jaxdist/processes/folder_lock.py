@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
@@ -42,17 +41,17 @@ def locked(
         processes raise the same error.
     """
     paths.check_for_checkpoints(folder)
-    with contextlib.ExitStack() as held:
-        assert_lock_held = _nothing
+    with contextlib.ExitStack() as stack:
+        assert_lock_held = _skip_check
         with barriers.refusing_together("lock"):
             if coordinator.is_first():
-                assert_lock_held = held.enter_context(_lock(folder, log, now, is_shared))
+                assert_lock_held = stack.enter_context(_make_lock(folder, log, now, is_shared))
         _check_shared(folder)
         yield assert_lock_held
 
 
-def _lock(
-    folder: Path, log: Any, now: Any, is_shared: bool
+def _make_lock(
+    folder: Path, log: Log, now: Callable[[], tuple[str, int]], is_shared: bool
 ) -> contextlib.AbstractContextManager[Callable[[], None]]:
     if paths.is_remote(folder):
         return lease.held(folder, log=log, now=now)
@@ -61,7 +60,7 @@ def _lock(
     )
 
 
-def _nothing() -> None:
+def _skip_check() -> None:
     """Checks nothing. Only process 0 holds the lock, so the others cannot lose it."""
 
 
@@ -69,10 +68,11 @@ def _check_shared(folder: Path) -> None:
     """Rejects a folder that is not shared by all hosts."""
     if coordinator.rank_and_size()[1] == 1:
         return
-    sees = coordinator.all_gather_json("folder", paths.exists(folder / LOCK))
-    if not all(sees):
-        blind = ", ".join(str(process) for process, seen in enumerate(sees) if not seen)
+
+    visibility = coordinator.all_gather_json("folder", paths.exists(folder / LOCK))
+    if not all(visibility):
+        ranks = ", ".join(str(rank) for rank, is_visible in enumerate(visibility) if not is_visible)
         raise Refused(
-            f"--workdir {folder} of process 0 is not visible to process {blind}: expected a folder that all "
+            f"--workdir {folder} of process 0 is not visible to process {ranks}: expected a folder that all "
             "hosts share; write a path that all hosts mount"
         )

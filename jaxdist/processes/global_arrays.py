@@ -11,7 +11,7 @@ from jax.sharding import Sharding
 from jaxdist.utils.keys import is_key
 
 
-def whole_array(x: Any) -> np.ndarray:
+def whole_array(x: jax.Array | np.ndarray) -> np.ndarray:
     """The whole array as NumPy; if processes hold different parts, all of them must call this function."""
     if isinstance(x, np.ndarray) or x.is_fully_addressable:
         return np.asarray(x)
@@ -33,8 +33,8 @@ def local_rows(x: jax.Array) -> np.ndarray:
     if x.is_fully_addressable or x.is_fully_replicated:
         return whole_array(x)
     # If a row is on several devices, each of them has a full copy.
-    parts = {shard.index[0].start or 0: shard.data for shard in x.addressable_shards}
-    return np.concatenate([parts[start] for start in sorted(parts)])
+    shards = {shard.index[0].start or 0: shard.data for shard in x.addressable_shards}
+    return np.concatenate([shards[start] for start in sorted(shards)])
 
 
 def gather_rows(rows: np.ndarray, count: int, sharding: Sharding) -> np.ndarray:
@@ -47,21 +47,26 @@ def gather_rows(rows: np.ndarray, count: int, sharding: Sharding) -> np.ndarray:
     """
     if sharding.is_fully_addressable:
         return rows
-    data = _as_bytes(rows)
-    whole = np.zeros((count, data.shape[1]), np.uint8)
-    held = sharding.addressable_devices_indices_map((count,)).values()
-    whole[sorted({row for index in held if index for row in range(count)[index[0]]})] = data
-    placed = jax.make_array_from_callback(whole.shape, sharding, whole.__getitem__)
-    return whole_array(placed).view(rows.dtype).reshape(count, *rows.shape[1:])
+
+    local_indices: set[int] = set()
+    for index in sharding.addressable_devices_indices_map((count,)).values():
+        if index:
+            local_indices.update(range(count)[index[0]])
+
+    local_bytes = _view_as_bytes(rows)
+    all_bytes = np.zeros((count, local_bytes.shape[1]), np.uint8)
+    all_bytes[sorted(local_indices)] = local_bytes
+    global_array = jax.make_array_from_callback(all_bytes.shape, sharding, all_bytes.__getitem__)
+    return whole_array(global_array).view(rows.dtype).reshape(count, *rows.shape[1:])
 
 
 def gather_processes(rows: np.ndarray) -> np.ndarray:
     """All-gathers rows into `[processes, rows, ...]`. Every process must pass the same number of rows."""
-    whole = np.asarray(multihost_utils.process_allgather(_as_bytes(rows)))
-    return whole.view(rows.dtype).reshape(-1, *rows.shape)
+    all_bytes = np.asarray(multihost_utils.process_allgather(_view_as_bytes(rows)))
+    return all_bytes.view(rows.dtype).reshape(-1, *rows.shape)
 
 
-def _as_bytes(rows: np.ndarray) -> np.ndarray:
+def _view_as_bytes(rows: np.ndarray) -> np.ndarray:
     """Converts rows to bytes for sending, because JAX would truncate 64-bit sums to 32 bits."""
     return np.ascontiguousarray(rows).reshape(len(rows), -1).view(np.uint8)
 

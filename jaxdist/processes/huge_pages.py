@@ -12,7 +12,8 @@ import sys
 from pathlib import Path
 
 ENABLED = Path("/sys/kernel/mm/transparent_hugepage/enabled")
-VARIABLE, TUNABLE = "GLIBC_TUNABLES", "glibc.malloc.hugetlb"
+VARIABLE = "GLIBC_TUNABLES"
+TUNABLE = "glibc.malloc.hugetlb"
 
 
 def restart_with_huge_pages() -> None:
@@ -22,12 +23,12 @@ def restart_with_huge_pages() -> None:
     nothing happens.
     """
     tunables = os.environ.get(VARIABLE, "")
-    words = sys.orig_argv[1:]
-    alone = words in (sys.argv, ["-m", "jaxdist", *sys.argv[1:]])
-    if not alone or not need_request():
+    arguments = sys.orig_argv[1:]
+    is_main_program = arguments in (sys.argv, ["-m", "jaxdist", *sys.argv[1:]])
+    if not is_main_program or not need_request():
         return
     os.environ[VARIABLE] = ":".join(filter(None, (tunables, f"{TUNABLE}=1")))
-    os.execv(sys.executable, [sys.executable, *words])
+    os.execv(sys.executable, [sys.executable, *arguments])
 
 
 def need_request() -> bool:
@@ -36,5 +37,5 @@ def need_request() -> bool:
         return False
     try:
         return "[madvise]" in ENABLED.read_text("ascii")
-    except OSError:  # not Linux
+    except OSError:  # Only Linux has this file.
         return False

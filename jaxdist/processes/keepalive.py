@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from jaxdist.processes import coordinator
 
-TELL_SECONDS = 1.0  # minimum time between two reports of a process
-LONGEST_SECONDS = 3600.0  # maximum time between two reports; the watchdog ends the wait earlier
-MORE = ""  # marks a progress report; every other message is a JSON value
+REPORT_SECONDS = 1.0  # A process reports its progress at most this often.
+TIMEOUT_SECONDS = 3600.0  # The watchdog ends a wait for the next report earlier than this.
+PROGRESS = ""  # This marks a progress report. Every other message is a JSON value.
 
 
 class Exchange(NamedTuple):
@@ -46,57 +46,77 @@ def exchange(name: str, heartbeat: Callable[[], None]) -> Exchange:
       >>> tell(); collect({"bytes": 7}), announce("done"), seen
       ([{'bytes': 7}], 'done', ['moved'])
     """
-    mine, count = coordinator.rank_and_size()
-    if count == 1:
+    rank, process_count = coordinator.rank_and_size()
+    if process_count == 1:
         return Exchange(heartbeat, lambda value: [value], lambda value: value)
-    key, store = coordinator.unique_key(name), coordinator.client()
-    sending, reported, sent = threading.Lock(), time.monotonic(), 0
-    read = [0] * count
 
-    def send(text: str) -> None:
-        nonlocal sent
-        with sending:
-            store.key_value_set(f"{key}/{mine}/{sent}", text)
-            sent += 1
+    channel = _Channel(coordinator.make_unique_key(name), rank, process_count, heartbeat)
+    return Exchange(channel.report_progress, channel.collect, channel.announce)
 
-    def tell() -> None:
-        nonlocal reported
-        heartbeat()
-        if (instant := time.monotonic()) - reported >= TELL_SECONDS:
-            reported = instant
-            send(MORE)
 
-    def receive(process: int) -> Any:
-        while True:
-            place = f"{key}/{process}/{read[process]}"
-            text = store.blocking_key_value_get(place, int(1000 * LONGEST_SECONDS))
-            read[process] += 1
-            if text != MORE:
-                return json.loads(text)
-            (heartbeat if mine else tell)()
+class _Channel:
+    """Implements an `Exchange` by numbered messages in the coordinator's store: `KEY/SENDER/NUMBER`."""
 
-    def collect(value: Any) -> list[Any]:
-        if mine:
-            send(json.dumps(value))
+    def __init__(
+        self, key: str, rank: int, process_count: int, heartbeat: Callable[[], None]
+    ) -> None:
+        self._key = key
+        self._rank = rank
+        self._process_count = process_count
+        self._heartbeat = heartbeat
+        self._store = coordinator.get_client()
+        self._send_lock = threading.Lock()
+        self._last_report_time = time.monotonic()
+        self._sent_count = 0
+        self._received_counts = [0] * process_count
+
+    def report_progress(self) -> None:
+        """Tells the watchdog, and now and then the waiting processes, that the task advances."""
+        self._heartbeat()
+        now = time.monotonic()
+        if now - self._last_report_time >= REPORT_SECONDS:
+            self._last_report_time = now
+            self._send(PROGRESS)
+
+    def collect(self, value: object) -> list[object]:
+        """Gathers the values of all processes in process 0."""
+        if self._rank != 0:
+            self._send(json.dumps(value))
             return []
-        values = [value, *[receive(process) for process in range(1, count)]]
-        _forget_previous(store, key)
+
+        values = [value]
+        for sender in range(1, self._process_count):
+            values.append(self._receive(sender))
+        self._delete_previous_exchange()
         return values
 
-    def announce(value: Any) -> Any:
-        if mine:
-            return receive(0)
-        send(json.dumps(value))
+    def announce(self, value: object) -> object:
+        """Broadcasts the value of process 0."""
+        if self._rank != 0:
+            return self._receive(0)
+        self._send(json.dumps(value))
         return value
 
-    return Exchange(tell, collect, announce)
+    def _send(self, message: str) -> None:
+        with self._send_lock:
+            self._store.key_value_set(f"{self._key}/{self._rank}/{self._sent_count}", message)
+            self._sent_count += 1
 
+    def _receive(self, sender: int) -> object:
+        while True:
+            key = f"{self._key}/{sender}/{self._received_counts[sender]}"
+            message = self._store.blocking_key_value_get(key, int(1000 * TIMEOUT_SECONDS))
+            self._received_counts[sender] += 1
+            if message != PROGRESS:
+                return json.loads(message)
 
-def _forget_previous(store: Any, key: str) -> None:
-    """Removes the messages of the previous exchange.
+            if self._rank == 0:
+                self.report_progress()  # The others listen only to process 0.
+            else:
+                self._heartbeat()
 
-    All processes have read them, because all have reached the current exchange.
-    """
-    name, _, number = key.rpartition("/")
-    if int(number) > 1:
-        store.key_value_delete(f"{name}/{int(number) - 1}")
+    def _delete_previous_exchange(self) -> None:
+        # All processes have read its messages, because all have reached the current exchange.
+        name, _, number = self._key.rpartition("/")
+        if int(number) > 1:
+            self._store.key_value_delete(f"{name}/{int(number) - 1}")

@@ -17,6 +17,8 @@ from jaxdist.processes.lifecycle import environment, exits, protocol
 from jaxdist.utils import terminal
 from jaxdist.utils.result_warnings import warn
 
+ROOT_CAUSE_SECONDS = 1.0
+
 
 def initialize() -> None:
     """Connects the processes that run this script, so that they train one model on the devices of all.
@@ -41,18 +43,22 @@ def initialize() -> None:
       >>> jax.process_index(), jax.process_count()
       (0, 1)
     """
-    if coordinator.connected():
+    if coordinator.is_connected():
         return
+
     if coordinator.join():
-        sys.excepthook = partial(_end_after_error, sys.excepthook)
-    elif sign := _unconnected():
-        raise Refused(
-            f"{sign}, but JAX has been used already, and can no longer connect: "
-            f"{coordinator.INITIALIZE_FIRST}"
-        )
+        sys.excepthook = partial(_exit_after_error, sys.excepthook)
+    else:
+        variable = _find_ignored_cluster_variable()
+        if variable:
+            raise Refused(
+                f"{variable}, but JAX has been used already, and can no longer connect: "
+                f"{coordinator.INITIALIZE_FIRST}"
+            )
+
     threads.size_pool()
     if exits.restarted():
-        atexit.register(_end_unfinished)
+        atexit.register(_exit_if_unfinished)
 
 
 def print_once(*values: object, **options: Any) -> None:
@@ -66,7 +72,7 @@ def print_once(*values: object, **options: Any) -> None:
       >>> jd.processes.print_once("accuracy", 0.97)
       accuracy 0.97
     """
-    if coordinator.connected():
+    if coordinator.is_connected():
         is_first = coordinator.is_first()
     else:  # Without a coordinator, only their devices tell the hosts of a TPU slice apart.
         is_first = jax.devices()[0] in jax.local_devices()
@@ -76,44 +82,50 @@ def print_once(*values: object, **options: Any) -> None:
 
 def warn_if_alone() -> None:
     """Warns the caller of `jd.execute` if this process is one of several, and does not see the others."""
-    sign = _unconnected()
-    if sign and jax.process_count() == 1:  # The hosts of a TPU slice see each other in any case.
+    variable = _find_ignored_cluster_variable()
+    # The hosts of a TPU slice see each other in any case.
+    if variable and jax.process_count() == 1:
         warn(
-            f"{sign}, but this process is not connected to others, and trains a model of its own: "
+            f"{variable}, but this process is not connected to others, and trains a model of its own: "
             f"{coordinator.INITIALIZE_FIRST}; if it is meant to be alone, set {protocol.PROCESS_COUNT}=1",
             stacklevel=4,
         )
 
 
-def _unconnected() -> str:
+def _find_ignored_cluster_variable() -> str:
     """The variable that shows there are other processes; empty if none does or this one is connected."""
-    return "" if coordinator.connected() else environment.sign_of_others()
+    if coordinator.is_connected():
+        return ""
+    return environment.find_cluster_variable()
 
 
-def _end_after_error(
-    show: Callable[..., object],
+def _exit_after_error(
+    previous_hook: Callable[..., object],
     kind: type[BaseException],
     error: BaseException,
     traceback: TracebackType | None,
 ) -> NoReturn:
     if exits.runtime_failed(error):
         # Often the cause is another lost process, and the supervisor should name that one.
-        time.sleep(1.0)
-    show(kind, error, traceback)
+        time.sleep(ROOT_CAUSE_SECONDS)
+    previous_hook(kind, error, traceback)
+
     if isinstance(error, KeyboardInterrupt):
-        _end(protocol.INTERRUPTED)
-    _end(protocol.REFUSAL if isinstance(error, Refused) else protocol.FAILED)
+        _flush_and_exit(protocol.INTERRUPTED)
+    if isinstance(error, Refused):
+        _flush_and_exit(protocol.REFUSAL)
+    _flush_and_exit(protocol.FAILED)
 
 
-def _end_unfinished() -> None:
+def _exit_if_unfinished() -> None:
     """Exits with `RESTART` if `jd.train` was stopped, because a scheduler would read 0 as finished."""
-    if signals.stopped_a_run():
+    if signals.has_stopped_a_run():
         # This waits for the others, which the scheduler kills after this exit.
         jax.distributed.shutdown()
-        _end(protocol.RESTART)
+        _flush_and_exit(protocol.RESTART)
 
 
-def _end(code: int) -> NoReturn:
+def _flush_and_exit(code: int) -> NoReturn:
     terminal.flush(sys.stdout)
     terminal.flush(sys.stderr)
     os._exit(code)

@@ -8,7 +8,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any
+from types import FrameType
 
 import jax
 from jax.experimental import multihost_utils
@@ -19,26 +19,31 @@ from jaxdist.type_aliases import Log
 from jaxdist.utils import notebooks, terminal
 
 # By signal, the handlers that `stop_requested` has replaced.
-_replaced: dict[int, Any] = {}
+_replaced_handlers: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
 # The signals that have told this process to stop, and would have ended it outside of a run.
-_stops: list[int] = []
+_stop_signals: list[int] = []
 
 
-def _restore() -> None:
+def _restore_handlers() -> None:
     """Restores the handlers in a forked process: pools end their workers by SIGTERM."""
-    if _replaced:
+    if _replaced_handlers:
         signal.set_wakeup_fd(-1)
-    for number, handler in _replaced.items():
+    for number, handler in _replaced_handlers.items():
         signal.signal(number, handler)
 
 
-os.register_at_fork(after_in_child=_restore)
+os.register_at_fork(after_in_child=_restore_handlers)
 
 
-def _caught() -> list[int]:
+def _list_signals_to_catch() -> list[int]:
     """The signals to catch. Scheduler warnings are left alone if a config has its own handler for them."""
-    free = [number for number in protocol.WARNINGS if signal.getsignal(number) == signal.SIG_DFL]
-    return [*protocol.STOPS, *free, *([terminal.NUMBER] if terminal.stops_run() else [])]
+    numbers: list[int] = list(protocol.STOPS)
+    for number in protocol.WARNINGS:
+        if signal.getsignal(number) == signal.SIG_DFL:
+            numbers.append(number)
+    if terminal.stops_run():
+        numbers.append(terminal.NUMBER)
+    return numbers
 
 
 @contextlib.contextmanager
@@ -67,16 +72,16 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
         yield lambda: False
         return
     if jax.process_count() == 1:
-        with _signal_thread(log, "this step is saved", tell_jax=False) as came:
-            yield lambda: bool(came)
+        with _handle_signals(log, "this step is saved", forward_to_jax=False) as received_signals:
+            yield lambda: bool(received_signals)
         return
-    with _signal_thread(log, "all processes save the same step", tell_jax=True):
-        questions = itertools.count()  # JAX needs consecutive step numbers
-        yield lambda: multihost_utils.reached_preemption_sync_point(next(questions))
+    with _handle_signals(log, "all processes save the same step", forward_to_jax=True):
+        sync_points = itertools.count()  # JAX needs consecutive step numbers.
+        yield lambda: multihost_utils.reached_preemption_sync_point(next(sync_points))
 
 
 @contextlib.contextmanager
-def _signal_thread(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[int]]:
+def _handle_signals(log: Log, effect: str, *, forward_to_jax: bool) -> Iterator[list[int]]:
     """Handles the signals in a thread, and yields a list to which they are added.
 
     The main thread runs no Python handlers while it waits in a collective or compiles, and a handler that
@@ -85,66 +90,84 @@ def _signal_thread(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[in
     Args:
       log: called with a message for the user.
       effect: what the first signal does, for that message.
-      tell_jax: whether to forward it to the handler of JAX, which ignores a second one.
+      forward_to_jax: whether to forward it to the handler of JAX, which ignores a second one.
     """
     libc = ctypes.CDLL(None)
-    libc.signal.argtypes, libc.signal.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
-    # JAX's handler is a C function, which the signal module cannot return; libc.signal does.
-    of_jax = libc.signal(signal.SIGTERM, None) if tell_jax else None
-    forward = ctypes.CFUNCTYPE(None, ctypes.c_int)(of_jax) if of_jax else lambda number: None
+    libc.signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
+    libc.signal.restype = ctypes.c_void_p
+    jax_handler = None
+    if forward_to_jax:
+        # JAX's handler is a C function, which the signal module cannot return; libc.signal does.
+        jax_handler = libc.signal(signal.SIGTERM, None)
+
     receiver, sender = socket.socketpair()
     sender.setblocking(False)
-    came: list[int] = []
-    caught = _caught()
+    received_signals: list[int] = []
+    caught_signals = _list_signals_to_catch()
     # With several processes, the others would wait forever for one that has left the run.
-    raising = [signal.SIGINT] if notebooks.is_in_notebook() and not tell_jax else []
-    is_request = stop_requests.requests()
+    raises_interrupt = notebooks.is_in_notebook() and not forward_to_jax
+    main_filter = stop_requests.RequestFilter()
 
-    def handle(number: int, frame: Any) -> None:
-        came.append(number)
-        if number in raising and is_request(number) and came.count(number) > 1:
+    def handle_in_main_thread(number: int, frame: FrameType | None) -> None:
+        received_signals.append(number)
+        may_raise = raises_interrupt and number == signal.SIGINT
+        if may_raise and main_filter.is_new_request(number) and received_signals.count(number) > 1:
             raise KeyboardInterrupt
 
-    before = {number: signal.signal(number, handle) for number in caught}
-    _replaced.update(before)
-    woken = signal.set_wakeup_fd(sender.fileno())
+    previous_handlers = {
+        number: signal.signal(number, handle_in_main_thread) for number in caught_signals
+    }
+    _replaced_handlers.update(previous_handlers)
+    previous_wakeup_fd = signal.set_wakeup_fd(sender.fileno())
 
-    def answer() -> None:
-        asks, stopping = stop_requests.requests(), False
-        while data := receiver.recv(16):
-            for number in filter(before.__contains__, data):
-                if not asks(number):
-                    continue
-                if stopping and number in raising:
-                    continue
-                if stopping:
-                    libc.signal(number, None)  # the default action, which ends the process
-                    os.kill(os.getpid(), number)
-                stopping = True
-                log(f"stopping: {effect}; repeat the signal to stop at once")
-                forward(signal.SIGTERM)
+    def handle_in_background() -> None:
+        is_stopping = False
+        for number in _receive_stop_requests(receiver, caught_signals):
+            if is_stopping:
+                if raises_interrupt and number == signal.SIGINT:
+                    continue  # The main thread raises KeyboardInterrupt.
+                libc.signal(number, None)  # The default action ends the process.
+                os.kill(os.getpid(), number)
 
-    thread = threading.Thread(target=answer, name="stopping", daemon=True)
+            is_stopping = True
+            log(f"stopping: {effect}; repeat the signal to stop at once")
+            if jax_handler:
+                call_jax_handler = ctypes.CFUNCTYPE(None, ctypes.c_int)(jax_handler)
+                call_jax_handler(signal.SIGTERM)
+
+    thread = threading.Thread(target=handle_in_background, name="stopping", daemon=True)
     thread.start()
     try:
-        yield came
+        yield received_signals
     finally:
-        _replaced.clear()
-        signal.set_wakeup_fd(woken)
-        for number, handler in before.items():
+        _replaced_handlers.clear()
+        signal.set_wakeup_fd(previous_wakeup_fd)
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
-        if tell_jax:
-            libc.signal(signal.SIGTERM, of_jax)
-        sender.shutdown(socket.SHUT_WR)  # a forked process may have the socket open too
+        if forward_to_jax:
+            libc.signal(signal.SIGTERM, jax_handler)
+
+        sender.shutdown(socket.SHUT_WR)  # A forked process may have the socket open too.
         sender.close()
         thread.join()
         receiver.close()
-        _stops.extend(number for number in came if before[number] == signal.SIG_DFL)
+        _stop_signals.extend(
+            number for number in received_signals if previous_handlers[number] == signal.SIG_DFL
+        )
 
 
-def stopped_a_run() -> bool:
+def _receive_stop_requests(receiver: socket.socket, caught_signals: list[int]) -> Iterator[int]:
+    """Yields the signals that are new requests to stop, until Python's wakeup socket is shut down."""
+    request_filter = stop_requests.RequestFilter()
+    while numbers := receiver.recv(16):  # Each byte is the number of a signal.
+        for number in numbers:
+            if number in caught_signals and request_filter.is_new_request(number):
+                yield number
+
+
+def has_stopped_a_run() -> bool:
     """Whether a run caught a signal that would otherwise have ended this process."""
-    return bool(_stops)
+    return bool(_stop_signals)
 
 
 def check_not_stopped(log: Log) -> None:
@@ -156,11 +179,12 @@ def check_not_stopped(log: Log) -> None:
     Raises:
       SystemExit: with the exit code of the signal, in all processes.
     """
-    came = [number for number in coordinator.all_gather_json("stops", _stops[-1:]) if number]
-    if came:
-        (number,) = came[0]
+    for last_signals in coordinator.all_gather_json("stops", _stop_signals[-1:]):
+        if not last_signals:
+            continue
+        (number,) = last_signals
         log(
             f"{signal.Signals(number).name} arrived during training: the run is saved, and no other run "
             "starts; run the same script again to resume"
         )
-        raise SystemExit(128 + number)
+        raise SystemExit(protocol.signal_exit_code(number))

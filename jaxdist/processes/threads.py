@@ -21,9 +21,15 @@ def size_pool() -> None:
     """
     if os.environ.get(VARIABLE):
         return
+
     cores = linux.count_allowed_cores()
-    devices = max(jax.config.values["jax_num_cpu_devices"], 1)
-    processes = coordinator.rank_and_size()[1] if coordinator.on_one_host() else 1
-    threads = max(cores // processes, 1 if devices == 1 else 2 * devices)
+    local_processes = 1
+    if coordinator.on_one_host():
+        _, local_processes = coordinator.rank_and_size()
+    threads = max(cores // local_processes, 1)
+
+    devices = jax.config.values["jax_num_cpu_devices"]
+    if devices > 1:
+        threads = max(threads, 2 * devices)
     if threads != cores:
         os.environ[VARIABLE] = str(threads)

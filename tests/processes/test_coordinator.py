@@ -22,4 +22,4 @@ def test_a_single_process_gathers_only_itself_and_passes_barriers():
     assert coordinator.all_gather_json("x", {"a": 1}) == [{"a": 1}]
     coordinator.barrier("x", 0)
     with pytest.raises(RuntimeError, match="found no other processes"):
-        coordinator.client()
+        coordinator.get_client()

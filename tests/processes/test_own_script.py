@@ -89,7 +89,7 @@ def test_one_ctrl_c_ends_a_loop_that_checks_no_stop_signal(tmp_path):
 @pytest.mark.processes
 @pytest.mark.slow
 def test_any_program_is_restarted_on_request_and_never_counts_as_frozen(monkeypatch, tmp_path):
-    monkeypatch.setattr(liveness, "BEGIN_SECONDS", 0.0)
+    monkeypatch.setattr(liveness, "STARTUP_SECONDS", 0.0)
     monkeypatch.setenv("JAXDIST_STALL_TIMEOUT_SECONDS", "0.1")
     monkeypatch.chdir(tmp_path)
     program = (

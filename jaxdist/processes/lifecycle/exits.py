@@ -12,7 +12,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from jaxdist.processes.lifecycle import protocol, tracebacks
 from jaxdist.storage import paths
@@ -20,7 +20,11 @@ from jaxdist.utils import error_texts
 
 # Compared by name, because this package does not import JAX.
 RUNTIME_ERRORS = ("JaxRuntimeError", "XlaRuntimeError")
-COMMAND_LINES = ("tyro", "argparse")
+PARSER_PACKAGES = ("tyro", "argparse")
+REPORT_SECONDS = 1.0  # The time that process 0 leaves the others to report a refusal.
+
+# The error of a process, as it is stored for the supervisor and in error.json; see `_report_and_exit`.
+ErrorReport = dict[str, Any]
 
 
 @contextlib.contextmanager
@@ -44,42 +48,53 @@ def leaving(
     """
     try:
         yield
-    except SystemExit as end:
-        if _of_help(end):
+    except SystemExit as system_exit:
+        if _is_parser_exit(system_exit):
             raise
         # A non-zero number is the exit code, as in Python. Text, 0 and None count as a refusal.
-        number = end.code if end.code and isinstance(end.code, int) else protocol.REFUSAL
-        _leave(_exited(end), code=number, process=process()[0], at=now(), folder=folder)
+        exit_code = protocol.REFUSAL
+        if system_exit.code and isinstance(system_exit.code, int):
+            exit_code = system_exit.code
+        rank, _ = process()
+        _report_and_exit(
+            _add_exit_message(system_exit), code=exit_code, process=rank, at=now(), folder=folder
+        )
     except BaseException as error:
-        stopped = protocol.INTERRUPTED if isinstance(error, KeyboardInterrupt) else protocol.FAILED
-        _leave(error, code=code(error) or stopped, process=process()[0], at=now(), folder=folder)
+        default_code = protocol.FAILED
+        if isinstance(error, KeyboardInterrupt):
+            default_code = protocol.INTERRUPTED
+        exit_code = code(error) or default_code
+        rank, _ = process()
+        _report_and_exit(error, code=exit_code, process=rank, at=now(), folder=folder)
 
 
-def _of_help(end: SystemExit) -> bool:
+def _is_parser_exit(system_exit: SystemExit) -> bool:
     """Whether a command-line parser raised the exit, as after `--help`; it does so in every process."""
-    frames = [frame for frame, _ in traceback.walk_tb(end.__traceback__)]
-    module = frames[-1].f_globals.get("__name__", "") if frames else ""
-    return end.code in (None, 0) and module.partition(".")[0] in COMMAND_LINES
+    frames = [frame for frame, _ in traceback.walk_tb(system_exit.__traceback__)]
+    if not frames:
+        return False
+    module = frames[-1].f_globals.get("__name__", "")
+    return system_exit.code in (None, 0) and module.partition(".")[0] in PARSER_PACKAGES
 
 
-def _exited(end: SystemExit) -> SystemExit:
+def _add_exit_message(system_exit: SystemExit) -> SystemExit:
     """Gives an exit a message: the text passed to `sys.exit`, or else the line that called it."""
-    if not isinstance(end.code, int | None):
-        return end
-    frames = traceback.extract_tb(end.__traceback__)
-    where = f"{frames[-1].filename}:{frames[-1].lineno}"
-    text = f"{where} ended with exit code {end.code or 0}"
-    if not end.code:
+    if not isinstance(system_exit.code, int | None):
+        return system_exit
+    frames = traceback.extract_tb(system_exit.__traceback__)
+    location = f"{frames[-1].filename}:{frames[-1].lineno}"
+    text = f"{location} ended with exit code {system_exit.code or 0}"
+    if not system_exit.code:
         text += " before the run was done: raise an error instead, or return"
-    return SystemExit(text).with_traceback(end.__traceback__)
+    return SystemExit(text).with_traceback(system_exit.__traceback__)
 
 
-def _leave(
+def _report_and_exit(
     error: BaseException, *, code: int, process: int, at: tuple[str, int], folder: Path
 ) -> NoReturn:
     text = tracebacks.format_redacted(error)
     phase, step = at
-    record = {
+    report = {
         "process": process,
         "time": time.time(),
         "phase": phase,
@@ -89,23 +104,28 @@ def _leave(
         "message": tracebacks.redacted(str(error)),
         "traceback": text,
     }
-    reported = supervised() and _keep(
-        Path(os.environ[protocol.ERRORS_FOLDER], protocol.file_of(process)), record
-    )
+
+    is_reported = False
+    if supervised():
+        report_file = Path(os.environ[protocol.ERRORS_FOLDER], protocol.process_file_name(process))
+        is_reported = _write_first_report(report_file, report)
+
     if code not in protocol.REFUSED:
-        if (shared := _shared(folder)) and shared.is_dir():
-            _keep(shared / protocol.ERROR, record)
+        shared_folder = _find_shared_folder(folder)
+        if shared_folder and shared_folder.is_dir():
+            _write_first_report(shared_folder / protocol.ERROR, report)
         tracebacks.keep(folder, text, process=process, at=at)
         if not supervised():
-            print(tagged(record), file=sys.stderr)
-    elif not reported:
+            print(format_error(report), file=sys.stderr)
+    elif not is_reported:
         # The supervisor did not get the report, so it cannot print it.
-        print(refusal(record), file=sys.stderr)
-    sys.stdout.flush()  # os._exit does not flush
+        print(format_refusal(report), file=sys.stderr)
+
+    sys.stdout.flush()  # os._exit does not flush.
     sys.stderr.flush()
     if code in protocol.REFUSED and process == 0:
         # Process 0 runs the coordinator, whose end also ends the others. Give them time to report first.
-        time.sleep(1.0)
+        time.sleep(REPORT_SECONDS)
     os._exit(code)
 
 
@@ -120,27 +140,32 @@ def marking_refusal(code: Callable[[BaseException], int], folder: Path) -> Itera
     try:
         yield
     except Exception as error:
-        number = code(error)
-        shared = _shared(folder) if number in protocol.REFUSED else None
+        exit_code = code(error)
+        if exit_code not in protocol.REFUSED:
+            raise
+        shared_folder = _find_shared_folder(folder)
         # After the failure of another process, a refusal may be its consequence.
-        if shared and not (shared / protocol.ERROR).exists():
-            mark_final(folder, number)
+        if shared_folder and not (shared_folder / protocol.ERROR).exists():
+            mark_final(folder, exit_code)
         raise
 
 
 def mark_final(folder: Path, code: int) -> None:
     """Tells the scheduler that a restart would not help after this exit code (`protocol.REFUSED_FILE`)."""
-    if restarted() and (shared := _shared(folder)):
+    if not restarted():
+        return
+    shared_folder = _find_shared_folder(folder)
+    if shared_folder:
         with contextlib.suppress(OSError):
-            (shared / protocol.STATUS / f"{protocol.REFUSED_FILE}{code}").touch()
+            (shared_folder / protocol.STATUS / f"{protocol.REFUSED_FILE}{code}").touch()
 
 
-def _shared(folder: Path) -> Path | None:
+def _find_shared_folder(folder: Path) -> Path | None:
     """The folder that all hosts share: the run folder or, for object storage, the SLURM job's, if any."""
     if not paths.is_remote(folder):
         return folder
-    made = os.environ.get(protocol.JOB_FOLDER)
-    return Path(made) if made else None
+    job_folder = os.environ.get(protocol.JOB_FOLDER)
+    return Path(job_folder) if job_folder else None
 
 
 def runtime_failed(error: BaseException) -> bool:
@@ -157,8 +182,8 @@ def runtime_failed(error: BaseException) -> bool:
     >>> runtime_failed(ValueError("math domain error")), runtime_failed(KeyError("INTERNAL: x"))
     (False, False)
     """
-    runtimes = type(error) is ValueError or type(error).__name__ in RUNTIME_ERRORS
-    return runtimes and bool(error_texts.search(error_texts.RUNTIME_FAILURE, error))
+    has_runtime_type = type(error) is ValueError or type(error).__name__ in RUNTIME_ERRORS
+    return has_runtime_type and bool(error_texts.search(error_texts.RUNTIME_FAILURE, error))
 
 
 def supervised() -> bool:
@@ -182,31 +207,31 @@ def stopped(step: int) -> int:
     return protocol.RESTART if restarted() else 0
 
 
-def tagged(record: dict) -> str:
+def format_error(report: ErrorReport) -> str:
     """Formats an error; each line starts with the process that raised it.
 
-    >>> print(tagged({"process": 1, "phase": "data", "step": 7, "traceback": "KeyError: 'x'"}))
+    >>> print(format_error({"process": 1, "phase": "data", "step": 7, "traceback": "KeyError: 'x'"}))
     [process 1] failed in phase data of step 7
     [process 1] KeyError: 'x'
     """
-    head = f"failed in phase {record['phase']} of step {record['step']}"
-    lines = [head, *record["traceback"].rstrip().split("\n")]
-    return "\n".join(f"[process {record['process']}] {line}" for line in lines)
+    header = f"failed in phase {report['phase']} of step {report['step']}"
+    lines = [header, *report["traceback"].rstrip().split("\n")]
+    return "\n".join(f"[process {report['process']}] {line}" for line in lines)
 
 
-def refusal(record: dict) -> str:
+def format_refusal(report: ErrorReport) -> str:
     """Formats a refusal as one line.
 
-    >>> refusal({"process": 1, "message": "no data\\non this host"})
+    >>> format_refusal({"process": 1, "message": "no data\\non this host"})
     '[process 1] no data on this host'
     """
-    name = f"[process {record['process']}]" if record["process"] else "jaxdist:"
-    return f"{name} {' '.join(record['message'].split())}"
+    name = f"[process {report['process']}]" if report["process"] else "jaxdist:"
+    return f"{name} {' '.join(report['message'].split())}"
 
 
-def _keep(file: Path, record: dict) -> bool:
-    """Writes the record unless the file exists, so that the first error is kept; returns whether it did."""
+def _write_first_report(file: Path, report: ErrorReport) -> bool:
+    """Writes the report unless the file exists, so that the first error is kept; returns whether it did."""
     with contextlib.suppress(OSError), file.open("x", encoding="utf-8") as handle:
-        json.dump(record, handle, indent=1)
+        json.dump(report, handle, indent=1)
         return True
     return False

@@ -22,6 +22,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import protocol
 
 ACTIONS = ("kill", "stop", "hang", "hold", "raise", "term")
+SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP, "term": signal.SIGTERM}
 
 
 class Fault(NamedTuple):
@@ -42,40 +43,49 @@ class Fault(NamedTuple):
     attempt: int | None
 
 
-def read(surroundings: Mapping[str, str] = os.environ) -> tuple[Fault, ...]:
+def read_plan(environment: Mapping[str, str] = os.environ) -> tuple[Fault, ...]:
     """Reads the plan from the environment; empty without JAXDIST_TEST_FAULTS=1.
 
     Raises:
       Refused: a fault does not have the format that the module docstring describes.
 
     Example:
-      >>> read({"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "kill:2@step=17"})
+      >>> read_plan({"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "kill:2@step=17"})
       (Fault(action='kill', process=2, phase='step', step=17, attempt=0),)
-      >>> read({"JAXDIST_FAULT_PLAN": "kill:2@step=17"})
+      >>> read_plan({"JAXDIST_FAULT_PLAN": "kill:2@step=17"})
       ()
     """
-    if surroundings.get(protocol.TEST_FAULTS) != "1":
+    if environment.get(protocol.TEST_FAULTS) != "1":
         return ()
-    return tuple(
-        _fault(text) for text in surroundings.get(protocol.FAULT_PLAN, "").split(",") if text
-    )
+    entries = environment.get(protocol.FAULT_PLAN, "").split(",")
+    return tuple(_parse_fault(entry) for entry in entries if entry)
 
 
-def _fault(text: str) -> Fault:
+def _parse_fault(text: str) -> Fault:
     match = re.fullmatch(r"([a-z]+):(\d+)@([a-z]+)=(\d+|\*)(?:/(\d+|\*))?", text)
     if match is None or match[1] not in ACTIONS:
         raise Refused(
             f"{protocol.FAULT_PLAN}: {text!r}: expected ACTION:PROCESS@PHASE=STEP with one of "
             f"{', '.join(ACTIONS)}; write kill:1@step=17"
         )
-    attempt = None if match[5] == "*" else int(match[5] or 0)
-    step = None if match[4] == "*" else int(match[4])
-    return Fault(match[1], int(match[2]), match[3], step, attempt)
+
+    action, process, phase, step, attempt = match.groups(default="0")
+    return Fault(
+        action,
+        int(process),
+        phase,
+        _parse_number_or_wildcard(step),
+        _parse_number_or_wildcard(attempt),
+    )
 
 
-def restarts(surroundings: Mapping[str, str] = os.environ) -> int:
+def _parse_number_or_wildcard(text: str) -> int | None:
+    return None if text == "*" else int(text)
+
+
+def read_restart_count(environment: Mapping[str, str] = os.environ) -> int:
     """The number of restarts of this job so far, as set by the supervisor."""
-    text = surroundings.get(protocol.RESTARTS, "")
+    text = environment.get(protocol.RESTARTS, "")
     return int(text) if text.isdecimal() else 0
 
 
@@ -86,9 +96,11 @@ def inject(plan: tuple[Fault, ...], process: int, phase: str, step: int) -> None
       RuntimeError: the action of the fault is `raise`.
     """
     for fault in plan:
-        now = (fault.process, fault.phase) == (process, phase) and fault.step in (None, step)
-        if not now or fault.attempt not in (None, restarts()):
+        if fault.process != process or fault.phase != phase:
             continue
+        if fault.step not in (None, step) or fault.attempt not in (None, read_restart_count()):
+            continue
+
         if fault.action == "raise":
             raise RuntimeError(f"injected fault in phase {phase} of step {step}")
         while fault.action == "hang":
@@ -96,5 +108,4 @@ def inject(plan: tuple[Fault, ...], process: int, phase: str, step: int) -> None
         while fault.action == "hold":
             # PyDLL keeps the interpreter lock during the call, so no other Python thread runs.
             ctypes.PyDLL(None).sleep(1000)
-        number = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP, "term": signal.SIGTERM}
-        os.kill(os.getpid(), number[fault.action])
+        os.kill(os.getpid(), SIGNALS[fault.action])

@@ -9,15 +9,17 @@ import contextlib
 import json
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from jaxdist.processes.lifecycle import heartbeats, protocol
 
 LIVES_BYTES = 2**25  # This is enough for a hundred thousand lives.
-TRAINING, AGAIN, DOWN = "training", "steps done again", "down"
+TRAINING = "training"
+REPEATED = "steps done again"
+DOWN = "down"
 KINDS = {
     "import": "starting",
     "start": "starting",
@@ -35,6 +37,26 @@ KINDS = {
 }
 
 
+class Life(NamedTuple):
+    """A line of `status/lives.jsonl`.
+
+    Attributes:
+      time: when the life ended, in seconds since the epoch.
+      step: its last step.
+      phase: its last phase.
+      first: the first step that it trained; None if it did not get that far.
+      restarts: the number of restarts of its job before it.
+      seconds: its time in each phase.
+    """
+
+    time: float
+    step: int
+    phase: str
+    first: int | None
+    restarts: int
+    seconds: dict[str, float]
+
+
 class Goodput(NamedTuple):
     """How the wall time of a run divides into training and overheads.
 
@@ -48,10 +70,10 @@ class Goodput(NamedTuple):
     shares: Mapping[str, float]
 
 
-def is_start(phase: str) -> bool:
+def is_startup_phase(phase: str) -> bool:
     """Whether a process that is in this phase has not yet begun to train.
 
-    >>> is_start("compile"), is_start("save")
+    >>> is_startup_phase("compile"), is_startup_phase("save")
     (True, False)
     """
     return KINDS.get(phase, "starting") in ("starting", "compiling")
@@ -59,11 +81,13 @@ def is_start(phase: str) -> bool:
 
 def append_life(folder: Path) -> None:
     """Appends the last status of process 0 to the lives of a run, before that status is replaced."""
-    status = heartbeats.status_folder(folder)
-    life = _life(heartbeats.text_of(status / protocol.file_of(0), heartbeats.STATUS_BYTES))
+    status_folder = heartbeats.status_folder(folder)
+    life = _parse_life(
+        heartbeats.read_text(status_folder / protocol.process_file_name(0), heartbeats.STATUS_BYTES)
+    )
     if life is not None:
-        with contextlib.suppress(OSError), (status / protocol.LIVES).open("a") as lives:
-            lives.write(json.dumps(life) + "\n")
+        with contextlib.suppress(OSError), (status_folder / protocol.LIVES).open("a") as lives:
+            lives.write(json.dumps(life._asdict()) + "\n")
 
 
 def forget(folder: Path) -> None:
@@ -76,48 +100,52 @@ def forget(folder: Path) -> None:
 
 def read_goodput(folder: Path) -> Goodput | None:
     """The goodput of a run; None if nothing is known of its time."""
-    status = heartbeats.status_folder(folder)
-    texts = heartbeats.text_of(status / protocol.LIVES, LIVES_BYTES).splitlines()
-    texts.append(heartbeats.text_of(status / protocol.file_of(0), heartbeats.STATUS_BYTES))
-    return goodput([life for life in map(_life, texts) if life is not None])
+    status_folder = heartbeats.status_folder(folder)
+    lines = heartbeats.read_text(status_folder / protocol.LIVES, LIVES_BYTES).splitlines()
+    lines.append(
+        heartbeats.read_text(status_folder / protocol.process_file_name(0), heartbeats.STATUS_BYTES)
+    )
+    return compute_goodput([life for life in map(_parse_life, lines) if life is not None])
 
 
-def goodput(lives: Sequence[Mapping[str, Any]]) -> Goodput | None:
+def compute_goodput(lives: Sequence[Life]) -> Goodput | None:
     """Computes the goodput of a run from its lives, which must be in chronological order.
-
-    Args:
-      lives: for each life, the `time` of its end, the `seconds` by phase, its last `step` and `phase`, the
-        `first` step that it trained (None if it did not get that far), and the `restarts` of its job before
-        it.
 
     Example:
       Of the 20 steps of the first life 5 were not saved. The second began 2 s after it had died.
 
-      >>> life = {"time": 30.0, "seconds": {"compile": 10.0, "step": 20.0}, "phase": "step"}
-      >>> lives = [{**life, "first": 0, "step": 20}]
-      >>> lives.append({**life, "time": 40.0, "seconds": {"step": 8.0}, "first": 15, "step": 23})
-      >>> total = goodput(lives)
+      >>> seconds = {"compile": 10.0, "step": 20.0}
+      >>> first = Life(time=30.0, step=20, phase="step", first=0, restarts=0, seconds=seconds)
+      >>> second = Life(time=40.0, step=23, phase="step", first=15, restarts=1, seconds={"step": 8.0})
+      >>> total = compute_goodput([first, second])
       >>> total.seconds, {name: 40 * share for name, share in total.shares.items()}
       (40.0, {'compiling': 10.0, 'training': 23.0, 'steps done again': 5.0, 'down': 2.0})
     """
     seconds: defaultdict[str, float] = defaultdict(float)
     for life in lives:
-        for phase, value in life["seconds"].items():
+        for phase, value in life.seconds.items():
             seconds[KINDS.get(phase, "starting")] += value
-    # The earliest step at which a later life resumed. All work after it was repeated.
-    kept = math.inf
-    for life in reversed([life for life in lives if life["first"] is not None]):
-        taken, lost = life["step"] - life["first"], life["step"] - kept
-        kept = min(kept, life["first"])
-        if taken > 0 and lost > 0:
-            spent = sum(life["seconds"].get(phase, 0.0) for phase in ("step", "report"))
-            seconds[TRAINING] -= spent * min(lost / taken, 1.0)
-            seconds[AGAIN] += spent * min(lost / taken, 1.0)
-    for life, after in pairwise(lives):
+
+    # This is the earliest step at which a later life resumed. All work after it was repeated.
+    resume_step = math.inf
+    for life in reversed(lives):
+        if life.first is None:
+            continue
+        trained_steps = life.step - life.first
+        lost_steps = life.step - resume_step
+        resume_step = min(resume_step, life.first)
+        if trained_steps > 0 and lost_steps > 0:
+            training_seconds = sum(life.seconds.get(phase, 0.0) for phase in ("step", "report"))
+            lost_seconds = training_seconds * min(lost_steps / trained_steps, 1.0)
+            seconds[TRAINING] -= lost_seconds
+            seconds[REPEATED] += lost_seconds
+
+    for life, next_life in pairwise(lives):
         # A requested stop is not downtime, unless an elastic job restarted by itself to resize.
-        if life["phase"] != "end" or after.get("restarts", 0) > life.get("restarts", 0):
-            began = after["time"] - sum(after["seconds"].values())
-            seconds[DOWN] += max(began - life["time"], 0.0)
+        if life.phase != "end" or next_life.restarts > life.restarts:
+            start_time = next_life.time - sum(next_life.seconds.values())
+            seconds[DOWN] += max(start_time - life.time, 0.0)
+
     total = sum(seconds.values())
     if not total:
         return None
@@ -139,10 +167,14 @@ def text(total: Goodput) -> str:
     >>> text(Goodput(7200.0, {"training": 0.905, "starting": 0.002, "saving": 0.09, "down": 0.003}))
     '90.5 % of 2.0 h; saving 9.0 %, down 0.3 %, starting 0.2 %'
     """
-    rest = sorted((share, name) for name, share in total.shares.items() if name != TRAINING)
-    others = ", ".join(f"{label(name)} {100 * share:.1f} %" for share, name in reversed(rest))
-    share = 100 * total.shares.get(TRAINING, 0.0)
-    return f"{share:.1f} % of {duration(total.seconds)}{others and f'; {others}'}"
+    percent = 100 * total.shares.get(TRAINING, 0.0)
+    summary = f"{percent:.1f} % of {duration(total.seconds)}"
+
+    overheads = sorted((share, name) for name, share in total.shares.items() if name != TRAINING)
+    if not overheads:
+        return summary
+    details = ", ".join(f"{label(name)} {100 * share:.1f} %" for share, name in reversed(overheads))
+    return f"{summary}; {details}"
 
 
 def duration(seconds: float) -> str:
@@ -151,22 +183,27 @@ def duration(seconds: float) -> str:
     >>> duration(5400), duration(90), duration(9)
     ('1.5 h', '1.5 min', '9.0 s')
     """
-    sizes: Iterable[tuple[str, float]] = (("h", 3600), ("min", 60))
-    for unit, size in sizes:
-        if seconds >= size:
-            return f"{seconds / size:.1f} {unit}"
+    if seconds >= 3600:
+        return f"{seconds / 3600:.1f} h"
+    if seconds >= 60:
+        return f"{seconds / 60:.1f} min"
     return f"{seconds:.1f} s"
 
 
-def _life(written: str) -> dict[str, Any] | None:
+def _parse_life(line: str) -> Life | None:
     """Parses a life; None if its line is truncated, or is from a release that wrote fewer fields."""
-    line = heartbeats.record(written)
-    fields = {"time": float, "step": int, "phase": str}
-    seconds = line.get("seconds")
-    if not heartbeats.fits(line, fields) or not isinstance(seconds, dict):
+    record = heartbeats.parse_record(line)
+    if not heartbeats.fits(record, {"time": float, "step": int, "phase": str}):
         return None
-    first = line["first"] if heartbeats.fits(line, {"first": int}) else None
-    known = {name: x for name, x in seconds.items() if heartbeats.fits({name: x}, {name: float})}
-    restarts = line["restarts"] if heartbeats.fits(line, {"restarts": int}) else 0
-    kept = {name: line[name] for name in fields}
-    return {**kept, "first": first, "restarts": restarts, "seconds": known}
+    if not isinstance(record.get("seconds"), dict):
+        return None
+
+    optional_fields = heartbeats.select_fields(record, {"first": int, "restarts": int})
+    return Life(
+        time=record["time"],
+        step=record["step"],
+        phase=record["phase"],
+        first=optional_fields.get("first"),
+        restarts=optional_fields.get("restarts", 0),
+        seconds=heartbeats.select_numbers(record["seconds"]),
+    )

@@ -16,6 +16,9 @@ from typing import Any
 from jaxdist.processes.lifecycle import protocol
 from jaxdist.storage import home, paths
 
+# The content of a status file. It has at least the fields of `FIELDS`.
+ProcessStatus = dict[str, Any]
+
 # A process that has written no status for this long is frozen, or its host is gone.
 SILENT_SECONDS = 5.0
 # Descriptions of the phases of a process.
@@ -35,7 +38,7 @@ PHASES = {
     "end": "finishing",
 }
 # In these phases processes synchronize; a process in another phase delays the others.
-MEETING = ("step", "report", "evaluate", "save", "end")
+COLLECTIVE_PHASES = ("step", "report", "evaluate", "save", "end")
 # Descriptions of the shares of time by which a process delays the others; measured in `rates.py`.
 SHARES = {
     "held": "stopped or starved",
@@ -43,7 +46,8 @@ SHARES = {
     "computing": "computes",
     "callback": "in a host callback",
 }
-MUCH = 0.25
+# A straggler spends this much more of its time on one of these activities than the median process.
+STRAGGLER_SHARE = 0.25
 # The required fields of a status; a file without them is ignored.
 FIELDS = {
     "process": int,
@@ -58,7 +62,7 @@ FIELDS = {
     "steps_per_second": float,
 }
 STATUS_BYTES = 2**16
-LARGEST = 2**53  # every JSON reader represents integers up to this one exactly
+MAX_JSON_INTEGER = 2**53  # Every JSON reader represents integers up to this one exactly.
 
 
 def status_folder(folder: Path) -> Path:
@@ -75,51 +79,66 @@ def status_folder(folder: Path) -> Path:
     return state / protocol.STATUS / name
 
 
-def read(folder: Path) -> list[dict[str, Any]]:
+def read(folder: Path) -> list[ProcessStatus]:
     """The latest status of each process, ordered by process; invalid files are ignored."""
     statuses = []
     for file in status_folder(folder).glob("*.json"):
-        if file.stem.isdecimal():
-            status = record(text_of(file, STATUS_BYTES))
-            if fits(status, FIELDS):
-                shares = status.get("shares")
-                status["shares"] = {
-                    name: share
-                    for name, share in (shares.items() if isinstance(shares, dict) else ())
-                    if fits({name: share}, {name: float})
-                }
-                statuses.append(status)
+        if not file.stem.isdecimal():
+            continue
+        status = parse_record(read_text(file, STATUS_BYTES))
+        if fits(status, FIELDS):
+            status["shares"] = select_numbers(status.get("shares"))
+            statuses.append(status)
     return sorted(statuses, key=lambda status: status["process"])
 
 
-def text_of(file: Path, most: int) -> str:
-    """The text of a file; empty if it cannot be read or has more than `most` bytes."""
+def read_text(file: Path, max_bytes: int) -> str:
+    """The text of a file; empty if it cannot be read or has more than `max_bytes` bytes."""
     with contextlib.suppress(OSError, UnicodeDecodeError):
-        if file.is_file() and file.stat().st_size <= most:
+        if file.is_file() and file.stat().st_size <= max_bytes:
             return file.read_text("utf-8")
     return ""
 
 
-def fits(value: Mapping[str, Any], fields: Mapping[str, type]) -> bool:
+def fits(value: Mapping[str, object], fields: Mapping[str, type]) -> bool:
     """Whether a record has these fields with values of these types; an integer counts as a float.
 
-    >>> fits({"step": 7, "time": 9}, {"step": int, "time": float}), fits({"step": "7"}, {"step": int})
-    (True, False)
+    >>> fits({"step": 7, "time": 9}, {"step": int, "time": float})
+    True
+    >>> fits({"step": "7"}, {"step": int})
+    False
     """
-    return all(_is(value.get(name), kind) for name, kind in fields.items())
+    return all(_is_valid(value.get(name), kind) for name, kind in fields.items())
 
 
-def _is(value: Any, kind: type) -> bool:
+def select_fields(values: Mapping[str, object], fields: Mapping[str, type]) -> dict[str, Any]:
+    """Returns those of some optional fields that are present and have the right type."""
+    return {
+        name: values[name] for name, kind in fields.items() if _is_valid(values.get(name), kind)
+    }
+
+
+def select_numbers(values: object) -> dict[str, float]:
+    """Returns the valid numbers of a JSON object. Any other JSON value has none."""
+    if not isinstance(values, dict):
+        return {}
+    return {name: value for name, value in values.items() if _is_valid(value, float)}
+
+
+def _is_valid(value: object, kind: type) -> bool:
     if kind is str:
         return isinstance(value, str)
-    number = isinstance(value, int if kind is int else int | float) and not isinstance(value, bool)
-    return number and 0 <= value <= LARGEST
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return False
+    if kind is int and not isinstance(value, int):
+        return False
+    return 0 <= value <= MAX_JSON_INTEGER
 
 
-def record(text: str) -> dict[str, Any]:
+def parse_record(text: str) -> dict[str, Any]:
     """Parses a JSON object; empty if the text is truncated, as after a kill, or is no object.
 
-    >>> record('{"step": 7}'), record('{"st')
+    >>> parse_record('{"step": 7}'), parse_record('{"st')
     ({'step': 7}, {})
     """
     try:
@@ -129,44 +148,47 @@ def record(text: str) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def waits(mine: Mapping[str, Any], others: Sequence[Mapping[str, Any]], *, now: float) -> str:
+def describe_wait(status: ProcessStatus, others: Sequence[ProcessStatus], *, now: float) -> str:
     """Describes what a process waits for.
 
     Args:
-      mine: the status of the process.
+      status: the status of the process.
       others: the statuses of the other processes.
       now: seconds since the epoch.
 
     Example:
-      >>> mine = {"process": 0, "phase": "step", "step": 9, "time": 100.0}
-      >>> waits(mine, [{"process": 1, "phase": "data", "step": 9, "time": 100.0}], now=100.0)
+      >>> status = {"process": 0, "phase": "step", "step": 9, "time": 100.0}
+      >>> describe_wait(status, [{"process": 1, "phase": "data", "step": 9, "time": 100.0}], now=100.0)
       'waiting for data: process 1'
-      >>> waits(mine, [{"process": 1, "phase": "save", "step": 7, "time": 90.0}], now=100.0)
+      >>> describe_wait(status, [{"process": 1, "phase": "save", "step": 7, "time": 90.0}], now=100.0)
       'waiting for process 1, silent for 10 s'
-      >>> waits({**mine, "phase": "data"}, [], now=100.0)
+      >>> describe_wait({**status, "phase": "data"}, [], now=100.0)
       'waiting for data: process 0'
-      >>> waits({**mine, "phase": "start", "processes": 1}, [], now=100.0)
+      >>> describe_wait({**status, "phase": "start", "processes": 1}, [], now=100.0)
       'starting'
     """
-    if mine["phase"] == "start" and mine["processes"] == 1:
+    if status["phase"] == "start" and status["processes"] == 1:
         return "starting"
-    if mine["phase"] == "data":
-        return f"waiting for data: process {mine['process']}"
-    if mine["phase"] in MEETING and (keep := list(_blocking_processes(mine, others, now))):
-        return "; ".join(keep)
-    return PHASES.get(mine["phase"], mine["phase"])
+    if status["phase"] == "data":
+        return f"waiting for data: process {status['process']}"
+    if status["phase"] in COLLECTIVE_PHASES:
+        blockers = list(_describe_blockers(status, others, now))
+        if blockers:
+            return "; ".join(blockers)
+    return PHASES.get(status["phase"], status["phase"])
 
 
-def _blocking_processes(
-    mine: Mapping[str, Any], others: Sequence[Mapping[str, Any]], now: float
+def _describe_blockers(
+    status: ProcessStatus, others: Sequence[ProcessStatus], now: float
 ) -> Iterator[str]:
     for other in others:
         name = f"process {other['process']}"
-        if (silent := now - other["time"]) > SILENT_SECONDS:
-            yield f"waiting for {name}, silent for {silent:.0f} s"
+        silent_seconds = now - other["time"]
+        if silent_seconds > SILENT_SECONDS:
+            yield f"waiting for {name}, silent for {silent_seconds:.0f} s"
         elif other["phase"] == "data":
             yield f"waiting for data: {name}"
-        elif (other["phase"], other["step"]) != (mine["phase"], mine["step"]):
+        elif (other["phase"], other["step"]) != (status["phase"], status["step"]):
             yield f"waiting for {name}, {position(other['phase'], other['step'])}"
 
 
@@ -176,11 +198,12 @@ def position(phase: str, step: int) -> str:
     >>> position("data", 7), position("save", 7)
     ('in step 8', 'saving the checkpoint after step 7')
     """
-    inside = phase in ("data", "compile", "step", "report")
-    return f"in step {step + 1}" if inside else f"{PHASES.get(phase, phase)} after step {step}"
+    if phase in ("data", "compile", "step", "report"):
+        return f"in step {step + 1}"
+    return f"{PHASES.get(phase, phase)} after step {step}"
 
 
-def slow(status: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> list[str]:
+def list_slow_activities(status: ProcessStatus, others: Sequence[ProcessStatus]) -> list[str]:
     """Lists why a process is a straggler: the activities on which it spends far more time than others.
 
     Waiting for data alone does not make a straggler. If all processes have equally slow data, the one whose
@@ -188,22 +211,25 @@ def slow(status: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> list
     compared instead.
 
     Example:
-      >>> slow({"shares": {"held": 0.5}}, [{"shares": {"held": 0.1}}])
+      >>> list_slow_activities({"shares": {"held": 0.5}}, [{"shares": {"held": 0.1}}])
       ['stopped or starved 50 % of the time']
       >>> late, early = {"data": 0.9, "loading": 0.95}, {"data": 0.0, "loading": 0.9}
-      >>> slow({"shares": late}, [{"shares": early}])
+      >>> list_slow_activities({"shares": late}, [{"shares": early}])
       []
     """
-
-    def more(name: str) -> float:
-        rest = [other.get("shares", {}).get(name, 0.0) for other in others]
-        return share(name) - statistics.median(rest) if rest else 0.0
-
-    def share(name: str) -> float:
-        return status.get("shares", {}).get(name, 0.0)
+    if not others:
+        return []
 
     reasons = []
-    for name, words in SHARES.items():
-        if more("loading" if name == "data" else name) >= MUCH and share(name) >= MUCH:
-            reasons.append(f"{words} {100 * share(name):.0f} % of the time")
+    for activity, description in SHARES.items():
+        compared_activity = "loading" if activity == "data" else activity
+        median = statistics.median(_get_share(other, compared_activity) for other in others)
+        excess = _get_share(status, compared_activity) - median
+        share = _get_share(status, activity)
+        if excess >= STRAGGLER_SHARE and share >= STRAGGLER_SHARE:
+            reasons.append(f"{description} {100 * share:.0f} % of the time")
     return reasons
+
+
+def _get_share(status: ProcessStatus, activity: str) -> float:
+    return status.get("shares", {}).get(activity, 0.0)

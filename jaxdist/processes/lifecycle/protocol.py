@@ -82,6 +82,12 @@ UNREAD = 141
 # SLURM's batch script can, by REFUSED_FILE.
 REFUSED = (NOT_FINITE, REFUSAL, NOTHING_INTACT, NO_ROOM)
 
+
+def signal_exit_code(number: int) -> int:
+    """The exit code by which a shell reports that a signal has ended a process."""
+    return 128 + number
+
+
 # --- Files in the run folder. For a run in object storage, STATUS is on each host
 # (`heartbeats.status_folder`).
 
@@ -130,10 +136,10 @@ STOPPED = "stopped"
 LAYOUT = "layout"
 
 
-def file_of(process: int) -> str:
+def process_file_name(process: int) -> str:
     """The file name of a process in STATUS and ERRORS_FOLDER.
 
-    >>> file_of(3)
+    >>> process_file_name(3)
     '3.json'
     """
     return f"{process}.json"

@@ -5,17 +5,18 @@ The time that each process spends outside collectives does.
 """
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from types import FrameType
 
 import psutil
 
 from jaxdist.utils import compat, linux
 
 # Means over shorter windows are too noisy.
-MEAN_SECONDS, MEAN_STEPS = 2.0, 5
+MEAN_SECONDS = 2.0
+MEAN_STEPS = 5
 # The threads on which XLA computes for CPU devices. They sleep during collectives, and if XLA uses an
 # accelerator.
 XLA_THREADS = "tf_XLAEigen"
@@ -44,60 +45,80 @@ class Rates:
     begun: float
     rate: float = 0.0
     shares: dict[str, float] = field(default_factory=dict)
-    # The time, the step and the number of new steps of the last report.
-    _rated: tuple[float, int, int] = (0.0, 0, 0)
-    _shared: tuple[float, int, Mapping[str, float]] = (0.0, 0, {})
 
     def __post_init__(self) -> None:
-        self._rated, self._shared = (self.begun, 0, 0), (self.begun, 0, {})
+        # The rate and the shares have separate windows, because the shares need several steps.
+        self._rate_start_time = self.begun
+        self._rate_start_step = 0
+        self._last_new_steps = 0
+        self._shares_start_time = self.begun
+        self._shares_start_step = 0
+        self._shares_start_seconds: dict[str, float] = {}
 
-    def update(self, instant: float, step: int, seconds: Mapping[str, float]) -> bool:
+    def update(self, now: float, step: int, seconds: Mapping[str, float]) -> bool:
         """Updates the means if enough time has passed; returns whether it did.
 
         Args:
-          instant: the current time.
+          now: the current time.
           step: number of steps taken.
           seconds: by activity, the total time since the start.
         """
-        since, before, gained = self._rated
-        if (lasted := instant - since) < MEAN_SECONDS:
+        if now - self._rate_start_time < MEAN_SECONDS:
             return False
-        if step > before:
-            self.rate, self._rated = (step - before) / lasted, (instant, step, step - before)
-        elif gained:
-            self.rate = min(self.rate, gained / lasted)
-        else:  # Before the first step, since compilation must not count toward the rate.
-            self._rated = instant, step, 0
-        since, before, already = self._shared
-        if step - before >= MEAN_STEPS:
-            lasted = instant - since
-            self.shares = {
-                name: (value - already.get(name, 0.0)) / lasted for name, value in seconds.items()
-            }
-            self._shared = instant, step, dict(seconds)
+        self._update_rate(now, step)
+        if step - self._shares_start_step >= MEAN_STEPS:
+            self._update_shares(now, step, seconds)
         return True
 
+    def _update_rate(self, now: float, step: int) -> None:
+        window_seconds = now - self._rate_start_time
+        new_steps = step - self._rate_start_step
+        if new_steps > 0:
+            self.rate = new_steps / window_seconds
+            self._last_new_steps = new_steps
+        elif self._last_new_steps:
+            self.rate = min(self.rate, self._last_new_steps / window_seconds)
+            return
 
-def xla_clock() -> Callable[[], float]:
-    """Returns `clock()`, the CPU seconds that all threads of XLA have computed so far."""
-    if not linux.IS_LINUX:  # The names of threads are in /proc.
-        return lambda: 0.0
-    process, computes = psutil.Process(), dict[int, bool]()
+        # The window also moves before the first step, since compilation must not count toward the rate.
+        self._rate_start_time = now
+        self._rate_start_step = step
 
-    def clock() -> float:
+    def _update_shares(self, now: float, step: int, seconds: Mapping[str, float]) -> None:
+        window_seconds = now - self._shares_start_time
+        self.shares = {
+            activity: (total - self._shares_start_seconds.get(activity, 0.0)) / window_seconds
+            for activity, total in seconds.items()
+        }
+        self._shares_start_time = now
+        self._shares_start_step = step
+        self._shares_start_seconds = dict(seconds)
+
+
+class XlaClock:
+    """Measures the CPU time of XLA's threads in this process."""
+
+    def __init__(self) -> None:
+        # The names of threads are in /proc, which only Linux has.
+        self._process = psutil.Process() if linux.IS_LINUX else None
+        self._thread_names: dict[int, str] = {}
+
+    def read_seconds(self) -> float:
+        """Returns the CPU seconds that all threads of XLA have computed so far."""
+        if self._process is None:
+            return 0.0
+
         total = 0.0
-        for thread in process.threads():
-            if thread.id not in computes:
+        for thread in self._process.threads():
+            if thread.id not in self._thread_names:
                 try:
                     name = Path(f"/proc/self/task/{thread.id}/comm").read_text()
-                except OSError:  # the thread has ended
+                except OSError:  # The thread has ended.
                     continue
-                computes[thread.id] = name.startswith(XLA_THREADS)
-            if computes[thread.id]:
+                self._thread_names[thread.id] = name
+            if self._thread_names[thread.id].startswith(XLA_THREADS):
                 total += thread.user_time + thread.system_time
         return total
-
-    return clock
 
 
 def in_host_callback() -> bool:
@@ -105,7 +126,7 @@ def in_host_callback() -> bool:
     return any(map(_calls_host, sys._current_frames().values()))
 
 
-def _calls_host(frame: Any) -> bool:
+def _calls_host(frame: FrameType | None) -> bool:
     while frame is not None:
         if frame.f_code.co_name == compat.HOST_CALLBACK:
             return True

@@ -8,8 +8,8 @@ from jaxdist.utils import terminal
 REPEAT_SECONDS = 1.0
 
 
-def requests(clock: Callable[[], float] = time.monotonic) -> Callable[[int], bool]:
-    """Returns `asks(number)`, which tells whether a signal is a new request to stop.
+class RequestFilter:
+    """Decides which signals are new requests to stop.
 
     One request can send several signals: `timeout` sends SIGTERM to its command and to all of its group, srun
     and mpirun send it after the SIGINT of a terminal, and when a terminal closes, both the kernel and the
@@ -20,17 +20,20 @@ def requests(clock: Callable[[], float] = time.monotonic) -> Callable[[int], boo
 
     Example:
       >>> import signal
-      >>> asks = requests(iter([0.0, 0.1, 2.0, 3.0]).__next__)
-      >>> [asks(number) for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT, signal.SIGTERM)]
+      >>> request_filter = RequestFilter(iter([0.0, 0.1, 2.0, 3.0]).__next__)
+      >>> numbers = [signal.SIGTERM, signal.SIGTERM, signal.SIGINT, signal.SIGTERM]
+      >>> [request_filter.is_new_request(number) for number in numbers]
       [True, False, False, True]
     """
-    came: dict[int, float] = {}
 
-    def asks(number: int) -> bool:
-        now = clock()
-        if number not in came:
-            came[number] = now
-            return len(came) == 1
-        return number != terminal.NUMBER and now - came[number] >= REPEAT_SECONDS
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._first_times: dict[int, float] = {}
 
-    return asks
+    def is_new_request(self, number: int) -> bool:
+        """Records that a signal has arrived, and returns whether it is a request rather than an echo."""
+        now = self._clock()
+        if number not in self._first_times:
+            self._first_times[number] = now
+            return len(self._first_times) == 1
+        return number != terminal.NUMBER and now - self._first_times[number] >= REPEAT_SECONDS

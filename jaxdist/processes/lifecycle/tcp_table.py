@@ -17,10 +17,14 @@ def listening(port: int) -> list[str]:
       ...     listening(server.getsockname()[1])
       ['127.0.0.1']
     """
-    return [_ip(c.laddr) for c in _all(psutil.CONN_LISTEN) if c.laddr.port == port]
+    return [
+        _format_ip(connection.laddr)
+        for connection in _list_connections(psutil.CONN_LISTEN)
+        if connection.laddr.port == port
+    ]
 
 
-def connected_peers(port: int) -> list[str]:
+def list_peers(port: int) -> list[str]:
     """The remote address of each connection to a port of this host.
 
     Example:
@@ -28,24 +32,33 @@ def connected_peers(port: int) -> list[str]:
       >>> with socket.create_server(("127.0.0.1", 0)) as server:
       ...     port = server.getsockname()[1]
       ...     with socket.create_connection(("127.0.0.1", port)):
-      ...         connected_peers(port)
+      ...         list_peers(port)
       ['127.0.0.1']
     """
-    return [_ip(c.raddr) for c in _all(psutil.CONN_ESTABLISHED) if c.laddr.port == port]
+    return [
+        _format_ip(connection.raddr)
+        for connection in _list_connections(psutil.CONN_ESTABLISHED)
+        if connection.laddr.port == port
+    ]
 
 
-def reaches(port: int) -> bool:
+def is_connected_to(port: int) -> bool:
     """Whether a process of this host is connected to a port of any host."""
-    return any(c.raddr.port == port for c in _all(psutil.CONN_ESTABLISHED))
+    return any(
+        connection.raddr.port == port for connection in _list_connections(psutil.CONN_ESTABLISHED)
+    )
 
 
-def _all(state: str) -> list[Any]:
+def _list_connections(state: str) -> list[Any]:
     try:
-        return [c for c in psutil.net_connections("tcp") if c.status == state]
-    except (OSError, psutil.Error):  # some systems show connections to an administrator only
+        return [
+            connection for connection in psutil.net_connections("tcp") if connection.status == state
+        ]
+    except (OSError, psutil.Error):  # Some systems show connections only to an administrator.
         return []
 
 
-def _ip(end: Any) -> str:
+def _format_ip(endpoint: tuple[str, int]) -> str:
     """The IP address of a socket endpoint, without the prefix of an IPv4-mapped IPv6 address."""
-    return end.ip.removeprefix("::ffff:")
+    ip, _ = endpoint
+    return ip.removeprefix("::ffff:")

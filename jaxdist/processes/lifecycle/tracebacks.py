@@ -55,27 +55,37 @@ def keep(folder: Path, text: str, *, process: int, at: tuple[str, int] = ("", 0)
       process: number of the process.
       at: phase and step of the error.
     """
-    moment = time.time()
-    stamp = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime(moment))}.{int(moment % 1 * 1000):03d}Z"
+    now = time.time()
+    milliseconds = int(now % 1 * 1000)
+    timestamp = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime(now))}.{milliseconds:03d}Z"
+
     phase, step = at
-    head = f"process {process}, {stamp}" + (f", in phase {phase} of step {step}" if phase else "")
+    header = f"process {process}, {timestamp}"
+    if phase:
+        header += f", in phase {phase} of step {step}"
+
     with contextlib.suppress(OSError):
         if not paths.children(folder):
             return
         paths.make(folder / ERRORS)
-        paths.write(folder / ERRORS / f"{process}-{stamp}.txt", f"{head}\n{text}")
-        files = [p for p in paths.children(folder / ERRORS) if p.name.endswith(".txt")]
-        for old in sorted(files, key=lambda p: p.name.partition("-")[2])[:-KEPT]:
-            old.unlink(missing_ok=True)
+        paths.write(folder / ERRORS / f"{process}-{timestamp}.txt", f"{header}\n{text}")
+        _delete_old_tracebacks(folder / ERRORS)
 
 
-def redacted(text: str, surroundings: Mapping[str, str] = os.environ) -> str:
+def _delete_old_tracebacks(folder: Path) -> None:
+    files = [file for file in paths.children(folder) if file.name.endswith(".txt")]
+    files.sort(key=lambda file: file.name.partition("-")[2])  # The time follows the process.
+    for file in files[:-KEPT]:
+        file.unlink(missing_ok=True)
+
+
+def redacted(text: str, environment: Mapping[str, str] = os.environ) -> str:
     """Replaces the values of environment variables that look like secrets by their names.
 
     >>> redacted("no access with s3cr3t-7", {"MY_API_KEY": "s3cr3t-7", "HOME": "access"})
     'no access with [MY_API_KEY]'
     """
-    for name, value in surroundings.items():
+    for name, value in environment.items():
         if len(value) >= SHORTEST_SECRET and any(word in name.upper() for word in SECRET_WORDS):
             text = text.replace(value, f"[{name}]")
     return text

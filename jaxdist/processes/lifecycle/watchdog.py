@@ -18,17 +18,22 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from jaxdist import deprecated
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import exits, fault_injection, goodput, heartbeats, protocol, rates
+from jaxdist.processes.lifecycle.heartbeats import ProcessStatus
 from jaxdist.storage import atomic
 from jaxdist.utils import terminal
 
-QUIET_SECONDS = 10.0
-TICK_SECONDS, LOOK_SECONDS = 0.02, 0.5
-STALL_SECONDS, WAITING_SECONDS = 900.0, 10.0
+QUIET_SECONDS = 10.0  # The user sees a message at least this often.
+TICK_SECONDS = 0.02  # The thread samples what the process does this often.
+STATUS_SECONDS = 0.5  # It writes the status this often.
+LOG_SECONDS = QUIET_SECONDS - 2 * STATUS_SECONDS
+STALL_SECONDS = 900.0
+# A process that only waits in a collective exits this much later, so the stuck one prints its stacks first.
+WAITING_SECONDS = 10.0
 # A process whose watchdog is silent for this long is frozen: stopped, or stuck in a library that holds the
 # interpreter lock.
 FROZEN_SECONDS = 15.0
@@ -52,7 +57,12 @@ class Watch(NamedTuple):
     loaded: Callable[[float], None] = lambda seconds: None
 
 
-NO_WATCHDOG = Watch(lambda phase, step: None, lambda folder: None, lambda: ("", 0), lambda: None)
+NO_WATCHDOG = Watch(
+    enter=lambda phase, step: None,
+    follow=lambda folder: None,
+    now=lambda: ("", 0),
+    heartbeat=lambda: None,
+)
 
 
 def stall_timeout_seconds() -> float:
@@ -73,69 +83,89 @@ def stall_timeout_seconds() -> float:
 
 
 @dataclass
-class _Loop:
+class _Progress:
     """The progress of the training loop, shared between the loop and the watchdog thread.
 
     Attributes:
       rank_and_size: returns the rank of this process and the number of processes.
       joining: describes which processes have joined so far.
-      began: when the watchdog started.
+      start_time: when the watchdog started.
       folders: run folders that get the status.
       phase: the current phase.
       step: the current step.
-      since: when the current phase began.
+      phase_start_time: when the current phase began.
       last_heartbeat: when the loop last reported progress.
-      spent: seconds spent in each phase before the current one.
-      first: the step at which this process began to train; None before.
+      seconds_by_phase: seconds spent in each phase before the current one.
+      first_step: the step at which this process began to train; None before.
       steps_per_call: the steps of the last call of a compiled program.
-      loading: seconds spent on making batches, in any thread.
+      loading_seconds: seconds spent on making batches, in any thread.
     """
 
     rank_and_size: Callable[[], tuple[int, int]]
     joining: Callable[[], str]
-    began: float
+    start_time: float
     folders: list[Path] = field(default_factory=list)
     phase: str = "import"
     step: int = 0
-    since: float = 0.0
+    phase_start_time: float = 0.0
     last_heartbeat: float = 0.0
-    spent: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
-    first: int | None = None
+    seconds_by_phase: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    first_step: int | None = None
     steps_per_call: int = 1
-    loading: float = 0.0
+    loading_seconds: float = 0.0
 
     def enter(self, phase: str, step: int) -> None:
         """Starts a phase."""
-        instant = time.monotonic()
-        self.spent[self.phase] += instant - self.since
-        if self.first is not None and step > self.step:
+        now = time.monotonic()
+        self.seconds_by_phase[self.phase] += now - self.phase_start_time
+        if self.first_step is not None and step > self.step:
             self.steps_per_call = step - self.step
-        self.phase, self.step, self.since, self.last_heartbeat = phase, step, instant, instant
-        if self.first is None and phase in ("compile", "step"):
-            self.first = step
 
-    def taken(self) -> int:
+        self.phase = phase
+        self.step = step
+        self.phase_start_time = now
+        self.last_heartbeat = now
+        if self.first_step is None and phase in ("compile", "step"):
+            self.first_step = step
+
+    def heartbeat(self) -> None:
+        """Restarts the stall timeout."""
+        self.last_heartbeat = time.monotonic()
+
+    def add_loading_time(self, seconds: float) -> None:
+        """Counts the time that it took to make a batch."""
+        self.loading_seconds += seconds
+
+    def count_steps(self) -> int:
         """The number of steps that this process has taken; in a resumed run less than `step`."""
-        return 0 if self.first is None else self.step - self.first
+        if self.first_step is None:
+            return 0
+        return self.step - self.first_step
 
-    def several(self) -> bool:
+    def is_awaited(self) -> bool:
         """Whether other processes or a supervisor wait for this process."""
         return self.rank_and_size()[1] > 1 or exits.supervised()
 
     def may_be_ended(self) -> bool:
         """Whether the watchdog may end this process if it is stuck: others wait, or a timeout is set."""
-        return self.several() or protocol.STALL_TIMEOUT in os.environ
+        return self.is_awaited() or protocol.STALL_TIMEOUT in os.environ
 
     def log(self, text: str) -> None:
         """Prints a message for the user."""
-        process = f"[process {self.rank_and_size()[0]}] " if self.several() else ""
-        terminal.print_line(f"{process}step {self.step}: {text}", sys.stderr)
+        message = f"step {self.step}: {text}"
+        if self.is_awaited():
+            rank, _ = self.rank_and_size()
+            message = f"[process {rank}] {message}"
+        terminal.print_line(message, sys.stderr)
 
-    def status(self, rate: float, shares: dict[str, float]) -> dict[str, Any]:
+    def make_status(self, rate: float, shares: dict[str, float]) -> ProcessStatus:
         """The status of this process, as JSON-serializable values."""
         process, processes = self.rank_and_size()
-        lasted = time.monotonic() - self.since
-        seconds = {**self.spent, self.phase: self.spent[self.phase] + lasted}
+        phase_seconds = time.monotonic() - self.phase_start_time
+        seconds = {
+            **self.seconds_by_phase,
+            self.phase: self.seconds_by_phase[self.phase] + phase_seconds,
+        }
         return {
             "process": process,
             "processes": processes,
@@ -144,12 +174,12 @@ class _Loop:
             "time": time.time(),
             "phase": self.phase,
             "step": self.step,
-            "first": self.first,
-            "lasted": round(lasted, 3),
+            "first": self.first_step,
+            "lasted": round(phase_seconds, 3),
             "steps_per_second": round(rate, 3),
             "steps_per_call": self.steps_per_call,
             "shares": {name: round(share, 3) for name, share in shares.items()},
-            "restarts": fault_injection.restarts(),
+            "restarts": fault_injection.read_restart_count(),
             "supervised": exits.supervised(),
             "seconds": {name: round(value, 3) for name, value in seconds.items()},
         }
@@ -163,12 +193,12 @@ class _Loop:
         self.folders.append(folder)
         if self.rank_and_size()[0] == 0:
             goodput.append_life(folder)
-        self.write(self.status(0.0, {}))
+        self.write_status(self.make_status(0.0, {}))
 
-    def write(self, status: dict[str, Any]) -> None:
+    def write_status(self, status: ProcessStatus) -> None:
         """Writes the status to all run folders."""
         for folder in self.folders:
-            file = heartbeats.status_folder(folder) / protocol.file_of(status["process"])
+            file = heartbeats.status_folder(folder) / protocol.process_file_name(status["process"])
             # A status that cannot be written does not stop the run; a full disk fails the next checkpoint.
             try:
                 with atomic.replacing(file, durable=False) as handle:
@@ -178,7 +208,7 @@ class _Loop:
                 with contextlib.suppress(OSError):
                     os.utime(file)
 
-    def waits_for(self, status: dict[str, Any]) -> str:
+    def describe_wait(self, status: ProcessStatus) -> str:
         """Describes what this process waits for."""
         others = [
             other
@@ -186,65 +216,93 @@ class _Loop:
             for other in heartbeats.read(folder)
             if other["process"] != status["process"] and other["restarts"] == status["restarts"]
         ]
-        words = heartbeats.waits(status, others, now=time.time())
-        joined = self.joining() if status["phase"] == "start" else ""
-        return f"{words} ({status['lasted']:.0f} s) ...{joined and f' {joined}'}"
+        reason = heartbeats.describe_wait(status, others, now=time.time())
+        message = f"{reason} ({status['lasted']:.0f} s) ..."
+
+        if status["phase"] == "start":
+            connections = self.joining()
+            if connections:
+                message += f" {connections}"
+        return message
 
 
-def _watchdog_loop(loop: _Loop, over: threading.Event, stall_timeout: float) -> None:
-    """The loop of the watchdog thread."""
-    quiet = QUIET_SECONDS - 2 * LOOK_SECONDS
-    spoke = looked = loop.began
-    warned = loop.began - quiet
-    means, xla_seconds = rates.Rates(loop.began), rates.xla_clock()
-    held = in_callback = 0.0
-    while not over.is_set():
-        asleep = time.monotonic()
-        over.wait(TICK_SECONDS)
-        instant = time.monotonic()
-        # The thread wakes up late if the process was stopped or got no CPU time.
-        held += max(instant - asleep - TICK_SECONDS, 0.0)
-        in_callback += TICK_SECONDS * (
-            loop.phase in ("step", "report") and rates.in_host_callback()
-        )
-        if instant - looked < LOOK_SECONDS:
-            continue
-        looked = instant
-        status = loop.status(means.rate, means.shares)
+class _Watchdog:
+    """The work of the watchdog thread, and the state that only this thread uses."""
+
+    def __init__(self, progress: _Progress, stall_timeout: float) -> None:
+        self._progress = progress
+        self._stall_timeout = stall_timeout
+        self._rates = rates.Rates(progress.start_time)
+        self._xla_clock = rates.XlaClock()
+        self._starved_seconds = 0.0
+        self._callback_seconds = 0.0
+        self._quiet_start_time = progress.start_time
+        self._last_message_time = progress.start_time - LOG_SECONDS
+
+    def run(self, done: threading.Event) -> None:
+        """Watches the process until the event is set."""
+        last_status_time = self._progress.start_time
+        while not done.is_set():
+            sleep_start_time = time.monotonic()
+            done.wait(TICK_SECONDS)
+            now = time.monotonic()
+
+            # The thread wakes up late if the process was stopped or got no CPU time.
+            self._starved_seconds += max(now - sleep_start_time - TICK_SECONDS, 0.0)
+            if self._progress.phase in ("step", "report") and rates.in_host_callback():
+                self._callback_seconds += TICK_SECONDS
+
+            if now - last_status_time >= STATUS_SECONDS:
+                last_status_time = now
+                status = self._measure_status(now)
+                self._progress.write_status(status)
+                if self._progress.may_be_ended():
+                    self._exit_if_stuck(status["phase"])
+                self._log_if_quiet(status, now)
+
+    def _measure_status(self, now: float) -> ProcessStatus:
+        status = self._progress.make_status(self._rates.rate, self._rates.shares)
         seconds = {
-            "held": held,
+            "held": self._starved_seconds,
             "data": status["seconds"].get("data", 0.0),
-            "loading": loop.loading,
-            "callback": in_callback,
-            "computing": xla_seconds(),
+            "loading": self._progress.loading_seconds,
+            "callback": self._callback_seconds,
+            "computing": self._xla_clock.read_seconds(),
         }
-        if means.update(instant, loop.taken(), seconds):
-            status = loop.status(means.rate, means.shares)
-        loop.write(status)
-        if loop.may_be_ended():
-            _end_if_stuck(loop, status, stall_timeout)
-        # Every process reports a phase that takes long. Otherwise only process 0 prints a line.
-        if status["lasted"] >= quiet and instant - warned >= quiet:
-            spoke = warned = instant
-            loop.log(loop.waits_for(status))
-        elif instant - spoke >= quiet and status["process"] == 0 and not sys.stderr.isatty():
-            spoke = instant
+        if self._rates.update(now, self._progress.count_steps(), seconds):
+            status = self._progress.make_status(self._rates.rate, self._rates.shares)
+        return status
+
+    def _exit_if_stuck(self, phase: str) -> None:
+        """Prints the stacks of all threads and ends the process if it exceeds the stall timeout."""
+        # This second timer also fires while a stuck extension holds the interpreter lock.
+        faulthandler.dump_traceback_later(self._stall_timeout + FROZEN_SECONDS, exit=True, file=2)
+
+        timeout = self._stall_timeout
+        if phase in heartbeats.COLLECTIVE_PHASES:
+            timeout += WAITING_SECONDS
+        stalled_seconds = time.monotonic() - self._progress.last_heartbeat
+        if stalled_seconds > timeout:
+            self._progress.log(f"stuck in phase {phase} for {stalled_seconds:.0f} s; all stacks:")
+            faulthandler.dump_traceback(file=2, all_threads=True)
+            os._exit(protocol.RESTART)
+
+    def _log_if_quiet(self, status: ProcessStatus, now: float) -> None:
+        """Reports a long phase in every process. Otherwise only process 0 prints a sign of life."""
+        is_long_phase = status["lasted"] >= LOG_SECONDS
+        is_quiet = now - self._quiet_start_time >= LOG_SECONDS
+        if is_long_phase and now - self._last_message_time >= LOG_SECONDS:
+            self._quiet_start_time = now
+            self._log_wait(status, now)
+        elif is_quiet and status["process"] == 0 and not sys.stderr.isatty():
+            self._quiet_start_time = now
             # While steps are taken, the lines of progress are enough.
-            if not means.rate or status["lasted"] >= QUIET_SECONDS / 2:
-                warned = instant
-                loop.log(loop.waits_for(status))
+            if not self._rates.rate or status["lasted"] >= QUIET_SECONDS / 2:
+                self._log_wait(status, now)
 
-
-def _end_if_stuck(loop: _Loop, status: dict[str, Any], stall_timeout: float) -> None:
-    """Prints the stacks of all threads and ends the process if it exceeds the stall timeout."""
-    # A second timer, which also fires while a stuck extension holds the interpreter lock.
-    faulthandler.dump_traceback_later(stall_timeout + FROZEN_SECONDS, exit=True, file=2)
-    # A process that only waits in a collective exits later; the stuck process prints its stacks first.
-    later = WAITING_SECONDS if status["phase"] in heartbeats.MEETING else 0.0
-    if (still := time.monotonic() - loop.last_heartbeat) > stall_timeout + later:
-        loop.log(f"stuck in phase {status['phase']} for {still:.0f} s; all stacks:")
-        faulthandler.dump_traceback(file=2, all_threads=True)
-        os._exit(protocol.RESTART)
+    def _log_wait(self, status: ProcessStatus, now: float) -> None:
+        self._last_message_time = now
+        self._progress.log(self._progress.describe_wait(status))
 
 
 @contextlib.contextmanager
@@ -264,33 +322,37 @@ def watching(
       ...     watch.now()
       ('step', 17)
     """
-    stall_timeout, plan = stall_timeout_seconds(), fault_injection.read()
-    began = time.monotonic()
-    loop = _Loop(rank_and_size, joining, began, since=began, last_heartbeat=began)
-    over = threading.Event()
+    stall_timeout = stall_timeout_seconds()
+    fault_plan = fault_injection.read_plan()
+    start_time = time.monotonic()
+    progress = _Progress(
+        rank_and_size, joining, start_time, phase_start_time=start_time, last_heartbeat=start_time
+    )
+    done = threading.Event()
 
     def enter(phase: str, step: int) -> None:
-        loop.enter(phase, step)
-        fault_injection.inject(plan, rank_and_size()[0], phase, step)
+        progress.enter(phase, step)
+        fault_injection.inject(fault_plan, rank_and_size()[0], phase, step)
 
-    def heartbeat() -> None:
-        loop.last_heartbeat = time.monotonic()
-
-    def loaded(seconds: float) -> None:
-        loop.loading += seconds
+    def watch_process() -> None:
+        _Watchdog(progress, stall_timeout).run(done)
 
     faulthandler.register(protocol.STACKS, file=2, all_threads=True)
-    thread = threading.Thread(
-        target=_watchdog_loop, args=(loop, over, stall_timeout), name="watchdog", daemon=True
-    )
+    thread = threading.Thread(target=watch_process, name="watchdog", daemon=True)
     thread.start()
     try:
-        fault_injection.inject(plan, rank_and_size()[0], "import", 0)
-        yield Watch(enter, loop.follow, lambda: (loop.phase, loop.step), heartbeat, loaded)
+        fault_injection.inject(fault_plan, rank_and_size()[0], "import", 0)
+        yield Watch(
+            enter=enter,
+            follow=progress.follow,
+            now=lambda: (progress.phase, progress.step),
+            heartbeat=progress.heartbeat,
+            loaded=progress.add_loading_time,
+        )
     finally:
-        over.set()
+        done.set()
         thread.join()
         faulthandler.unregister(protocol.STACKS)
-        if loop.may_be_ended():
+        if progress.may_be_ended():
             faulthandler.cancel_dump_traceback_later()
-        loop.write(loop.status(0.0, {}))
+        progress.write_status(progress.make_status(0.0, {}))

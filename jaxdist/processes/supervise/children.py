@@ -23,13 +23,13 @@ class Server(NamedTuple):
     Attributes:
       process: the server process.
       channel: the connection for requests and reports.
-      codes: the exit codes of the server and its processes by process id, None while they run. The server is
-        added when it has imported JAX.
+      exit_codes: the exit codes of the server and its processes by process id, None while they run. The
+        server is added when it has imported JAX.
     """
 
     process: subprocess.Popen[bytes]
     channel: Connection
-    codes: dict[int, int | None]
+    exit_codes: dict[int, int | None]
 
 
 class Child(NamedTuple):
@@ -45,8 +45,8 @@ class Child(NamedTuple):
 
     def poll(self) -> int | None:
         """The exit code, which is -n after signal n, or None while the process runs."""
-        _listen(self.server, 0.0)
-        return self.server.codes[self.pid]
+        _read_reports(self.server, 0.0)
+        return self.server.exit_codes[self.pid]
 
     def send_signal(self, number: int) -> None:
         """Sends a signal, unless the process has ended."""
@@ -59,7 +59,7 @@ class Child(NamedTuple):
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
         while self.poll() is None:
-            _listen(self.server, LOOK_SECONDS)
+            _read_reports(self.server, LOOK_SECONDS)
 
 
 def is_script(command: Sequence[str]) -> bool:
@@ -72,36 +72,36 @@ def is_script(command: Sequence[str]) -> bool:
 
 
 @contextlib.contextmanager
-def servers(command: Sequence[str], devices: int) -> Iterator[Callable[[], Server]]:
+def manage_fork_server(command: Sequence[str], devices: int) -> Iterator[Callable[[], Server]]:
     """Yields a function that returns the fork server, and starts a new one if that has ended.
 
     Args:
       command: what the forked processes run: `jaxdist COMMAND`, or a script.
       devices: simulated CPU devices of each process.
     """
-    started: list[Server] = []
+    all_servers: list[Server] = []
 
-    def server() -> Server:
-        if not started or started[-1].process.poll() is not None:
-            started.append(_serve(command, devices))
-        return started[-1]
+    def ensure_server() -> Server:
+        if not all_servers or all_servers[-1].process.poll() is not None:
+            all_servers.append(_start_server(command, devices))
+        return all_servers[-1]
 
     try:
-        yield server
+        yield ensure_server
     finally:
-        for each in started:
-            each.channel.close()
-            each.process.kill()
-            each.process.wait()
+        for server in all_servers:
+            server.channel.close()
+            server.process.kill()
+            server.process.wait()
 
 
-def _serve(command: Sequence[str], devices: int) -> Server:
-    given = {protocol.CPU_DEVICES: str(devices), protocol.FORK_SERVER: str(os.getpid())}
+def _start_server(command: Sequence[str], devices: int) -> Server:
+    variables = {protocol.CPU_DEVICES: str(devices), protocol.FORK_SERVER: str(os.getpid())}
     channel, stdin = Pipe()
     with stdin:
         process = subprocess.Popen(
             [sys.executable, "-m", "jaxdist", *command],
-            env={"JAX_PLATFORMS": "cpu", **os.environ, **given},
+            env={"JAX_PLATFORMS": "cpu", **os.environ, **variables},
             stdin=stdin.fileno(),
             # In a new session the processes do not get Ctrl-C; the supervisor gets it and forwards it once.
             start_new_session=True,
@@ -109,36 +109,41 @@ def _serve(command: Sequence[str], devices: int) -> Server:
     return Server(process, channel, {})
 
 
-def ready(server: Server) -> bool:
+def poll_ready(server: Server) -> bool:
     """Waits a moment, and returns whether the server has imported JAX or has ended."""
-    _listen(server, LOOK_SECONDS)
-    return server.process.pid in server.codes
+    _read_reports(server, LOOK_SECONDS)
+    return server.process.pid in server.exit_codes
 
 
-def start(server: Server, environment: dict[str, str]) -> Child:
+def start_child(server: Server, environment: dict[str, str]) -> Child:
     """Starts a process, with these environment variables besides those of the supervisor."""
-    known = set(server.codes)
-    # if the server has died, the child reports the server's exit code
-    with contextlib.suppress(OSError):
+    previous_pids = set(server.exit_codes)
+    with contextlib.suppress(OSError):  # The server may have died.
         server.channel.send_bytes(json.dumps(environment).encode())
-    while not (new := server.codes.keys() - known) and server.codes[server.process.pid] is None:
-        _listen(server, LOOK_SECONDS)
-    return Child(next(iter(new), server.process.pid), server)
+
+    while True:
+        new_pids = server.exit_codes.keys() - previous_pids
+        if new_pids:
+            return Child(new_pids.pop(), server)
+        if server.exit_codes[server.process.pid] is not None:
+            # The server has died, so the child reports the server's exit code.
+            return Child(server.process.pid, server)
+        _read_reports(server, LOOK_SECONDS)
 
 
-def _listen(server: Server, seconds: float) -> None:
+def _read_reports(server: Server, seconds: float) -> None:
     """Reads all pending reports of the server, waiting up to `seconds` for the first one."""
     while server.channel.poll(seconds):
         try:
             report = server.channel.recv_bytes()
         except (EOFError, OSError):
             # The server has exited, and its children die with it.
-            running = [pid for pid, code in server.codes.items() if code is None]
-            server.codes.update(dict.fromkeys(running, -signal.SIGKILL))
-            server.codes[server.process.pid] = server.process.wait()
+            running_pids = [pid for pid, code in server.exit_codes.items() if code is None]
+            server.exit_codes.update(dict.fromkeys(running_pids, -signal.SIGKILL))
+            server.exit_codes[server.process.pid] = server.process.wait()
             return
         pid, code = json.loads(report)
-        server.codes[pid] = code
+        server.exit_codes[pid] = code
         seconds = 0.0
 
 
@@ -149,8 +154,8 @@ def die_with(parent: int) -> None:
         os._exit(protocol.FAILED)
 
 
-def environment(
-    process: int, processes: int, restarts: int, port: int, errors: str
+def make_environment(
+    process: int, processes: int, restarts: int, port: int, errors_folder: str
 ) -> dict[str, str]:
     """The environment variables by which the processes of a job differ from each other."""
     return {
@@ -158,12 +163,12 @@ def environment(
         protocol.PROCESS_COUNT: str(processes),
         protocol.PROCESS_ID: str(process),
         protocol.RESTARTS: str(restarts),
-        protocol.ERRORS_FOLDER: errors,
+        protocol.ERRORS_FOLDER: errors_folder,
     }
 
 
 @contextlib.contextmanager
-def port(address: str = "127.0.0.1") -> Iterator[int]:
+def reserve_port(address: str = "127.0.0.1") -> Iterator[int]:
     """Reserves a port for the coordinator.
 
     The port is bound here without listening. The kernel then gives it to no program that asks for any free
@@ -171,13 +176,13 @@ def port(address: str = "127.0.0.1") -> Iterator[int]:
     option another meaning, so there the port is only chosen.
 
     Args:
-      address: the local address; empty: all of this host.
+      address: the local address. An empty one means all addresses of this host.
     """
-    with socket.socket() as held:
+    with socket.socket() as reservation:
         for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
-            held.setsockopt(socket.SOL_SOCKET, option, 1)
-        held.bind((address, 0))
-        number = held.getsockname()[1]
+            reservation.setsockopt(socket.SOL_SOCKET, option, 1)
+        reservation.bind((address, 0))
+        number = reservation.getsockname()[1]
         if not linux.IS_LINUX:
-            held.close()
+            reservation.close()
         yield number

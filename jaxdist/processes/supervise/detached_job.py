@@ -29,7 +29,6 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 JOBS = Path.home() / "jaxdist-jobs"
 CURRENT = JOBS / "current"  # a link to the folder of the newest job
@@ -40,7 +39,7 @@ POLL_SECONDS = 0.2
 SAVE_SECONDS = 300  # How long a job may take to save its state after SIGTERM.
 
 
-def send(**fields: Any) -> None:
+def send(**fields: object) -> None:
     """Prints a record with the name of this host."""
     sys.stdout.write(json.dumps({"jaxdist_host": socket.gethostname(), **fields}) + "\n")
     sys.stdout.flush()

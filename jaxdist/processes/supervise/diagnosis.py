@@ -5,17 +5,21 @@ import signal
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from jaxdist import limits
 from jaxdist.processes.lifecycle import exits, heartbeats, protocol
+from jaxdist.processes.lifecycle.exits import ErrorReport
 from jaxdist.processes.supervise import children, liveness
 
-STACKS_SECONDS = 0.5  # the time a process gets to print its stacks
+# The type, the message, the phase and the step of an error.
+ErrorKey = tuple[str, str, str, int]
+
+STACKS_SECONDS = 0.5  # The time that a process gets to print its stacks.
 # The time that the other processes get to report the same refusal. After other errors nobody waits for them:
 # they would only report the lost process.
 REFUSAL_SECONDS = 5.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 
 
 class Process(Protocol):
@@ -29,121 +33,170 @@ class Process(Protocol):
 class AttemptEnd(NamedTuple):
     """How one attempt of a job ended.
 
+    Launchers of an elastic job send it to each other as a list, so the order of the fields must stay.
+
     Attributes:
-      code: the exit code for the user; 0: all processes succeeded.
+      code: the exit code for the user, which is 0 if all processes succeeded.
       cause: which process failed and why, in a few words.
-      again: whether a restart may help.
-      shown: text to print last, such as a traceback, each line tagged with its process.
-      same: identifies the error. If two attempts in a row have the same value, there is no restart.
+      may_restart: whether a restart may help.
+      details: text to print last, such as a traceback, each line tagged with its process.
+      error_key: identifies the error. If two attempts in a row have the same value, there is no restart.
       stopped: whether the run was asked to stop before its last step.
       process: the process that failed first; None if it is unknown or none failed.
     """
 
     code: int
     cause: str
-    again: bool
-    shown: str = ""
-    same: Any = None
+    may_restart: bool
+    details: str = ""
+    error_key: ErrorKey | None = None
     stopped: bool = False
     process: int | None = None
 
 
-def of_done(errors: Path, came: list[int]) -> AttemptEnd:
+def diagnose_clean_exit(errors_folder: Path, received_signals: list[int]) -> AttemptEnd:
     """Diagnoses an attempt whose processes all exited with 0: the run is done, or was asked to stop."""
     try:
-        step = int((errors / protocol.STOPPED).read_text())
+        step = int((errors_folder / protocol.STOPPED).read_text())
     except (OSError, ValueError):
-        return AttemptEnd(0, "done", False)
+        return AttemptEnd(0, "done", may_restart=False)
+
     cause = f"stopped and saved step {step}" if step else "stopped before the first step"
-    if came:
-        return AttemptEnd(0, cause, False, stopped=True)
+    if received_signals:
+        return AttemptEnd(0, cause, may_restart=False, stopped=True)
+
     # The signal did not come through the supervisor, so the user is told that the run is not finished.
     cause += ", by a signal to one of the processes"
-    shown = f"jaxdist launch: {cause}; run the same command again to continue"
-    return AttemptEnd(0, cause, False, shown, stopped=True)
+    details = f"jaxdist launch: {cause}; run the same command again to continue"
+    return AttemptEnd(0, cause, may_restart=False, details=details, stopped=True)
 
 
-def of_frozen(child: children.Child, silent: liveness.Frozen) -> AttemptEnd:
+def diagnose_freeze(child: children.Child, frozen: liveness.Frozen) -> AttemptEnd:
     """Diagnoses an attempt with a frozen process, which first dumps its stacks unless it is suspended."""
     # A process that ended with code 0, as by os._exit(0), is not frozen, but the others wait for it.
-    if (code := child.poll()) is not None:
-        place = heartbeats.position(silent.phase, silent.step)
-        cause = f"process {silent.process} ended with code {code} {place}, before the others"
-        return AttemptEnd(protocol.FAILED, cause, False, f"jaxdist launch: {cause}")
-    stopped = liveness.is_stopped(child.pid)
-    if not stopped:
+    code = child.poll()
+    if code is not None:
+        position = heartbeats.position(frozen.phase, frozen.step)
+        cause = f"process {frozen.process} ended with code {code} {position}, before the others"
+        return AttemptEnd(
+            protocol.FAILED, cause, may_restart=False, details=f"jaxdist launch: {cause}"
+        )
+
+    if liveness.is_stopped(child.pid):
+        explanation = "stopped by a signal"
+    else:
         child.send_signal(protocol.STACKS)
         time.sleep(STACKS_SECONDS)
-    why = "stopped by a signal" if stopped else "see the stacks above"
-    where = (
-        f"last seen in phase {silent.phase} of step {silent.step}" if silent.phase else "never seen"
+        explanation = "see the stacks above"
+
+    position = "never seen"
+    if frozen.phase:
+        position = f"last seen in phase {frozen.phase} of step {frozen.step}"
+    cause = (
+        f"process {frozen.process} is frozen, {position}: "
+        f"no sign of life for {frozen.seconds:.0f} s, {explanation}"
     )
-    since = f"no sign of life for {silent.seconds:.0f} s"
-    cause = f"process {silent.process} is frozen, {where}: {since}, {why}"
-    return AttemptEnd(protocol.RESTART, cause, True, process=silent.process)
+    return AttemptEnd(protocol.RESTART, cause, may_restart=True, process=frozen.process)
 
 
-def of_failed(
-    started: Sequence[Process],
-    codes: list[int | None],
-    errors: Path,
-    came: list[int],
+def diagnose_failure(
+    processes: Sequence[Process],
+    exit_codes: list[int | None],
+    errors_folder: Path,
+    received_signals: list[int],
 ) -> AttemptEnd:
     """Diagnoses an attempt in which a process failed, and picks the root cause among the failures."""
-    reported = _reported(errors)
+    reports = _read_reports(errors_folder)
+    failures = [(process, code) for process, code in enumerate(exit_codes) if code]
     # JAX aborts a process when another one is lost, so SIGABRT is the cause only if there is no other.
-    bad = sorted(
-        [(process, code) for process, code in enumerate(codes) if code],
-        key=lambda end: end[1] == -signal.SIGABRT,
-    )
-    killed = [(p, -c) for p, c in bad if c < 0 and -c != signal.SIGABRT]
-    if came and killed:
-        return AttemptEnd(128 + came[0], "stopped before it could save", False)
-    if killed:
-        process, number = killed[0]
-        cause = f"process {process} died of {signal.Signals(number).name}"
-        return AttemptEnd(128 + number, cause, True, process=process)
-    # Errors reported after the first one may be its consequences.
-    first = reported[0]["code"] if reported else bad[0][1]
+    own_failures = [(process, code) for process, code in failures if code != -signal.SIGABRT]
+
+    for process, code in own_failures:
+        was_killed = code < 0
+        if was_killed and received_signals:
+            return diagnose_interrupt(received_signals[0], "stopped before it could save")
+        if was_killed:
+            return _diagnose_exit_code(process, code)
+
+    if reports:
+        first_report = reports[0]  # Later errors may be its consequences.
+        if first_report["code"] in protocol.REFUSED:
+            return _diagnose_refusal(first_report["code"], processes, errors_folder)
+        return _diagnose_error(first_report)
+
+    process, code = (own_failures or failures)[0]
     # Without a report, exit code 1 is Python's own and may mean any error.
-    if first in protocol.REFUSED and (reported or first != protocol.NOT_FINITE):
-        until = time.monotonic() + REFUSAL_SECONDS
-        while time.monotonic() < until and any(child.poll() is None for child in started):
-            time.sleep(LOOK_SECONDS)
-        return _refused(first, errors)
-    if reported:
-        error = reported[0]
-        where = f"{error['type']} in phase {error['phase']} of step {error['step']}"
-        cause = f"process {error['process']}: {where}"
-        same = error["type"], error["message"], error["phase"], error["step"]
-        shown, process = exits.tagged(error), error["process"]
-        return AttemptEnd(error["code"], cause, True, shown, same, process=process)
-    process, code = bad[0]
+    if code in protocol.REFUSED and code != protocol.NOT_FINITE:
+        return _diagnose_refusal(code, processes, errors_folder)
+    return _diagnose_exit_code(process, code)
+
+
+def diagnose_interrupt(signal_number: int, cause: str) -> AttemptEnd:
+    """Diagnoses an attempt that a signal to the supervisor has ended without a checkpoint."""
+    return AttemptEnd(protocol.signal_exit_code(signal_number), cause, may_restart=False)
+
+
+def _diagnose_error(report: ErrorReport) -> AttemptEnd:
+    position = f"in phase {report['phase']} of step {report['step']}"
+    return AttemptEnd(
+        code=report["code"],
+        cause=f"process {report['process']}: {report['type']} {position}",
+        may_restart=True,
+        details=exits.format_error(report),
+        error_key=(report["type"], report["message"], report["phase"], report["step"]),
+        process=report["process"],
+    )
+
+
+def _diagnose_exit_code(process: int, code: int) -> AttemptEnd:
     if code < 0:
         cause = f"process {process} died of {signal.Signals(-code).name}"
-        return AttemptEnd(128 - code, cause, True, process=process)
-    stuck = " (stuck, see the stacks above)" if code == protocol.RESTART else ""
-    return AttemptEnd(
-        code, f"process {process} ended with code {code}{stuck}", True, process=process
+        return AttemptEnd(
+            protocol.signal_exit_code(-code), cause, may_restart=True, process=process
+        )
+
+    cause = f"process {process} ended with code {code}"
+    if code == protocol.RESTART:
+        cause += " (stuck, see the stacks above)"
+    return AttemptEnd(code, cause, may_restart=True, process=process)
+
+
+def _diagnose_refusal(code: int, processes: Sequence[Process], errors_folder: Path) -> AttemptEnd:
+    """Waits for the refusals of the other processes too, and shows each distinct message once."""
+    deadline = time.monotonic() + REFUSAL_SECONDS
+    while time.monotonic() < deadline and any(process.poll() is None for process in processes):
+        time.sleep(POLL_SECONDS)
+
+    refusals = [
+        report for report in _read_reports(errors_folder) if report["code"] in protocol.REFUSED
+    ]
+    earliest_by_message = {report["message"]: report for report in reversed(refusals)}
+    lines = [exits.format_refusal(report) for report in reversed(earliest_by_message.values())]
+
+    cause = "refused"
+    if refusals:
+        cause += f": {' '.join(refusals[0]['message'].split())}"
+    return AttemptEnd(code, cause, may_restart=False, details="\n".join(lines))
+
+
+def _read_reports(errors_folder: Path) -> list[ErrorReport]:
+    """The error reports of the processes, the earliest first."""
+    return sorted(
+        map(_read_report, errors_folder.glob("*.json")), key=lambda report: report["time"]
     )
 
 
-def _refused(code: int, errors: Path) -> AttemptEnd:
-    """Diagnoses an attempt that ended with a refusal. Each distinct message is shown once."""
-    refused = [error for error in _reported(errors) if error["code"] in protocol.REFUSED]
-    sentences = {error["message"]: error for error in reversed(refused)}
-    lines = [exits.refusal(error) for error in reversed(sentences.values())]
-    cause = f"refused: {' '.join(refused[0]['message'].split())}" if refused else "refused"
-    return AttemptEnd(code, cause, False, "\n".join(lines))
-
-
-def _reported(errors: Path) -> list[dict[str, Any]]:
-    """The error reports of the processes, the earliest first."""
-    return sorted(map(_read, errors.glob("*.json")), key=lambda error: error["time"])
-
-
-def _read(file: Path) -> dict[str, Any]:
+def _read_report(file: Path) -> ErrorReport:
+    """Reads an error report. A damaged one still shows that its process has failed."""
     with contextlib.suppress(OSError, ValueError):
         return limits.parsed_json(file.read_bytes(), file)
-    unknown = {"type": "an error", "message": "", "phase": "?", "step": 0, "traceback": "(lost)"}
-    return {"process": int(file.stem), "time": time.time(), "code": protocol.FAILED, **unknown}
+    return dict(
+        process=int(file.stem),
+        time=time.time(),
+        phase="?",
+        step=0,
+        code=protocol.FAILED,
+        type="an error",
+        message="",
+        traceback="(lost)",
+    )

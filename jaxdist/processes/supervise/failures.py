@@ -1,11 +1,11 @@
 """Counts the failures of a job, and decides when a restart no longer helps."""
 
 from dataclasses import dataclass
-from typing import Any
 
 from jaxdist.processes.supervise import diagnosis
 
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.5, 60.0
+FIRST_PAUSE_SECONDS = 0.5
+LONGEST_PAUSE_SECONDS = 60.0
 
 
 @dataclass
@@ -13,22 +13,22 @@ class Failures:
     """The failures in a row without a new checkpoint.
 
     Attributes:
-      most: the most failures after which the job still restarts (`--max-restarts`).
-      step: the newest checkpoint at the last start; -1: none.
+      max_restarts: the most failures after which the job still restarts (`--max-restarts`).
+      step: the newest checkpoint at the last start, or -1 if there was none.
       count: the number of failures in a row.
-      same: identifies the last error, if it was reported.
+      error_key: identifies the last error, if it was reported.
 
     Example:
-      >>> failures = Failures(most=1)
+      >>> failures = Failures(max_restarts=1)
       >>> lost = diagnosis.AttemptEnd(137, "process 1 died of SIGKILL", True)
       >>> failures.add(lost, 7), failures.add(lost, 7)
       ('', '2 failures without a new checkpoint (--max-restarts 1)')
     """
 
-    most: int
+    max_restarts: int
     step: int = -1
     count: int = 0
-    same: Any = None
+    error_key: diagnosis.ErrorKey | None = None
 
     def add(self, end: diagnosis.AttemptEnd, step: int) -> str:
         """Counts a failure; returns why the job should not restart, or an empty text.
@@ -37,25 +37,31 @@ class Failures:
           end: how the attempt has ended.
           step: the newest checkpoint.
         """
-        again = end.same is not None and end.same == self.same
-        self.count = 1 if step > self.step else self.count + 1
-        self.step, self.same = step, end.same
-        if again:
+        is_same_error = end.error_key is not None and end.error_key == self.error_key
+        self.error_key = end.error_key
+        if step > self.step:
+            self.count = 0
+        self.count += 1
+        self.step = step
+
+        if is_same_error:
             return "the same error at the same step twice"
-        if self.count > self.most:
-            return f"{self.count} failures without a new checkpoint (--max-restarts {self.most})"
+        if self.count > self.max_restarts:
+            limit = f"--max-restarts {self.max_restarts}"
+            return f"{self.count} failures without a new checkpoint ({limit})"
         return ""
 
-    def saved(self, step: int) -> None:
+    def record_checkpoint(self, step: int) -> None:
         """Notes a new checkpoint of an attempt that did not fail."""
         if step > self.step:
-            self.step, self.count = step, 0
+            self.step = step
+            self.count = 0
 
 
-def pause_seconds(failures: int) -> float:
+def backoff_seconds(failures: int) -> float:
     """The pause before a restart, after this many failures in a row without a new checkpoint.
 
-    >>> [pause_seconds(failures) for failures in (1, 2, 3, 4, 20)]
+    >>> [backoff_seconds(failures) for failures in (1, 2, 3, 4, 20)]
     [0.0, 0.5, 1.0, 2.0, 60.0]
     """
     if failures == 1:

@@ -30,14 +30,24 @@ def share(
     platform = environment.get("JAX_PLATFORMS", "cpu").split(",")[0]
     if processes == 1 or platform not in ("", "cuda", "gpu") or environment.get(LOCAL_DEVICES):
         return {}
-    visible = environment.get("CUDA_VISIBLE_DEVICES")
-    names = glob.glob("/dev/nvidia[0-9]*") if visible is None else visible.split(",")
-    if not (count := len([name for name in names if name not in ("", "-1")])):
+
+    count = _count_gpus(environment)
+    if count == 0:
         return {}
     if count % processes:
         raise Refused(
             f"--processes {processes} cannot share the {count} GPUs of this host evenly; write --processes "
             f"{count} or a divisor of it, or choose GPUs with CUDA_VISIBLE_DEVICES"
         )
-    each = count // processes
-    return {LOCAL_DEVICES: ",".join(map(str, range(process * each, (process + 1) * each)))}
+
+    gpus_per_process = count // processes
+    first_gpu = process * gpus_per_process
+    gpu_ids = range(first_gpu, first_gpu + gpus_per_process)
+    return {LOCAL_DEVICES: ",".join(map(str, gpu_ids))}
+
+
+def _count_gpus(environment: Mapping[str, str]) -> int:
+    visible_gpus = environment.get("CUDA_VISIBLE_DEVICES")
+    if visible_gpus is None:
+        return len(glob.glob("/dev/nvidia[0-9]*"))
+    return sum(name not in ("", "-1") for name in visible_gpus.split(","))

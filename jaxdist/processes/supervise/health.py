@@ -11,81 +11,115 @@ from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.processes.supervise import server, status
 
-Seen = Mapping[str, Any]  # The status of a run; empty if it has not begun.
-LEAST_SECONDS = 1.0  # The shortest time between two reads of the status.
-TEXT = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
+RunStatus = Mapping[str, Any]  # The status of a run; empty if it has not begun.
+CACHE_SECONDS = 1.0  # The shortest time between two reads of the status.
+TEXT_HEADERS = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
 
 
-def unhealthy_reason(seen: Seen) -> str:
+def unhealthy_reason(run_status: RunStatus) -> str:
     """Why a run is not healthy; empty if it trains, or is done."""
-    processes = [x for x in seen.get("processes", ()) if x["phase"] != "end"]
-    if (last := seen.get("supervisor") or {}).get("event") in ("failed", "waiting", "left_out"):
-        return last["event"]
-    if seen.get("phase") in (None, status.DEAD, status.RESTARTING):
-        return seen.get("phase") or "no process runs"
-    silent = [x for x in processes if x["dead"] or x["silent"] > heartbeats.SILENT_SECONDS]
-    return f"process {silent[0]['process']} is silent" if silent else ""
+    last_event = run_status.get("supervisor") or {}
+    if last_event.get("event") in status.DOWN_EVENTS:
+        return last_event["event"]
+
+    phase = run_status.get("phase")
+    if phase is None:
+        return "no process runs"
+    if phase in (status.DEAD, status.RESTARTING):
+        return phase
+
+    for process in run_status.get("processes", ()):
+        if process["phase"] == "end":
+            continue
+        if process["dead"] or process["silent"] > heartbeats.SILENT_SECONDS:
+            return f"process {process['process']} is silent"
+    return ""
 
 
-def metrics(seen: Seen) -> str:
+def format_metrics(run_status: RunStatus) -> str:
     """The numbers of a run in the text format of Prometheus; those that are unknown are left out."""
-    saved, processes = seen.get("last_checkpoint") or {}, seen.get("processes")
+    checkpoint = run_status.get("last_checkpoint") or {}
+    live_count = None
+    straggler_count = None
+    if run_status.get("processes"):
+        live_count = sum(not process["dead"] for process in run_status["processes"])
+        straggler_count = len(run_status["stragglers"])
+
     numbers = {
-        "healthy": ("1 if the run trains or is done.", not unhealthy_reason(seen)),
-        "step": ("The step of the slowest process.", seen.get("step")),
-        "steps": ("The last step of the run.", seen.get("steps")),
-        "steps_per_second": ("The rate of the slowest process.", seen.get("steps_per_second")),
-        "processes": ("Processes that live.", processes and sum(not x["dead"] for x in processes)),
-        "stragglers": (
-            "Processes that are dead, silent or slow.",
-            processes and len(seen["stragglers"]),
+        "healthy": ("1 if the run trains or is done.", not unhealthy_reason(run_status)),
+        "step": ("The step of the slowest process.", run_status.get("step")),
+        "steps": ("The last step of the run.", run_status.get("steps")),
+        "steps_per_second": (
+            "The rate of the slowest process.",
+            run_status.get("steps_per_second"),
         ),
-        "restarts_total": ("Restarts of the job.", seen.get("restarts")),
-        "checkpoint_step": ("The step of the newest checkpoint.", saved.get("step")),
+        "processes": ("Processes that live.", live_count),
+        "stragglers": ("Processes that are dead, silent or slow.", straggler_count),
+        "restarts_total": ("Restarts of the job.", run_status.get("restarts")),
+        "checkpoint_step": ("The step of the newest checkpoint.", checkpoint.get("step")),
         "checkpoint_age_seconds": (
             "The time since the newest checkpoint was saved.",
-            saved.get("seconds_ago"),
+            checkpoint.get("seconds_ago"),
         ),
     }
-    return "".join(
-        f"# HELP jaxdist_{name} {about}\n"
-        f"# TYPE jaxdist_{name} {'counter' if name.endswith('_total') else 'gauge'}\n"
-        f"jaxdist_{name} {float(value)!r}\n"
-        for name, (about, value) in numbers.items()
-        if isinstance(value, int | float)
-    )
+
+    lines = []
+    for name, (description, value) in numbers.items():
+        if isinstance(value, int | float):
+            metric_type = "counter" if name.endswith("_total") else "gauge"
+            lines.append(f"# HELP jaxdist_{name} {description}\n")
+            lines.append(f"# TYPE jaxdist_{name} {metric_type}\n")
+            lines.append(f"jaxdist_{name} {float(value)!r}\n")
+    return "".join(lines)
+
+
+class _StatusCache:
+    """Shares a recent status among the server's threads, so that many requests cause few reads."""
+
+    def __init__(self, read_status: Callable[[], RunStatus]) -> None:
+        self._read_status = read_status
+        self._lock = threading.Lock()
+        self._read_time = -CACHE_SECONDS
+        self._status: RunStatus = {}
+
+    def get(self) -> RunStatus:
+        """Returns the status, which is empty if it cannot be read."""
+        with self._lock:
+            now = time.monotonic()
+            if now - self._read_time >= CACHE_SECONDS:
+                try:
+                    self._status = dict(self._read_status())
+                    self._read_time = now
+                except (Refused, OSError):
+                    self._status = {}
+                    self._read_time = time.monotonic()
+            return self._status
 
 
 @contextlib.contextmanager
-def serving(address: tuple[str, int], look: Callable[[], Seen]) -> Iterator[int]:
+def serving(address: tuple[str, int], read_status: Callable[[], RunStatus]) -> Iterator[int]:
     """Serves /healthz and /metrics, which reveal no names, from a thread. Yields the port.
 
     Raises:
       Refused: the address belongs to another machine, or the port is in use.
     """
-    lock, newest = threading.Lock(), [(-LEAST_SECONDS, {})]
+    cache = _StatusCache(read_status)
 
-    def seen() -> Seen:
-        with lock:
-            if time.monotonic() - newest[0][0] >= LEAST_SECONDS:
-                try:
-                    newest[0] = time.monotonic(), dict(look())
-                except (Refused, OSError):
-                    newest[0] = time.monotonic(), {}
-            return newest[0][1]
+    def answer_health() -> server.Response:
+        reason = unhealthy_reason(cache.get())
+        if reason:
+            return server.Response(
+                f"{reason}\n".encode(), TEXT_HEADERS, HTTPStatus.SERVICE_UNAVAILABLE
+            )
+        return server.Response(b"ok\n", TEXT_HEADERS)
 
-    def health() -> server.Response:
-        why = unhealthy_reason(seen())
-        code = HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK
-        return server.Response(f"{why or 'ok'}\n".encode(), TEXT, code)
+    def answer_metrics() -> server.Response:
+        return server.Response(format_metrics(cache.get()).encode(), TEXT_HEADERS)
 
-    routes = {
-        "/healthz": health,
-        "/metrics": lambda: server.Response(metrics(seen()).encode(), TEXT),
-    }
-    with server.make_server(address, routes, by_any_name=True) as listening:
-        threading.Thread(target=listening.serve_forever, name="health", daemon=True).start()
+    routes = {"/healthz": answer_health, "/metrics": answer_metrics}
+    with server.make_server(address, routes, by_any_name=True) as http_server:
+        threading.Thread(target=http_server.serve_forever, name="health", daemon=True).start()
         try:
-            yield listening.server_port
+            yield http_server.server_port
         finally:
-            listening.shutdown()
+            http_server.shutdown()

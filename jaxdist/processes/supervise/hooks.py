@@ -9,13 +9,13 @@ import sys
 import threading
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import protocol
 from jaxdist.utils import terminal
 
-SECONDS = 60.0  # A hook is killed after this time.
+TIMEOUT_SECONDS = 60.0  # A hook is killed after this time.
+SHELL_OPERATORS = {"|", "||", "&&", ";", ">", ">>"}
 
 
 def check(command: str) -> None:
@@ -24,35 +24,47 @@ def check(command: str) -> None:
         words = shlex.split(command)
     except ValueError:
         words = []
-    cure = "write --on-event ./notify.sh, an executable file that reads $JAXDIST_EVENT"
+    hint = "write --on-event ./notify.sh, an executable file that reads $JAXDIST_EVENT"
     if not words or not shutil.which(words[0]):
-        raise Refused(f"--on-event {command!r}: expected a program and its arguments; {cure}")
-    of_shell = {"|", "||", "&&", ";", ">", ">>"}.intersection(words) or "$" in command
-    if of_shell and "-c" not in words:
-        raise Refused(f"--on-event {command!r}: no shell reads this line; {cure}")
+        raise Refused(f"--on-event {command!r}: expected a program and its arguments; {hint}")
+    has_shell_syntax = not SHELL_OPERATORS.isdisjoint(words) or "$" in command
+    if has_shell_syntax and "-c" not in words:
+        raise Refused(f"--on-event {command!r}: no shell reads this line; {hint}")
 
 
-def call(folder: Path, event: Mapping[str, Any]) -> None:
+def start_hook(folder: Path, event: Mapping[str, object]) -> None:
     """Starts the hook, if any, in the background. The launcher waits for it only before exiting.
 
     The event is passed in JAXDIST_RUN, JAXDIST_EVENT, JAXDIST_CAUSE and JAXDIST_STEP, to rule out command
     injection.
     """
-    command, name = os.environ.get(protocol.HOOK), event["event"]
-    if not command or name == "stopping" or (name == "start" and not event["restarts"]):
+    command = os.environ.get(protocol.HOOK)
+    name = event["event"]
+    if not command or name == "stopping":
         return
-    given = {"RUN": folder, "EVENT": "restart" if name == "start" else name}
-    given |= {"CAUSE": event.get("cause", ""), "STEP": event.get("step", "")}
-    variables = {f"JAXDIST_{key}": str(value).replace("\0", "") for key, value in given.items()}
-    threading.Thread(target=_run, args=(command, {**os.environ, **variables}), name="hook").start()
+    if name == "start":
+        if not event["restarts"]:
+            return
+        name = "restart"
+
+    fields = {
+        "RUN": folder,
+        "EVENT": name,
+        "CAUSE": event.get("cause", ""),
+        "STEP": event.get("step", ""),
+    }
+    variables = {f"JAXDIST_{key}": str(value).replace("\0", "") for key, value in fields.items()}
+    environment = {**os.environ, **variables}
+    threading.Thread(target=_run_hook, args=(command, environment), name="hook").start()
 
 
-def _run(command: str, environment: dict[str, str]) -> None:
-    if trouble := _trouble(shlex.split(command), environment):
-        terminal.print_line(f"jaxdist launch: the program of --on-event {trouble}", sys.stderr)
+def _run_hook(command: str, environment: dict[str, str]) -> None:
+    problem = _run_program(shlex.split(command), environment)
+    if problem:
+        terminal.print_line(f"jaxdist launch: the program of --on-event {problem}", sys.stderr)
 
 
-def _trouble(words: list[str], environment: dict[str, str]) -> str:
+def _run_program(words: list[str], environment: dict[str, str]) -> str:
     """Runs a program; returns what went wrong, if anything."""
     try:
         process = subprocess.Popen(
@@ -61,8 +73,9 @@ def _trouble(words: list[str], environment: dict[str, str]) -> str:
     except OSError as error:
         return f"did not start: {error.strerror}"
     try:
-        return f"ended with code {code}" if (code := process.wait(SECONDS)) else ""
+        code = process.wait(TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-        return f"was killed after {SECONDS:.0f} s"
+        return f"was killed after {TIMEOUT_SECONDS:.0f} s"
+    return f"ended with code {code}" if code else ""

@@ -12,19 +12,21 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from types import FrameType
 
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import goodput, heartbeats, protocol, stop_requests, watchdog
 from jaxdist.processes.supervise import children, diagnosis, gpus, hooks, liveness
-from jaxdist.processes.supervise.failures import Failures, pause_seconds
+from jaxdist.processes.supervise.diagnosis import AttemptEnd
+from jaxdist.processes.supervise.failures import Failures, backoff_seconds
 from jaxdist.storage import file_lock, manifest, paths, scratch
 from jaxdist.utils import terminal
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 # These signals stop the run at once, without saving, as a second Ctrl-C does. SIGQUIT is Ctrl-\\.
-AT_ONCE = (signal.SIGQUIT, signal.SIGALRM)
+ABORT_SIGNALS = (signal.SIGQUIT, signal.SIGALRM)
 
 
 def launch(
@@ -56,183 +58,242 @@ def launch(
             raise Refused(f"--{name} {value}: expected a positive integer; write --{name} 2")
     if max_restarts < 0:
         raise Refused(f"--max-restarts {max_restarts}: expected 0 or more; write 3")
-    gpus.share(0, processes)
-    script = children.is_script(command)
+    gpus.share(0, processes)  # This rejects an uneven split before anything starts.
+
     with (
-        _supervisor_lock(folder) as event,
-        signals_noted() as came,
-        children.servers(command, devices_per_process) as server,
+        _supervisor_lock(folder) as log_event,
+        collect_signals() as received_signals,
+        children.manage_fork_server(command, devices_per_process) as ensure_server,
     ):
-        restarts, counted = 0, Failures(max_restarts, newest_checkpoint(folder))
-        while True:
-            event("start", restarts=restarts, step=counted.step)
-            end = _attempt(server, folder, processes, restarts, came, event, script=script)
-            step = newest_checkpoint(folder)
-            stopped = came or end.stopped
-            word = "stopped" if stopped else "failed" if end.code else "done"
-            event(word, cause=end.cause, step=step, restarts=restarts)
-            over = end.code == 0 or came or not end.again
-            why = "" if over else counted.add(end, step)
-            if why and script:  # The checkpoints of a script are unknown.
-                why = f"a script is restarted at most --max-restarts {max_restarts} times"
-            if over or why:
-                # The traceback is printed last, where users look for it.
-                log(why and f"jaxdist launch: {end.cause}; given up: {why}", end.shown)
-                return end.code
-            pause = pause_seconds(counted.count)
-            restarts += 1
-            text = restart_text(restarts, None if script else step, pause)
-            log(end.shown, f"jaxdist launch: {end.cause}; {text}")
-            _pause(pause, came)
-            if came:
-                return 128 + came[0]
+        supervisor = _Supervisor(
+            folder=folder,
+            process_count=processes,
+            is_script=children.is_script(command),
+            ensure_server=ensure_server,
+            received_signals=received_signals,
+            log_event=log_event,
+        )
+        return supervisor.run(max_restarts)
 
 
-def restart_text(restarts: int, step: int | None, pause: float) -> str:
-    """Describes the next attempt; the step is None for a script, whose checkpoints are unknown.
+@dataclass
+class _Supervisor:
+    """Runs the attempts of a job on this host.
 
-    >>> restart_text(2, 50, 0.5), restart_text(1, -1, 0.0), restart_text(1, None, 0.0)
-    ('restart 2 from step 50 in 0.5 s', 'restart 1 from the beginning in 0.0 s', 'restart 1 in 0.0 s')
+    Attributes:
+      folder: the run folder.
+      process_count: the number of processes of each attempt.
+      is_script: whether they run a user's script, whose status and checkpoints are unknown.
+      ensure_server: returns the fork server, and starts a new one if that has ended.
+      received_signals: the requests to stop. A signal handler may append one between any two statements.
+      log_event: records an event for `jaxdist status` and `--on-event`.
+      restarts: the number of restarts so far.
     """
-    place = "" if step is None else f" from step {step}" if step >= 0 else " from the beginning"
-    return f"restart {restarts}{place} in {pause:.1f} s"
+
+    folder: Path
+    process_count: int
+    is_script: bool
+    ensure_server: Callable[[], children.Server]
+    received_signals: list[int]
+    log_event: Callable[..., None]
+    restarts: int = 0
+
+    def run(self, max_restarts: int) -> int:
+        """Restarts the job until it is done, is stopped or keeps failing, and returns the exit code."""
+        failures = Failures(max_restarts, find_newest_checkpoint(self.folder))
+        while True:
+            self.log_event("start", restarts=self.restarts, step=failures.step)
+            end = self._run_attempt()
+            step = find_newest_checkpoint(self.folder)
+            self._log_end(end, step)
+            if end.code == 0 or self.received_signals or not end.may_restart:
+                log(end.details)
+                return end.code
+
+            reason = failures.add(end, step)
+            if reason:
+                if self.is_script:  # The usual reason speaks of checkpoints.
+                    reason = f"a script is restarted at most --max-restarts {max_restarts} times"
+                # The traceback is printed last, where users look for it.
+                log(f"jaxdist launch: {end.cause}; given up: {reason}", end.details)
+                return end.code
+
+            self.restarts += 1
+            seconds = backoff_seconds(failures.count)
+            resume_step = None if self.is_script else step
+            announcement = describe_restart(self.restarts, resume_step, seconds)
+            log(end.details, f"jaxdist launch: {end.cause}; {announcement}")
+            self._back_off(seconds)
+            if self.received_signals:
+                return protocol.signal_exit_code(self.received_signals[0])
+
+    def _run_attempt(self) -> AttemptEnd:
+        """Starts all processes, waits for all of them or the first failure, and then kills the rest."""
+        remove_error_file(self.folder)
+        with scratch.folder() as errors_folder, children.reserve_port() as port:
+            server = self.ensure_server()
+            if not self._wait_for_import(server):
+                return diagnosis.diagnose_interrupt(
+                    self.received_signals[-1], "stopped before the first step"
+                )
+
+            processes = []
+            try:
+                for rank in range(self.process_count):
+                    variables = children.make_environment(
+                        rank, self.process_count, self.restarts, port, str(errors_folder)
+                    )
+                    variables |= gpus.share(rank, self.process_count)
+                    processes.append(children.start_child(server, variables))
+                return self._wait_for_end(processes, errors_folder)
+            finally:
+                for process in processes:
+                    process.kill()
+
+    def _wait_for_import(self, server: children.Server) -> bool:
+        """Waits until the server has imported JAX. Returns False if a signal comes first."""
+        last_message_time = time.monotonic()
+        while not children.poll_ready(server):
+            if self.received_signals:
+                return False
+            if time.monotonic() - last_message_time >= watchdog.QUIET_SECONDS:
+                last_message_time = time.monotonic()
+                log("jaxdist launch: importing JAX")
+        return True
+
+    def _wait_for_end(self, processes: Sequence[children.Child], errors_folder: Path) -> AttemptEnd:
+        pids = []
+        if not self.is_script:  # A script writes no status.
+            pids = [process.pid for process in processes]
+        detector = liveness.FreezeDetector(
+            self.folder, pids, seconds=liveness.freeze_timeout_seconds()
+        )
+
+        handled_count = 0
+        while True:
+            exit_codes = [process.poll() for process in processes]
+            if len(self.received_signals) > handled_count:
+                if handled_count or self.received_signals[0] in ABORT_SIGNALS:
+                    return diagnosis.diagnose_interrupt(
+                        self.received_signals[-1], "stopped at once"
+                    )
+                handled_count = len(self.received_signals)
+                self._forward_signal(processes, self.received_signals[-1])
+
+            if all(code == 0 for code in exit_codes):
+                return diagnosis.diagnose_clean_exit(errors_folder, self.received_signals)
+            if any(exit_codes):
+                return diagnosis.diagnose_failure(
+                    processes, exit_codes, errors_folder, self.received_signals
+                )
+            frozen = detector.poll()
+            if frozen:
+                return diagnosis.diagnose_freeze(processes[frozen.process], frozen)
+            time.sleep(POLL_SECONDS)
+
+    def _forward_signal(self, processes: Sequence[children.Child], number: int) -> None:
+        # JAX handles SIGTERM, and makes all processes stop at the same step. A loop that does not ask JAX
+        # would continue, so a script gets Ctrl-C as it is.
+        stop_signal = signal.SIGTERM
+        if self.is_script and number == signal.SIGINT:
+            stop_signal = signal.SIGINT
+        for process in processes:
+            process.send_signal(stop_signal)
+
+        name = signal.Signals(number).name
+        self.log_event("stopping", cause=name)
+        effect = "passed on to the script" if self.is_script else "saving, then stopping"
+        log(f"jaxdist launch: {name}: {effect}; repeat the signal to stop at once")
+
+    def _log_end(self, end: AttemptEnd, step: int) -> None:
+        if self.received_signals or end.stopped:
+            outcome = "stopped"
+        elif end.code:
+            outcome = "failed"
+        else:
+            outcome = "done"
+        self.log_event(outcome, cause=end.cause, step=step, restarts=self.restarts)
+
+    def _back_off(self, seconds: float) -> None:
+        """Sleeps until the time is over or a signal comes, and prints the remaining time now and then."""
+        now = time.monotonic()
+        deadline = now + seconds
+        last_message_time = now
+        while now < deadline and not self.received_signals:
+            if now - last_message_time >= watchdog.QUIET_SECONDS:
+                last_message_time = now
+                log(f"jaxdist launch: {deadline - now:.0f} s to the restart")
+            time.sleep(POLL_SECONDS)
+            now = time.monotonic()
 
 
-def _pause(seconds: float, came: list[int]) -> None:
-    """Sleeps until the time is over or a signal comes, and prints the remaining time now and then."""
-    reported = now = time.monotonic()
-    until = now + seconds
-    while (now := time.monotonic()) < until and not came:
-        if now - reported >= watchdog.QUIET_SECONDS:
-            reported = now
-            log(f"jaxdist launch: {until - now:.0f} s to the restart")
-        time.sleep(LOOK_SECONDS)
-
-
-def _attempt(
-    servers: Callable[[], children.Server],
-    folder: Path,
-    processes: int,
-    attempt: int,
-    came: list[int],
-    event: Callable[..., None],
-    *,
-    script: bool,
-) -> diagnosis.AttemptEnd:
-    """Starts all processes, waits for all of them or the first failure, then kills those that are left."""
+def remove_error_file(folder: Path) -> None:
+    """Removes error.json before an attempt, because a process never replaces that file."""
     if not paths.is_remote(folder):
         with contextlib.suppress(OSError):
             (folder / protocol.ERROR).unlink()
-    with scratch.folder() as errors, children.port() as port:
-        server = servers()
-        if not _imported(server, came):
-            return diagnosis.AttemptEnd(128 + came[-1], "stopped before the first step", False)
-        started = []
-        try:
-            for process in range(processes):
-                given = children.environment(process, processes, attempt, port, str(errors))
-                given |= gpus.share(process, processes)
-                started.append(children.start(server, given))
-            return _wait(started, folder, errors, came, event, script=script)
-        finally:
-            for child in started:
-                child.kill()
 
 
-def _imported(server: children.Server, came: list[int]) -> bool:
-    """Waits until the server has imported JAX; returns False if a signal comes first."""
-    reported = time.monotonic()
-    while not children.ready(server):
-        if came:
-            return False
-        if time.monotonic() - reported >= watchdog.QUIET_SECONDS:
-            reported = time.monotonic()
-            log("jaxdist launch: importing JAX")
-    return True
+def describe_restart(restarts: int, step: int | None, pause: float) -> str:
+    """Describes the next attempt; the step is None for a script, whose checkpoints are unknown.
+
+    >>> describe_restart(2, 50, 0.5), describe_restart(1, -1, 0.0), describe_restart(1, None, 0.0)
+    ('restart 2 from step 50 in 0.5 s', 'restart 1 from the beginning in 0.0 s', 'restart 1 in 0.0 s')
+    """
+    if step is None:
+        return f"restart {restarts} in {pause:.1f} s"
+    if step < 0:
+        return f"restart {restarts} from the beginning in {pause:.1f} s"
+    return f"restart {restarts} from step {step} in {pause:.1f} s"
 
 
-def _wait(
-    started: Sequence[children.Child],
-    folder: Path,
-    errors: Path,
-    came: list[int],
-    event: Callable[..., None],
-    *,
-    script: bool,
-) -> diagnosis.AttemptEnd:
-    passed = 0
-    # A shorter stall timeout also shortens the time after which a silent process counts as frozen.
-    stall_timeout = min(watchdog.FROZEN_SECONDS, watchdog.stall_timeout_seconds())
-    watched = [] if script else [child.pid for child in started]  # a script writes no status
-    look = liveness.watcher(folder, watched, seconds=stall_timeout)
-    while True:
-        codes = [child.poll() for child in started]
-        if len(came) > passed:
-            if passed or came[0] in AT_ONCE:
-                return diagnosis.AttemptEnd(128 + came[-1], "stopped at once", False)
-            passed = len(came)
-            # JAX handles SIGTERM, and makes all processes stop at the same step. A loop that does not ask JAX
-            # would continue, so a script gets Ctrl-C as it is.
-            interrupted = script and came[-1] == signal.SIGINT
-            for child in started:
-                child.send_signal(signal.SIGINT if interrupted else signal.SIGTERM)
-            name = signal.Signals(came[-1]).name
-            event("stopping", cause=name)
-            effect = "passed on to the script" if script else "saving, then stopping"
-            log(f"jaxdist launch: {name}: {effect}; repeat the signal to stop at once")
-        if all(code == 0 for code in codes):
-            return diagnosis.of_done(errors, came)
-        if any(codes):
-            return diagnosis.of_failed(started, codes, errors, came)
-        if frozen := look():
-            return diagnosis.of_frozen(started[frozen.process], frozen)
-        time.sleep(LOOK_SECONDS)
-
-
-def newest_checkpoint(folder: Path) -> int:
-    """The step of the newest complete checkpoint; -1: none."""
+def find_newest_checkpoint(folder: Path) -> int:
+    """The step of the newest complete checkpoint, or -1 if there is none."""
     return max(manifest.saved(folder / "checkpoints"), default=-1)
 
 
 @contextlib.contextmanager
 def _supervisor_lock(folder: Path) -> Iterator[Callable[..., None]]:
     """Locks the folder for this supervisor; yields a function that logs its events in the folder."""
-    status = heartbeats.status_folder(folder)
-    with file_lock.held(status / protocol.SUPERVISOR_LOCK, of=folder, used="has a supervisor:"):
+    status_folder = heartbeats.status_folder(folder)
+    with file_lock.held(
+        status_folder / protocol.SUPERVISOR_LOCK, of=folder, used="has a supervisor:"
+    ):
         goodput.forget(folder)
-        yield event_log(folder)
+        yield make_event_logger(folder)
 
 
-def event_log(folder: Path, **always: Any) -> Callable[..., None]:
+def make_event_logger(folder: Path, **common_fields: object) -> Callable[..., None]:
     """Returns a function that logs an event of the supervisor, by its name and fields, in the run folder."""
 
-    def event(name: str, **more: Any) -> None:
-        line = {"time": time.time(), "event": name, "pid": os.getpid(), **always, **more}
+    def log_event(name: str, **fields: object) -> None:
+        record = {"time": time.time(), "event": name, "pid": os.getpid(), **common_fields, **fields}
         file = heartbeats.status_folder(folder) / protocol.EVENTS
         with contextlib.suppress(OSError), file.open("a") as events:
-            events.write(json.dumps(line) + "\n")
-        hooks.call(folder, line)
+            events.write(json.dumps(record) + "\n")
+        hooks.start_hook(folder, record)
 
-    return event
+    return log_event
 
 
 @contextlib.contextmanager
-def signals_noted() -> Iterator[list[int]]:
+def collect_signals() -> Iterator[list[int]]:
     """Collects the signals that would end the supervisor in a list, so that it can clean up first."""
-    came: list[int] = []
-    asks = stop_requests.requests()
+    received_signals: list[int] = []
+    request_filter = stop_requests.RequestFilter()
 
-    def note(number: int, frame: Any) -> None:
-        if number in AT_ONCE or asks(number):
-            came.append(number)
+    def record_signal(number: int, frame: FrameType | None) -> None:
+        if number in ABORT_SIGNALS or request_filter.is_new_request(number):
+            received_signals.append(number)
 
-    closed_terminal = [terminal.NUMBER] if terminal.stops_run() else []
-    numbers = [*protocol.STOPS, *protocol.WARNINGS, *closed_terminal, *AT_ONCE]
-    before = {number: signal.signal(number, note) for number in numbers}
+    numbers = [*protocol.STOPS, *protocol.WARNINGS, *ABORT_SIGNALS]
+    if terminal.stops_run():
+        numbers.append(terminal.NUMBER)
+    previous_handlers = {number: signal.signal(number, record_signal) for number in numbers}
     try:
-        yield came
+        yield received_signals
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 

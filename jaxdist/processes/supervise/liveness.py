@@ -1,9 +1,9 @@
 """Detects frozen processes: stopped by a signal, or stuck in a library that holds the interpreter lock."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import psutil
 
@@ -11,7 +11,7 @@ from jaxdist import limits
 from jaxdist.processes.lifecycle import heartbeats, protocol, watchdog
 
 # Extra time until the first status of a process: importing JAX is slow on a busy host.
-BEGIN_SECONDS = 60.0
+STARTUP_SECONDS = 60.0
 
 
 class Frozen(NamedTuple):
@@ -19,7 +19,7 @@ class Frozen(NamedTuple):
 
     Attributes:
       process: number of the process.
-      phase: its last phase; empty: it never wrote a status.
+      phase: its last phase, which is empty if it never wrote a status.
       step: its last step.
       seconds: time without an update.
     """
@@ -30,14 +30,15 @@ class Frozen(NamedTuple):
     seconds: float
 
 
-def watcher(
-    folder: Path,
-    pids: Sequence[int],
-    *,
-    seconds: float = watchdog.FROZEN_SECONDS,
-    first: int = 0,
-) -> Callable[[], Frozen | None]:
-    """Returns `poll()`, which finds the first process whose status has not changed for `seconds`.
+class _Update(NamedTuple):
+    """The time in a status and that of its file, and when the detector first saw them."""
+
+    version: tuple[float, int]
+    time: float
+
+
+class FreezeDetector:
+    """Finds processes whose status has not changed for `seconds`.
 
     A thread of each process writes its status twice a second whatever the training loop does. If the disk is
     full it updates the file's time (`lifecycle/watchdog.py`). Time is measured here by a monotonic
@@ -47,47 +48,75 @@ def watcher(
       folder: the run folder.
       pids: process ids, ordered by process. A status written by another pid is ignored.
       seconds: time without an update after which a process counts as frozen.
-      first: the number of the first of these processes.
+      first_rank: the number of the first of these processes.
     """
-    begun = time.monotonic()
-    seen: dict[int, tuple[Any, float]] = {}
 
-    def look() -> Frozen | None:
-        for process, pid in enumerate(pids, first):
-            try:
-                file = heartbeats.status_folder(folder) / protocol.file_of(process)
-                status = limits.parsed_json(file.read_bytes(), file)
-                sign = status["time"], file.stat().st_mtime_ns
-            except (OSError, ValueError):
-                status, sign = dict[str, Any](pid=None), None
-            if status["pid"] != pid:
-                if time.monotonic() - begun > seconds + BEGIN_SECONDS and process not in seen:
-                    return Frozen(process, "", 0, seconds + BEGIN_SECONDS)
-                continue
-            if status["phase"] == "end":
-                continue
-            last, since = seen.get(process, (None, 0.0))
-            if last != sign:
-                seen[process] = sign, time.monotonic()
-            elif time.monotonic() - since > seconds:
-                return Frozen(process, status["phase"], status["step"], seconds)
+    def __init__(
+        self,
+        folder: Path,
+        pids: Sequence[int],
+        *,
+        seconds: float = watchdog.FROZEN_SECONDS,
+        first_rank: int = 0,
+    ) -> None:
+        self._folder = folder
+        self._pids = dict(enumerate(pids, first_rank))
+        self._seconds = seconds
+        self._start_time = time.monotonic()
+        self._last_updates: dict[int, _Update] = {}
+
+    def poll(self) -> Frozen | None:
+        """Returns the first frozen process, if there is one."""
+        for process, pid in self._pids.items():
+            frozen = self._check_status(process, pid)
+            if frozen:
+                return frozen
         return None
 
-    return look
+    def _check_status(self, process: int, pid: int) -> Frozen | None:
+        try:
+            file = heartbeats.status_folder(self._folder) / protocol.process_file_name(process)
+            status = limits.parsed_json(file.read_bytes(), file)
+            version = (status["time"], file.stat().st_mtime_ns)
+        except (OSError, ValueError):
+            return self._check_startup(process)
+        if status["pid"] != pid:
+            return self._check_startup(process)
+        if status["phase"] == "end":
+            return None
+
+        last_update = self._last_updates.get(process)
+        if last_update is None or last_update.version != version:
+            self._last_updates[process] = _Update(version, time.monotonic())
+        elif time.monotonic() - last_update.time > self._seconds:
+            return Frozen(process, status["phase"], status["step"], self._seconds)
+        return None
+
+    def _check_startup(self, process: int) -> Frozen | None:
+        """Checks a process without a status. It is frozen only if its first one is overdue."""
+        timeout = self._seconds + STARTUP_SECONDS
+        if time.monotonic() - self._start_time > timeout and process not in self._last_updates:
+            return Frozen(process, phase="", step=0, seconds=timeout)
+        return None
+
+
+def freeze_timeout_seconds() -> float:
+    """The time after which a silent process counts as frozen. A short stall timeout shortens it too."""
+    return min(watchdog.FROZEN_SECONDS, watchdog.stall_timeout_seconds())
 
 
 def is_stopped(pid: int) -> bool:
     """Whether a process of this host is stopped by a signal."""
-    return _status(pid) == psutil.STATUS_STOPPED
+    return _read_os_status(pid) == psutil.STATUS_STOPPED
 
 
 def is_running(pid: int) -> bool:
     """Whether a process with this id runs on this host; zombies do not count."""
-    return _status(pid) not in ("", psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    return _read_os_status(pid) not in ("", psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
 
 
-def _status(pid: int) -> str:
+def _read_os_status(pid: int) -> str:
     try:
         return psutil.Process(pid).status()
-    except psutil.Error:  # there is no such process
+    except psutil.Error:  # There is no such process.
         return ""

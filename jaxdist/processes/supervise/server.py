@@ -11,7 +11,7 @@ from typing import NamedTuple
 from jaxdist.errors import Refused
 
 LOOPBACK = "127.0.0.1"
-REQUEST_SECONDS = 10.0  # the time that a client has to send its request
+REQUEST_SECONDS = 10.0  # The time that a client has to send its request.
 HEADERS = {
     "Cache-Control": "no-store",
     "X-Content-Type-Options": "nosniff",
@@ -38,12 +38,15 @@ def read_address(text: str) -> tuple[str, int]:
     (('127.0.0.1', 8000), ('127.0.0.1', 8000), ('0.0.0.0', 80))
     """
     host, _, port = text.rpartition(":")
-    host = LOOPBACK if host in ("", "localhost") else host
+    if host in ("", "localhost"):
+        host = LOOPBACK
+
+    is_valid = port.isdecimal() and port.isascii()
     try:
         host = str(ipaddress.IPv4Address(host))
     except ValueError:
-        port = ""
-    if not port.isdecimal() or not port.isascii() or int(port) >= 2**16:
+        is_valid = False
+    if not is_valid or int(port) >= 2**16:
         raise Refused(
             f"--http {text}: expected an IPv4 address and a port; write --http {LOOPBACK}:8000"
         )
@@ -62,7 +65,7 @@ def make_server(
     browser. So a request has to name this server by its address or as localhost.
 
     Args:
-      address: where it listens; port 0: any free port.
+      address: where it listens. Port 0 means any free port.
       routes: what answers at each path.
       by_any_name: accept any Host header, because monitors address the server by name.
 
@@ -71,18 +74,23 @@ def make_server(
     """
 
     class Handler(BaseHTTPRequestHandler):
-        server_version, sys_version, timeout = "jaxdist", "", REQUEST_SECONDS
+        server_version = "jaxdist"
+        sys_version = ""
+        timeout = REQUEST_SECONDS
 
         def handle(self) -> None:
-            with contextlib.suppress(ConnectionError, TimeoutError):  # the client has hung up
+            with contextlib.suppress(ConnectionError, TimeoutError):  # The client has hung up.
                 super().handle()
 
         def do_GET(self) -> None:
             hosts = {"localhost", address[0], self.connection.getsockname()[0]}
             name, _, port = self.headers.get("Host", "").partition(":")
-            if not by_any_name and (name not in hosts or (port and not port.isdecimal())):
+            names_this_server = name in hosts and (not port or port.isdecimal())
+            path, _, _ = self.path.partition("?")
+
+            if not by_any_name and not names_this_server:
                 self.send_error(HTTPStatus.FORBIDDEN, "Write the address of this server")
-            elif (path := self.path.partition("?")[0]) not in routes:
+            elif path not in routes:
                 self.send_error(HTTPStatus.NOT_FOUND, f"Write {' or '.join(routes)}")
             else:
                 self.send(routes[path]())
@@ -111,7 +119,9 @@ def make_server(
         return ThreadingHTTPServer(address, Handler)
     except OSError as error:
         host, port = address
-        cure = f"{host}:{port % 60000 + 1}"
+        suggestion = f"{host}:{port % 60000 + 1}"
         if error.errno == errno.EADDRNOTAVAIL:
-            cure = f"{LOOPBACK}:{port}"
-        raise Refused(f"--http {host}:{port}: {error.strerror}; write --http {cure}") from None
+            suggestion = f"{LOOPBACK}:{port}"
+        raise Refused(
+            f"--http {host}:{port}: {error.strerror}; write --http {suggestion}"
+        ) from None

@@ -10,12 +10,13 @@ Any of these files may be truncated or malformed; invalid entries are ignored.
 
 import socket
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import goodput, heartbeats, protocol
+from jaxdist.processes.lifecycle.heartbeats import ProcessStatus
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.processes.supervise import launch, liveness
 from jaxdist.storage import file_lock, lease, manifest, metric_records, paths
@@ -23,11 +24,20 @@ from jaxdist.storage.run_files import RECORD as RECORD
 
 # Processes of a run may be a few steps or calls apart, because calls are queued. A process that lags by this
 # many is behind.
-BEHIND_STEPS, BEHIND_CALLS = 16, 3
+BEHIND_STEPS = 16
+BEHIND_CALLS = 3
 # A process writes twice a second. It counts as dead only after it has missed several writes.
 MISSED_SECONDS = 2.0
+# A process that waits this long for data, while all others are as long in a step, holds them up.
+BLOCKING_SECONDS = 2.0
 RUN_LOCK = lease.LOCK
-DEAD, RESTARTING = "dead", "waiting for the restart"
+DEAD = "dead"
+RESTARTING = "waiting for the restart"
+# After these events of the supervisor, no process trains until the next start.
+DOWN_EVENTS = ("failed", "waiting", "left_out")
+
+# A line of `protocol.EVENTS`. Its fields depend on the name of the event.
+Event = dict[str, Any]
 
 
 def read_status(folder: Path, *, now: float) -> dict[str, Any]:
@@ -47,34 +57,41 @@ def read_status(folder: Path, *, now: float) -> dict[str, Any]:
       Refused: the folder holds no status.
     """
     if paths.is_remote(folder) and not _is_on_this_host(folder):
-        return _remote_status(folder, now)
+        return _read_remote_status(folder, now)
+
     statuses = heartbeats.read(folder)
-    newest = max((status["restarts"] for status in statuses), default=0)
-    processes = [status for status in statuses if status["restarts"] == newest]
+    last_attempt = max((status["restarts"] for status in statuses), default=0)
+    processes = [status for status in statuses if status["restarts"] == last_attempt]
     # If the processes run without a supervisor, its old events do not apply to them.
-    alone = statuses and not any(status.get("supervised", True) for status in statuses)
-    events = [] if alone else supervisor(folder)
+    events = []
+    if not statuses or any(status.get("supervised", True) for status in statuses):
+        events = supervisor(folder)
     if not processes and not events:
         raise Refused(f"{folder} holds no status: expected the folder of a run; write runs/NAME")
-    last = events[-1] if events else {}
-    causes = Counter(e.get("cause", "") for e in events if e["event"] == "failed")
+
+    last_event = events[-1] if events else {}
+    event_summary = {name: last_event[name] for name in ("event", "cause") if name in last_event}
+    causes = Counter(event.get("cause", "") for event in events if event["event"] == "failed")
+    run_goodput = goodput.read_goodput(folder)
     return {
         "run_folder": str(folder),
-        "supervisor": {name: last[name] for name in ("event", "cause") if name in last} or None,
-        **_job(folder, processes, last, now),
-        "most_processes": _most_processes(events),
+        "supervisor": event_summary or None,
+        **_summarize_job(folder, processes, last_event, now),
+        "most_processes": _find_max_processes(events),
         "steps": StoredRun.observe(folder).steps,
         "last_checkpoint": last_checkpoint(folder, now),
         "restarts": sum(event["event"] == "start" for event in events[1:]),
         "failures": [{"cause": cause, "count": count} for cause, count in causes.items()],
-        "goodput": (spent := goodput.read_goodput(folder)) and spent._asdict(),
+        "goodput": run_goodput._asdict() if run_goodput else None,
     }
 
 
-def _most_processes(events: Sequence[Mapping[str, Any]]) -> int | None:
+def _find_max_processes(events: Sequence[Event]) -> int | None:
     """The most processes that an elastic job uses; None for other runs."""
-    numbers = [event["most"] for event in events if heartbeats.fits(event, {"most": int})]
-    return numbers[-1] if numbers else None
+    for event in reversed(events):
+        if heartbeats.fits(event, {"most": int}):
+            return event["most"]
+    return None
 
 
 def _is_on_this_host(folder: Path) -> bool:
@@ -83,52 +100,81 @@ def _is_on_this_host(folder: Path) -> bool:
     return lock.exists() and (not file_lock.is_free(lock) or not lease.read_lease(folder))
 
 
-def _job(
-    folder: Path, processes: Sequence[dict[str, Any]], last: Mapping[str, Any], now: float
-) -> dict[str, Any]:
+def _summarize_job(
+    folder: Path, processes: Sequence[ProcessStatus], last_event: Event, now: float
+) -> dict[str, object]:
     """The status of a job's processes, and the stragglers among them."""
     if not processes:
         return {"phase": None, "step": None, "processes": [], "stragglers": []}
-    supervisor = heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
-    free = paths.is_remote(folder) or file_lock.is_free(folder / RUN_LOCK)
-    if supervisor.exists():
-        # The run's lock may be missing: the supervisor takes its own lock first, and a rejected run removes
-        # the run's lock.
-        free = free or not (folder / RUN_LOCK).exists()
-        free = file_lock.is_free(supervisor) and free
-    dead = {s["process"]: is_dead(s, lock_is_free=free, now=now) for s in processes}
-    # Dead processes are ignored, unless all are dead: then their last step is reported.
-    alive = [status for status in processes if not dead[status["process"]]]
-    slowest = min(alive or processes, key=lambda s: (s["step"], s["phase"] in heartbeats.MEETING))
-    over = all(status["phase"] == "end" for status in alive)
-    phase = DEAD if over and any(dead.values()) else slowest["phase"]
-    if last.get("event") in ("failed", "waiting", "left_out") and not free:
-        phase, alive = RESTARTING, []
-    reasons = {
-        status["process"]: [DEAD]
-        if dead[status["process"]]
-        else straggler_reasons(status, alive, now)
-        for status in (processes if alive else [])
+
+    is_unlocked = _is_unlocked(folder)
+    dead_ranks = {
+        status["process"]
+        for status in processes
+        if is_dead(status, lock_is_free=is_unlocked, now=now)
     }
-    fields = ("process", "phase", "step", "lasted", "host", "pid")
+    live_processes = [status for status in processes if status["process"] not in dead_ranks]
+    # Dead processes are ignored, unless all are dead: then their last step is reported.
+    slowest = min(
+        live_processes or processes,
+        key=lambda status: (status["step"], status["phase"] in heartbeats.COLLECTIVE_PHASES),
+    )
+
+    is_restarting = last_event.get("event") in DOWN_EVENTS and not is_unlocked
+    if is_restarting:
+        phase = RESTARTING
+    elif dead_ranks and all(status["phase"] == "end" for status in live_processes):
+        phase = DEAD
+    else:
+        phase = slowest["phase"]
+
+    stragglers = []
+    if live_processes and not is_restarting:
+        for status in processes:
+            if status["process"] in dead_ranks:
+                reasons = [DEAD]
+            else:
+                reasons = list_straggler_reasons(status, live_processes, now)
+            if reasons:
+                stragglers.append({"process": status["process"], "reasons": reasons})
+
     return {
         "phase": phase,
         "step": slowest["step"],
         "steps_per_second": 0.0 if phase in (DEAD, RESTARTING) else slowest["steps_per_second"],
         "expected_processes": processes[0]["processes"],
-        "processes": [
-            {
-                **{name: status[name] for name in fields},
-                "dead": dead[status["process"]],
-                "silent": round(max(now - status["time"], 0.0), 1),
-            }
-            for status in processes
-        ],
-        "stragglers": [{"process": p, "reasons": words} for p, words in reasons.items() if words],
+        "processes": [_summarize_process(status, dead_ranks, now) for status in processes],
+        "stragglers": stragglers,
     }
 
 
-def is_dead(status: Mapping[str, Any], *, lock_is_free: bool, now: float) -> bool:
+def _summarize_process(
+    status: ProcessStatus, dead_ranks: set[int], now: float
+) -> dict[str, object]:
+    summary = {name: status[name] for name in ("process", "phase", "step", "lasted", "host", "pid")}
+    summary["dead"] = status["process"] in dead_ranks
+    summary["silent"] = _seconds_since(status["time"], now)
+    return summary
+
+
+def _seconds_since(timestamp: float, now: float) -> float:
+    return round(max(now - timestamp, 0.0), 1)  # The clock of another host may be ahead.
+
+
+def _is_unlocked(folder: Path) -> bool:
+    """Whether neither a process nor a supervisor holds its lock."""
+    supervisor_lock = heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
+    is_run_unlocked = paths.is_remote(folder) or file_lock.is_free(folder / RUN_LOCK)
+    if not supervisor_lock.exists():
+        return is_run_unlocked
+
+    # The run's lock may be missing: the supervisor takes its own lock first, and a rejected run removes
+    # the run's lock.
+    is_run_unlocked = is_run_unlocked or not (folder / RUN_LOCK).exists()
+    return file_lock.is_free(supervisor_lock) and is_run_unlocked
+
+
+def is_dead(status: ProcessStatus, *, lock_is_free: bool, now: float) -> bool:
     """Whether a process has ended without reporting it, as after SIGKILL.
 
     The kernel releases a lock however its owner ends. But some network mounts do not show locks to other
@@ -141,100 +187,122 @@ def is_dead(status: Mapping[str, Any], *, lock_is_free: bool, now: float) -> boo
     """
     if status["phase"] == "end":
         return False
-    silent = now - status["time"]
-    gone = status["host"] == socket.gethostname() and not liveness.is_running(status["pid"])
+    silent_seconds = now - status["time"]
+    has_exited = status["host"] == socket.gethostname() and not liveness.is_running(status["pid"])
     if lock_is_free:
-        return gone or silent > heartbeats.SILENT_SECONDS
-    return gone and silent > MISSED_SECONDS
+        return has_exited or silent_seconds > heartbeats.SILENT_SECONDS
+    return has_exited and silent_seconds > MISSED_SECONDS
 
 
-def _remote_status(folder: Path, now: float) -> dict[str, Any]:
+def _read_remote_status(folder: Path, now: float) -> dict[str, object]:
     """The status of a run in object storage, from its lock, checkpoints and metrics."""
-    lock, saved = lease.read_lease(folder), launch.newest_checkpoint(folder)
-    lines = deque(metric_records.stream_metrics(folder), maxlen=1)
-    if not lock and not lines and saved < 0:
+    lock = lease.read_lease(folder)
+    saved_step = launch.find_newest_checkpoint(folder)
+    last_records = deque(metric_records.stream_metrics(folder), maxlen=1)
+    if not lock and not last_records and saved_step < 0:
         raise Refused(f"{folder} holds no status: expected the folder of a run; write s3://B/NAME")
-    written = {
-        name: lock[name]
-        for name, kind in {"phase": str, "step": int, "time": float, "who": str}.items()
-        if heartbeats.fits(lock, {name: kind})
-    }
-    ago = round(max(now - written["time"], 0.0), 1) if "time" in written else None
+
+    holder = heartbeats.select_fields(lock, {"phase": str, "step": int, "time": float, "who": str})
+    writer = None
+    if lock:
+        writer = {"name": holder.get("who"), "seconds_ago": None}
+        if "time" in holder:
+            writer["seconds_ago"] = _seconds_since(holder["time"], now)
+
+    logged_step = last_records[-1]["step"] if last_records else 0
     return {
         "run_folder": str(folder),
-        "phase": written.get("phase"),
-        "step": max(lines[-1]["step"] if lines else 0, saved, written.get("step", 0)),
+        "phase": holder.get("phase"),
+        "step": max(logged_step, saved_step, holder.get("step", 0)),
         "steps": StoredRun.observe(folder).steps,
         "last_checkpoint": last_checkpoint(folder, now),
-        "writer": {"name": written.get("who"), "seconds_ago": ago} if lock else None,
+        "writer": writer,
     }
 
 
-def straggler_reasons(
-    status: dict[str, Any], processes: Sequence[dict[str, Any]], now: float
+def list_straggler_reasons(
+    status: ProcessStatus, processes: Sequence[ProcessStatus], now: float
 ) -> list[str]:
     """Lists what is wrong with a process: silent, behind, slow, or delaying the others.
 
     Example:
       >>> slow = {"step": 3, "time": 90.0, "phase": "data", "lasted": 8.0}
       >>> other = {"step": 30, "time": 100.0, "phase": "step", "lasted": 8.0}
-      >>> straggler_reasons(slow, [slow, other], 100.0)
+      >>> list_straggler_reasons(slow, [slow, other], 100.0)
       ['silent for 10 s', '27 steps behind', 'the others wait for it']
     """
     if status["phase"] == "end":
         return []
-    others = [other for other in processes if other is not status]
-    silent, behind = now - status["time"], max(_behind(status, other) for other in processes)
+
+    reasons = []
+    silent_seconds = now - status["time"]
+    if silent_seconds > heartbeats.SILENT_SECONDS:
+        reasons.append(f"silent for {silent_seconds:.0f} s")
+
+    lag_steps = max(_measure_lag(status, other) for other in processes)
+    if lag_steps:
+        reasons.append(f"{lag_steps} steps behind")
+
     # If all others are in a step while this process waits for data, they wait for it in a collective.
-    inside = [other["phase"] == "step" and other["lasted"] > 2 for other in others]
-    keeps = status["phase"] == "data" and status["lasted"] > 2 and bool(inside) and all(inside)
-    return [
-        *([f"silent for {silent:.0f} s"] if silent > heartbeats.SILENT_SECONDS else []),
-        *([f"{behind} steps behind"] if behind else []),
-        *(["the others wait for it"] if keeps else []),
-        *heartbeats.slow(status, others),
-    ]
+    others = [other for other in processes if other is not status]
+    if (
+        others
+        and _lingers_in(status, "data")
+        and all(_lingers_in(other, "step") for other in others)
+    ):
+        reasons.append("the others wait for it")
+    return reasons + heartbeats.list_slow_activities(status, others)
 
 
-def _behind(status: Mapping[str, Any], other: Mapping[str, Any]) -> int:
+def _lingers_in(status: ProcessStatus, phase: str) -> bool:
+    return status["phase"] == phase and status["lasted"] > BLOCKING_SECONDS
+
+
+def _measure_lag(status: ProcessStatus, other: ProcessStatus) -> int:
     """How many steps a process lags behind another; 0 if queued calls or status timing explain the gap.
 
     Two statuses may be written half a second apart, in which a fast run takes many steps.
     """
-    rate = max(x.get("steps_per_second", 0.0) for x in (status, other))
-    ahead = other["step"] - status["step"]
-    apart = min(max(other["time"] - status["time"], 0.0), 1.0) + 0.5
-    queued = max(BEHIND_STEPS, BEHIND_CALLS * max(_steps_per_call(x) for x in (status, other)))
-    return ahead if ahead >= queued + rate * apart else 0
+    rate = max(status.get("steps_per_second", 0.0), other.get("steps_per_second", 0.0))
+    skew_seconds = min(max(other["time"] - status["time"], 0.0), 1.0) + 0.5
+    steps_per_call = max(_get_steps_per_call(status), _get_steps_per_call(other))
+    queued_steps = max(BEHIND_STEPS, BEHIND_CALLS * steps_per_call)
+
+    lag_steps = other["step"] - status["step"]
+    if lag_steps < queued_steps + rate * skew_seconds:
+        return 0
+    return lag_steps
 
 
-def _steps_per_call(status: Mapping[str, Any]) -> int:
+def _get_steps_per_call(status: ProcessStatus) -> int:
     return status["steps_per_call"] if heartbeats.fits(status, {"steps_per_call": int}) else 1
 
 
-def supervisor(folder: Path) -> list[dict[str, Any]]:
+def supervisor(folder: Path) -> list[Event]:
     """The events of the latest supervisor."""
     file = heartbeats.status_folder(folder) / protocol.EVENTS
-    lines = heartbeats.text_of(file, manifest.JSON_BYTES).splitlines()
+    lines = heartbeats.read_text(file, manifest.JSON_BYTES).splitlines()
     fields = {"event": str, "pid": int}
-    written = [event for event in map(heartbeats.record, lines) if heartbeats.fits(event, fields)]
-
-    def job(event: Mapping[str, Any]) -> Any:
-        # The leader of an elastic job can change, so its events are grouped by job and not by pid.
-        return event.get("job", event["pid"])
-
-    return [
-        event if isinstance(event.get("cause", ""), str) else {**event, "cause": ""}
-        for event in written
-        if job(event) == job(written[-1])
+    events = [
+        event for event in map(heartbeats.parse_record, lines) if heartbeats.fits(event, fields)
     ]
+
+    for event in events:
+        if not isinstance(event.get("cause", ""), str):
+            event["cause"] = ""
+    return [event for event in events if _get_job_id(event) == _get_job_id(events[-1])]
+
+
+def _get_job_id(event: Event) -> str | int:
+    # The leader of an elastic job can change, so its events are grouped by job and not by pid.
+    return event.get("job", event["pid"])
 
 
 def last_checkpoint(folder: Path, now: float) -> dict[str, float] | None:
     """The `step` of the newest checkpoint, and `seconds_ago`; None if there is none."""
-    step = launch.newest_checkpoint(folder)
+    step = launch.find_newest_checkpoint(folder)
     try:
-        saved = (folder / "checkpoints" / str(step) / manifest.MANIFEST).stat().st_mtime
-    except OSError:  # there is no checkpoint, or it was deleted for a newer one in the meantime
+        save_time = (folder / "checkpoints" / str(step) / manifest.MANIFEST).stat().st_mtime
+    except OSError:  # There is no checkpoint, or it was deleted for a newer one in the meantime.
         return None
-    return {"step": step, "seconds_ago": round(max(now - saved, 0.0), 1)}
+    return {"step": step, "seconds_ago": _seconds_since(save_time, now)}

@@ -17,8 +17,9 @@ from jaxdist.processes.supervise import status
 from jaxdist.storage import atomic
 from jaxdist.type_aliases import Log
 
-LOOK_SECONDS, QUIET_SECONDS = 0.1, 10.0
-MOST_STEPS = 10_000  # a trace is held in memory until its end
+POLL_SECONDS = 0.1
+QUIET_SECONDS = 10.0
+MAX_STEPS = 10_000  # A trace is held in memory until its end.
 ANSWER_BYTES = 2**16
 
 
@@ -34,28 +35,28 @@ class Traced(NamedTuple):
     first: int
 
 
-def _file(folder: Path, process: int, kind: str) -> Path:
+def _locate_file(folder: Path, process: int, kind: str) -> Path:
     return heartbeats.status_folder(folder) / f"trace-{process}.{kind}"
 
 
 def take(folder: Path, process: int) -> int | None:
     """Takes a pending request, and returns its number of steps; None if there is none."""
-    file = _file(folder, process, "request")
+    file = _locate_file(folder, process, "request")
     if not file.exists():
         return None
-    request = heartbeats.record(heartbeats.text_of(file, ANSWER_BYTES))
+    request = heartbeats.parse_record(heartbeats.read_text(file, ANSWER_BYTES))
     with contextlib.suppress(OSError):
         file.unlink()
     return request["steps"] if heartbeats.fits(request, {"steps": int}) else None
 
 
-def answer(folder: Path, process: int, words: Mapping[str, str | int]) -> None:
+def answer(folder: Path, process: int, fields: Mapping[str, str | int]) -> None:
     """Tells the requester where the trace is, by its `folder` and `first` step, or reports an `error`."""
     with (
         contextlib.suppress(OSError),
-        atomic.replacing(_file(folder, process, "answer"), durable=False) as file,
+        atomic.replacing(_locate_file(folder, process, "answer"), durable=False) as file,
     ):
-        file.write(json.dumps({**words}).encode())
+        file.write(json.dumps({**fields}).encode())
 
 
 def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: None) -> Traced:
@@ -71,43 +72,57 @@ def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: N
       Refused: `steps` is out of range, the process does not train on this host or in this folder, it ends
         before the trace is written, or it cannot write one.
     """
-    if not 1 <= steps <= MOST_STEPS:
-        raise Refused(f"--trace {steps}: expected 1 to {MOST_STEPS} steps; write --trace 5")
-    request, reply = (_file(folder, process, kind) for kind in ("request", "answer"))
-    _check_trains(folder, process)
-    reply.unlink(missing_ok=True)
-    with atomic.replacing(request, durable=False) as file:
+    if not 1 <= steps <= MAX_STEPS:
+        raise Refused(f"--trace {steps}: expected 1 to {MAX_STEPS} steps; write --trace 5")
+
+    request_file = _locate_file(folder, process, "request")
+    answer_file = _locate_file(folder, process, "answer")
+    _check_is_training(folder, process)
+    answer_file.unlink(missing_ok=True)
+    with atomic.replacing(request_file, durable=False) as file:
         file.write(json.dumps({"steps": steps}).encode())
-    asked = reported = time.monotonic()
+
+    start_time = time.monotonic()
+    last_message_time = start_time
     try:
-        while not reply.exists():
-            time.sleep(LOOK_SECONDS)
+        while not answer_file.exists():
+            time.sleep(POLL_SECONDS)
             now = time.monotonic()
-            if now - reported >= QUIET_SECONDS:
-                reported = now
-                log(
-                    f"waiting for process {process} to trace {steps} steps ({now - asked:.0f} s) ..."
-                )
-                _check_trains(folder, process)
+            if now - last_message_time >= QUIET_SECONDS:
+                last_message_time = now
+                seconds = now - start_time
+                log(f"waiting for process {process} to trace {steps} steps ({seconds:.0f} s) ...")
+                _check_is_training(folder, process)
     finally:
-        request.unlink(missing_ok=True)
-    words = heartbeats.record(heartbeats.text_of(reply, ANSWER_BYTES))
-    reply.unlink(missing_ok=True)
-    files = Path(str(words.get("folder", ""))).rglob("*.trace.json.gz") if "folder" in words else ()
-    newest = max(files, key=lambda file: file.stat().st_mtime, default=None)
-    if newest is None or not heartbeats.fits(words, {"first": int}):
-        raise Refused(
-            f"process {process} wrote no trace: {words.get('error', 'its files are gone')}"
-        )
-    return Traced(newest, words["first"])
+        request_file.unlink(missing_ok=True)
+    return _take_answer(answer_file, process)
 
 
-def _check_trains(folder: Path, process: int) -> None:
+def _take_answer(answer_file: Path, process: int) -> Traced:
+    """Reads and removes an answer, and finds the trace that it names."""
+    fields = heartbeats.parse_record(heartbeats.read_text(answer_file, ANSWER_BYTES))
+    answer_file.unlink(missing_ok=True)
+
+    newest_trace = None
+    if "folder" in fields:
+        traces = Path(str(fields["folder"])).rglob("*.trace.json.gz")
+        newest_trace = max(traces, key=lambda file: file.stat().st_mtime, default=None)
+    if newest_trace is None or not heartbeats.fits(fields, {"first": int}):
+        reason = fields.get("error", "its files are gone")
+        raise Refused(f"process {process} wrote no trace: {reason}")
+    return Traced(newest_trace, fields["first"])
+
+
+def _check_is_training(folder: Path, process: int) -> None:
     """Raises an error unless the status visible from this host shows that the process is training."""
     processes = status.read_status(folder, now=time.time()).get("processes") or ()
-    running = [each["process"] for each in processes if not each["dead"] and each["phase"] != "end"]
-    if process not in running:
-        numbers = ", ".join(map(str, running)) or "none"
+    training_ranks = [
+        summary["process"]
+        for summary in processes
+        if not summary["dead"] and summary["phase"] != "end"
+    ]
+    if process not in training_ranks:
+        numbers = ", ".join(map(str, training_ranks)) or "none"
         raise Refused(
             f"--trace: process {process} of {folder} does not train (of those that are seen from here, "
             f"these do: {numbers}); write --process with one of them, and run this on its host if the run "

@@ -29,7 +29,7 @@ def test_every_second_from_the_first_to_the_last_has_a_cause():
         # Somebody went on the next day.
         life(9000, {"import": 2.0, "evaluate": 8.0}, 130, 130, "end"),
     ]
-    total = goodput.goodput(lives)
+    total = goodput.compute_goodput([goodput.Life(**fields, restarts=0) for fields in lives])
     assert total.seconds == 50.0
     assert {name: round(50 * share, 6) for name, share in total.shares.items()} == {
         "starting": 12.0,
@@ -80,7 +80,9 @@ def test_steps_before_a_checkpoint_that_was_damaged_are_done_again():
         life(20, {"step": 3.0}, 15, 18),
         life(23, {"step": 15.0}, 5, 20),  # from an older checkpoint than the life before
     ]
-    shares = goodput.goodput(lives).shares
+    shares = goodput.compute_goodput(
+        [goodput.Life(**fields, restarts=0) for fields in lives]
+    ).shares
     assert {name: round(38 * share, 6) for name, share in shares.items()} == {
         "training": 20.0,
         "steps done again": 18.0,

@@ -28,15 +28,15 @@ def command(tmp_path):
 
 def started(server, name, folder):
     """A process of the job, and what its config wrote."""
-    child = children.start(server, {"NAME": name})
+    child = children.start_child(server, {"NAME": name})
     file = folder / name
     runs.until(lambda: file.exists() and file.read_text())
     return child, file.read_text().split(" ", 2)
 
 
 def test_processes_are_forked_and_killed_one_by_one_or_with_their_server(tmp_path, command):
-    with children.servers(command, 1) as server:
-        runs.until(lambda: children.ready(server()))
+    with children.manage_fork_server(command, 1) as server:
+        runs.until(lambda: children.poll_ready(server()))
         (first, (parent, drawn, rest)), (second, others) = (
             started(server(), name, tmp_path) for name in ("first", "second")
         )

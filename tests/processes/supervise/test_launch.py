@@ -52,14 +52,16 @@ class Ended:
 def test_the_first_thing_that_went_wrong_is_the_cause(tmp_path, codes, errors, code, cause, again):
     for process, (time, number) in errors.items():
         write_error(tmp_path, process, time, number)
-    end = diagnosis.of_failed([Ended()] * len(codes), codes, tmp_path, [])
-    assert (end.code, end.again) == (code, again)
+    end = diagnosis.diagnose_failure([Ended()] * len(codes), codes, tmp_path, [])
+    assert (end.code, end.may_restart) == (code, again)
     assert end.cause.startswith(cause)
 
 
 def test_a_process_that_a_stop_reached_too_early_is_no_failure(tmp_path):
-    end = diagnosis.of_failed([Ended()] * 2, [-signal.SIGTERM, None], tmp_path, [signal.SIGINT])
-    assert (end.code, end.again) == (130, False)
+    end = diagnosis.diagnose_failure(
+        [Ended()] * 2, [-signal.SIGTERM, None], tmp_path, [signal.SIGINT]
+    )
+    assert (end.code, end.may_restart) == (130, False)
 
 
 @pytest.mark.parametrize(
@@ -70,43 +72,43 @@ def test_a_stopped_run_is_not_finished(tmp_path, monkeypatch, supervisor, restar
     monkeypatch.setenv(protocol.ERRORS_FOLDER, supervisor and str(tmp_path))
     monkeypatch.setenv(protocol.RESTARTER, restarter)
     assert exits.stopped(17) == code
-    end = diagnosis.of_done(tmp_path, [])
+    end = diagnosis.diagnose_clean_exit(tmp_path, [])
     assert end.stopped == bool(supervisor)
     assert end.code == 0
-    assert ("run the same command again to continue" in end.shown) == bool(supervisor)
+    assert ("run the same command again to continue" in end.details) == bool(supervisor)
     # Who sent the signal to the supervisor was told by it.
-    assert diagnosis.of_done(tmp_path, [signal.SIGTERM]).shown == ""
+    assert diagnosis.diagnose_clean_exit(tmp_path, [signal.SIGTERM]).details == ""
 
 
 def test_a_run_that_stopped_before_its_first_step_saved_none(tmp_path, monkeypatch):
     monkeypatch.setenv(protocol.ERRORS_FOLDER, str(tmp_path))
     exits.stopped(0)
-    end = diagnosis.of_done(tmp_path, [])
+    end = diagnosis.diagnose_clean_exit(tmp_path, [])
     assert end.stopped
     assert end.cause.startswith("stopped before the first step")
 
 
 def test_only_a_checkpoint_with_its_manifest_is_progress(tmp_path):
-    assert launch.newest_checkpoint(tmp_path) == -1
+    assert launch.find_newest_checkpoint(tmp_path) == -1
     for name, whole in (("7", True), ("14", False), ("21.orbax-checkpoint-tmp", True)):
         (tmp_path / "checkpoints" / name).mkdir(parents=True)
         if whole:
             (tmp_path / "checkpoints" / name / "manifest.json").touch()
-    assert launch.newest_checkpoint(tmp_path) == 7
+    assert launch.find_newest_checkpoint(tmp_path) == 7
 
 
 def test_a_port_that_is_kept_is_given_to_nobody_and_can_be_listened_on():
-    with children.port() as port:
+    with children.reserve_port() as port:
         with socket.socket() as other, pytest.raises(OSError, match="in use"):
             other.bind(("127.0.0.1", port))
-        coordinator._check_free(f"127.0.0.1:{port}")
+        coordinator._check_port_is_free(f"127.0.0.1:{port}")
         with socket.socket() as other:
             for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):  # as gRPC does
                 other.setsockopt(socket.SOL_SOCKET, option, 1)
             other.bind(("127.0.0.1", port))
             other.listen()
             with pytest.raises(ValueError, match=f"port {port} is not free"):
-                coordinator._check_free(f"127.0.0.1:{port}")
+                coordinator._check_port_is_free(f"127.0.0.1:{port}")
 
 
 def test_a_lock_whose_owner_is_gone_is_taken_over(tmp_path):

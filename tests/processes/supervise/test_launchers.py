@@ -28,7 +28,9 @@ def launcher(token, **more):
     return launchers.Launcher(**{**fields, **more})
 
 
-NEEDS_LINUX = pytest.mark.skipif(not launchers.machine(), reason="needs the boot id of Linux")
+NEEDS_LINUX = pytest.mark.skipif(
+    not launchers.identify_machine(), reason="needs the boot id of Linux"
+)
 
 
 @pytest.fixture
@@ -43,40 +45,40 @@ def folder(tmp_path):
 
 
 def test_a_launcher_of_another_host_is_alive_as_long_as_it_writes(folder, clock):
-    look = launchers.watcher(folder)
+    monitor = launchers.LauncherMonitor(folder)
     launchers.write(folder, launcher("far"))
-    assert look(0.2) == {}, "it may be long gone"
+    assert monitor.poll(0.2) == {}, "it may be long gone"
     launchers.write(folder, launcher("far", beat=1))
-    assert look(0.2) == {"far": launcher("far", beat=1)}
+    assert monitor.poll(0.2) == {"far": launcher("far", beat=1)}
     clock.sleep(0.25)
-    assert look(0.2) == {}
-    assert [*look(10.0)] == ["far"]
+    assert monitor.poll(0.2) == {}
+    assert [*monitor.poll(10.0)] == ["far"]
     launchers.write(folder, launcher("far", beat=2))
-    assert [*look(0.2)] == ["far"]
+    assert [*monitor.poll(0.2)] == ["far"]
     launchers.remove(folder, "far")
-    assert look(0.2) == {}
+    assert monitor.poll(0.2) == {}
 
 
 def test_a_launcher_that_was_paused_does_not_declare_others_lost(folder, clock):
-    look = launchers.watcher(folder)
+    monitor = launchers.LauncherMonitor(folder)
     for beat in (0, 1):
         launchers.write(folder, launcher("far", beat=beat))
-        look(1.0)
+        monitor.poll(1.0)
     clock.sleep(1.1)
-    assert [*look(1.0)] == ["far"]
+    assert [*monitor.poll(1.0)] == ["far"]
 
 
 @NEEDS_LINUX
 def test_liveness_of_a_local_launcher_comes_from_the_kernel(folder):
     process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
-    local = launchers.machine()
+    local = launchers.identify_machine()
     launchers.write(folder, launcher("second", machine=local, pid=process.pid, joined=2.0))
     launchers.write(folder, launcher("first", machine=local, pid=os.getpid(), joined=1.0))
-    look = launchers.watcher(folder)
-    assert [*look(1.0)] == ["first", "second"]
+    monitor = launchers.LauncherMonitor(folder)
+    assert [*monitor.poll(1.0)] == ["first", "second"]
     process.kill()
     process.wait()
-    assert [*look(1.0)] == ["first"]
+    assert [*monitor.poll(1.0)] == ["first"]
 
 
 @pytest.mark.parametrize("name", ["a.json", "attempt.json"])
@@ -85,9 +87,9 @@ def test_liveness_of_a_local_launcher_comes_from_the_kernel(folder):
 )
 @NEEDS_LINUX
 def test_damaged_files_are_ignored(folder, name, text):
-    launchers.write(folder, launcher("b", machine=launchers.machine(), pid=os.getpid()))
+    launchers.write(folder, launcher("b", machine=launchers.identify_machine(), pid=os.getpid()))
     (attempts.rendezvous_dir(folder) / name).write_text(text)
-    assert [*launchers.watcher(folder)(1.0)] == ["b"]
+    assert [*launchers.LauncherMonitor(folder).poll(1.0)] == ["b"]
     assert attempts.read(folder) is None
 
 
@@ -109,8 +111,8 @@ def test_a_lost_launcher_is_named_with_its_processes():
     assert not attempt_outcome.is_over(attempt, both)
     left = {"b": both["b"]}
     assert attempt_outcome.is_over(attempt, left)
-    end = attempt_outcome.lost(attempt, left, both)
-    assert (end.cause, end.again) == ("lost process 7 on a, with 2 of 3 processes", True)
+    end = attempt_outcome.diagnose_host_loss(attempt, left, both)
+    assert (end.cause, end.may_restart) == ("lost process 7 on a, with 2 of 3 processes", True)
 
 
 def test_an_attempt_ends_with_its_first_failure_or_its_last_process():
@@ -122,7 +124,7 @@ def test_an_attempt_ends_with_its_first_failure_or_its_last_process():
             "b": launcher("b", attempt=("job", of), codes=codes[2:]),
         }
 
-    assert attempt_outcome.codes(attempt, reported(0, None)) == [0, None, None]
+    assert attempt_outcome.collect_exit_codes(attempt, reported(0, None)) == [0, None, None]
     assert not attempt_outcome.is_over(attempt, reported(0, None, 0))
     assert attempt_outcome.is_over(attempt, reported(0, 0, 0))
     assert attempt_outcome.is_over(attempt, reported(None, None, -9))
@@ -131,11 +133,11 @@ def test_an_attempt_ends_with_its_first_failure_or_its_last_process():
 
 def test_the_workers_decide_on_the_number_of_processes():
     chosen = host_pool.HostPool(2, 8, world_sizes.Layout(12, 1, 1))
-    assert chosen.largest({"a": 4, "b": 3}) == 6
-    assert chosen.largest({"a": 1}) == 0
-    assert chosen.misfit() == ""
-    assert "write --min 1" in host_pool.HostPool(2, 4, world_sizes.Layout(7, 1, 1)).misfit()
-    assert host_pool.HostPool(2, 7, world_sizes.Layout(7, 1, 1)).misfit() == ""
+    assert chosen.choose_size({"a": 4, "b": 3}) == 6
+    assert chosen.choose_size({"a": 1}) == 0
+    assert chosen.explain_misfit() == ""
+    assert "write --min 1" in host_pool.HostPool(2, 4, world_sizes.Layout(7, 1, 1)).explain_misfit()
+    assert host_pool.HostPool(2, 7, world_sizes.Layout(7, 1, 1)).explain_misfit() == ""
 
 
 def test_processes_are_left_out_only_if_enough_others_are_left():
@@ -144,9 +146,9 @@ def test_processes_are_left_out_only_if_enough_others_are_left():
         [launcher("a", processes=2), launcher("b", processes=1)],
     )
     assert chosen.pause(both[0], 1, [both[1]])
-    assert chosen.of(both) == {"a": 1, "b": 1}
+    assert chosen.collect_offers(both) == {"a": 1, "b": 1}
     assert not chosen.pause(both[0], 1, [both[1]])
-    assert chosen.of([both[0]._replace(leaving=True), both[1]]) == {"b": 1}
+    assert chosen.collect_offers([both[0]._replace(leaving=True), both[1]]) == {"b": 1}
 
 
 @pytest.mark.parametrize(

@@ -22,36 +22,36 @@ def write(folder, process, **more):
 
 
 def test_only_a_living_process_that_is_silent_is_frozen(tmp_path, clock):
-    look = liveness.watcher(tmp_path, [10, 11, 12, 13], seconds=0.2)
-    assert look() is None
+    detector = liveness.FreezeDetector(tmp_path, [10, 11, 12, 13], seconds=0.2)
+    assert detector.poll() is None
     for process in range(4):
         write(tmp_path, process)
     write(tmp_path, 1, phase="end")
     write(tmp_path, 2, pid=99)  # what an earlier life left
-    assert look() is None
+    assert detector.poll() is None
     clock.sleep(0.3)
     write(tmp_path, 0)
-    assert look() == liveness.Frozen(3, "step", 7, 0.2)
+    assert detector.poll() == liveness.Frozen(3, "step", 7, 0.2)
     write(tmp_path, 3)
-    assert look() is None
+    assert detector.poll() is None
 
 
 def test_a_clock_that_jumps_is_not_taken_for_a_hang(tmp_path, clock):
-    look = liveness.watcher(tmp_path, [10], seconds=0.2)
+    detector = liveness.FreezeDetector(tmp_path, [10], seconds=0.2)
     for instant in (1e9, 2e9, 5.0):  # forward and back
         write(tmp_path, 0, time=instant)
-        assert look() is None
+        assert detector.poll() is None
         clock.sleep(0.15)
-    assert look() is None
+    assert detector.poll() is None
     clock.sleep(0.1)
-    assert look() is not None
+    assert detector.poll() is not None
 
 
 def test_a_process_that_can_only_touch_its_status_is_alive(tmp_path, clock):
-    look = liveness.watcher(tmp_path, [10], seconds=0.2)
+    detector = liveness.FreezeDetector(tmp_path, [10], seconds=0.2)
     write(tmp_path, 0)
     for _ in range(3):
-        assert look() is None
+        assert detector.poll() is None
         clock.sleep(0.15)
         os.utime(tmp_path / "status" / "0.json", (clock.time(), clock.time()))
-    assert look() is None
+    assert detector.poll() is None

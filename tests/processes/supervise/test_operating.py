@@ -43,20 +43,22 @@ def test_a_job_is_known_by_its_options_config_and_versions_however_they_are_writ
         (tmp_path / name).write_bytes(text.encode())
 
     def of(name, *words):
-        return identity.of(["train", *words, str(tmp_path / name)], str(tmp_path / name))
+        return identity.compute_identity(
+            ["train", *words, str(tmp_path / name)], str(tmp_path / name)
+        )
 
     job = of("a.py", "--learning-rate", "0.1", "--sparse", "--workdir", "run")
-    assert not identity.differences(
+    assert not identity.describe_differences(
         of("b.py", "--workdir=/mnt/run", "--sparse", "--learning_rate=0.1"), job
     )
     assert (
-        identity.differences(of("a.py", "--learning-rate", "0.1"), job)
+        identity.describe_differences(of("a.py", "--learning-rate", "0.1"), job)
         == "--sparse is given there and not given here"
     )
-    assert "of the config" in identity.differences(
+    assert "of the config" in identity.describe_differences(
         of("c.py", "--learning-rate", "0.1", "--sparse"), job
     )
-    assert identity.differences(json.dumps({**json.loads(job), "jax": "9"}), job).endswith(
+    assert identity.describe_differences(json.dumps({**json.loads(job), "jax": "9"}), job).endswith(
         "there and 9 here"
     )
 
@@ -65,12 +67,12 @@ def test_a_later_job_leaves_a_bad_host_out_unless_it_needs_it(tmp_path):
     (tmp_path / "status").mkdir()
     first, bad, good = HostPool(1, 2), launcher("a", "north"), launcher("b", "south")
     assert first.pause(bad, 1, [good])
-    first.note(tmp_path, bad)
+    first.record_pause(tmp_path, bad)
     later, again = HostPool(1, 2), [launcher("c", "north"), launcher("d", "south")]
-    (line,) = later.inherit(tmp_path, again)
+    (line,) = later.inherit_pauses(tmp_path, again)
     assert "of c failed before, and for 10 minutes" in line
-    assert later.of(again) == {"c": 0, "d": 1}
-    assert later.of(again[:1]) == {"c": 1}
+    assert later.collect_offers(again) == {"c": 0, "d": 1}
+    assert later.collect_offers(again[:1]) == {"c": 1}
 
 
 def test_a_launcher_ends_if_the_disk_is_too_full_to_record_a_process_exit(tmp_path, monkeypatch):
@@ -114,8 +116,8 @@ def test_a_hook_that_could_not_run_is_rejected_before_the_start(hook, cause, cap
 )
 def test_a_hook_that_fails_or_hangs_is_named(hook, trouble, monkeypatch, capsys, tmp_path):
     monkeypatch.setenv("JAXDIST_ON_EVENT", hook)
-    monkeypatch.setattr(hooks, "SECONDS", 0.2 if "sleep" in hook else 30)
-    hooks.call(tmp_path, {"event": "failed"})
+    monkeypatch.setattr(hooks, "TIMEOUT_SECONDS", 0.2 if "sleep" in hook else 30)
+    hooks.start_hook(tmp_path, {"event": "failed"})
     for thread in threading.enumerate():
         if thread.name == "hook":
             thread.join()

@@ -22,7 +22,7 @@ class Attempt(NamedTuple):
       number: number of restarts so far.
       ranks: by launcher, its first process and its number of processes.
       address: HOST:PORT of process 0.
-      step: the newest checkpoint at the start; -1: none.
+      step: the newest checkpoint at the start, or -1 if there is none.
       stop: why all processes are to save and stop; empty while they train.
       code: the exit code of the job, once it is over.
       cause: how the job has ended.
@@ -67,16 +67,22 @@ def publish(folder: Path, attempt: Attempt) -> Attempt:
 
 def read(folder: Path) -> Attempt | None:
     """The last attempt that was published; None if there is none, or its file is damaged."""
-    text = heartbeats.text_of(rendezvous_dir(folder) / protocol.ATTEMPT, manifest.JSON_BYTES)
-    values = heartbeats.record(text)
+    text = heartbeats.read_text(rendezvous_dir(folder) / protocol.ATTEMPT, manifest.JSON_BYTES)
+    record = heartbeats.parse_record(text)
     fields = {"job": str, "number": int, "address": str, "stop": str, "cause": str}
-    ranks, step, code = (values.get(name) for name in ("ranks", "step", "code"))
-    if not (heartbeats.fits(values, fields) and isinstance(ranks, dict) and isinstance(step, int)):
+    if not heartbeats.fits(record, fields):
         return None
-    if not isinstance(code, int | None) or not all(map(_is_range, ranks.values())):
+
+    step = record.get("step")
+    code = record.get("code")
+    if not isinstance(step, int) or not isinstance(code, int | None):
         return None
-    shares = {name: (first, count) for name, (first, count) in ranks.items()}
-    return Attempt(**{name: values[name] for name in fields}, ranks=shares, step=step, code=code)
+    ranks = record.get("ranks")
+    if not isinstance(ranks, dict) or not all(map(_is_range, ranks.values())):
+        return None
+
+    ranks = {token: (first_rank, count) for token, (first_rank, count) in ranks.items()}
+    return Attempt(**heartbeats.select_fields(record, fields), ranks=ranks, step=step, code=code)
 
 
 def _is_range(value: object) -> bool:
@@ -88,8 +94,8 @@ def errors_folder(folder: Path, number: int) -> Path:
     return rendezvous_dir(folder) / f"errors.{number}"
 
 
-def new_errors_folder(folder: Path, number: int) -> None:
+def make_errors_folder(folder: Path, number: int) -> None:
     """Makes the folder for the errors of an attempt, and removes those of earlier ones."""
-    for old in rendezvous_dir(folder).glob("errors.*"):
-        shutil.rmtree(old, ignore_errors=True)
+    for old_folder in rendezvous_dir(folder).glob("errors.*"):
+        shutil.rmtree(old_folder, ignore_errors=True)
     errors_folder(folder, number).mkdir(exist_ok=True)

@@ -9,7 +9,7 @@ import contextlib
 import secrets
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from jaxdist.errors import Refused
@@ -23,8 +23,8 @@ from jaxdist.processes.supervise.elastic.world_sizes import SizeLimits
 from jaxdist.processes.supervise.failures import Failures
 from jaxdist.storage import file_lock
 
-LOOK_SECONDS = 0.25
-USED = "has a supervisor:"
+POLL_SECONDS = 0.25
+LOCKED_MESSAGE = "has a supervisor:"
 
 
 def run(
@@ -55,129 +55,160 @@ def run(
     """
     if max_restarts < 0:
         raise Refused(f"--max-restarts {max_restarts}: expected 0 or more; write 3")
-    options, trains = size.options(), identity.of(command, config)
-    _check_leader(folder, options, trains)
+
+    options = size.options()
+    job_identity = identity.compute_identity(command, config)
+    _check_leader(folder, options, job_identity)
     with (
-        launch.signals_noted() as came,
-        children.servers(command, size.devices) as servers,
-        member.registered(
+        launch.collect_signals() as received_signals,
+        children.manage_fork_server(command, size.devices) as ensure_server,
+        member.register_launcher(
             folder,
-            servers,
-            came,
+            ensure_server,
+            received_signals,
             processes=size.offered,
             address=address or socket.gethostname(),
             options=options,
-            at_once=launch.AT_ONCE,
-            identity=trains,
-        ) as mine,
+            abort_signals=launch.ABORT_SIGNALS,
+            identity=job_identity,
+        ) as local_member,
     ):
         try:
-            return _take_part(mine, size, max_restarts)
+            return _follow_or_lead(local_member, size, max_restarts)
         except member.StoppedAtOnce:
-            return 128 + came[-1]
+            return protocol.signal_exit_code(received_signals[-1])
 
 
-def _take_part(mine: member.Member, size: SizeLimits, max_restarts: int) -> int:
+def _follow_or_lead(local_member: member.Member, size: SizeLimits, max_restarts: int) -> int:
     """Follows the leader, and leads if there is none; returns the exit code."""
-    looked, led = 0.0, False
+    monitor = launchers.LauncherMonitor(local_member.folder)
     attempt: Attempt | None = None
-    look = launchers.watcher(mine.folder)
+    has_leader = False
+    last_poll_time = 0.0
     while True:
-        if time.monotonic() - looked > LOOK_SECONDS:
-            looked = time.monotonic()
+        if time.monotonic() - last_poll_time > POLL_SECONDS:
+            last_poll_time = time.monotonic()
             # Polling also tells this launcher which others are alive, in case it becomes the leader.
-            living = look(launchers.ANSWER_SECONDS)
-            led = not _is_free(_lock(mine.folder))
-            # This launcher has not joined the job yet. The leader may just have exited, so check the other
-            # members too.
-            if not mine.record.attempt[0]:
-                given = mine.record.options, mine.record.identity
-                _check_leader(mine.folder, *given)
-                for other in (x for x in living.values() if x.attempt[0] and not x.leaving):
-                    _check_alike(mine.folder, other, *given)
+            live_launchers = monitor.poll(launchers.ANSWER_SECONDS)
+            has_leader = not _is_free(_locate_leader_lock(local_member.folder))
+            if not local_member.record.job:
+                _check_may_join(local_member, live_launchers.values())
             # A launcher that still imports JAX leaves the lead to those that are ready.
-            if not led and mine.record.processes:
-                if (code := _lead(mine, size, max_restarts, look)) is not None:
-                    return code
-                led = True
-        if led:
-            attempt = attempts.read(mine.folder) or attempt
-            if attempt and attempt.code is not None and attempt.job != mine.record.attempt[0]:
+            if not has_leader and local_member.record.processes:
+                exit_code = _try_to_lead(local_member, size, max_restarts, monitor)
+                if exit_code is not None:
+                    return exit_code
+                has_leader = True
+
+        if has_leader:
+            attempt = attempts.read(local_member.folder) or attempt
+            if attempt and attempt.code is not None and attempt.job != local_member.record.job:
                 attempt = None  # This is the end of an earlier job.
-        mine.follow(attempt)
+        local_member.follow(attempt)
+
         if attempt and attempt.code is not None:
             launch.log(f"jaxdist launch: the job is over: {attempt.cause}")
             return attempt.code
-        if mine.came and attempt is None:
-            return 128 + mine.came[0]  # stopped before the first step
-        if mine.came and attempt and mine.record.token not in attempt.ranks:
+        if local_member.received_signals and attempt is None:
+            # It was stopped before the first step.
+            return protocol.signal_exit_code(local_member.received_signals[0])
+        if (
+            local_member.received_signals
+            and attempt
+            and local_member.record.token not in attempt.ranks
+        ):
             launch.log("jaxdist launch: stopped; the other launchers continue without this one")
             return protocol.RESTART if exits.restarted() else 0
 
 
-def _lead(
-    mine: member.Member,
+def _try_to_lead(
+    local_member: member.Member,
     size: SizeLimits,
     max_restarts: int,
-    look: Callable[[float], dict[str, launchers.Launcher]],
+    monitor: launchers.LauncherMonitor,
 ) -> int | None:
     """Leads the job until it is over or this launcher leaves; returns the exit code.
 
     The result is None if another launcher leads.
     """
-    folder = mine.folder
+    folder = local_member.folder
     with contextlib.ExitStack() as stack:
         try:
-            lock = file_lock.held(_lock(folder), of=folder, used=USED)
-            check = stack.enter_context(lock)
+            lock = file_lock.held(_locate_leader_lock(folder), of=folder, used=LOCKED_MESSAGE)
+            assert_lock_held = stack.enter_context(lock)
         except Refused:
-            _check_leader(folder, mine.record.options, mine.record.identity)
+            _check_leader(folder, local_member.record.options, local_member.record.identity)
             return None
+
         attempt = attempts.read(folder)
-        if attempt is None or attempt.job != mine.record.attempt[0]:
+        if attempt is None or attempt.job != local_member.record.job:
             goodput.forget(folder)
-            attempt = Attempt(secrets.token_hex(4), 0, {}, step=launch.newest_checkpoint(folder))
+            attempt = Attempt(
+                job=secrets.token_hex(4),
+                number=0,
+                ranks={},
+                step=launch.find_newest_checkpoint(folder),
+            )
             attempts.publish(folder, attempt)
-        event = launch.event_log(folder, job=attempt.job)
+
+        log_event = launch.make_event_logger(folder, job=attempt.job)
         leader = Leader(
-            mine,
-            HostPool(size.least, size.most),
-            check,
-            event,
-            Failures(max_restarts, attempt.step),
-            look,
+            member=local_member,
+            pool=HostPool(size.min_processes, size.max_processes),
+            assert_lock_held=assert_lock_held,
+            log_event=log_event,
+            failures=Failures(max_restarts, attempt.step),
+            monitor=monitor,
         )
         try:
-            last = leader.lead(attempt)
+            last_attempt = leader.lead(attempt)
         except member.StoppedAtOnce:
-            event("stopped", cause="stopped at once")
+            log_event("stopped", cause="stopped at once")
             raise
-        return leader.code if last.code is None else last.code
+
+        if last_attempt.code is None:  # The job continues without this launcher.
+            return leader.exit_code
+        return last_attempt.code
 
 
-def _check_leader(folder: Path, options: str, trains: str) -> None:
+def _check_may_join(
+    local_member: member.Member, live_launchers: Iterable[launchers.Launcher]
+) -> None:
+    """Rejects this launcher, before it joins, if the job in its folder is a different one."""
+    record = local_member.record
+    _check_leader(local_member.folder, record.options, record.identity)
+    # The leader may just have exited, so the other members are compared too.
+    for other in live_launchers:
+        if other.job and not other.leaving:
+            _check_same_job(local_member.folder, other, record.options, record.identity)
+
+
+def _check_leader(folder: Path, options: str, job_identity: str) -> None:
     """Rejects a folder whose supervisor is not one of these launchers, or has other options."""
-    lock = _lock(folder)
+    lock = _locate_leader_lock(folder)
     if _is_free(lock):
         return
     leader = launchers.read(folder, file_lock.holder(lock))
     if leader is None:
-        with file_lock.held(lock, of=folder, used=USED):
-            return  # it has ended in the meantime
-    _check_alike(folder, leader, options, trains)
+        with file_lock.held(lock, of=folder, used=LOCKED_MESSAGE):
+            return  # The supervisor has ended in the meantime.
+    _check_same_job(folder, leader, options, job_identity)
 
 
-def _check_alike(folder: Path, other: launchers.Launcher, options: str, trains: str) -> None:
+def _check_same_job(
+    folder: Path, other: launchers.Launcher, options: str, job_identity: str
+) -> None:
     if other.options != options:
         raise Refused(f"{options}: the job in {folder} has {other.options}; write these")
-    if differing := identity.differences(trains, other.identity):
+    differences = identity.describe_differences(job_identity, other.identity)
+    if differences:
         raise Refused(
-            f"the job in {folder} is a different one, and continues without this launcher: {differing}; "
+            f"the job in {folder} is a different one, and continues without this launcher: {differences}; "
             f"start it as {other.host} was started, or choose another --workdir"
         )
 
 
-def _lock(folder: Path) -> Path:
+def _locate_leader_lock(folder: Path) -> Path:
     return heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
 
 

@@ -17,7 +17,9 @@ from jaxdist.processes.supervise.elastic.launchers import Launcher
 from jaxdist.storage import manifest
 
 # Processes that keep failing are tried again after this time, which doubles with each failure.
-AGAIN_SECONDS = 600.0
+RETRY_SECONDS = 600.0
+# The fields of a line in `protocol.BAD_HOSTS`.
+PAUSE_FIELDS = {"address": str, "token": str, "processes": int, "time": float, "seconds": float}
 
 
 class Pause(NamedTuple):
@@ -26,13 +28,13 @@ class Pause(NamedTuple):
     Attributes:
       processes: how many to leave out.
       seconds: the length of the pause.
-      until: the end of this time, by the monotonic clock.
+      deadline: the end of this time, by the monotonic clock.
       is_inherited: whether an earlier leader or job paused them. If so, they are still used when needed.
     """
 
     processes: int
     seconds: float
-    until: float
+    deadline: float
     is_inherited: bool = False
 
 
@@ -41,66 +43,87 @@ class HostPool:
     """Chooses the number of processes of a job from what its launchers offer.
 
     Attributes:
-      least: the job waits for more processes while it has fewer than these.
-      most: the largest number of processes that the job uses.
+      min_processes: the job waits for more processes while it has fewer than these.
+      max_processes: the largest number of processes that the job uses.
       layout: the layout of the run's workers; None while it is unknown.
-      paused: by launcher, the processes that are not used for a while.
+      pauses: by launcher, the processes that are not used for a while.
     """
 
-    least: int
-    most: int
+    min_processes: int
+    max_processes: int
     layout: world_sizes.Layout | None = None
-    paused: dict[str, Pause] = field(default_factory=dict)
+    pauses: dict[str, Pause] = field(default_factory=dict)
 
-    def of(self, launchers: Iterable[Launcher]) -> dict[str, int]:
+    def collect_offers(self, launchers: Iterable[Launcher]) -> dict[str, int]:
         """The number of processes that can be used, by launcher."""
-        staying = [x for x in launchers if not x.leaving]
-        offers = {x.token: self._usable(x) for x in staying}
-        inherited = {token for token, pause in self.paused.items() if pause.is_inherited}
-        return (
-            offers
-            if self.largest(offers)
-            else offers | {x.token: x.processes for x in staying if x.token in inherited}
-        )
+        candidates = [launcher for launcher in launchers if not launcher.leaving]
+        offers = {launcher.token: self._count_usable(launcher) for launcher in candidates}
+        if self.choose_size(offers):
+            return offers
 
-    def note(self, folder: Path, launcher: Launcher) -> None:
+        # The job would have to wait, so processes that failed under an earlier leader get another chance.
+        for launcher in candidates:
+            pause = self.pauses.get(launcher.token)
+            if pause and pause.is_inherited:
+                offers[launcher.token] = launcher.processes
+        return offers
+
+    def record_pause(self, folder: Path, launcher: Launcher) -> None:
         """Writes the pause of a launcher into the run folder, for later leaders and jobs."""
-        pause, now = self.paused[launcher.token], time.time()
-        line = {"address": launcher.address, "token": launcher.token, "processes": pause.processes}
-        line |= {"time": now, "seconds": pause.seconds}
-        with contextlib.suppress(OSError), _bad_hosts(folder).open("a") as file:
-            file.write(json.dumps(line) + "\n")
+        pause = self.pauses[launcher.token]
+        record = {
+            "address": launcher.address,
+            "token": launcher.token,
+            "processes": pause.processes,
+            "time": time.time(),
+            "seconds": pause.seconds,
+        }
+        with contextlib.suppress(OSError), _locate_bad_hosts(folder).open("a") as file:
+            file.write(json.dumps(record) + "\n")
 
-    def inherit(self, folder: Path, launchers: Iterable[Launcher]) -> Iterator[str]:
+    def inherit_pauses(self, folder: Path, launchers: Iterable[Launcher]) -> Iterator[str]:
         """Inherits the pauses of earlier launchers on the same hosts, and yields a message for each."""
-        file, kinds = (
-            _bad_hosts(folder),
-            {"address": str, "token": str, "processes": int, "time": float, "seconds": float},
-        )
-        lines = map(heartbeats.record, heartbeats.text_of(file, manifest.JSON_BYTES).splitlines())
-        noted = [line for line in lines if heartbeats.fits(line, kinds)]
-        for launcher, line in itertools.product(launchers, reversed(noted)):
-            left = min(line["time"] + line["seconds"] - time.time(), line["seconds"])
-            is_later = line["address"] == launcher.address and launcher.joined > line["time"]
-            if (
-                left > 0
-                and launcher.token not in self.paused
-                and (is_later or line["token"] == launcher.token)
-            ):
-                self.paused[launcher.token] = Pause(
-                    line["processes"], line["seconds"], time.monotonic() + left, True
+        file = _locate_bad_hosts(folder)
+        lines = heartbeats.read_text(file, manifest.JSON_BYTES).splitlines()
+        records = [
+            record
+            for record in map(heartbeats.parse_record, lines)
+            if heartbeats.fits(record, PAUSE_FIELDS)
+        ]
+
+        for launcher, record in itertools.product(launchers, reversed(records)):
+            seconds_left = min(record["time"] + record["seconds"] - time.time(), record["seconds"])
+            if seconds_left <= 0 or launcher.token in self.pauses:
+                continue
+
+            is_successor = (
+                record["address"] == launcher.address and launcher.joined > record["time"]
+            )
+            if is_successor or record["token"] == launcher.token:
+                self.pauses[launcher.token] = Pause(
+                    processes=record["processes"],
+                    seconds=record["seconds"],
+                    deadline=time.monotonic() + seconds_left,
+                    is_inherited=True,
                 )
                 yield (
-                    f"{line['processes']} of the processes of {launcher.host} failed before, and for "
-                    f"{left / 60:.0f} minutes are used only if needed; to forget that, remove {file}"
+                    f"{record['processes']} of the processes of {launcher.host} failed before, and for "
+                    f"{seconds_left / 60:.0f} minutes are used only if needed; to forget that, remove {file}"
                 )
 
-    def largest(self, offers: dict[str, int]) -> int:
-        """The largest number of processes with which the job can run now; 0: it has to wait."""
+    def choose_size(self, offers: dict[str, int]) -> int:
+        """The largest number of processes with which the job can run now, or 0 if it has to wait."""
         offered = sum(offers.values())
-        return world_sizes.largest_fit(
-            offered, least=self.least, most=self.most, layout=self.layout
+        return world_sizes.find_largest_size(
+            offered,
+            min_processes=self.min_processes,
+            max_processes=self.max_processes,
+            layout=self.layout,
         )
+
+    def find_full_size(self) -> int:
+        """The number of processes with which the job runs if enough are offered."""
+        return self.choose_size({"": self.max_processes})
 
     def pause(self, launcher: Launcher, processes: int, others: Iterable[Launcher]) -> bool:
         """Pauses some processes of a launcher. Returns False, and pauses none, if the job needs them.
@@ -110,51 +133,72 @@ class HostPool:
           processes: how many to leave out.
           others: the other launchers.
         """
-        left = {**self.of(others), launcher.token: max(self._usable(launcher) - processes, 0)}
-        if not self.largest(left):
+        remaining_offers = self.collect_offers(others)
+        remaining_offers[launcher.token] = max(self._count_usable(launcher) - processes, 0)
+        if not self.choose_size(remaining_offers):
             return False
-        before = self.paused.get(launcher.token, Pause(0, AGAIN_SECONDS / 2, 0.0))
-        now, seconds = time.monotonic(), 2 * before.seconds
-        more = processes + (before.processes if before.until > now else 0)
-        self.paused[launcher.token] = Pause(more, seconds, now + seconds)
+
+        now = time.monotonic()
+        seconds = RETRY_SECONDS
+        previous_pause = self.pauses.get(launcher.token)
+        if previous_pause:
+            seconds = 2 * previous_pause.seconds
+            if previous_pause.deadline > now:
+                processes += previous_pause.processes
+        self.pauses[launcher.token] = Pause(processes, seconds, deadline=now + seconds)
         return True
 
-    def misfit(self) -> str:
-        """Why no number of processes from `least` to `most` fits the workers; empty if one does."""
-        if self.layout is None or self.largest({"": self.most}):
+    def explain_misfit(self) -> str:
+        """Why no allowed number of processes fits the workers; empty if one does."""
+        if self.layout is None or self.find_full_size():
             return ""
+
         # One process always fits, unless a worker needs more devices than it has.
-        fitting = [n for n in range(1, self.least) if world_sizes.fits(n, self.layout)]
-        cure = f"write --min {fitting[-1]}" if fitting else "write a larger --max"
-        workers = f"{self.layout.workers} workers cannot be laid out on {self.least}"
-        up = f" to {self.most}" if self.most > self.least else ""
-        return f"--min {self.least} --max {self.most}: {workers}{up} processes; {cure}"
+        smaller_sizes = [
+            n for n in range(1, self.min_processes) if world_sizes.fits(n, self.layout)
+        ]
+        hint = f"write --min {smaller_sizes[-1]}" if smaller_sizes else "write a larger --max"
+        sizes = str(self.min_processes)
+        if self.max_processes > self.min_processes:
+            sizes += f" to {self.max_processes}"
+        return (
+            f"--min {self.min_processes} --max {self.max_processes}: "
+            f"{self.layout.workers} workers cannot be laid out on {sizes} processes; {hint}"
+        )
 
-    def _usable(self, launcher: Launcher) -> int:
-        paused = self.paused.get(launcher.token)
-        less = paused.processes if paused and paused.until > time.monotonic() else 0
-        return max(launcher.processes - less, 0)
+    def _count_usable(self, launcher: Launcher) -> int:
+        pause = self.pauses.get(launcher.token)
+        if pause and pause.deadline > time.monotonic():
+            return max(launcher.processes - pause.processes, 0)
+        return launcher.processes
 
 
-def _bad_hosts(folder: Path) -> Path:
+def _locate_bad_hosts(folder: Path) -> Path:
     return heartbeats.status_folder(folder) / protocol.BAD_HOSTS
 
 
-def worth_restarting(folder: Path, attempt: Attempt, larger: int) -> bool:
+def worth_restarting(folder: Path, attempt: Attempt, new_processes: int) -> bool:
     """Whether to interrupt an attempt for more processes; see `world_sizes.worth_restarting`."""
-    for reported in heartbeats.read(folder):
-        seconds = reported.get("seconds")
-        if reported["process"] or reported["restarts"] != attempt.number:
+    for status in heartbeats.read(folder):
+        seconds = status.get("seconds")
+        if status["process"] or status["restarts"] != attempt.number:
             continue
         if not isinstance(seconds, dict) or "step" not in seconds:
             return False
-        starting = sum(x for phase, x in seconds.items() if goodput.is_start(phase))
-        steps, rate = StoredRun.observe(folder).steps, reported["steps_per_second"]
+
+        startup_seconds = sum(
+            value for phase, value in seconds.items() if goodput.is_startup_phase(phase)
+        )
+        steps = StoredRun.observe(folder).steps
+        rate = status["steps_per_second"]
+        remaining_seconds = None
+        if steps and rate:
+            remaining_seconds = (steps - status["step"]) / rate
         return world_sizes.worth_restarting(
-            starting=starting,
-            trained=sum(seconds.values()) - starting,
-            remaining=(steps - reported["step"]) / rate if steps and rate else None,
+            startup_seconds=startup_seconds,
+            training_seconds=sum(seconds.values()) - startup_seconds,
+            remaining_seconds=remaining_seconds,
             processes=attempt.processes,
-            larger=larger,
+            new_processes=new_processes,
         )
     return False

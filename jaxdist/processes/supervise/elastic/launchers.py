@@ -5,9 +5,8 @@ import errno
 import json
 import os
 import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.processes.supervise import liveness
@@ -17,7 +16,8 @@ from jaxdist.utils import linux
 
 # After a failure, a launcher on another host counts as lost if it is silent for `ANSWER_SECONDS`; it may join
 # again. While the processes are training, the limit is `SILENT_SECONDS`.
-ANSWER_SECONDS, SILENT_SECONDS = 2.0, 15.0
+ANSWER_SECONDS = 2.0
+SILENT_SECONDS = 15.0
 # The limit for a launcher on the same host whose process still exists: it may only be short of CPU time.
 STARVED_SECONDS = 30.0
 POLL_SECONDS = 0.5  # A longer time between two polls counts as only this much.
@@ -43,7 +43,7 @@ class Launcher(NamedTuple):
       codes: the exit codes of its processes, None for those that run.
       frozen: the fields of `diagnosis.AttemptEnd`, if one of its processes is frozen.
       beat: a counter that grows while the launcher is alive.
-      identity: what it would train, see `identity.of`.
+      identity: what it would train, see `identity.compute_identity`.
     """
 
     token: str
@@ -58,12 +58,17 @@ class Launcher(NamedTuple):
     leaving: bool
     attempt: tuple[str, int]
     codes: tuple[int | None, ...]
-    frozen: tuple[object, ...]
+    frozen: tuple[Any, ...]
     beat: int
     identity: str = ""
 
+    @property
+    def job(self) -> str:
+        """The job that it takes part in; empty until it has joined one."""
+        return self.attempt[0]
 
-KINDS = {
+
+SCALAR_FIELDS = {
     "token": str,
     "host": str,
     "machine": str,
@@ -77,7 +82,7 @@ KINDS = {
 }
 
 
-def machine() -> str:
+def identify_machine() -> str:
     """Identifies this host: two launchers with the same value see each other's processes and ports."""
     return linux.identify_namespaces("pid", "net")
 
@@ -88,14 +93,13 @@ def write(folder: Path, launcher: Launcher) -> None:
     Raises:
       NoRoom: the disk is full, and a process has ended: the job would wait forever to hear of it.
     """
-    file = _file(folder, launcher.token)
+    file = _locate_record(folder, launcher.token)
     try:
         with atomic.replacing(file, durable=False) as handle:
             handle.write(json.dumps(launcher._asdict()).encode())
     except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT) and any(
-            x is not None for x in launcher.codes
-        ):
+        is_disk_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        if is_disk_full and any(code is not None for code in launcher.codes):
             with paths.explain_os_errors(folder, "the end of a process"):
                 raise
         with contextlib.suppress(OSError):
@@ -105,69 +109,99 @@ def write(folder: Path, launcher: Launcher) -> None:
 def remove(folder: Path, token: str) -> None:
     """Removes the file of a launcher, so that all know at once that it has left."""
     with contextlib.suppress(OSError):
-        _file(folder, token).unlink()
+        _locate_record(folder, token).unlink()
 
 
 def read(folder: Path, token: str) -> Launcher | None:
     """What a launcher has written last; None if its file is missing or damaged."""
-    values = heartbeats.record(heartbeats.text_of(_file(folder, token), heartbeats.STATUS_BYTES))
-    attempt, codes, frozen = (values.get(name) for name in ("attempt", "codes", "frozen"))
-    lists = all(isinstance(value, list) for value in (attempt, codes, frozen))
-    if not lists or not heartbeats.fits(values, KINDS) or values["token"] != token:
+    record = heartbeats.parse_record(
+        heartbeats.read_text(_locate_record(folder, token), heartbeats.STATUS_BYTES)
+    )
+    if not heartbeats.fits(record, SCALAR_FIELDS) or record["token"] != token:
         return None
-    known = {name: values[name] for name in KINDS}
+    if not all(isinstance(record.get(name), list) for name in ("attempt", "codes", "frozen")):
+        return None
+
     return Launcher(
-        **known,
-        leaving=bool(values.get("leaving")),
-        attempt=tuple(values["attempt"]),
-        codes=tuple(values["codes"]),
-        frozen=tuple(values["frozen"]),
-        identity=str(values.get("identity", "")),
+        **heartbeats.select_fields(record, SCALAR_FIELDS),
+        leaving=bool(record.get("leaving")),
+        attempt=tuple(record["attempt"]),
+        codes=tuple(record["codes"]),
+        frozen=tuple(record["frozen"]),
+        identity=str(record.get("identity", "")),
     )
 
 
-def watcher(folder: Path) -> Callable[[float], dict[str, Launcher]]:
-    """Returns `poll(seconds)`, which gives the live launchers by token, in the order of their start.
+class _Heartbeat(NamedTuple):
+    """The last sign of life of a launcher.
 
-    A launcher on another host is alive if its file has changed in the last `seconds`. It counts only after
+    Attributes:
+      version: its counter, and the modification time of its file.
+      time: when this version was first seen, in seconds of observation.
+      has_changed: whether another version was seen before.
+    """
+
+    version: tuple[int, int]
+    time: float
+    has_changed: bool
+
+
+class LauncherMonitor:
+    """Finds out which launchers are alive.
+
+    A launcher on another host is alive if its file has changed recently. It counts only after
     one such change, because the file may be that of a launcher which is long gone. Clocks of different hosts
     are never compared. Time without polls does not count, as while a file server does not answer.
     """
-    mine = machine()
-    seen: dict[str, tuple[object, float, bool]] = {}
-    observed, looked = 0.0, time.monotonic()
 
-    def lives(launcher: Launcher, seconds: float) -> bool:
-        sign = launcher.beat, _written(folder, launcher.token)
-        last, since, changed = seen.get(launcher.token, (sign, observed, False))
-        if last != sign:
-            since, changed = observed, True
-        seen[launcher.token] = sign, since, changed
-        silent = observed - since
-        if silent > FORGET_SECONDS:
-            remove(folder, launcher.token)
-        if mine and launcher.machine == mine:
-            return silent < STARVED_SECONDS and liveness.is_running(launcher.pid)
-        return changed and silent < seconds
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._machine = identify_machine()
+        self._heartbeats: dict[str, _Heartbeat] = {}
+        self._observed_seconds = 0.0
+        self._last_poll_time = time.monotonic()
 
-    def look(seconds: float) -> dict[str, Launcher]:
-        nonlocal observed, looked
-        files = attempts.rendezvous_dir(folder).glob("*.json")
-        launchers = [x for file in files if (x := read(folder, file.stem)) is not None]
+    def poll(self, timeout_seconds: float) -> dict[str, Launcher]:
+        """Returns the live launchers by token, in the order of their start."""
+        files = attempts.rendezvous_dir(self._folder).glob("*.json")
+        launchers = [read(self._folder, file.stem) for file in files]
+
         now = time.monotonic()
-        observed, looked = observed + min(now - looked, POLL_SECONDS), now
-        living = [launcher for launcher in launchers if lives(launcher, seconds)]
-        return {x.token: x for x in sorted(living, key=lambda x: (x.joined, x.token))}
+        self._observed_seconds += min(now - self._last_poll_time, POLL_SECONDS)
+        self._last_poll_time = now
 
-    return look
+        live_launchers = [
+            launcher
+            for launcher in launchers
+            if launcher is not None and self._check_alive(launcher, timeout_seconds)
+        ]
+        live_launchers.sort(key=lambda launcher: (launcher.joined, launcher.token))
+        return {launcher.token: launcher for launcher in live_launchers}
+
+    def _check_alive(self, launcher: Launcher, timeout_seconds: float) -> bool:
+        version = (launcher.beat, _read_mtime_ns(self._folder, launcher.token))
+        heartbeat = self._heartbeats.get(launcher.token)
+        if heartbeat is None:
+            heartbeat = _Heartbeat(version, self._observed_seconds, has_changed=False)
+        elif heartbeat.version != version:
+            heartbeat = _Heartbeat(version, self._observed_seconds, has_changed=True)
+        self._heartbeats[launcher.token] = heartbeat
+
+        silent_seconds = self._observed_seconds - heartbeat.time
+        if silent_seconds > FORGET_SECONDS:
+            remove(self._folder, launcher.token)
+
+        if self._machine and launcher.machine == self._machine:
+            return silent_seconds < STARVED_SECONDS and liveness.is_running(launcher.pid)
+        return heartbeat.has_changed and silent_seconds < timeout_seconds
 
 
-def _file(folder: Path, token: str) -> Path:
+def _locate_record(folder: Path, token: str) -> Path:
     return attempts.rendezvous_dir(folder) / f"{token}.json"
 
 
-def _written(folder: Path, token: str) -> int:
+def _read_mtime_ns(folder: Path, token: str) -> int:
     try:
-        return _file(folder, token).stat().st_mtime_ns
+        return _locate_record(folder, token).stat().st_mtime_ns
     except OSError:
         return 0

@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from jaxdist.processes.lifecycle import protocol, watchdog
+from jaxdist.processes.lifecycle import protocol
 from jaxdist.processes.supervise import children, diagnosis, gpus, liveness
 from jaxdist.processes.supervise.elastic import attempts, launchers
 from jaxdist.storage import file_lock
 from jaxdist.utils import terminal
 
 WRITE_SECONDS = 0.25
-LEAVING = "saving, then stopping; repeat the signal to stop at once"
+LEAVING_MESSAGE = "saving, then stopping; repeat the signal to stop at once"
 # All launchers have imported JAX, so their processes connect soon, unless a network is broken.
 START_SECONDS = 60
 
@@ -33,133 +33,155 @@ class Member:
     Attributes:
       folder: the run folder.
       record: what the other launchers know of it.
-      offered: the number of processes that it can run.
-      servers: returns the fork server, and starts a new one if that has ended.
+      capacity: the number of processes that it can run.
+      ensure_server: returns the fork server, and starts a new one if that has ended.
       server: the fork server.
-      came: the signals that ask this launcher to stop.
-      at_once: the signals that stop everything immediately, without saving.
+      received_signals: the signals that ask this launcher to stop.
+      abort_signals: the signals that stop everything immediately, without saving.
       processes: its processes of this attempt.
-      first: the rank of its first process.
-      silent: returns one of its processes that is frozen, or None.
-      stopping: whether they were asked to save and stop.
-      port: reserves the port of this attempt.
-      written: when the record was written.
+      first_rank: the rank of its first process.
+      freeze_detector: watches its processes; None while it has none.
+      is_stopping: whether they were asked to save and stop.
+      port_reservation: reserves the port of this attempt.
+      last_write_time: when the record was written.
     """
 
     folder: Path
     record: launchers.Launcher
-    offered: int
-    servers: Callable[[], children.Server]
+    capacity: int
+    ensure_server: Callable[[], children.Server]
     server: children.Server
-    came: list[int]
-    at_once: tuple[int, ...]
+    received_signals: list[int]
+    abort_signals: tuple[int, ...]
     processes: list[children.Child] = field(default_factory=list)
-    first: int = 0
-    silent: Callable[[], liveness.Frozen | None] = lambda: None
-    stopping: bool = False
-    port: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
-    written: float = 0.0
+    first_rank: int = 0
+    freeze_detector: liveness.FreezeDetector | None = None
+    is_stopping: bool = False
+    port_reservation: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    last_write_time: float = 0.0
 
     def follow(self, attempt: attempts.Attempt | None) -> None:
         """Does what an attempt asks of this launcher, reports on its processes, and waits a moment.
 
         Raises:
-          StoppedAtOnce: after a second signal, or one of `at_once`.
+          StoppedAtOnce: after a second signal, or one of `abort_signals`.
         """
-        if len(self.came) > 1 or {*self.came} & {*self.at_once}:
+        is_aborted = any(number in self.abort_signals for number in self.received_signals)
+        if is_aborted or len(self.received_signals) > 1:
             raise StoppedAtOnce
-        if self.came and not self.record.leaving:
-            name = signal.Signals(self.came[0]).name
-            terminal.print_line(f"jaxdist launch: {name}: {LEAVING}", sys.stderr)
-        imported = children.ready(self.server)  # returns early if a process ends
-        if ended := self.server.process.poll() is not None:
+        if self.received_signals and not self.record.leaving:
+            name = signal.Signals(self.received_signals[0]).name
+            terminal.print_line(f"jaxdist launch: {name}: {LEAVING_MESSAGE}", sys.stderr)
+
+        # This wait returns early if a process ends.
+        is_server_ready = children.poll_ready(self.server)
+        has_server_ended = self.server.process.poll() is not None
+        if has_server_ended:
             time.sleep(children.LOOK_SECONDS)
             if not self.processes:
-                self.server = self.servers()
+                self.server = self.ensure_server()
+
         if attempt is not None:
             if attempt.key != self.record.attempt:
-                self._begin(attempt)
-            if imported and not self.processes and self.record.token in attempt.ranks:
-                self._start(attempt)
-            if attempt.stop and not self.stopping:
-                self.stopping = True
+                self._join_attempt(attempt)
+            if is_server_ready and not self.processes and self.record.token in attempt.ranks:
+                self._start_processes(attempt)
+            if attempt.stop and not self.is_stopping:
+                self.is_stopping = True
                 for child in self.processes:
                     child.send_signal(signal.SIGTERM)
-        self._write(self.offered if imported and not ended else 0)
+
+        can_fork = is_server_ready and not has_server_ended
+        self._write_record(self.capacity if can_fork else 0)
 
     def end_processes(self) -> None:
         """Kills the processes that are left."""
         for child in self.processes:
             child.kill()
-        self.processes, self.silent, self.stopping = [], lambda: None, False
+        self.processes = []
+        self.freeze_detector = None
+        self.is_stopping = False
 
-    def _begin(self, attempt: attempts.Attempt) -> None:
+    def _join_attempt(self, attempt: attempts.Attempt) -> None:
         self.end_processes()
-        self.server = self.servers()
-        self.port.close()
+        self.server = self.ensure_server()
+        self.port_reservation.close()
         # A new port each time: late processes of the last attempt must not reach the new coordinator.
-        port = self.port.enter_context(children.port(""))
+        port = self.port_reservation.enter_context(children.reserve_port(""))
         self.record = self.record._replace(attempt=attempt.key, port=port, frozen=())
 
-    def _start(self, attempt: attempts.Attempt) -> None:
-        self.first, count = attempt.ranks[self.record.token]
-        errors = str(attempts.errors_folder(self.folder, attempt.number))
+    def _start_processes(self, attempt: attempts.Attempt) -> None:
+        self.first_rank, count = attempt.ranks[self.record.token]
+        errors_folder = str(attempts.errors_folder(self.folder, attempt.number))
         seconds_to_start = os.environ.get(protocol.START_TIMEOUT, str(START_SECONDS))
-        for process in range(self.first, self.first + count):
-            given = children.environment(process, attempt.processes, attempt.number, 0, errors)
-            given[protocol.COORDINATOR_ADDRESS] = attempt.address
-            given |= gpus.share(process - self.first, count)
-            given[protocol.START_TIMEOUT] = seconds_to_start
-            self.processes.append(children.start(self.server, given))
-        seconds = min(watchdog.FROZEN_SECONDS, watchdog.stall_timeout_seconds())
-        pids = [child.pid for child in self.processes]
-        self.silent = liveness.watcher(self.folder, pids, seconds=seconds, first=self.first)
+        for rank in range(self.first_rank, self.first_rank + count):
+            variables = children.make_environment(
+                rank, attempt.processes, attempt.number, 0, errors_folder
+            )
+            variables[protocol.COORDINATOR_ADDRESS] = attempt.address
+            variables |= gpus.share(rank - self.first_rank, count)
+            variables[protocol.START_TIMEOUT] = seconds_to_start
+            self.processes.append(children.start_child(self.server, variables))
 
-    def _write(self, offered: int) -> None:
+        pids = [child.pid for child in self.processes]
+        self.freeze_detector = liveness.FreezeDetector(
+            self.folder, pids, seconds=liveness.freeze_timeout_seconds(), first_rank=self.first_rank
+        )
+
+    def _diagnose_freeze(self) -> tuple[object, ...]:
+        """Returns the fields of an `AttemptEnd` if a process is frozen, and otherwise none."""
+        if self.freeze_detector is None:
+            return ()
+        frozen = self.freeze_detector.poll()
+        if frozen is None:
+            return ()
+        child = self.processes[frozen.process - self.first_rank]
+        return tuple(diagnosis.diagnose_freeze(child, frozen))
+
+    def _write_record(self, capacity: int) -> None:
         """Writes the record when it has changed, and periodically as a heartbeat."""
-        frozen = self.record.frozen
-        if not frozen and (silent := self.silent()):
-            frozen = tuple(diagnosis.of_frozen(self.processes[silent.process - self.first], silent))
+        frozen = self.record.frozen or self._diagnose_freeze()
         record = self.record._replace(
             codes=tuple(child.poll() for child in self.processes),
             frozen=frozen,
-            leaving=bool(self.came),
-            processes=offered,
+            leaving=bool(self.received_signals),
+            processes=capacity,
         )
         now = time.monotonic()
-        if record != self.record or now - self.written > WRITE_SECONDS:
-            self.written, self.record = now, record._replace(beat=record.beat + 1)
+        if record != self.record or now - self.last_write_time > WRITE_SECONDS:
+            self.last_write_time = now
+            self.record = record._replace(beat=record.beat + 1)
             launchers.write(self.folder, self.record)
 
 
 @contextlib.contextmanager
-def registered(
+def register_launcher(
     folder: Path,
-    servers: Callable[[], children.Server],
-    came: list[int],
+    ensure_server: Callable[[], children.Server],
+    received_signals: list[int],
     *,
     processes: int,
     address: str,
     options: str,
-    at_once: tuple[int, ...],
+    abort_signals: tuple[int, ...],
     identity: str = "",
 ) -> Iterator[Member]:
     """Registers this launcher with the others. Its processes have ended when the block ends.
 
     Args:
       folder: the run folder.
-      servers: see `children.servers`.
-      came: a list to which received signals are added.
+      ensure_server: see `children.manage_fork_server`.
+      received_signals: a list to which received signals are added.
       processes: the number of processes that this launcher offers.
       address: the name or address of this host for others.
       options: the options in which all launchers must agree.
-      at_once: the signals that end everything without saving.
-      identity: see `identity.of`.
+      abort_signals: the signals that end everything without saving.
+      identity: see `identity.compute_identity`.
     """
     record = launchers.Launcher(
         token=file_lock.TOKEN,
         host=f"process {os.getpid()} on {socket.gethostname()}",
-        machine=launchers.machine(),
+        machine=launchers.identify_machine(),
         pid=os.getpid(),
         joined=time.time(),
         address=address,
@@ -174,11 +196,19 @@ def registered(
         identity=identity,
     )
     attempts.rendezvous_dir(folder).mkdir(parents=True, exist_ok=True)
-    member = Member(folder, record, processes, servers, servers(), came, at_once)
+    member = Member(
+        folder=folder,
+        record=record,
+        capacity=processes,
+        ensure_server=ensure_server,
+        server=ensure_server(),
+        received_signals=received_signals,
+        abort_signals=abort_signals,
+    )
     launchers.write(folder, record)
     try:
         yield member
     finally:
         member.end_processes()
-        member.port.close()
+        member.port_reservation.close()
         launchers.remove(folder, record.token)

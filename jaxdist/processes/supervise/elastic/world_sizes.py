@@ -14,25 +14,30 @@ class SizeLimits(NamedTuple):
     """The limits on the size of an elastic job.
 
     Attributes:
-      least: below this number of processes the job waits for other launchers.
-      most: the largest number of processes that the job uses.
+      min_processes: below this number of processes the job waits for other launchers.
+      max_processes: the largest number of processes that the job uses.
       offered: the number of processes that this launcher can run.
       devices: simulated CPU devices per process.
     """
 
-    least: int
-    most: int
+    min_processes: int
+    max_processes: int
     offered: int
     devices: int
 
     def options(self) -> str:
         """The options in which all launchers of a job must agree."""
-        devices = f" --devices-per-process {self.devices}" if self.devices > 1 else ""
-        return f"--min {self.least} --max {self.most}{devices}"
+        options = f"--min {self.min_processes} --max {self.max_processes}"
+        if self.devices > 1:
+            options += f" --devices-per-process {self.devices}"
+        return options
 
 
 def size_of(
-    least: int | None, most: int | None, processes: int | None, devices_per_process: int | None
+    min_processes: int | None,
+    max_processes: int | None,
+    processes: int | None,
+    devices_per_process: int | None,
 ) -> SizeLimits:
     """Checks the numbers of an elastic job, and completes those that were not given.
 
@@ -40,22 +45,33 @@ def size_of(
       Refused: a number is out of range, or contradicts another one.
 
     >>> size_of(2, 4, None, None)
-    SizeLimits(least=2, most=4, offered=4, devices=1)
+    SizeLimits(min_processes=2, max_processes=4, offered=4, devices=1)
     >>> size_of(1, None, 3, None)
-    SizeLimits(least=1, most=3, offered=3, devices=1)
+    SizeLimits(min_processes=1, max_processes=3, offered=3, devices=1)
     """
-    given = {"min": least, "max": most, "processes": processes}
-    given["devices-per-process"] = devices_per_process
-    for name, value in given.items():
+    options = {
+        "min": min_processes,
+        "max": max_processes,
+        "processes": processes,
+        "devices-per-process": devices_per_process,
+    }
+    for name, value in options.items():
         if value is not None and value < 1:
             raise Refused(f"--{name} {value}: expected a positive integer; write --{name} 2")
-    least = least or 1
-    most = most or processes or max(least, 2)
-    if least > most:
-        raise Refused(f"--min {least} is more than --max {most}: write --min {most}")
-    if processes and processes > most:
-        raise Refused(f"--processes {processes} is more than --max {most}: write --max {processes}")
-    return SizeLimits(least, most, processes or most, devices_per_process or 1)
+
+    min_processes = min_processes or 1
+    max_processes = max_processes or processes or max(min_processes, 2)
+    if min_processes > max_processes:
+        raise Refused(
+            f"--min {min_processes} is more than --max {max_processes}: write --min {max_processes}"
+        )
+    if processes and processes > max_processes:
+        raise Refused(
+            f"--processes {processes} is more than --max {max_processes}: write --max {processes}"
+        )
+    return SizeLimits(
+        min_processes, max_processes, processes or max_processes, devices_per_process or 1
+    )
 
 
 class Layout(NamedTuple):
@@ -82,13 +98,15 @@ def report(layout: Layout) -> None:
             Path(os.environ[protocol.ERRORS_FOLDER], protocol.LAYOUT).write_text(text)
 
 
-def reported(errors: Path) -> Layout | None:
+def read_layout(errors_folder: Path) -> Layout | None:
     """The layout that the last attempt has reported; None if it did not get that far."""
-    numbers = heartbeats.text_of(errors / protocol.LAYOUT, heartbeats.STATUS_BYTES).split()
+    numbers = heartbeats.read_text(errors_folder / protocol.LAYOUT, heartbeats.STATUS_BYTES).split()
     if len(numbers) != len(Layout._fields) or not all(map(str.isdecimal, numbers)):
         return None
     layout = Layout(*map(int, numbers))
-    return layout if all(layout[:3]) else None
+    if 0 in (layout.workers, layout.devices_per_worker, layout.devices_per_process):
+        return None
+    return layout
 
 
 def fits(processes: int, layout: Layout | None) -> bool:
@@ -106,25 +124,34 @@ def fits(processes: int, layout: Layout | None) -> bool:
     devices = processes * layout.devices_per_process
     if layout.spreads_examples and devices % layout.devices_per_worker == 0:
         return True
-    most = devices // layout.devices_per_worker
-    used = max((n for n in range(1, most + 1) if layout.workers % n == 0), default=0)
-    return used * layout.devices_per_worker > devices - layout.devices_per_process
+
+    # A group has the devices of one worker, and all groups in use hold equally many workers.
+    groups = devices // layout.devices_per_worker
+    used_groups = max((n for n in range(1, groups + 1) if layout.workers % n == 0), default=0)
+    idle_devices = devices - used_groups * layout.devices_per_worker
+    return idle_devices < layout.devices_per_process
 
 
-def largest_fit(offered: int, *, least: int, most: int, layout: Layout | None) -> int:
+def find_largest_size(
+    offered: int, *, min_processes: int, max_processes: int, layout: Layout | None
+) -> int:
     """The largest number of processes with which a job can run; 0 if it cannot run.
 
     Args:
       offered: the number of processes that all launchers offer together.
-      least: the smallest number for which the job runs.
-      most: the largest number that it uses.
+      min_processes: the smallest number for which the job runs.
+      max_processes: the largest number that it uses.
       layout: the layout of the run. None means that it is unknown, so any number may do.
 
-    >>> largest_fit(5, least=2, most=8, layout=Layout(12, 1, 1)), largest_fit(1, least=2, most=8, layout=None)
-    (4, 0)
+    >>> find_largest_size(5, min_processes=2, max_processes=8, layout=Layout(12, 1, 1))
+    4
+    >>> find_largest_size(1, min_processes=2, max_processes=8, layout=None)
+    0
     """
-    numbers = range(min(offered, most), least - 1, -1)
-    return next((n for n in numbers if fits(n, layout)), 0)
+    for size in range(min(offered, max_processes), min_processes - 1, -1):
+        if fits(size, layout):
+            return size
+    return 0
 
 
 def assign_ranks(processes: int, offers: Mapping[str, int]) -> dict[str, tuple[int, int]]:
@@ -133,16 +160,23 @@ def assign_ranks(processes: int, offers: Mapping[str, int]) -> dict[str, tuple[i
     >>> assign_ranks(3, {"a": 2, "b": 0, "c": 2, "d": 1})
     {'a': (0, 2), 'c': (2, 1)}
     """
-    ranks, first = {}, 0
+    ranks = {}
+    first_rank = 0
     for name, offered in offers.items():
-        if count := min(offered, processes - first):
-            ranks[name] = first, count
-            first += count
+        count = min(offered, processes - first_rank)
+        if count:
+            ranks[name] = first_rank, count
+            first_rank += count
     return ranks
 
 
 def worth_restarting(
-    *, starting: float, trained: float, remaining: float | None, processes: int, larger: int
+    *,
+    startup_seconds: float,
+    training_seconds: float,
+    remaining_seconds: float | None,
+    processes: int,
+    new_processes: int,
 ) -> bool:
     """Whether to interrupt a job for a larger number of processes.
 
@@ -152,16 +186,19 @@ def worth_restarting(
     whatever happens.
 
     Args:
-      starting: the seconds that the last start took.
-      trained: the seconds since the first step.
-      remaining: the seconds to the last step, at the present speed. None means unknown.
+      startup_seconds: the seconds that the last start took.
+      training_seconds: the seconds since the first step.
+      remaining_seconds: the seconds to the last step, at the present speed. None means unknown.
       processes: the present number of processes.
-      larger: the number after the interruption.
+      new_processes: the number after the interruption.
 
-    >>> [worth_restarting(starting=3, trained=t, remaining=None, processes=3, larger=4) for t in (11, 12)]
+    >>> resize = dict(startup_seconds=3, processes=3, new_processes=4)
+    >>> [worth_restarting(training_seconds=t, remaining_seconds=None, **resize) for t in (11, 12)]
     [False, True]
-    >>> worth_restarting(starting=3, trained=60, remaining=11, processes=3, larger=4)
+    >>> worth_restarting(training_seconds=60, remaining_seconds=11, **resize)
     False
     """
-    repaid = starting * larger / (larger - processes)
-    return trained >= repaid and (remaining is None or remaining > repaid)
+    break_even_seconds = startup_seconds * new_processes / (new_processes - processes)
+    if training_seconds < break_even_seconds:
+        return False
+    return remaining_seconds is None or remaining_seconds > break_even_seconds

@@ -5,8 +5,8 @@ these schedulers `jaxdist train` connects to the other processes by itself, and 
 its last checkpoint. SLURM and JobSet restart a job after every exit code except 0 and those in `FINAL`, up to
 `max_restarts` times.
 
-To add a scheduler, write a module with `USES` (the options of `JobSpec` that it takes), `text(command, job)`
-and `SUBMIT` (the command that reads this text), and add it to `SCHEDULERS`.
+To add a scheduler, write a module with `USES` (the options of `JobSpec` that it takes),
+`render_script(command, job)` and `SUBMIT` (the command that reads this script), and add it to `SCHEDULERS`.
 """
 
 import shlex
@@ -22,113 +22,150 @@ from jaxdist.processes.supervise.schedulers.job import FINAL as FINAL
 from jaxdist.processes.supervise.schedulers.job import (
     JobSpec,
     check_forms,
-    flag,
-    hosts,
+    count_hosts,
+    format_flag,
+    list_values,
     option,
-    values,
 )
 
 SCHEDULERS: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobset": gke_jobset}
 HERE = ""  # No scheduler: the job runs on this host.
-USES_HERE = ("processes", "devices_per_process", "max_restarts", "min", "max", "address")
-OF_TPUS = ("accelerator", "chips", "slices")  # a JobSet takes them only together with a topology
+LOCAL_OPTIONS = ("processes", "devices_per_process", "max_restarts", "min", "max", "address")
+# A JobSet takes these options only together with a topology.
+TPU_OPTIONS = ("accelerator", "chips", "slices")
 # Scripts are not restarted by default, because only the author knows whether a script can resume.
 OF_SCRIPTS = {"max_restarts": 0}
 
 
-def options() -> set[str]:
+def list_options() -> set[str]:
     """The names of all options that a scheduler or a launch on this host takes."""
-    return {name for names in _uses().values() for name in names}
+    return {name for names in _list_supported_options().values() for name in names}
 
 
-def _uses() -> dict[str, tuple[str, ...]]:
-    return {HERE: USES_HERE, **{name: site.USES for name, site in SCHEDULERS.items()}}
+def _list_supported_options() -> dict[str, tuple[str, ...]]:
+    return {HERE: LOCAL_OPTIONS, **{name: scheduler.USES for name, scheduler in SCHEDULERS.items()}}
 
 
-def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
+def text(scheduler: str, command: Sequence[str], user_options: Mapping[str, Any]) -> str:
     """The job script for a scheduler.
 
     Args:
-      site: a key of `SCHEDULERS`.
+      scheduler: a key of `SCHEDULERS`.
       command: `["train", CONFIG, ...]`, or a script with its program.
-      given: the options that the user has set, by the names of `JobSpec`.
+      user_options: the options that the user has set, by the names of `JobSpec`.
 
     Raises:
       Refused: an option is invalid or not used by this scheduler, or the command cannot be restarted there.
     """
-    check_used(site, given)
-    check_forms(given)
+    check_used(scheduler, user_options)
+    check_forms(user_options)
     if children.is_script(command):
-        given = {**OF_SCRIPTS, **given}
-    job = JobSpec(**{name: value for name, value in given.items() if name in JobSpec._fields})
+        user_options = {**OF_SCRIPTS, **user_options}
+
+    job = _make_job(user_options)
+    _check_job(scheduler, job, user_options)
+    return SCHEDULERS[scheduler].render_script(command, job)
+
+
+def _make_job(user_options: Mapping[str, Any]) -> JobSpec:
+    """Completes the user's options with the numbers of processes that follow from them."""
+    job = JobSpec(
+        **{name: value for name, value in user_options.items() if name in JobSpec._fields}
+    )
     if job.min or job.max:
-        if "processes" in given:
+        if "processes" in user_options:
             raise Refused(
                 f"--processes {job.processes}: with --min and --max each node runs one process; leave it out"
             )
-        size = world_sizes.size_of(given.get("min"), given.get("max"), None, None)
-        job = job._replace(min=size.least, max=size.most)
-    if job.topology and "processes" not in given:
-        job = job._replace(processes=hosts(job))
-    alone = [name for name in OF_TPUS if name in given and not job.topology]
-    if alone and "topology" in SCHEDULERS[site].USES:
+        size = world_sizes.size_of(user_options.get("min"), user_options.get("max"), None, None)
+        job = job._replace(min=size.min_processes, max=size.max_processes)
+    if job.topology and "processes" not in user_options:
+        job = job._replace(processes=count_hosts(job))
+    return job
+
+
+def _check_job(scheduler: str, job: JobSpec, user_options: Mapping[str, Any]) -> None:
+    stray_options = [name for name in TPU_OPTIONS if name in user_options and not job.topology]
+    if stray_options and "topology" in SCHEDULERS[scheduler].USES:
         raise Refused(
-            f"--{alone[0]} applies to TPU nodes only: add --topology 4x4, or leave it out"
+            f"--{stray_options[0]} applies to TPU nodes only: add --topology 4x4, or leave it out"
         )
     if job.topology and job.gpus:
         raise Refused(f"--topology {job.topology} is for TPUs: leave it out, or --gpus-per-node")
     for name in ("processes", "chips", "cpus_per_task", "slices"):
-        if given.get(name, 1) < 1:
-            raise Refused(f"{flag(name)} {given[name]}: expected a positive integer; write 2")
+        if user_options.get(name, 1) < 1:
+            raise Refused(
+                f"{format_flag(name)} {user_options[name]}: expected a positive integer; write 2"
+            )
     if job.max_restarts < 0:
         raise Refused(f"--max-restarts {job.max_restarts}: expected 0 or more; write 3")
-    return SCHEDULERS[site].text(command, job)
 
 
-def check_used(site: str, given: Iterable[str]) -> None:
+def check_used(scheduler: str, user_options: Iterable[str]) -> None:
     """Rejects options that belong to other schedulers. Options of a local launch are let through.
 
     Raises:
       Refused: names the option and the schedulers that use it.
     """
-    uses = _uses()
-    for name in given:
-        if name not in uses[site] and name not in uses[HERE]:
-            sites = [x for x in uses if name in uses[x]]
-            where = f"with --on {site}" if site else "on this host"
-            used = " or ".join(f"--on {x}" if x else "without --on" for x in sites)
-            raise Refused(f"{flag(name)} has no effect {where}: leave it out (it is for {used})")
+    supported_options = _list_supported_options()
+    for name in user_options:
+        if name not in supported_options[scheduler] and name not in supported_options[HERE]:
+            target = f"with --on {scheduler}" if scheduler else "on this host"
+            alternatives = " or ".join(
+                f"--on {other}" for other in supported_options if name in supported_options[other]
+            )
+            raise Refused(
+                f"{format_flag(name)} has no effect {target}: leave it out (it is for {alternatives})"
+            )
 
 
-def remarks(site: str, command: Sequence[str], given: Mapping[str, Any]) -> Iterator[str]:
+def remarks(
+    scheduler: str, command: Sequence[str], user_options: Mapping[str, Any]
+) -> Iterator[str]:
     """Yields warnings about a job script, and then the command that submits it."""
-    uses = _uses()[site]
-    for name in given:
-        if name not in uses:
-            fixed = ": the number of its processes is fixed" if name in ("min", "max") else ""
-            yield f"{flag(name)} has no effect with --on {site}{fixed}"
-    if "gpus_per_node" in uses and not {"gpus_per_node", "topology"} & {*given}:
+    supported_options = _list_supported_options()[scheduler]
+    for name in user_options:
+        if name not in supported_options:
+            warning = f"{format_flag(name)} has no effect with --on {scheduler}"
+            if name in ("min", "max"):
+                warning += ": the number of its processes is fixed"
+            yield warning
+
+    if (
+        "gpus_per_node" in supported_options
+        and "gpus_per_node" not in user_options
+        and "topology" not in user_options
+    ):
         yield "the job asks for no GPU: write --gpus-per-node 4, or 0 to train on CPUs"
-    if site == "slurm" and "cpus_per_task" not in given:
+    if scheduler == "slurm" and "cpus_per_task" not in user_options:
         yield "the job takes whole nodes: to use a part of each, write --cpus-per-task 8 --mem 64G"
-    if "image" in uses and "image" not in given:
+    if "image" in supported_options and "image" not in user_options:
         yield "the pods have no image: write --image with one that has jaxdist and your files"
-    script = children.is_script(command)
-    if script and "max_restarts" in uses and "max_restarts" not in given:
+
+    if not children.is_script(command):
+        yield from _list_workdir_warnings(
+            scheduler, option(command, "--workdir"), user_options.get("volume", ())
+        )
+    elif "max_restarts" in supported_options and "max_restarts" not in user_options:
         yield "the script is not restarted: if it resumes from its checkpoints, write --max-restarts 3"
-    workdir = option(command, "--workdir")
-    scheme, separator, _ = workdir.partition("://")
-    local = not separator or scheme in ("file", "local", "memory")
-    mount, is_read_only = pod_options.mount_of(workdir, given.get("volume", ()))
-    if is_read_only and not script:
+
+    arguments = ["jaxdist", "launch", "--on", scheduler, "--dry-run"]
+    for name in user_options:
+        for value in list_values(user_options[name]):
+            arguments += [format_flag(name), value]
+    arguments += ["--", *command]
+    yield f"to submit it: {shlex.join(arguments)} | {SCHEDULERS[scheduler].SUBMIT}"
+
+
+def _list_workdir_warnings(scheduler: str, workdir: str, volumes: Sequence[str]) -> Iterator[str]:
+    mount, is_read_only = pod_options.find_mount(workdir, volumes)
+    if is_read_only:
         yield f"--workdir {workdir}: the volume at {mount} is read-only: remove its :ro, or choose another"
-    if site == "gke-jobset" and local and not mount and not script:
+
+    scheme, separator, _ = workdir.partition("://")
+    is_local = not separator or scheme in ("file", "local", "memory")
+    if scheduler == "gke-jobset" and is_local and not mount:
         yield (
             f"--workdir {workdir or 'runs/CONFIG'}: pods share no disk, and lose their files when they end: "
             "mount a volume there with --volume CLAIM:/PATH, or write --workdir gs://BUCKET/run"
         )
-    options = [
-        word for name in given for text in values(given[name]) for word in (flag(name), text)
-    ]
-    again = shlex.join(["jaxdist", "launch", "--on", site, "--dry-run", *options, "--", *command])
-    yield f"to submit it: {again} | {SCHEDULERS[site].SUBMIT}"

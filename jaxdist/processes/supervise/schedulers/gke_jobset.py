@@ -13,14 +13,15 @@ from jaxdist.processes.supervise.schedulers.job import (
     JobSpec,
     check_chips,
     check_first_attempt,
-    checked_name,
-    program,
+    check_name,
+    make_host_command,
 )
 
 USES = ("name", "processes", "max_restarts", "image", "topology", "accelerator", "chips")
 USES += ("gpus_per_node", "cpus_per_task", "mem", "slices")
 USES += ("volume", "service_account", "env", "secret")
 SUBMIT = "kubectl apply -f -"
+GRACE_SECONDS = 120  # The time between SIGTERM and SIGKILL, in which a run saves.
 # The node labels of GPUs by their usual names; a100 is the one with 40 GB.
 GPU_LABELS = {
     "t4": "nvidia-tesla-t4",
@@ -45,7 +46,7 @@ DIMENSIONS = {
 FLAT_TOPOLOGIES = ("1x1", "2x2", "2x4", "4x4", "4x8", "8x8", "8x16", "16x16")
 
 
-def text(command: Sequence[str], job: JobSpec) -> str:
+def render_script(command: Sequence[str], job: JobSpec) -> str:
     """A JobSet manifest for `kubectl apply -f -`, in JSON, which is valid YAML. All pods restart together.
 
     Neither exit code 75 nor a preempted pod counts as a restart. This needs a JobSet release of September
@@ -65,9 +66,36 @@ def text(command: Sequence[str], job: JobSpec) -> str:
             f"--slices {job.slices} with --topology {job.topology}, which has one host: GKE joins only "
             "slices of several hosts; write a larger topology"
         )
-    name = checked_name(job.name)
+
+    name = check_name(job.name)
+    metadata: dict[str, object] = {"name": name}
+    if job.topology and job.processes > 1:
+        # A slice of several hosts is one node pool, and the pods of a job must not be spread over two.
+        metadata["annotations"] = {
+            "alpha.jobset.sigs.k8s.io/exclusive-topology": "cloud.google.com/gke-nodepool"
+        }
+
+    workers = {
+        "name": "workers",
+        "replicas": job.slices,
+        "template": {"spec": _make_job_spec(command, job, name)},
+    }
+    manifest = {
+        "apiVersion": "jobset.x-k8s.io/v1alpha2",
+        "kind": "JobSet",
+        "metadata": metadata,
+        "spec": {
+            "network": {"enableDNSHostnames": True, "subdomain": name},
+            "failurePolicy": _make_failure_policy(job.max_restarts),
+            "replicatedJobs": [workers],
+        },
+    }
+    return json.dumps(manifest, indent=2)
+
+
+def _make_failure_policy(max_restarts: int) -> dict[str, object]:
     # Matches the message of Kubernetes: "failed with exit code 75 matching FailJob rule at index 1".
-    goes_on = {
+    restart_rule = {
         "name": "goesOn",
         "action": "RestartJobSetAndIgnoreMaxRestarts",
         "onJobFailureReasons": ["PodFailurePolicy"],
@@ -75,31 +103,12 @@ def text(command: Sequence[str], job: JobSpec) -> str:
             f"exit code {protocol.RESTART} |has condition DisruptionTarget "
         ],
     }
-    refused = {
+    refusal_rule = {
         "name": "refused",
         "action": "FailJobSet",
         "onJobFailureReasons": ["PodFailurePolicy"],
     }
-    failures = {"maxRestarts": job.max_restarts, "rules": [goes_on, refused]}
-    workers = {
-        "name": "workers",
-        "replicas": job.slices,
-        "template": {"spec": _job(command, job, name)},
-    }
-    # A slice of several hosts is one node pool, and the pods of a job must not be spread over two.
-    exclusive = {"alpha.jobset.sigs.k8s.io/exclusive-topology": "cloud.google.com/gke-nodepool"}
-    annotations = {"annotations": exclusive} if job.topology and job.processes > 1 else {}
-    manifest = {
-        "apiVersion": "jobset.x-k8s.io/v1alpha2",
-        "kind": "JobSet",
-        "metadata": {"name": name, **annotations},
-        "spec": {
-            "network": {"enableDNSHostnames": True, "subdomain": name},
-            "failurePolicy": failures,
-            "replicatedJobs": [workers],
-        },
-    }
-    return json.dumps(manifest, indent=2)
+    return {"maxRestarts": max_restarts, "rules": [restart_rule, refusal_rule]}
 
 
 def _check_topology(job: JobSpec) -> None:
@@ -129,7 +138,7 @@ def _check_topology(job: JobSpec) -> None:
         )
 
 
-def _gpu_label(kind: str) -> str:
+def _find_gpu_label(kind: str) -> str:
     if kind.lower() not in GPU_LABELS and not kind.startswith("nvidia-"):
         raise Refused(
             f"--gpus-per-node names the GPU {kind!r}: expected a node label of GKE, such as nvidia-l4, or "
@@ -138,11 +147,11 @@ def _gpu_label(kind: str) -> str:
     return GPU_LABELS.get(kind.lower(), kind)
 
 
-def _job(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
+def _make_job_spec(command: Sequence[str], job: JobSpec, name: str) -> dict[str, object]:
     """A job with one pod per host. A pod that fails ends the job, and so the whole JobSet."""
-    # All rules fail the job. `text` restarts the JobSet after exit code 75 and after a preemption, while a
-    # rejected request is final.
-    rules: list[dict[str, Any]] = [
+    # All rules fail the job. The failure policy of the JobSet restarts it after exit code 75 and after a
+    # preemption, while a rejected request is final.
+    rules: list[dict[str, object]] = [
         {
             "action": "FailJob",
             "onExitCodes": {"containerName": "jaxdist", "operator": "In", "values": codes},
@@ -158,21 +167,21 @@ def _job(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
         "completionMode": "Indexed",
         "backoffLimit": 0,
         "podFailurePolicy": {"rules": rules},
-        "template": {"spec": _pod(command, job, name)},
+        "template": {"spec": _make_pod_spec(command, job, name)},
     }
 
 
-def _pod(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
+def _make_pod_spec(command: Sequence[str], job: JobSpec, name: str) -> dict[str, object]:
     container: dict[str, Any] = {
         "name": "jaxdist",
         "image": job.image,
-        "command": [*map(pod_options.literal, program(command))],
+        "command": [*map(pod_options.escape_dollars, make_host_command(command))],
         "ports": [{"containerPort": PORT}],
-        "resources": _resources(job),
+        "resources": _make_resources(job),
     }
     pod: dict[str, Any] = {
         "restartPolicy": "Never",
-        "terminationGracePeriodSeconds": 120,
+        "terminationGracePeriodSeconds": GRACE_SECONDS,
         "containers": [container],
     }
     if job.topology:
@@ -184,26 +193,33 @@ def _pod(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
         # NCCL sends through shared memory, of which a container has 64 MB otherwise.
         pod["volumes"] = [{"name": "shm", "emptyDir": {"medium": "Memory"}}]
         container["volumeMounts"] = [{"name": "shm", "mountPath": "/dev/shm"}]
-        if kind := job.gpus_per_node.rpartition(":")[0]:
-            pod["nodeSelector"] = {"cloud.google.com/gke-accelerator": _gpu_label(kind)}
+        kind, _, _ = job.gpus_per_node.rpartition(":")
+        if kind:
+            pod["nodeSelector"] = {"cloud.google.com/gke-accelerator": _find_gpu_label(kind)}
+
     restarter = {"name": protocol.RESTARTER, "value": "gke-jobset"}
-    container["env"] = [restarter, *_variables(job, name)]
-    pod_options.add_to(pod, job)
+    container["env"] = [restarter, *_make_cluster_variables(job, name)]
+    pod_options.add_pod_options(pod, job)
     return pod
 
 
-def _resources(job: JobSpec) -> dict[str, Any]:
+def _make_resources(job: JobSpec) -> dict[str, object]:
     """The resource requests of a pod. They are not limits, so the pod may use what its node has left."""
-    chips = {"google.com/tpu": job.chips} if job.topology else {"nvidia.com/gpu": job.gpus}
-    # SLURM's 64G is 64Gi in Kubernetes.
-    host = {"cpu": job.cpus_per_task, "memory": job.mem and f"{job.mem}i"}
-    return {
-        kind: {name: amount for name, amount in amounts.items() if amount}
-        for kind, amounts in (("limits", chips), ("requests", host))
-    }
+    limits = {}
+    if job.topology:
+        limits["google.com/tpu"] = job.chips
+    elif job.gpus:
+        limits["nvidia.com/gpu"] = job.gpus
+
+    requests = {}
+    if job.cpus_per_task:
+        requests["cpu"] = job.cpus_per_task
+    if job.mem:
+        requests["memory"] = f"{job.mem}i"  # SLURM's 64G is 64Gi in Kubernetes.
+    return {"limits": limits, "requests": requests}
 
 
-def _variables(job: JobSpec, name: str) -> list[dict[str, Any]]:
+def _make_cluster_variables(job: JobSpec, name: str) -> list[dict[str, object]]:
     """Variables by which the pods find each other on nodes without a TPU slice."""
     if job.topology:
         # Otherwise a single pod of an Indexed Job may be rejected, because it cannot know that there are no

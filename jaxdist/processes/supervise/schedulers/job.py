@@ -4,7 +4,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import PurePath
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import protocol
@@ -15,7 +15,8 @@ PORT = 1234  # The port of the coordinator. Each pod has its own ports, so any n
 # Exit codes after which a scheduler does not restart. 1 is not among them: it means a value that is not
 # finite, but Python also exits with 1 after other errors, and a scheduler cannot tell them apart.
 FINAL = tuple(code for code in protocol.REFUSED if code != protocol.NOT_FINITE)
-CHIPS = (4, 2, 1)  # possible numbers of chips per host, the largest first
+CHIPS = (4, 2, 1)  # The possible numbers of chips per host, the largest first.
+MAX_NAME_LENGTH = 40
 OBJECT_NAME = r"[a-z\d]([a-z\d-]*[a-z\d])?(\.[a-z\d]([a-z\d-]*[a-z\d])?)*"  # in Kubernetes
 # For each option: a pattern for its text, what is expected, and an example. No option that goes into a shell
 # script may have a line break.
@@ -95,62 +96,69 @@ class JobSpec(NamedTuple):
         return int(self.gpus_per_node.rpartition(":")[2])
 
 
-def flag(name: str) -> str:
+def format_flag(name: str) -> str:
     """An option as the user writes it.
 
-    >>> flag("max_restarts")
+    >>> format_flag("max_restarts")
     '--max-restarts'
     """
     return f"--{name.replace('_', '-')}"
 
 
-def check_forms(given: Mapping[str, Any]) -> None:
+def check_forms(options: Mapping[str, object]) -> None:
     """Rejects options whose text does not match `FORMS`."""
-    for name, (form, expected, example) in FORMS.items():
-        for text in values(given.get(name, ())):
-            if not re.fullmatch(form, text, re.ASCII):
+    for name, (pattern, expected, example) in FORMS.items():
+        for text in list_values(options.get(name, ())):
+            if not re.fullmatch(pattern, text, re.ASCII):
                 raise Refused(
-                    f"{flag(name)} {text!r}: expected {expected}; write {flag(name)} {example}"
+                    f"{format_flag(name)} {text!r}: expected {expected}; write {format_flag(name)} {example}"
                 )
 
 
-def values(given: Any) -> tuple[str, ...]:
+def list_values(value: object) -> tuple[str, ...]:
     """The text of an option for each time that it was written."""
-    return given if isinstance(given, tuple) else (str(given),)
+    if isinstance(value, tuple):
+        return value
+    return (str(value),)
 
 
-def program(command: Sequence[str]) -> list[str]:
+def make_host_command(command: Sequence[str]) -> list[str]:
     """What each host runs.
 
-    >>> program(["train", "a.py"]), program(["python", "my.py"])
+    >>> make_host_command(["train", "a.py"]), make_host_command(["python", "my.py"])
     (['jaxdist', 'train', 'a.py'], ['python', 'my.py'])
     """
-    return [*command] if children.is_script(command) else ["jaxdist", *command]
+    if children.is_script(command):
+        return list(command)
+    return ["jaxdist", *command]
 
 
 def option(command: Sequence[str], name: str) -> str:
-    """The last value of an option in a command; empty: not given.
+    """The last value of an option in a command, or an empty text if it has none.
 
     >>> option(["train", "c.py", "--workdir=a", "--workdir", "b"], "--workdir")
     'b'
     """
     value = ""
-    for word, after in zip(command, [*command[1:], ""], strict=True):
-        if word == name or word.startswith(f"{name}="):
-            value = after if word == name else word.removeprefix(f"{name}=")
+    for word, next_word in zip(command, [*command[1:], ""], strict=True):
+        if word == name:
+            value = next_word
+        elif word.startswith(f"{name}="):
+            value = word.removeprefix(f"{name}=")
     return value
 
 
-def folder(command: Sequence[str]) -> str:
+def find_workdir(command: Sequence[str]) -> str:
     """The run folder or URL of a `train` command.
 
-    >>> folder(["train", "configs/a.py"]), folder(["train", "a.py", "--workdir", "gs://b/run"])
+    >>> find_workdir(["train", "configs/a.py"]), find_workdir(["train", "a.py", "--workdir", "gs://b/run"])
     ('runs/a', 'gs://b/run')
     """
     config = next((word for word in command[1:] if word.endswith(".py")), "")
-    place = option(command, "--workdir") or f"runs/{PurePath(config).stem}"
-    # A shell does not expand ~ inside the quotes of a script.
-    return str(home.expanded(place)) if place.startswith("~") else place
+    workdir = option(command, "--workdir") or f"runs/{PurePath(config).stem}"
+    if workdir.startswith("~"):  # A shell does not expand ~ inside the quotes of a script.
+        return str(home.expanded(workdir))
+    return workdir
 
 
 def check_first_attempt(command: Sequence[str]) -> None:
@@ -159,49 +167,50 @@ def check_first_attempt(command: Sequence[str]) -> None:
         return
     resume = option(command, "--resume")
     if resume in ("never", "overwrite"):
-        fate = "rejected" if resume == "never" else "overwritten"
+        consequence = "rejected" if resume == "never" else "overwritten"
         raise Refused(
             f"--resume {resume}: a pod does not know whether it was restarted, and a restarted run would be "
-            f"{fate}; choose a new --workdir and leave the option out"
+            f"{consequence}; choose a new --workdir and leave the option out"
         )
 
 
-def _chips(job: JobSpec) -> int:
+def _count_chips(job: JobSpec) -> int:
     """The number of chips of a topology."""
     if not re.fullmatch(r"[1-9]\d*(x[1-9]\d*)+", job.topology):
         raise Refused(f"--topology {job.topology!r}: expected counts of chips; write 4x4")
     return math.prod(map(int, job.topology.split("x")))
 
 
-def hosts(job: JobSpec) -> int:
+def count_hosts(job: JobSpec) -> int:
     """The number of hosts of a topology, at least one; `check_chips` rejects invalid topologies."""
-    return max(_chips(job) // max(job.chips, 1), 1)
+    return max(_count_chips(job) // max(job.chips, 1), 1)
 
 
 def check_chips(job: JobSpec) -> None:
     """Rejects a topology whose number of chips does not match the hosts."""
     if not job.topology:
         return
-    count = _chips(job)
+    count = _count_chips(job)
     if count != job.processes * job.chips:
         chips = next(n for n in (job.chips, *CHIPS) if count % n == 0)
-        new = f" --chips {chips}" if chips != job.chips else ""
+        suggestion = f"--processes {count // chips}"
+        if chips != job.chips:
+            suggestion += f" --chips {chips}"
         raise Refused(
             f"--topology {job.topology} has {count} chips, but --processes {job.processes} of --chips "
-            f"{job.chips} are {job.processes * job.chips}; write --processes {count // chips}{new}"
+            f"{job.chips} are {job.processes * job.chips}; write {suggestion}"
         )
 
 
-def checked_name(name: str) -> str:
+def check_name(name: str) -> str:
     """Checks that a name is valid in Kubernetes and needs no quoting in a shell; returns it.
 
     Raises:
       Refused: the name is invalid.
     """
-    fine = name.isascii() and name.replace("-", "").isalnum() and name == name.lower()
-    if not fine or not name[0].isalpha() or name[-1] == "-" or len(name) > 40:
+    if not re.fullmatch(r"[a-z]([a-z0-9-]*[a-z0-9])?", name) or len(name) > MAX_NAME_LENGTH:
         raise Refused(
-            f"--name {name!r}: expected at most 40 lower-case letters, digits and hyphens, a letter "
-            "first; write --name demo"
+            f"--name {name!r}: expected at most {MAX_NAME_LENGTH} lower-case letters, digits and hyphens, "
+            "a letter first; write --name demo"
         )
     return name

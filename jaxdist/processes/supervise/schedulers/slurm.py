@@ -11,20 +11,20 @@ from jaxdist.processes.supervise import children
 from jaxdist.processes.supervise.schedulers.job import (
     FINAL,
     JobSpec,
-    checked_name,
-    flag,
-    folder,
-    program,
+    check_name,
+    find_workdir,
+    format_flag,
+    make_host_command,
 )
 
 SCRIPT = Path(__file__).with_suffix(".sh")
 USES = ("name", "processes", "max_restarts", "min", "max")
 USES += ("gpus_per_node", "cpus_per_task", "mem", "time", "partition", "account")
 SUBMIT = "sbatch"
-LEAST_MINUTES = 5  # SLURM stops a run two to three minutes before its time limit
+MIN_MINUTES = 5  # SLURM stops a run two to three minutes before its time limit.
 
 
-def text(command: Sequence[str], job: JobSpec) -> str:
+def render_script(command: Sequence[str], job: JobSpec) -> str:
     """A batch script for `sbatch`, with one task per node.
 
     SLURM itself requeues the job if a node fails. If a task fails, `srun --kill-on-bad-exit` ends all tasks,
@@ -44,45 +44,61 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     Raises:
       Refused: the launchers of an elastic job have no folder on a disk to meet in, or the time is too short.
     """
-    script = children.is_script(command)
-    if job.time and _minutes(job.time) < LEAST_MINUTES:
+    if job.time and _parse_minutes(job.time) < MIN_MINUTES:
         raise Refused(
-            f"--time {job.time} is {_minutes(job.time)} minutes: expected {LEAST_MINUTES} or more, because "
-            "a run stops two minutes before the limit; write --time 4:00:00 for four hours"
+            f"--time {job.time} is {_parse_minutes(job.time)} minutes: expected {MIN_MINUTES} or more, "
+            "because a run stops two minutes before the limit; write --time 4:00:00 for four hours"
         )
-    if job.max and "://" in folder(command):
+
+    workdir = find_workdir(command)
+    is_remote = "://" in workdir
+    if job.max and is_remote:
         raise Refused(
-            f"--workdir {folder(command)}: with --min the nodes meet in the run folder; write one on a disk "
+            f"--workdir {workdir}: with --min the nodes meet in the run folder; write one on a disk "
             "that they share"
         )
-    afar = not script and "://" in folder(command)
-    shared = f'"${protocol.JOB_FOLDER}"' if afar else shlex.quote(folder(command))
-    make = f'export {protocol.JOB_FOLDER}="$PWD/slurm-$SLURM_JOB_ID.run"\nmkdir -p {shared}/'
-    parts = {
-        "name": checked_name(job.name),
-        "nodes": "\n".join(f"#SBATCH {option}" for option in (*_nodes(job), *_resources(job))),
-        "variables": "\n".join(_variables(job)),
+
+    is_script = children.is_script(command)
+    shared_folder = shlex.quote(workdir)
+    make_folder = ""
+    remove_folder = ""
+    if is_remote and not is_script:
+        shared_folder = f'"${protocol.JOB_FOLDER}"'
+        make_folder = (
+            f'export {protocol.JOB_FOLDER}="$PWD/slurm-$SLURM_JOB_ID.run"\n'
+            f"mkdir -p {shared_folder}/{protocol.STATUS}"
+        )
+        remove_folder = f"rm -r {shared_folder}"
+
+    substitutions = {
+        "name": check_name(job.name),
+        "nodes": "\n".join(
+            f"#SBATCH {option}"
+            for option in (*_list_node_options(job), *_list_resource_options(job))
+        ),
+        "variables": "\n".join(_list_exports(job)),
         "of_run": "",
         "restarter": protocol.RESTARTER,
-        "status": shlex.join(["jaxdist", "status", folder(command), "--json"]),
-        "make_folder": make + protocol.STATUS if afar else "",
-        "refused": f"{shared}/{protocol.STATUS}/{protocol.REFUSED_FILE}",
-        "error": f"{shared}/{protocol.ERROR}",
-        "task": _task(command, job),
+        "status": shlex.join(["jaxdist", "status", workdir, "--json"]),
+        "make_folder": make_folder,
+        "refused": f"{shared_folder}/{protocol.STATUS}/{protocol.REFUSED_FILE}",
+        "error": f"{shared_folder}/{protocol.ERROR}",
+        "task": _format_srun_arguments(command, job),
         "final": "|".join(map(str, (0, *FINAL))),
-        "remove_folder": f"rm -r {shared}" if afar else "",
+        "remove_folder": remove_folder,
         "max_restarts": str(job.max_restarts),
     }
-    # The template is filled in one pass, so that a user's text is never taken for a placeholder.
-    lines = (
-        re.sub(r"@(\w+)@", lambda x: parts[x[1]], line)
-        for line in SCRIPT.read_text("utf-8").splitlines()
-        if not (script and line.startswith("@of_run@"))
-    )
+
+    lines = []
+    for line in SCRIPT.read_text("utf-8").splitlines():
+        if is_script and line.startswith("@of_run@"):
+            continue
+        # The template is filled in one pass, so that a user's text is never taken for a placeholder.
+        lines.append(re.sub(r"@(\w+)@", lambda match: substitutions[match[1]], line))
     return "\n".join(filter(None, lines))
 
 
-def _nodes(job: JobSpec) -> list[str]:
+def _list_node_options(job: JobSpec) -> list[str]:
     """The options for the nodes of a job."""
     if not job.max:
         return [f"--nodes={job.processes}", "--ntasks-per-node=1"]
@@ -91,22 +107,27 @@ def _nodes(job: JobSpec) -> list[str]:
     return [f"--nodes={job.min}-{job.max}", "--no-kill"]
 
 
-def _resources(job: JobSpec) -> list[str]:
+def _list_resource_options(job: JobSpec) -> list[str]:
     """The options for what a job needs. Without any, SLURM gives a task one core and no GPU."""
-    whole = not job.cpus_per_task
+    options = []
+    memory = job.mem
+    if not job.cpus_per_task:
+        options.append("--exclusive")
+        memory = job.mem or "0"  # 0 asks for all the memory of a node.
+    if job.gpus:
+        options.append(f"--gpus-per-node={job.gpus_per_node}")
+
     values = {
-        "gpus_per_node": job.gpus and job.gpus_per_node,
         "cpus_per_task": job.cpus_per_task,
-        "mem": job.mem or (whole and "0"),  # 0 asks for all the memory of a node.
+        "mem": memory,
         "time": job.time,
         "partition": job.partition,
         "account": job.account,
     }
-    options = [f"{flag(name)}={value}" for name, value in values.items() if value]
-    return ["--exclusive", *options] if whole else options
+    return options + [f"{format_flag(name)}={value}" for name, value in values.items() if value]
 
 
-def _variables(job: JobSpec) -> Iterator[str]:
+def _list_exports(job: JobSpec) -> Iterator[str]:
     if job.cpus_per_task:
         yield "# The srun of SLURM 22.05 does not inherit this option."
         yield 'export SRUN_CPUS_PER_TASK="$SLURM_CPUS_PER_TASK"'
@@ -115,22 +136,24 @@ def _variables(job: JobSpec) -> Iterator[str]:
         yield 'export JAX_PLATFORMS="${JAX_PLATFORMS-}"'
 
 
-def _minutes(time: str) -> int:
+def _parse_minutes(time: str) -> int:
     """The whole minutes of a time limit.
 
-    >>> [_minutes(time) for time in ("90", "4:30", "4:00:00", "1-2", "1-2:30")]
+    >>> [_parse_minutes(time) for time in ("90", "4:30", "4:00:00", "1-2", "1-2:30")]
     [90, 4, 240, 1560, 1590]
     """
     days, _, rest = time.rpartition("-")
     numbers = [*map(int, rest.split(":"))]
-    hours, minutes, *_ = [*numbers, 0] if days or len(numbers) == 3 else [0, *numbers]
+    starts_with_hours = bool(days) or len(numbers) == 3
+    hours = numbers.pop(0) if starts_with_hours else 0
+    minutes = numbers[0] if numbers else 0
     return (int(days or 0) * 24 + hours) * 60 + minutes
 
 
-def _task(command: Sequence[str], job: JobSpec) -> str:
+def _format_srun_arguments(command: Sequence[str], job: JobSpec) -> str:
     """The options of srun, and what it runs on each node."""
     if not job.max:
-        return f"--kill-on-bad-exit=1 {shlex.join(program(command))}"
+        return f"--kill-on-bad-exit=1 {shlex.join(make_host_command(command))}"
     numbers = f"--min {job.min} --max {job.max} --processes 1 --max-restarts {job.max_restarts}"
     # With --cpus-per-task on whole nodes srun would start as many tasks as there are cores for.
     return f"--no-kill --ntasks-per-node=1 jaxdist launch {numbers} -- {shlex.join(command)}"
