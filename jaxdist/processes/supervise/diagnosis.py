@@ -150,7 +150,7 @@ def _diagnose_error(report: ErrorReport) -> AttemptEnd:
 
 def _diagnose_exit_code(process: int, code: int) -> AttemptEnd:
     if code < 0:
-        cause = f"process {process} died of {signal.Signals(-code).name}"
+        cause = f"process {process} died of {_name_signal(-code)}"
         return AttemptEnd(
             protocol.signal_exit_code(-code), cause, may_restart=True, process=process
         )
@@ -159,6 +159,13 @@ def _diagnose_exit_code(process: int, code: int) -> AttemptEnd:
     if code == protocol.RESTART:
         cause += " (stuck, see the stacks above)"
     return AttemptEnd(code, cause, may_restart=True, process=process)
+
+
+def _name_signal(number: int) -> str:
+    try:
+        return signal.Signals(number).name
+    except ValueError:  # Most real-time signals have no name.
+        return f"signal {number}"
 
 
 def _diagnose_refusal(code: int, processes: Sequence[Process], errors_folder: Path) -> AttemptEnd:

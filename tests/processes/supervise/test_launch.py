@@ -121,3 +121,8 @@ def test_a_lock_whose_owner_is_gone_is_taken_over(tmp_path):
         assert owner.startswith(f"process {os.getpid()} on ")
         with pytest.raises(ValueError, match=rf"written to by process {os.getpid()} on "):
             folder_lock.locked(tmp_path).__enter__()
+
+
+def test_a_process_that_dies_of_a_signal_without_a_name_is_restarted(tmp_path):
+    end = diagnosis.diagnose_failure([Ended()] * 2, [None, -40], tmp_path, [])
+    assert (end.code, end.cause, end.may_restart) == (168, "process 1 died of signal 40", True)
