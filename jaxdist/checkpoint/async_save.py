@@ -30,10 +30,13 @@ class Saver:
         asynchronously: bool,
         write_options: dict[str, Any],
     ) -> None:
-        self._directory, self._pool, self._method = directory, pool, method
+        self._directory = directory
+        self._pool = pool
+        self._method = method
         self._write_options = write_options
+        # None means that the free memory of the host decides at each save.
         self._asynchronously = host_copies.chosen_by_user() if asynchronously else False
-        self._running: list[concurrent.futures.Future[None]] = []
+        self._pending_save: concurrent.futures.Future[None] | None = None
 
     def save(self, step: int, state: PyTree, extra: dict[str, Any] | None = None) -> None:
         """Waits for the previous save, and returns once the state is copied, so that it may be donated.
@@ -43,31 +46,37 @@ class Saver:
         self.wait()
         if step_folders.has_step(step_folders.root_of(self._directory), step):
             return
+
         try:
-            ready = checkpoint.ready(state, extra=extra, method=self._method)
+            prepared = checkpoint.ready(state, extra=extra, method=self._method)
         except NotFinite as error:
             raise NotFinite(f"step {step}: {error}") from error
+
         write = partial(checkpoint.write, self._directory, step, **self._write_options)
         # This is called even if the user has chosen, because all processes take part in it.
-        has_room = host_copies.has_room(sum(x.nbytes for x in ready.arrays.values()))
-        if not (has_room if self._asynchronously is None else self._asynchronously):
-            write(ready)
+        has_room = host_copies.has_room(sum(x.nbytes for x in prepared.arrays.values()))
+        is_asynchronous = has_room if self._asynchronously is None else self._asynchronously
+        if not is_asynchronous:
+            write(prepared)
             return
 
         copied = threading.Event()
-        device_bytes = sum(map(host_copies.shard_bytes, ready.arrays.values()))
+        device_bytes = sum(map(host_copies.shard_bytes, prepared.arrays.values()))
         # `device_put` cannot copy an array of several processes.
         if device_bytes <= DEVICE_COPY_BYTES and jax.process_count() == 1:
-            ready = ready._replace(arrays=jax.device_put(ready.arrays, may_alias=False))
+            prepared = prepared._replace(arrays=jax.device_put(prepared.arrays, may_alias=False))
             copied.set()
-        self._running.append(self._pool.submit(write, ready, copied=copied.set))
-        self._running[0].add_done_callback(lambda _: copied.set())
+        self._pending_save = self._pool.submit(write, prepared, copied=copied.set)
+        # A save that fails before the copy must end the wait too.
+        self._pending_save.add_done_callback(lambda _: copied.set())
         copied.wait()
 
     def wait(self) -> None:
         """Returns when all saves are on disk and can be verified."""
-        while self._running:
-            self._running.pop().result()
+        pending_save = self._pending_save
+        self._pending_save = None  # Its error is raised only once.
+        if pending_save is not None:
+            pending_save.result()
 
 
 @contextlib.contextmanager
@@ -117,7 +126,7 @@ def saving(
         "heartbeat": heartbeat,
         "name": name,
     }
-    alone = jax.process_count() == 1
+    is_single_process = jax.process_count() == 1
     pool = concurrent.futures.ThreadPoolExecutor(1, "checkpoint")
     try:
         saver = Saver(
@@ -127,6 +136,6 @@ def saving(
         saver.wait()
     except BaseException:
         # With several processes the thread may be waiting for one that has died: do not join it.
-        pool.shutdown(wait=alone)
+        pool.shutdown(wait=is_single_process)
         raise
     pool.shutdown()

@@ -71,7 +71,10 @@ def save(
         keep = check_period("keep", keep)
     paths.check_for_checkpoints(paths.folder(directory))
     write(directory, step, ready(state, extra=extra), keep=keep)
-    newest = max(step_folders.steps(directory), default=step) if coordinator.is_first() else step
+
+    if not coordinator.is_first():
+        return
+    newest = max(step_folders.steps(directory), default=step)
     if newest > step:
         warn(
             f"step {step} is saved, but {directory} also has step {newest}, which a restore will take "

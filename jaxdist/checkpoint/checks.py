@@ -28,10 +28,12 @@ def check_values(leaves: list[tuple[str, Any]]) -> None:
             )
 
     # Infinity is allowed, because some optax optimizers start their best loss so far with it.
-    floats = [(name, x) for name, x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
-    results = [_has_nan(arrays) for arrays in _group_by_devices(x for _, x in floats)]
+    float_leaves = [(name, x) for name, x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
+    results = [_has_nan(arrays) for arrays in _group_by_devices(x for _, x in float_leaves)]
     if any(map(bool, results)):
-        names = [f"{name}{_whose(name, x)}" for name, x in floats if _has_nan([x])]
+        names = [
+            f"{name}{_describe_first_worker(name, x)}" for name, x in float_leaves if _has_nan([x])
+        ]
         raise NotFinite(f"the state contains NaN and is not saved: {', '.join(names)}")
 
 
@@ -49,7 +51,7 @@ def _has_nan(arrays: list[jax.Array]) -> jax.Array:
     return jnp.stack([jnp.isnan(x).any() for x in arrays]).any()
 
 
-def _whose(name: str, x: jax.Array) -> str:
+def _describe_first_worker(name: str, x: jax.Array) -> str:
     """Names the first worker with NaN for a message, if the leaf belongs to `State.local`."""
     if not name.startswith("local") or not x.ndim:
         return ""
@@ -59,40 +61,49 @@ def _whose(name: str, x: jax.Array) -> str:
 
 def checked_extra(extra: dict[str, Any] | None) -> dict[str, Any]:
     """The dict to store with a state; rejects values that JSON would change."""
-    extra = {} if extra is None else extra
+    if extra is None:
+        return {}
     try:
-        same = json.loads(json.dumps(extra, allow_nan=False)) == extra
+        survives_json = json.loads(json.dumps(extra, allow_nan=False)) == extra
     except (TypeError, ValueError) as error:
         raise Refused(
             f"extra cannot be written as JSON: {manifest.error_summary(error)}"
         ) from error
-    if not same or not isinstance(extra, dict):
+    if not survives_json or not isinstance(extra, dict):
         raise Refused("extra must be a dict that JSON does not change: str keys, no tuples")
     return extra
 
 
 def read_about(path: Path) -> dict[str, Any]:
     """Reads the metadata of a step: its `extra`, and the signature of its leaves."""
-    about = manifest.read_json(path / "about" / "metadata")
-    leaves, extra = about.get("leaves"), about.get("extra")
-    described = isinstance(leaves, list) and all(
+    metadata = manifest.read_json(path / "about" / "metadata")
+    leaves = metadata.get("leaves")
+    extra = metadata.get("extra")
+    has_signature = isinstance(leaves, list) and all(
         isinstance(x, list) and len(x) == 3 for x in leaves
     )
-    if not described or not isinstance(extra, dict):
+    if not has_signature or not isinstance(extra, dict):
         raise Refused("about/metadata lacks leaves or extra")
-    return about
+    return metadata
 
 
-def check_fits(step: int, saved: list[Any], wanted: list[Any]) -> None:
+def check_fits(step: int, saved: list[Any], expected: list[Any]) -> None:
     """Rejects a step whose tree, shapes or dtypes differ from the expected ones; names the leaves."""
-    names = [[str(leaf[0]) for leaf in leaves] for leaves in (saved, wanted)]
-    if names[0] != names[1]:
-        lost, more = sorted({*names[1]} - {*names[0]}), sorted({*names[0]} - {*names[1]})
+    saved_names = [str(leaf[0]) for leaf in saved]
+    expected_names = [str(leaf[0]) for leaf in expected]
+    if saved_names != expected_names:
+        missing = sorted(set(expected_names) - set(saved_names))
+        unexpected = sorted(set(saved_names) - set(expected_names))
         raise Refused(
-            f"step {step} has another tree (missing: {lost[:3]}, unexpected: {more[:3]}): restore it with "
-            "the algorithm, the optax optimizer and the model that it was saved with, or use a new folder"
+            f"step {step} has another tree (missing: {missing[:3]}, unexpected: {unexpected[:3]}): "
+            "restore it with the algorithm, the optax optimizer and the model that it was saved with, "
+            "or use a new folder"
         )
-    for (name, *has), (_, *wants) in zip(saved, wanted, strict=True):
-        for what, a, b in zip(("shape", "dtype"), has, wants, strict=True):
-            if a != b:
-                raise Refused(f"step {step}: {name} has {what} {a}, expected {b}")
+
+    for saved_leaf, expected_leaf in zip(saved, expected, strict=True):
+        name, shape, dtype = saved_leaf
+        _, expected_shape, expected_dtype = expected_leaf
+        if shape != expected_shape:
+            raise Refused(f"step {step}: {name} has shape {shape}, expected {expected_shape}")
+        if dtype != expected_dtype:
+            raise Refused(f"step {step}: {name} has dtype {dtype}, expected {expected_dtype}")

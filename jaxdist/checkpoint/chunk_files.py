@@ -9,69 +9,74 @@ from typing import Any
 import jax
 import tensorstore as ts
 
+from jaxdist.checkpoint.chunk_shapes import divide_rounding_up
 from jaxdist.checkpoint.orbax_folders import files_in
 
 
-def stored(state: Path) -> dict[str, str]:
-    """Maps each stored chunk to its file, relative to `state`, or to "" if the index holds it inline.
+def stored(state_folder: Path) -> dict[str, str]:
+    """Maps each stored chunk to the relative path of its file, or to "" if the index holds it inline.
 
     Args:
-      state: a folder with the index of all arrays; the parts with their data may be missing.
+      state_folder: a folder with the index of all arrays; the parts with their data may be missing.
 
     Raises:
       ValueError: raised by TensorStore if a part of the index is missing.
     """
-    base = ts.KvStore.open(files_in(state)).result()
+    base = ts.KvStore.open(files_in(state_folder)).result()
     root = ts.ocdbt.dump(base).result()["versions"][-1]["root"]
-    return dict(_entries(base, root["location"], b"")) if "location" in root else {}
+    if "location" not in root:
+        return {}
+    return dict(_walk_index(base, root["location"], prefix=b""))
 
 
-def needed(state: Path, targets: Mapping[str, jax.ShapeDtypeStruct]) -> set[str]:
+def needed(state_folder: Path, targets: Mapping[str, jax.ShapeDtypeStruct]) -> set[str]:
     """The chunks that overlap the shards of this process.
 
     Args:
-      state: see `stored`.
+      state_folder: see `stored`.
       targets: shape and sharding of each array, by its name in the index.
 
     Raises:
       ValueError: see `stored`.
     """
-    store = ts.KvStore.open({"driver": "ocdbt", "base": files_in(state)}).result()
+    store = ts.KvStore.open({"driver": "ocdbt", "base": files_in(state_folder)}).result()
     names: set[str] = set()
     for name, target in targets.items():
-        sizes = json.loads(store.read(f"{name}/.zarray").result().value)["chunks"]
-        names |= {f"{name}/{chunk}" for chunk in _chunks(sizes, target)}
+        chunk_shape = json.loads(store.read(f"{name}/.zarray").result().value)["chunks"]
+        names |= {f"{name}/{chunk}" for chunk in _list_local_chunks(chunk_shape, target)}
     return names
 
 
-def _entries(base: ts.KvStore, node: str, prefix: bytes) -> Iterator[tuple[str, str]]:
+def _walk_index(base: ts.KvStore, node: str, prefix: bytes) -> Iterator[tuple[str, str]]:
     for entry in ts.ocdbt.dump(base, node=node).result()["entries"]:
         if "location" in entry:
-            yield from _entries(base, entry["location"], prefix + entry["subtree_common_prefix"])
+            yield from _walk_index(base, entry["location"], prefix + entry["subtree_common_prefix"])
         else:
-            yield (prefix + entry["key"]).decode(), _file(entry.get("indirect_value", ""))
+            chunk_name = (prefix + entry["key"]).decode()
+            yield chunk_name, _parse_file_path(entry.get("indirect_value", ""))
 
 
-def _file(place: str) -> str:
+def _parse_file_path(reference: str) -> str:
     """The path in a reference `value:STORE:FILE:OFFSET:LENGTH`.
 
-    >>> _file("value:ocdbt.process_1/:d/60862d:0:3697241")
+    >>> _parse_file_path("value:ocdbt.process_1/:d/60862d:0:3697241")
     'ocdbt.process_1/d/60862d'
     """
-    return "".join(place.split(":")[1:3])
+    return "".join(reference.split(":")[1:3])
 
 
-def _chunks(sizes: Sequence[int], target: jax.ShapeDtypeStruct) -> Iterator[str]:
+def _list_local_chunks(chunk_shape: Sequence[int], target: jax.ShapeDtypeStruct) -> Iterator[str]:
     """The names of the chunks that overlap the shards of this process, such as `1.0`."""
     sharding: Any = target.sharding
-    boxes = sharding.addressable_devices_indices_map(target.shape).values()
-    for box in {
-        tuple(part.indices(size)[:2] for part, size in zip(index, target.shape, strict=True))
-        for index in boxes
-    }:
-        ranges = [
-            range(begin // size, -(-end // size))
-            for (begin, end), size in zip(box, sizes, strict=True)
+    shard_bounds = set()  # Replicas have the same bounds.
+    for index in sharding.addressable_devices_indices_map(target.shape).values():
+        axes = zip(index, target.shape, strict=True)
+        shard_bounds.add(tuple(axis_slice.indices(size)[:2] for axis_slice, size in axes))
+
+    for bounds in shard_bounds:
+        chunk_ranges = [
+            range(start // length, divide_rounding_up(stop, length))
+            for (start, stop), length in zip(bounds, chunk_shape, strict=True)
         ]
-        for place in itertools.product(*ranges):
-            yield ".".join(map(str, place)) or "0"
+        for coordinates in itertools.product(*chunk_ranges):
+            yield ".".join(map(str, coordinates)) or "0"  # A scalar has no coordinates.

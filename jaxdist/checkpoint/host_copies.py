@@ -22,7 +22,7 @@ SMALL_BYTES = 100_000_000
 # While the devices wait for a background save, a smaller array keeps its host copy, since `alias` takes time.
 TINY_BYTES = 16_384
 # A copy may take this fraction of the free memory. The rest is for Orbax's buffers and for uneven shares.
-MOST_OF_FREE = 0.7
+MAX_FREE_MEMORY_FRACTION = 0.7
 
 
 def chosen_by_user() -> bool | None:
@@ -39,15 +39,21 @@ def chosen_by_user() -> bool | None:
 
 def has_room(state_bytes: int) -> bool:
     """Whether this host has memory for its share of a state; all processes must call this function."""
-    if (share := state_bytes / jax.process_count()) < SMALL_BYTES:
+    process_bytes = state_bytes / jax.process_count()
+    if process_bytes < SMALL_BYTES:
         return True
-    processes = _processes_on_host() if coordinator.rank_and_size()[1] > 1 else 1
-    return share * processes <= MOST_OF_FREE * host_memory.available_bytes()
+
+    _, process_count = coordinator.rank_and_size()
+    host_bytes = process_bytes
+    if process_count > 1:
+        host_bytes *= _count_processes_on_host()
+    return host_bytes <= MAX_FREE_MEMORY_FRACTION * host_memory.available_bytes()
 
 
 @functools.cache
-def _processes_on_host() -> int:
-    return coordinator.all_gather_json("host", name := socket.gethostname()).count(name)
+def _count_processes_on_host() -> int:
+    hostname = socket.gethostname()
+    return coordinator.all_gather_json("host", hostname).count(hostname)
 
 
 def alias(x: jax.Array) -> jax.Array:
@@ -71,26 +77,28 @@ class PiecewiseHandler(ocp.type_handlers.ArrayHandler):
     async def serialize(self, values: Sequence[Any], infos: Sequence[Any], args: Any = None) -> Any:
         """Returns the futures of the last piece, when that is on the host."""
         sizes = [shard_bytes(x) * len(x.sharding.addressable_devices) for x in values]
-        kept_bytes = TINY_BYTES if math.isinf(self.piece_bytes) else 0
+        min_alias_bytes = TINY_BYTES if math.isinf(self.piece_bytes) else 0
         futures: Sequence[Any] = []
         for piece in pieces(sizes, self.piece_bytes):
             for future in futures:
                 future.result()
-            arrays = [x if x.nbytes < kept_bytes else alias(x) for x in values[piece]]
+            arrays = [x if x.nbytes < min_alias_bytes else alias(x) for x in values[piece]]
             futures = await super().serialize(arrays, infos[piece], args and args[piece])
         return futures
 
 
-def pieces(sizes: Sequence[int], most: float) -> Iterator[slice]:
+def pieces(sizes: Sequence[int], max_bytes: float) -> Iterator[slice]:
     """Groups consecutive arrays up to a total size. A larger array is a group by itself.
 
     >>> [[1, 2, 9, 3, 1][piece] for piece in pieces([1, 2, 9, 3, 1], 4)]
     [[1, 2], [9], [3, 1]]
     """
-    first = total = 0
-    for place, size in enumerate(sizes):
-        if place > first and total + size > most:
-            yield slice(first, place)
-            first, total = place, 0
-        total += size
-    yield slice(first, len(sizes))
+    start = 0
+    group_bytes = 0
+    for index, size in enumerate(sizes):
+        if index > start and group_bytes + size > max_bytes:
+            yield slice(start, index)
+            start = index
+            group_bytes = 0
+        group_bytes += size
+    yield slice(start, len(sizes))

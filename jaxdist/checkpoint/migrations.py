@@ -4,7 +4,7 @@ A leaf is known by its path in the state, for example `local.inner[0].trace['bia
 released algorithm gets another name, shape or dtype, or a new leaf is added:
 
 1. Increase `manifest.FORMAT`.
-2. Add rules to `MIGRATIONS` under the number of the format before.
+2. Add migrations to `MIGRATIONS` under the number of the format before.
 
 A new leaf that can be made for any checkpoint that lacks it needs no new format: see `added`.
 
@@ -49,7 +49,7 @@ class Origin(NamedTuple):
     compute: Callable[..., jax.Array] | None = None
 
 
-def _two_words(total: jax.Array) -> jax.Array:
+def _split_into_words(total: jax.Array) -> jax.Array:
     """Converts a float32 sum to a 64-bit integer in two words, low word first."""
     high = jnp.floor(total / 2.0**32)
     return jnp.stack([total - high * 2.0**32, high]).astype(jnp.uint32)
@@ -77,7 +77,7 @@ MIGRATIONS: Mapping[int, Sequence[Migration]] = {
         Migration(r"local\.compensation.*"),
         Migration(r"local\.(correction|flow)\.low.*"),
         Migration(r"shared\.elapsed\.(waiting|exchanging)"),
-        Migration(r"(.*\.book\.stale)", (r"\1",), _two_words),
+        Migration(r"(.*\.book\.stale)", (r"\1",), _split_into_words),
         # `choco` stored the weighted sum of the neighbors' copies, and now stores its difference from the
         # worker's own copy.
         Migration(
@@ -135,7 +135,7 @@ _LAYOUTS: Mapping[str, Sequence[Any]] = {
 
 def origins(
     saved: Sequence[str],
-    wanted: Sequence[str],
+    expected: Sequence[str],
     *,
     stored_format: int,
     wanted_format: int | None = None,
@@ -144,7 +144,7 @@ def origins(
 
     Args:
       saved: the paths of the stored leaves.
-      wanted: the paths of the leaves of the state.
+      expected: the paths of the leaves of the state.
       stored_format: the format of the checkpoint.
       wanted_format: the format of the state. None means the newest.
 
@@ -152,17 +152,33 @@ def origins(
       >>> origins(["step", "local[0]"], ["step", "local.params"], stored_format=1)
       [Origin(sources=('step',), compute=None), Origin(sources=('local[0]',), compute=None)]
     """
-    if [*saved] == [*wanted]:
+    if [*saved] == [*expected]:
         stored_format = max(stored_format, 2)  # This is not the state of a released algorithm.
-    made = [Origin((name,)) for name in wanted]
-    for number in range((wanted_format or manifest.FORMAT) - 1, stored_format - 1, -1):
-        names = {name for origin in made for name in origin.sources}
-        older = {name: _by_rules(name, names, MIGRATIONS[number]) for name in names}
-        made = [_composed(origin, [older[name] for name in origin.sources]) for origin in made]
+
+    # Each leaf is traced back one format at a time.
+    leaf_origins = [Origin((name,)) for name in expected]
+    for older_format in reversed(range(stored_format, wanted_format or manifest.FORMAT)):
+        names = collect_sources(leaf_origins)
+        older_origins = {
+            name: _apply_migrations(name, names, MIGRATIONS[older_format]) for name in names
+        }
+        leaf_origins = [
+            _compose_origins(origin, [older_origins[name] for name in origin.sources])
+            for origin in leaf_origins
+        ]
     if stored_format > 1:
-        return made
-    places = _by_position({name for origin in made for name in origin.sources}, {*saved})
-    return [origin._replace(sources=tuple(places[x] for x in origin.sources)) for origin in made]
+        return leaf_origins
+
+    old_paths = _map_to_format_1(collect_sources(leaf_origins), set(saved))
+    return [
+        origin._replace(sources=tuple(old_paths[name] for name in origin.sources))
+        for origin in leaf_origins
+    ]
+
+
+def collect_sources(leaf_origins: Sequence[Origin]) -> set[str]:
+    """The paths of all stored leaves that some origins read."""
+    return {name for origin in leaf_origins for name in origin.sources}
 
 
 def added(name: str, stored: Collection[str]) -> Origin | None:
@@ -171,97 +187,116 @@ def added(name: str, stored: Collection[str]) -> Origin | None:
     >>> added("local.key_changes['key']", []), added("local.params", [])
     (Origin(sources=(), compute=None), None)
     """
-    if name in LOSS_SCALE or re.fullmatch(BEGIN_AT_ZERO, _inside(name), re.DOTALL):
+    inner_name = _strip_wrappers(name)
+    if name in LOSS_SCALE or re.fullmatch(BEGIN_AT_ZERO, inner_name, re.DOTALL):
         return Origin(())
-    if not _inside(name).startswith("shared.average"):
+    if not inner_name.startswith("shared.average"):
         return None
+
     # Each worker kept an EMA if the readout asked for the number of workers, as block momentum does.
-    of_workers = _inside(name).replace("shared", "local", 1)
-    source = next((x for x in stored if _inside(x) == of_workers), None)
-    return None if source is None else Origin((source,), partial(jnp.mean, axis=0))
+    local_name = inner_name.replace("shared", "local", 1)
+    for source in stored:
+        if _strip_wrappers(source) == local_name:
+            return Origin((source,), partial(jnp.mean, axis=0))
+    return None
 
 
-def _by_rules(name: str, names: Collection[str], rules: Sequence[Migration]) -> Origin:
+def _apply_migrations(name: str, names: Collection[str], migrations: Sequence[Migration]) -> Origin:
     """How a leaf is made from those of the format before; `names` are all leaves of its state."""
-    wrapped = WRAPPED.match(name)
-    around = rf"\1{wrapped[2]}" if wrapped else r"\1"
-    for rule in rules:
-        match = re.fullmatch(rule.leaf, _inside(name), re.DOTALL)
-        if match and (not rule.beside or any(re.fullmatch(rule.beside, _inside(x)) for x in names)):
-            sources = map(match.expand, rule.sources)
-            return Origin(
-                tuple(re.sub(r"^(shared|local)", around, x) for x in sources), rule.compute
-            )
+    wrapper_match = WRAPPED.match(name)
+    wrappers = wrapper_match[2] if wrapper_match else ""
+
+    for migration in migrations:
+        match = re.fullmatch(migration.leaf, _strip_wrappers(name), re.DOTALL)
+        if match is None:
+            continue
+        inner_names = map(_strip_wrappers, names)
+        if migration.beside and not any(re.fullmatch(migration.beside, x) for x in inner_names):
+            continue
+
+        # The sources are inside the same wrappers as the leaf.
+        inner_sources = map(match.expand, migration.sources)
+        sources = [re.sub(r"^(shared|local)", rf"\1{wrappers}", x) for x in inner_sources]
+        return Origin(tuple(sources), migration.compute)
     return Origin((name,))
 
 
-def _inside(name: str) -> str:
+def _strip_wrappers(name: str) -> str:
     """Strips the prefixes of wrappers from the path of a leaf.
 
-    >>> _inside("local.algorithm.params['w']")
+    >>> _strip_wrappers("local.algorithm.params['w']")
     "local.params['w']"
     """
     return WRAPPED.sub(r"\1", name)
 
 
-def _composed(origin: Origin, parts: Sequence[Origin]) -> Origin:
+def _compose_origins(origin: Origin, parts: Sequence[Origin]) -> Origin:
     """Composes the origin of a leaf with the origins of its sources."""
     sources = tuple(name for part in parts for name in part.sources)
     if origin.compute is None:
         return Origin(sources, parts[0].compute if parts else None)
     if all(part.compute is None for part in parts):
         return Origin(sources, origin.compute)
-    return Origin(sources, partial(_computed, origin.compute, parts))
+    return Origin(sources, partial(_compute_composition, origin.compute, parts))
 
 
-def _computed(
+def _compute_composition(
     compute: Callable[..., jax.Array], parts: Sequence[Origin], *arrays: jax.Array
 ) -> jax.Array:
-    left = iter(arrays)
+    remaining_arrays = iter(arrays)
     inputs = []
     for part in parts:
-        given = [next(left) for _ in part.sources]
-        inputs.append(part.compute(*given) if part.compute else given[0])
+        sources = [next(remaining_arrays) for _ in part.sources]
+        inputs.append(part.compute(*sources) if part.compute else sources[0])
     return compute(*inputs)
 
 
-def _by_position(names: Collection[str], saved: Collection[str]) -> dict[str, str]:
+def _map_to_format_1(names: Collection[str], saved: Collection[str]) -> dict[str, str]:
     """Maps leaf paths of format 2 to their positional paths in format 1; unchanged if no layout fits."""
-    older = {name: name for name in names}
-    for room, layouts in _LAYOUTS.items():
-        inside, place = room, room
-        if clock := [name for name in names if name.startswith(f"{room}.elapsed.")]:
-            older |= {name: name.replace(f"{room}.elapsed", f"{room}[1]", 1) for name in clock}
-            inside, place = f"{room}.algorithm", f"{room}[0]"
-        left = [name for name in names if name.startswith((f"{inside}.", f"{inside}["))]
-        stored = {name for name in saved if name.startswith(place)}
+    old_paths = {name: name for name in names}
+    for part, layouts in _LAYOUTS.items():
+        prefix = part
+        old_prefix = part
+        clock_names = [name for name in names if name.startswith(f"{part}.elapsed.")]
+        if clock_names:
+            # With a clock, the state was a pair of the algorithm's state and the elapsed time.
+            prefix = f"{part}.algorithm"
+            old_prefix = f"{part}[0]"
+            for name in clock_names:
+                old_paths[name] = name.replace(f"{part}.elapsed", f"{part}[1]", 1)
+
+        algorithm_names = [name for name in names if name.startswith((f"{prefix}.", f"{prefix}["))]
+        stored_names = {name for name in saved if name.startswith(old_prefix)}
         for layout in layouts:
-            places = dict(_places(layout, place))
-            known = {name: _format_1_path(name.removeprefix(f"{inside}."), places) for name in left}
-            if {*known.values()} == stored:
-                older |= known
+            item_paths = dict(_list_item_paths(layout, old_prefix))
+            candidate = {
+                name: _find_format_1_path(name.removeprefix(f"{prefix}."), item_paths)
+                for name in algorithm_names
+            }
+            if set(candidate.values()) == stored_names:
+                old_paths |= candidate
                 break
         else:
-            older |= {name: f"{place}{name.removeprefix(inside)}" for name in left}
-    return older
+            old_paths |= {name: old_prefix + name.removeprefix(prefix) for name in algorithm_names}
+    return old_paths
 
 
-def _places(layout: Any, place: str) -> Iterator[tuple[str, str]]:
+def _list_item_paths(layout: Any, old_path: str) -> Iterator[tuple[str, str]]:
     """The path in format 1 of each item of a layout."""
     if isinstance(layout, str):
-        yield layout, place
+        yield layout, old_path
         return
-    for number, item in enumerate(layout):
-        yield from _places(item, f"{place}[{number}]")
+    for index, item in enumerate(layout):
+        yield from _list_item_paths(item, f"{old_path}[{index}]")
 
 
-def _format_1_path(name: str, places: Mapping[str, str]) -> str:
+def _find_format_1_path(name: str, item_paths: Mapping[str, str]) -> str:
     """The path in format 1 of a leaf; empty if the layout has no such item."""
-    for item, place in places.items():
-        rest = name.removeprefix(item)
-        if name.startswith(item) and (not rest or rest[0] in ".["):
-            if item == "residual":  # the residuals of both directions were a tuple
-                rest = re.sub(r"^((?:\[\d+\])*)\.first", r"\1[0]", rest)
-                rest = re.sub(r"^((?:\[\d+\])*)\.second", r"\1[1]", rest)
-            return f"{place}{rest}"
+    for item, old_path in item_paths.items():
+        suffix = name.removeprefix(item)
+        if name.startswith(item) and (not suffix or suffix[0] in ".["):
+            if item == "residual":  # The residuals of both directions were a tuple.
+                suffix = re.sub(r"^((?:\[\d+\])*)\.first", r"\1[0]", suffix)
+                suffix = re.sub(r"^((?:\[\d+\])*)\.second", r"\1[1]", suffix)
+            return f"{old_path}{suffix}"
     return ""

@@ -24,12 +24,14 @@ with root_logger.leave_unconfigured():
 
 # The memory that Orbax may use in addition to a state: enough for all cores of a host, and at most 3 % of the
 # state.
-CONCURRENT_BYTES, LEAST_BYTES = 200_000_000, 16_000_000
+CONCURRENT_BYTES = 200_000_000
+LEAST_BYTES = 16_000_000
+STATE_TO_BUFFER_RATIO = 32
 # Maps the dtypes of quantized weights that TensorStore lacks to the wider dtypes in which they are stored.
 WIDER = {"uint2": "uint8", "uint4": "uint8", "float8_e4m3": "float16"}
 
 # One save runs at a time, because each may use all of its memory limit.
-_SAVING = threading.Lock()
+_SAVE_LOCK = threading.Lock()
 
 
 def leaves_with_paths(tree: PyTree) -> list[tuple[str, Any]]:
@@ -76,61 +78,75 @@ def targets_of(leaves: Mapping[int, Any]) -> dict[str, jax.ShapeDtypeStruct]:
 
 
 @root_logger.leave_unconfigured()
-def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | None = None) -> None:
+def write(
+    state_folder: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | None = None
+) -> None:
     """Writes the shards that this process stores; process 0 also writes the names and types of all arrays.
 
     No process waits for another. If several processes hold an array, each stores a part of it.
 
     Args:
-      state: a folder, which several processes may share; created if missing.
+      state_folder: a folder, which several processes may share; created if missing.
       arrays: the result of `arrays_of`.
       copied: called when all these shards are on the host, so that the arrays may be donated. None means
         that the host holds only a few arrays at a time.
     """
-    shards = [*map(host_copies.shard_bytes, arrays.values())]
-    at_once = min(CONCURRENT_BYTES, max(LEAST_BYTES, sum(shards) // 32))
+    shard_sizes = [*map(host_copies.shard_bytes, arrays.values())]
+    buffer_bytes = max(LEAST_BYTES, sum(shard_sizes) // STATE_TO_BUFFER_RATIO)
+    buffer_bytes = min(buffer_bytes, CONCURRENT_BYTES)
+    if copied is None:
+        piece_bytes = buffer_bytes * jax.local_device_count()
+        # A piecewise save needs no further limit. Orbax's limiter would fail there, because it is bound to
+        # one event loop and each piece has its own.
+        limit_bytes = sum(shard_sizes) * jax.local_device_count()
+    else:
+        piece_bytes = math.inf
+        limit_bytes = max([buffer_bytes, *shard_sizes])
+
     # Orbax compares this with `jax.process_index()`, and must choose the process that commits the step.
-    primary = jax.process_index() + (not coordinator.is_first())
-    of_arrays = host_copies.PiecewiseHandler(
-        math.inf if copied else at_once * jax.local_device_count(),
-        primary_host=primary,
+    primary_host = jax.process_index()
+    if not coordinator.is_first():
+        primary_host += 1  # Any other index tells Orbax that this process is not the one.
+    array_handler = host_copies.PiecewiseHandler(
+        piece_bytes,
+        primary_host=primary_host,
         # A single process would only compile a slice of each array for each of its devices.
         use_replica_parallel=jax.process_count() > 1,
         # Replicated arrays get files of their own, so that a restore can fetch them without the other arrays.
         enable_replica_parallel_separate_folder=True,
     )
-    # A piecewise save needs no further limit. Orbax's limiter would fail there, because it is bound to one
-    # event loop and each piece has its own.
-    limit = [at_once, *shards] if copied else [sum(shards) * jax.local_device_count()]
+
     handler = ocp.PyTreeCheckpointHandler(
-        save_concurrent_gb=_concurrent_gigabytes(limit),
-        multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host=primary),
+        save_concurrent_gb=_choose_limit_gigabytes(limit_bytes),
+        multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host=primary_host),
         type_handler_registry=ocp.type_handlers.create_type_handler_registry(
-            (jax.Array, of_arrays)
+            (jax.Array, array_handler)
         ),
     )
+
     # A file is in memory until it is complete.
-    given = ocp.args.PyTreeSave(arrays, ocdbt_target_data_file_size=at_once)
-    state.mkdir(parents=True, exist_ok=True)
+    save_args = ocp.args.PyTreeSave(arrays, ocdbt_target_data_file_size=buffer_bytes)
+    state_folder.mkdir(parents=True, exist_ok=True)
     with (
-        orbax_folders.without_patterns(state) as folder,
-        _SAVING,
+        orbax_folders.without_patterns(state_folder) as folder,
+        _SAVE_LOCK,
         chunk_shapes.of_any_length(),
     ):
         if copied is None:
-            handler.save(epath.Path(folder), args=given)
+            handler.save(epath.Path(folder), args=save_args)
         else:
-            futures = asyncio.run(handler.async_save(epath.Path(folder), args=given))
+            futures = asyncio.run(handler.async_save(epath.Path(folder), args=save_args))
             copied()
             for future in futures or ():
                 future.result()
-    if sum(shards) > host_copies.SMALL_BYTES:
+
+    if sum(shard_sizes) > host_copies.SMALL_BYTES:
         host_memory.release()
 
 
-def _concurrent_gigabytes(sizes: list[int]) -> Any:
+def _choose_limit_gigabytes(max_bytes: int) -> Any:
     """How much Orbax may encode or decode at a time. It rejects arrays that are not smaller than this."""
-    return (max(sizes) + 1) / 1e9
+    return (max_bytes + 1) / 1e9
 
 
 def read(root: Path, step: int, targets: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
@@ -146,18 +162,17 @@ def read(root: Path, step: int, targets: dict[str, jax.ShapeDtypeStruct]) -> dic
         orbax_folders.without_patterns(view) as folder,
         root_logger.leave_unconfigured(),
     ):
-        state = epath.Path(folder / str(step) / "state")
-        largest = _check_stored(state, targets)
-        return ocp.PyTreeCheckpointHandler(
-            restore_concurrent_gb=_concurrent_gigabytes([CONCURRENT_BYTES, largest])
-        ).restore(
-            state,
-            args=ocp.args.PyTreeRestore(
-                targets,
-                restore_args=ocp.checkpoint_utils.construct_restore_args(targets),
-                partial_restore=True,  # the step may have more arrays
-            ),
+        state_folder = epath.Path(folder / str(step) / "state")
+        largest_bytes = _check_stored(state_folder, targets)
+        handler = ocp.PyTreeCheckpointHandler(
+            restore_concurrent_gb=_choose_limit_gigabytes(max(CONCURRENT_BYTES, largest_bytes))
         )
+        restore_args = ocp.args.PyTreeRestore(
+            targets,
+            restore_args=ocp.checkpoint_utils.construct_restore_args(targets),
+            partial_restore=True,  # The step may have more arrays.
+        )
+        return handler.restore(state_folder, args=restore_args)
 
 
 def leaves_of(data: Mapping[str, jax.Array], leaves: Mapping[int, Any]) -> dict[int, jax.Array]:
@@ -165,45 +180,61 @@ def leaves_of(data: Mapping[str, jax.Array], leaves: Mapping[int, Any]) -> dict[
 
     All processes call this function.
     """
-    return {i: _finished(data[str(i)] if x.size else None, x) for i, x in leaves.items()}
+    return {i: _convert_to_leaf(data[str(i)] if x.size else None, x) for i, x in leaves.items()}
 
 
-def _check_stored(state: epath.Path, targets: dict[str, jax.ShapeDtypeStruct]) -> int:
+def _check_stored(state_folder: epath.Path, targets: dict[str, jax.ShapeDtypeStruct]) -> int:
     """Rejects stored arrays of another shape or dtype, which Orbax would cast silently.
 
     Returns:
       The bytes of the largest array, in whole chunks.
     """
-    stored: Any = ocp.StandardCheckpointHandler().metadata(state)
-    stored, sizes = getattr(stored, "tree", stored), [0]
+    metadata: Any = ocp.StandardCheckpointHandler().metadata(state_folder)
+    metadata = getattr(metadata, "tree", metadata)
+
+    largest_bytes = 0
     for name, target in targets.items():
-        has = tuple(stored[name].shape), jnp.dtype(stored[name].dtype)
-        if has != (target.shape, target.dtype):
+        shape = tuple(metadata[name].shape)
+        dtype = jnp.dtype(metadata[name].dtype)
+        if shape != target.shape or dtype != target.dtype:
             raise Refused(
-                f"array {name} is stored as {has[1]}{list(has[0])}: expected "
+                f"array {name} is stored as {dtype}{list(shape)}: expected "
                 f"{target.dtype}{list(target.shape)}"
             )
-        chunks = stored[name].storage.chunk_shape
-        whole = [-(-size // chunk) * chunk for size, chunk in zip(has[0], chunks, strict=True)]
-        sizes.append(math.prod(whole) * has[1].itemsize)
-    return max(sizes)
+        axes = zip(shape, metadata[name].storage.chunk_shape, strict=True)
+        padded_shape = [
+            chunk_shapes.divide_rounding_up(size, chunk) * chunk for size, chunk in axes
+        ]
+        largest_bytes = max(largest_bytes, math.prod(padded_shape) * dtype.itemsize)
+    return largest_bytes
 
 
-def sharding_of(x: Any) -> Any:
+def sharding_of(x: object) -> jax.sharding.Sharding:
     """The sharding of a leaf; without one it goes to the first device."""
     return getattr(x, "sharding", None) or make_single_device_sharding(jax.local_devices()[0])
 
 
-def _finished(read: jax.Array | None, like: Any) -> jax.Array:
+def _convert_to_leaf(data: jax.Array | None, like: Any) -> jax.Array:
     """Converts key data back to keys, and creates the empty arrays, which are not stored."""
-    if not is_key(like):
-        return (
-            jax.device_put(jnp.zeros(like.shape, like.dtype), sharding_of(like))
-            if read is None
-            else (read.astype(like.dtype) if str(like.dtype) in WIDER else read)
-        )
-    impl: list[Any] = []
-    shape = jax.ShapeDtypeStruct(like.shape, like.dtype)
-    data = jax.eval_shape(lambda k: (impl.append(jax.random.key_impl(k)), data_of(k))[1], shape)
-    read = jnp.zeros(data.shape, data.dtype) if read is None else read
-    return jax.device_put(jax.random.wrap_key_data(read, impl=impl[0]), sharding_of(like))
+    if is_key(like):
+        return _wrap_key_data(data, like)
+    if data is None:
+        return jax.device_put(jnp.zeros(like.shape, like.dtype), sharding_of(like))
+    if str(like.dtype) in WIDER:
+        return data.astype(like.dtype)
+    return data
+
+
+def _wrap_key_data(data: jax.Array | None, like: jax.Array | jax.ShapeDtypeStruct) -> jax.Array:
+    # `like` may be only a shape, so its PRNG implementation is read from a tracer.
+    implementations = []
+
+    def inspect_key(key: jax.Array) -> jax.Array:
+        implementations.append(jax.random.key_impl(key))
+        return data_of(key)
+
+    data_type = jax.eval_shape(inspect_key, jax.ShapeDtypeStruct(like.shape, like.dtype))
+    if data is None:
+        data = jnp.zeros(data_type.shape, data_type.dtype)
+    key = jax.random.wrap_key_data(data, impl=implementations[0])
+    return jax.device_put(key, sharding_of(like))

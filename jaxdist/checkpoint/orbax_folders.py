@@ -13,7 +13,9 @@ from jaxdist.utils import linux
 
 # Each process writes its part of the arrays into stores of its own. Their indexes are merged into one, which
 # refers to their data: the file INDEX, and small files in the folder NODES.
-PARTS, INDEX, NODES = "ocdbt.process_", "manifest.ocdbt", "d"
+PARTS = "ocdbt.process_"
+INDEX = "manifest.ocdbt"
+NODES = "d"
 # The metadata of arrays are stored in the index itself. Each chunk is looked up in a node of its B-tree, and
 # with Orbax's nodes of 100 MB that takes time quadratic in the number of chunks.
 CONFIG = {"max_inline_value_bytes": 1024, "max_decoded_node_bytes": 100_000}
@@ -47,67 +49,74 @@ def merged(root: Path, step: int) -> Iterator[Path]:
     Earlier releases saved steps without the merged index if their path had a character of `glob`, and with
     large nodes. The view consists of links and of an index, in a temporary folder; the step is not changed.
     """
-    state = root / str(step) / "state"
-    complete = (state / INDEX).exists()
-    if not any(state.glob(f"{PARTS}*")) or (complete and not _has_large_nodes(state)):
+    state_folder = root / str(step) / "state"
+    has_index = (state_folder / INDEX).exists()
+    has_parts = any(state_folder.glob(f"{PARTS}*"))
+    if not has_parts or (has_index and not _has_large_nodes(state_folder)):
         yield root
         return
+
     with scratch.folder() as folder, without_patterns(folder) as view:
-        _link(root / str(step), folder / str(step), but=[state.name])
-        linked = folder / str(step) / state.name
-        _link(state, linked, but=[INDEX, NODES])
-        if complete:
-            _link(state / NODES, linked / NODES)
-            merge_indexes(linked, [(state / INDEX).read_bytes()])
+        _link_entries(root / str(step), folder / str(step), exclude=[state_folder.name])
+        state_view = folder / str(step) / state_folder.name
+        _link_entries(state_folder, state_view, exclude=[INDEX, NODES])
+        if has_index:
+            _link_entries(state_folder / NODES, state_view / NODES)
+            merge_indexes(state_view, [(state_folder / INDEX).read_bytes()])
         else:
-            merge_parts(linked)
+            merge_parts(state_view)
         yield view
 
 
-def _has_large_nodes(state: Path) -> bool:
+def _has_large_nodes(state_folder: Path) -> bool:
     """Whether the index of a folder has nodes that are slow to search."""
-    most = CONFIG["max_decoded_node_bytes"]
-    if sum(file.stat().st_size for file in (state / NODES).glob("*")) < most:
+    max_node_bytes = CONFIG["max_decoded_node_bytes"]
+    if sum(file.stat().st_size for file in (state_folder / NODES).glob("*")) < max_node_bytes:
         return False
-    written = ts.ocdbt.dump(ts.KvStore.open(files_in(state)).result()).result()["config"]
-    return written["max_decoded_node_bytes"] > most
+    store = ts.KvStore.open(files_in(state_folder)).result()
+    stored_config = ts.ocdbt.dump(store).result()["config"]
+    return stored_config["max_decoded_node_bytes"] > max_node_bytes
 
 
-def _link(source: Path, folder: Path, *, but: Collection[str] = ()) -> None:
+def _link_entries(source: Path, folder: Path, *, exclude: Collection[str] = ()) -> None:
     """Creates a folder with links to the entries of another."""
     folder.mkdir()
     for entry in source.iterdir():
-        if entry.name not in but:
+        if entry.name not in exclude:
             (folder / entry.name).symlink_to(entry.resolve())
 
 
-def files_of(state: Path, process: int) -> list[str]:
+def files_of(state_folder: Path, process: int) -> list[str]:
     """The files of the parts that a process has written, as relative paths."""
     folders = (f"{PARTS}{process}", f"{PARTS}replica_{process}")
-    files = [file for name in folders for file in (state / name).rglob("*") if file.is_file()]
-    return [file.relative_to(state).as_posix() for file in files]
+    files = [
+        file for name in folders for file in (state_folder / name).rglob("*") if file.is_file()
+    ]
+    return [file.relative_to(state_folder).as_posix() for file in files]
 
 
-def merge_parts(state: Path) -> None:
+def merge_parts(state_folder: Path) -> None:
     """Writes the index of all parts in a folder; the arrays stay where they are, and are not read."""
-    _merge(state, [{"base": files_in(part)} for part in sorted(state.glob(f"{PARTS}*"))])
+    _merge_stores(
+        state_folder, [{"base": files_in(part)} for part in sorted(state_folder.glob(f"{PARTS}*"))]
+    )
 
 
-def merge_indexes(state: Path, others: Iterable[bytes]) -> None:
+def merge_indexes(state_folder: Path, other_indexes: Iterable[bytes]) -> None:
     """Adds the arrays of other processes to the index of a folder, without their parts.
 
     Args:
-      state: the folder, with the files in NODES of all processes.
-      others: the content of INDEX of the other processes.
+      state_folder: the folder, with the files in NODES of all processes.
+      other_indexes: the content of INDEX of the other processes.
     """
     with scratch.folder() as folder:
         stores = []
-        for number, content in enumerate(others):
+        for number, content in enumerate(other_indexes):
             file = Path(folder, str(number), INDEX)
             file.parent.mkdir()
             file.write_bytes(content)
-            stores.append({"base": files_in(state), "manifest": files_in(file.parent)})
-        _merge(state, stores)
+            stores.append({"base": files_in(state_folder), "manifest": files_in(file.parent)})
+        _merge_stores(state_folder, stores)
 
 
 def files_in(folder: Path) -> dict[str, str]:
@@ -115,14 +124,17 @@ def files_in(folder: Path) -> dict[str, str]:
     return {"driver": "file", "path": f"{folder}/"}
 
 
-def _merge(state: Path, stores: Sequence[Mapping[str, Any]]) -> None:
+def _merge_stores(state_folder: Path, stores: Sequence[Mapping[str, Any]]) -> None:
     # Entries can be copied by reference only between stores of one context.
-    context, change = ts.Context(), ts.Transaction(atomic=True)
+    context = ts.Context()
+    transaction = ts.Transaction(atomic=True)
 
-    def store(spec: Mapping[str, Any]) -> ts.KvStore:
+    def open_store(spec: Mapping[str, Any]) -> ts.KvStore:
         return ts.KvStore.open({"driver": "ocdbt", **spec}, context=context).result()
 
-    whole = store({"base": files_in(state), "config": CONFIG}).with_transaction(change)
+    merged_store = open_store({"base": files_in(state_folder), "config": CONFIG}).with_transaction(
+        transaction
+    )
     for spec in stores:
-        store(spec).experimental_copy_range_to(whole).result()
-    change.commit_sync()
+        open_store(spec).experimental_copy_range_to(merged_store).result()
+    transaction.commit_sync()

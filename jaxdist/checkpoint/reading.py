@@ -81,85 +81,115 @@ def read_arrays(
       reader: reads the verified files in place of `orbax_arrays.read`.
     """
     root = step_folders.root_of(directory)
-    others = keepalive.exchange("restore", heartbeat)
-    first = coordinator.is_first()
-    present = others.announce(_present(root, step) if first else None)
+    exchange = keepalive.exchange("restore", heartbeat)
+    is_first = coordinator.is_first()
+    candidates = exchange.announce(_list_candidates(root, step) if is_first else None)
+
     if step is not None:
-        if step not in present:
-            raise Refused(f"there is no step {step} in {root}; it holds the steps {present}")
-        present = [step]
-    if not present:
+        if step not in candidates:
+            raise Refused(f"there is no step {step} in {root}; it holds the steps {candidates}")
+        candidates = [step]
+    if not candidates:
         return None
-    refused: list[str] = []
-    removed = 0
-    while present:
-        number = present.pop()
-        with step_folders.local_folder(root) as local:
-            restored = _restored(
-                root, local, number, leaves, others, partial=partial, reader=reader
+
+    rejections: list[str] = []
+    removed_count = 0
+    while candidates:
+        candidate = candidates.pop()
+        with step_folders.local_folder(root) as local_root:
+            result = _try_restore_step(
+                root, local_root, candidate, leaves, exchange, partial=partial, reader=reader
             )
-        if isinstance(restored, Restored):
-            return restored._replace(refused=tuple(refused))
-        if manifest.NEWER in restored:
-            raise Refused(f"step {number} in {root} cannot be read: {restored}")
-        if step is None and removed < MOST_REMOVED:
-            now = others.announce(step_folders.steps(root) if first else None)
-            if now and number not in now:  # a running training has saved a newer step
-                present, refused, removed = now, [], removed + 1
+        if isinstance(result, Restored):
+            return result._replace(refused=tuple(rejections))
+        if manifest.NEWER in result:
+            raise Refused(f"step {candidate} in {root} cannot be read: {result}")
+
+        if step is None and removed_count < MOST_REMOVED:
+            current_steps = exchange.announce(step_folders.steps(root) if is_first else None)
+            if current_steps and candidate not in current_steps:
+                # The step was not damaged: a running training has replaced it with a newer one.
+                candidates = current_steps
+                rejections = []
+                removed_count += 1
                 continue
-        refused.append(f"step {number} refused: {restored}")
+        rejections.append(f"step {candidate} refused: {result}")
+
     raise NothingIntact(
         f"no step in {root} can be restored; all stay as they are. To start from scratch, choose another "
-        "folder:\n  " + "\n  ".join(refused)
+        "folder:\n  " + "\n  ".join(rejections)
     )
 
 
-def _present(root: Path, step: int | None) -> list[int]:
+def _list_candidates(root: Path, step: int | None) -> list[int]:
     """The steps to choose from. A given step is checked alone, because each step costs a request."""
     if step is not None and step_folders.has_step(root, step):
         return [step]
     return step_folders.steps(root)
 
 
-def _restored(
+def _try_restore_step(
     root: Path,
-    local: Path,
+    local_root: Path,
     step: int,
     leaves: Leaves,
-    others: keepalive.Exchange,
+    exchange: keepalive.Exchange,
     *,
     partial: int | None,
     reader: Reader | None,
 ) -> Restored | str:
     """Restores the arrays of a step, or returns a description of the fault that any process found."""
-
-    def of_any(fault: str) -> str:
-        return others.announce(next(filter(None, others.collect(fault)), ""))
-
-    stored, fetched = root / str(step), local / str(step)
-    about, listed, fault = verified_files.read_about(stored, fetched)
-    if fault := of_any(fault):
+    step_folder = root / str(step)
+    local_folder = local_root / str(step)
+    metadata, listing, fault = verified_files.read_about(step_folder, local_folder)
+    fault = _agree_on_fault(exchange, fault)
+    if fault:
         return fault
-    plan = stored_leaves.plan(step, about, leaves, partial=partial)
+
+    plan = stored_leaves.plan(step, metadata, leaves, partial=partial)
     targets = orbax_arrays.targets_of(plan.needed)
-    fault = verified_files.read_arrays(stored, fetched, listed, targets, heartbeat=others.tell)
-    if fault := of_any(fault):
+    fault = verified_files.read_arrays(
+        step_folder, local_folder, listing, targets, heartbeat=exchange.tell
+    )
+    fault = _agree_on_fault(exchange, fault)
+    if fault:
         return fault
+
     # The run or the site that has saved the step may remove it at any time. Orbax then raises errors of many
     # types, or reads missing data as zeros. So the files are checked again before the result or the error is
     # trusted.
     data: dict[str, jax.Array] = {}
+    reader = reader or orbax_arrays.read
     try:
-        data = (reader or orbax_arrays.read)(local, step, targets)
+        data = reader(local_root, step, targets)
     except Exception:
-        if not (fault := verified_files.change(stored, fetched, listed)):
+        fault = verified_files.change(step_folder, local_folder, listing)
+        if not fault:
             raise
+
     # Only process 0 gets the faults, once all processes have read.
-    if faults := others.collect(fault):
-        fault = next(filter(None, faults), "") or verified_files.change(stored, fetched, listed)
-    if fault := others.announce(fault):
+    faults = exchange.collect(fault)
+    if faults:
+        fault = _find_first_fault(faults) or verified_files.change(
+            step_folder, local_folder, listing
+        )
+    fault = exchange.announce(fault)
+    if fault:
         return fault
+
     arrays = stored_leaves.made_from(data, plan, leaves)
-    read = [(name, x) for (name, _), x in zip(leaves, arrays, strict=True)]
-    checks.check_fits(step, orbax_arrays.signature(read), orbax_arrays.signature([*leaves]))
-    return Restored(arrays, step, about["extra"], ())
+    restored_leaves = [(name, array) for (name, _), array in zip(leaves, arrays, strict=True)]
+    checks.check_fits(
+        step, orbax_arrays.signature(restored_leaves), orbax_arrays.signature([*leaves])
+    )
+    return Restored(arrays, step, metadata["extra"], ())
+
+
+def _agree_on_fault(exchange: keepalive.Exchange, own_fault: str) -> str:
+    """Gives all processes the first fault that any of them has found; empty if there is none."""
+    faults = exchange.collect(own_fault)
+    return exchange.announce(_find_first_fault(faults))
+
+
+def _find_first_fault(faults: list[str]) -> str:
+    return next(filter(None, faults), "")

@@ -58,16 +58,18 @@ def kept(
 
     Example:
       >>> scores = {10: 0.5, 20: 0.9, 30: 0.7, 40: 0.6}
-      >>> sorted(kept(Keep(newest=1, best="test/auc"), [10, 20, 30, 40], scores=scores, better="higher"))
+      >>> keep = Keep(newest=1, best="test/auc")
+      >>> sorted(kept(keep, [10, 20, 30, 40], scores=scores, better="higher"))
       [20, 40]
       >>> sorted(kept(Keep(newest=1, every=20), [10, 20, 30, 40], scores={}))
       [20, 40]
     """
-    stay = {*steps[-keep.newest :]}
+    retained_steps = {*steps[-keep.newest :]}
     if keep.every is not None:
-        stay |= {step for step in steps if step % keep.every == 0}
-    known = [step for step in steps if step in scores]
-    if keep.best is not None and known:
+        retained_steps |= {step for step in steps if step % keep.every == 0}
+
+    scored_steps = [step for step in steps if step in scores]
+    if keep.best is not None and scored_steps:
         sign = 1 if better == "higher" else -1
-        stay.add(max(known, key=lambda step: (sign * scores[step], step)))
-    return stay
+        retained_steps.add(max(scored_steps, key=lambda step: (sign * scores[step], step)))
+    return retained_steps

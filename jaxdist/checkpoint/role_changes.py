@@ -41,25 +41,30 @@ class Leaf(NamedTuple):
 def parsed(signature: Sequence[Any], arrays: Mapping[Name, str]) -> list[Leaf]:
     """The leaves of a signature; `arrays` maps each spelling of the path of a model's array to one text.
 
-    >>> parsed([["shared.algorithm.inner[0].mu['a'].w.value", [], "float32"]], {("a", "w"): "a/w"})[0][3:]
+    >>> signature = [["shared.algorithm.inner[0].mu['a'].w.value", [], "float32"]]
+    >>> parsed(signature, {("a", "w"): "a/w"})[0][3:]
     (('shared', 'inner', '0', 'mu'), 'a/w')
     """
 
-    def split(name: str) -> tuple[Name, str | None]:
+    def split_path(name: str) -> tuple[Name, str | None]:
         keys = tuple(map("".join, _KEY.findall(WRAPPED.sub(r"\1", name))))
+        # A final ".value" may be the field of a box, which the path of an array omits.
+        ends = (None, -1) if name.endswith(".value") else (None,)
         for start in range(2, len(keys)):
-            for end in (None, -1) if name.endswith(".value") else (None,):
+            for end in ends:
                 if keys[start:end] in arrays:
                     return keys[:start], arrays[keys[start:end]]
         return keys, None
 
-    return [Leaf(name, shape, dtype, *split(name)) for name, shape, dtype in signature]
+    return [Leaf(name, shape, dtype, *split_path(name)) for name, shape, dtype in signature]
 
 
 def roles_in(leaves: Sequence[Leaf]) -> dict[str, str]:
     """The role of each array in a state."""
-    roles = {x.array: "trained" for x in leaves if x.array}
-    return roles | {x.array: ROLES[x.field[1]] for x in leaves if x.array and x.is_value}
+    roles = {leaf.array: "trained" for leaf in leaves if leaf.array}
+    return roles | {
+        leaf.array: ROLES[leaf.field[1]] for leaf in leaves if leaf.array and leaf.is_value
+    }
 
 
 def sources(stored: Sequence[Leaf], wanted: Sequence[Leaf]) -> list[Leaf | None] | None:
@@ -67,35 +72,52 @@ def sources(stored: Sequence[Leaf], wanted: Sequence[Leaf]) -> list[Leaf | None]
 
     The result is None if no role has changed, or if the states also differ in another way.
     """
-    before, after = roles_in(stored), roles_in(wanted)
-    same = {array for array, role in before.items() if after.get(array) == role}
-    known = {(x.field, x.array): x for x in stored}
+    old_roles = roles_in(stored)
+    new_roles = roles_in(wanted)
+    unchanged_arrays = {array for array, role in old_roles.items() if new_roles.get(array) == role}
+    stored_leaves = {(leaf.field, leaf.array): leaf for leaf in stored}
 
-    def of_unchanged(leaves: Sequence[Leaf]) -> set[Any]:
-        kept = (x for x in leaves if not re.fullmatch(BEGIN_AT_ZERO, ".".join(x.field)))
-        return {(x.field, x.array) for x in kept if x.array in same}
-
-    is_ambiguous = len(known) < len(stored)
-    if same == before.keys() or after.keys() - before.keys() or is_ambiguous:
+    has_new_arrays = bool(new_roles.keys() - old_roles.keys())
+    is_ambiguous = len(stored_leaves) < len(stored)
+    if unchanged_arrays == old_roles.keys() or has_new_arrays or is_ambiguous:
         return None
-    if of_unchanged(stored) != of_unchanged(wanted):
+    if _collect_fields(stored, unchanged_arrays) != _collect_fields(wanted, unchanged_arrays):
         return None
 
-    def source(leaf: Leaf) -> Leaf | None:
-        if leaf.array in same:
-            return known.get((leaf.field, leaf.array))
-        is_scalar = len(leaf.shape) == (leaf.field[0] == "local")
-        if leaf.array is None and not is_scalar and any(map(_PACKED.fullmatch, leaf.field[-2:])):
+    def find_source(leaf: Leaf) -> Leaf | None:
+        if leaf.array in unchanged_arrays:
+            return stored_leaves.get((leaf.field, leaf.array))
+        if _is_packed(leaf):
             return None
-        candidates = (known.get((field, leaf.array)) for field in _earlier_fields(leaf))
-        return next((x for x in candidates if x and _fits(x, leaf)), None)
+        for field in _list_earlier_fields(leaf):
+            candidate = stored_leaves.get((field, leaf.array))
+            if candidate is not None and _fits(candidate, leaf):
+                return candidate
+        return None
 
-    return [*map(source, wanted)]
+    return [find_source(leaf) for leaf in wanted]
 
 
-def _earlier_fields(leaf: Leaf) -> list[Name]:
+def _collect_fields(leaves: Sequence[Leaf], arrays: set[str]) -> set[tuple[Name, str | None]]:
+    """The fields that a state has for some arrays, except those that older checkpoints may lack."""
+    return {
+        (leaf.field, leaf.array)
+        for leaf in leaves
+        if leaf.array in arrays and not re.fullmatch(BEGIN_AT_ZERO, ".".join(leaf.field))
+    }
+
+
+def _is_packed(leaf: Leaf) -> bool:
+    """Whether a leaf may hold values for parameters that its path does not name."""
+    worker_axes = 1 if leaf.field[0] == "local" else 0
+    is_scalar = len(leaf.shape) == worker_axes
+    return leaf.array is None and not is_scalar and any(map(_PACKED.fullmatch, leaf.field[-2:]))
+
+
+def _list_earlier_fields(leaf: Leaf) -> list[Name]:
     """Where a leaf may have been while its array had another role."""
-    part, rest = leaf.field[0], leaf.field[2:]
+    part = leaf.field[0]
+    rest = leaf.field[2:]
     if leaf.is_value:
         return [(part, field) for field in ROLES]
     if leaf.field[1:2] == ("personal_inner",):

@@ -36,11 +36,12 @@ def steps(directory: str | os.PathLike[str]) -> list[int]:
       >>> folder.cleanup()
     """
     root = root_of(directory)
-    gone = cut_short(root)
-    listed = paths.entries(root).items()
-    return sorted(
-        int(p.name) for p, is_folder in listed if _is_number(p.name) and p != gone and is_folder()
-    )
+    interrupted_save = cut_short(root)
+    committed_steps = []
+    for path, is_folder in paths.entries(root).items():
+        if _is_number(path.name) and path != interrupted_save and is_folder():
+            committed_steps.append(int(path.name))
+    return sorted(committed_steps)
 
 
 def has_step(root: Path, step: int) -> bool:
@@ -100,13 +101,16 @@ def set_aside(directory: str | os.PathLike[str], *, after: int) -> list[str]:
       A message for the user for each renamed step, on the first process.
     """
     root = root_of(directory)
-    lines = []
-    for number in steps(root) if coordinator.is_first() else ():
-        if number > after:
-            kept = unused_name(root / str(number))
-            paths.move(root / str(number), kept)
-            lines.append(f"step {number} is set aside as {kept.name}")
-    return lines
+    if not coordinator.is_first():
+        return []
+
+    messages = []
+    for step in steps(root):
+        if step > after:
+            new_path = unused_name(root / str(step))
+            paths.move(root / str(step), new_path)
+            messages.append(f"step {step} is set aside as {new_path.name}")
+    return messages
 
 
 def root_of(directory: str | os.PathLike[str]) -> Path:
@@ -135,13 +139,14 @@ def begin(root: Path, step: int, *, assert_lock_held: Callable[[], None]) -> Non
       OSError: the folder cannot be written.
     """
     path = root / str(step)
-    listed = paths.children(root)
-    exists = path in listed and path != cut_short(root)
+    entries = paths.children(root)
+    exists = path in entries and path != cut_short(root)
     if exists and not manifest.fault(path):
         raise Refused(f"{root} already holds an intact step {step}, which is not overwritten")
+
     assert_lock_held()
     paths.make(root)
-    clean(root, listed)
+    clean(root, entries)
     if exists:
         paths.move(path, unused_name(path))
     if paths.is_remote(root):
@@ -161,21 +166,26 @@ def cut_short(root: Path) -> Path | None:
         name = paths.read(root / SAVING).decode("utf-8", "replace")
     except OSError:
         return None
-    step = root / name if name.isascii() and name.isdecimal() else root
-    named = step != root and paths.is_folder(step) and not paths.exists(step / manifest.MANIFEST)
-    return step if named else None
+    if not (name.isascii() and name.isdecimal()):
+        return None
+
+    step_folder = root / name
+    if paths.is_folder(step_folder) and not paths.exists(step_folder / manifest.MANIFEST):
+        return step_folder
+    return None
 
 
-def clean(root: Path, listed: list[Path] | None = None) -> None:
-    """Removes the remains of interrupted saves; `listed` are the entries of the folder, if they are known."""
-    if gone := cut_short(root):
-        discard(gone)
-    for path in paths.children(root) if listed is None else listed:
-        if (
-            UNFINISHED in path.name
-            and path.name.split(".")[0].isdecimal()
-            and paths.is_folder(path)
-        ):
+def clean(root: Path, entries: list[Path] | None = None) -> None:
+    """Removes the remains of interrupted saves; `entries` are those of the folder, if they are known."""
+    interrupted_save = cut_short(root)
+    if interrupted_save is not None:
+        discard(interrupted_save)
+
+    if entries is None:
+        entries = paths.children(root)
+    for path in entries:
+        is_unfinished = UNFINISHED in path.name and path.name.split(".")[0].isdecimal()
+        if is_unfinished and paths.is_folder(path):
             paths.remove(path)
 
 
@@ -188,20 +198,26 @@ def prune(
 ) -> None:
     """Removes the steps that `keep` does not select, after `step` is saved; see `checkpoint.write`."""
     # Newer steps belong to an abandoned run: they are neither counted nor removed.
-    older = [s for s in steps(root) if s < step and paths.exists(root / str(s) / manifest.MANIFEST)]
-    mine = [*older, step]
-    stay = {step, *(mine[-keep:] if isinstance(keep, int) else keep(mine))}
-    for old in (s for s in mine if s not in stay):
-        assert_lock_held()
-        discard(root / str(old))
+    older_steps = [
+        old_step
+        for old_step in steps(root)
+        if old_step < step and paths.exists(root / str(old_step) / manifest.MANIFEST)
+    ]
+    run_steps = [*older_steps, step]
+    retained_steps = set(run_steps[-keep:] if isinstance(keep, int) else keep(run_steps))
+
+    for old_step in older_steps:
+        if old_step not in retained_steps:
+            assert_lock_held()
+            discard(root / str(old_step))
 
 
 def discard(path: Path) -> None:
     """Removes a step. If interrupted, the step is still complete, or `steps` no longer lists it."""
     if not paths.is_remote(path):
-        gone = path.with_name(f"{path.name}{UNFINISHED}")
-        paths.move(path, gone)
-        paths.remove(gone)
+        doomed_folder = path.with_name(f"{path.name}{UNFINISHED}")
+        paths.move(path, doomed_folder)
+        paths.remove(doomed_folder)
         return
     # Objects cannot be renamed, so the step is first marked as an interrupted save.
     paths.write(path.parent / SAVING, path.name)
@@ -213,6 +229,8 @@ def discard(path: Path) -> None:
 def unused_name(path: Path) -> Path:
     """The first free name `<step>.refused-<n>`."""
     number = 1
-    while paths.exists(other := path.with_name(f"{path.name}.refused-{number}")):
+    while True:
+        candidate = path.with_name(f"{path.name}.refused-{number}")
+        if not paths.exists(candidate):
+            return candidate
         number += 1
-    return other

@@ -19,33 +19,40 @@ from jaxdist.storage import atomic, manifest, paths, transfers
 STATE = "state"
 
 
-def deliver(folder: Path, path: Path, *, heartbeat: Callable[[], None]) -> dict[str, Any]:
+def deliver(folder: Path, destination: Path, *, heartbeat: Callable[[], None]) -> dict[str, Any]:
     """Checksums the checkpoint files of this process, and uploads them if the folder is remote.
 
     Args:
       folder: the folder of the unfinished step. On a disk all processes share it, and for a URL each has its
         own.
-      path: where the finished step will be.
+      destination: where the finished step will be.
       heartbeat: called whenever the work makes progress.
 
     Returns:
       The part as JSON: its `files`, with size and checksum. For a URL also the `index` of its arrays.
     """
-    state = folder / STATE
+    state_folder = folder / STATE
     heartbeat()
-    if not paths.is_remote(path):
-        names = orbax_folders.files_of(state, jax.process_index())
-        return {"files": _listing(folder, names, heartbeat)}
-    orbax_folders.merge_parts(state)
+    if not paths.is_remote(destination):
+        names = orbax_folders.files_of(state_folder, jax.process_index())
+        return {"files": _checksum_state_files(folder, names, heartbeat)}
+
+    orbax_folders.merge_parts(state_folder)
     # The indexes of the parts are not needed any more.
-    nodes = {f"{orbax_folders.NODES}/{x.name}" for x in paths.children(state / orbax_folders.NODES)}
-    files = _listing(folder, {*chunk_files.stored(state).values()} - {""} | nodes, heartbeat)
-    transfers.upload(folder, path, files, heartbeat=heartbeat)
-    index = (state / orbax_folders.INDEX).read_bytes()
+    nodes = {
+        f"{orbax_folders.NODES}/{x.name}"
+        for x in paths.children(state_folder / orbax_folders.NODES)
+    }
+    data_files = set(chunk_files.stored(state_folder).values()) - {""}
+    files = _checksum_state_files(folder, data_files | nodes, heartbeat)
+    transfers.upload(folder, destination, files, heartbeat=heartbeat)
+    index = (state_folder / orbax_folders.INDEX).read_bytes()
     return {"files": files, "index": base64.b64encode(index).decode()}
 
 
-def _listing(folder: Path, names: Iterable[str], heartbeat: Callable[[], None]) -> manifest.Listing:
+def _checksum_state_files(
+    folder: Path, names: Iterable[str], heartbeat: Callable[[], None]
+) -> manifest.Listing:
     return manifest.listing(
         folder, [f"{STATE}/{name}" for name in sorted(names)], heartbeat=heartbeat
     )
@@ -53,9 +60,9 @@ def _listing(folder: Path, names: Iterable[str], heartbeat: Callable[[], None]) 
 
 def commit(
     folder: Path,
-    path: Path,
+    destination: Path,
     parts: Sequence[dict[str, Any]],
-    about: dict[str, Any],
+    metadata: dict[str, Any],
     *,
     assert_lock_held: Callable[[], None],
     heartbeat: Callable[[], None],
@@ -64,36 +71,52 @@ def commit(
 
     Args:
       folder: see `deliver`.
-      path: see `deliver`.
+      destination: see `deliver`.
       parts: the results of `deliver`, ordered by process.
-      about: the metadata of the step.
+      metadata: the metadata of the step.
       assert_lock_held: called before the step is committed; see `checkpoint.write`.
       heartbeat: see `deliver`.
     """
-    state, remote = folder / STATE, paths.is_remote(path)
-    listed = {name: entry for part in parts for name, entry in part["files"].items()}
-    if not remote:
+    is_remote = paths.is_remote(destination)
+    part_files = {name: entry for part in parts for name, entry in part["files"].items()}
+    if is_remote:
+        _merge_uploaded_indexes(folder, destination, parts[1:])
+    else:
         _check_shared(folder, parts)
-        orbax_folders.merge_parts(state)
-    elif others := parts[1:]:
-        nodes = f"{STATE}/{orbax_folders.NODES}/"
-        transfers.download(
-            path, folder, [name for part in others for name in part["files"] if nodes in name]
-        )
-        orbax_folders.merge_indexes(state, [base64.b64decode(part["index"]) for part in others])
+        orbax_folders.merge_parts(folder / STATE)
+
     (folder / "about").mkdir()
-    paths.write(folder / "about" / "metadata", json.dumps(about))
-    common = manifest.files(folder).keys() - listed.keys()
-    if remote:
-        common = {name for name in common if not name.startswith(f"{STATE}/{orbax_folders.PARTS}")}
-    common = manifest.listing(folder, sorted(common), heartbeat=heartbeat)
-    if remote:
-        transfers.upload(folder, path, common, heartbeat=heartbeat)
-    assert_lock_held()
-    manifest.write(path if remote else folder, {**listed, **common})
-    if not remote:
-        folder.rename(path)
-        atomic.sync_folder(path.parent)
+    paths.write(folder / "about" / "metadata", json.dumps(metadata))
+    common_names = manifest.files(folder).keys() - part_files.keys()
+    if is_remote:
+        parts_prefix = f"{STATE}/{orbax_folders.PARTS}"
+        common_names = {name for name in common_names if not name.startswith(parts_prefix)}
+    common_files = manifest.listing(folder, sorted(common_names), heartbeat=heartbeat)
+
+    # The manifest commits a step in object storage, and the rename commits it on a disk.
+    if is_remote:
+        transfers.upload(folder, destination, common_files, heartbeat=heartbeat)
+        assert_lock_held()
+        manifest.write(destination, part_files | common_files)
+    else:
+        assert_lock_held()
+        manifest.write(folder, part_files | common_files)
+        folder.rename(destination)
+        atomic.sync_folder(destination.parent)
+
+
+def _merge_uploaded_indexes(
+    folder: Path, destination: Path, other_parts: Sequence[dict[str, Any]]
+) -> None:
+    """Adds the arrays that the other processes have uploaded to the index of process 0."""
+    if not other_parts:
+        return
+    nodes_prefix = f"{STATE}/{orbax_folders.NODES}/"
+    nodes = [name for part in other_parts for name in part["files"] if nodes_prefix in name]
+    transfers.download(destination, folder, nodes)
+
+    indexes = [base64.b64decode(part["index"]) for part in other_parts]
+    orbax_folders.merge_indexes(folder / STATE, indexes)
 
 
 def _check_shared(folder: Path, parts: Sequence[dict[str, Any]]) -> None:

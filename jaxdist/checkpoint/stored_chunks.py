@@ -31,39 +31,55 @@ def boxes(stored: Any) -> Iterator[tuple[slice, ...]]:
 
 
 def read_unless_held(
-    held: Mapping[str, jax.Array], root: Path, step: int, targets: dict[str, Any]
+    live_arrays: Mapping[str, jax.Array], root: Path, step: int, targets: dict[str, Any]
 ) -> dict[str, Any]:
-    """`orbax_arrays.read`, with the arrays of `held` in place of equal ones. All processes call it."""
-    alike = [
+    """`orbax_arrays.read`, with `live_arrays` in place of equal stored ones. All processes call it."""
+    candidates = [
         name
         for name, x in targets.items()
-        if name in held
-        and (held[name].shape, held[name].dtype) == (x.shape, x.dtype)
-        and held[name].sharding.is_equivalent_to(x.sharding, x.ndim)
+        if name in live_arrays
+        and (live_arrays[name].shape, live_arrays[name].dtype) == (x.shape, x.dtype)
+        and live_arrays[name].sharding.is_equivalent_to(x.sharding, x.ndim)
     ]
-    equal = []
+
+    equal_names = []
     try:
-        equal = [name for name, x in opened(root, step, alike) if _has_equal_shards(held[name], x)]
+        equal_names = [
+            name
+            for name, stored in opened(root, step, candidates)
+            if _has_equal_shards(live_arrays[name], stored)
+        ]
     finally:  # The other processes must not wait for one that has failed to read.
-        answers = coordinator.all_gather_json("equal arrays", equal)
-    shared = {name: held[name] for name in equal if all(name in (names or ()) for names in answers)}
-    others = {name: x for name, x in targets.items() if name not in shared}
-    return shared | (orbax_arrays.read(root, step, others) if others else {})
+        names_by_process = coordinator.all_gather_json("equal arrays", equal_names)
+
+    arrays = {}
+    for name in equal_names:
+        if all(name in (names or ()) for names in names_by_process):
+            arrays[name] = live_arrays[name]
+
+    remaining_targets = {name: target for name, target in targets.items() if name not in arrays}
+    if remaining_targets:
+        arrays |= orbax_arrays.read(root, step, remaining_targets)
+    return arrays
 
 
 def _has_equal_shards(array: jax.Array, stored: Any) -> bool:
     """Whether the shards of this process have the stored bits."""
     if (stored.shape, stored.dtype.name) != (array.shape, array.dtype.name):
         return False
-    for shard in {str(x.index): x for x in array.addressable_shards}.values():
-        part = stored[shard.index][ts.d[:].translate_to[0]]
+
+    distinct_shards = {str(shard.index): shard for shard in array.addressable_shards}
+    for shard in distinct_shards.values():
+        stored_shard = stored[shard.index][ts.d[:].translate_to[0]]
         # On a CPU this is a view. From an accelerator only one box at a time is fetched.
         data = np.asarray(shard.data) if shard.device.platform == "cpu" else shard.data
-        for box in boxes(part):
-            if not np.array_equal(_bits(data[box]), _bits(part[box].read().result())):
+        for box in boxes(stored_shard):
+            if not np.array_equal(
+                _view_bits(data[box]), _view_bits(stored_shard[box].read().result())
+            ):
                 return False
     return True
 
 
-def _bits(x: Any) -> np.ndarray:
+def _view_bits(x: Any) -> np.ndarray:
     return np.asarray(x)[..., None].view(f"u{min(x.dtype.itemsize, 8)}")

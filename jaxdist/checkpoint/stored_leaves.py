@@ -23,22 +23,22 @@ class Plan(NamedTuple):
     Attributes:
       needed: shape, dtype and sharding of each stored leaf, by its position.
       origins: how each leaf of the state is made.
-      places: for each leaf of the state, the positions of its sources.
+      source_positions: for each leaf of the state, the positions of its sources.
     """
 
     needed: dict[int, Any]
     origins: list[Origin]
-    places: list[list[int]]
+    source_positions: list[list[int]]
 
 
 def plan(
-    step: int, about: Mapping[str, Any], leaves: Leaves, *, partial: int | None = None
+    step: int, metadata: Mapping[str, Any], leaves: Leaves, *, partial: int | None = None
 ) -> Plan:
     """Finds out which stored leaves a state needs, and where its devices need them.
 
     Args:
       step: the step number.
-      about: the metadata of the step.
+      metadata: the metadata of the step.
       leaves: the expected leaves, with their paths and shardings.
       partial: the format of the leaves, if they may be only some of the step's. None means that they are all
         of them, in the newest format.
@@ -46,38 +46,46 @@ def plan(
     Raises:
       Refused: the step has another tree, or other shapes or dtypes.
     """
-    saved, wanted = about["leaves"], orbax_arrays.signature([*leaves])
+    saved = metadata["leaves"]
+    expected = orbax_arrays.signature([*leaves])
     origins = migrations.origins(
         [name for name, *_ in saved],
-        [name for name, *_ in wanted],
-        stored_format=about["format"],
+        [name for name, *_ in expected],
+        stored_format=metadata["format"],
         wanted_format=partial,
     )
-    stored = {name: what for name, *what in saved}
-    shapes = {name: shape for name, shape, _ in wanted}
-    origins = [
-        origin if name in stored else migrations.added(name, stored) or origin
-        for origin, (name, *_) in zip(origins, wanted, strict=True)
-    ]
-    origins = [
-        _of_flat_shards(_of_lora(origin, stored, leaf), stored, leaf, shapes)
-        for origin, leaf in zip(origins, wanted, strict=True)
-    ]
-    _check(step, saved, wanted, origins, partial=partial is not None)
-    known = {name: place for place, (name, *_) in enumerate(saved)}
-    places = [[known[name] for name in origin.sources] for origin in origins]
-    if origins == [Origin((name,)) for name, *_ in saved]:
-        places = [[place] for place in range(len(saved))]  # several leaves may have the same path
+
+    stored = {name: [shape, dtype] for name, shape, dtype in saved}
+    shapes = {name: shape for name, shape, _ in expected}
+    for i, leaf in enumerate(expected):
+        name = leaf[0]
+        origin = origins[i]
+        if name not in stored:
+            origin = migrations.added(name, stored) or origin
+        origin = _upcast_lora(origin, stored, leaf)
+        origins[i] = _reshard_flat_state(origin, stored, leaf, shapes)
+    _check_origins(step, saved, expected, origins, partial=partial is not None)
+
+    source_positions = _locate_sources(origins, [name for name, *_ in saved])
     needed: dict[int, Any] = {}
-    for (_, like), origin, of_leaf in zip(leaves, origins, places, strict=True):
-        for place in of_leaf:
+    for (_, like), origin, positions in zip(leaves, origins, source_positions, strict=True):
+        for position in positions:
             if origin.compute is None:
-                needed[place] = like
-            # A source that the state also has is read with the sharding that the state wants.
+                needed[position] = like
             else:
-                _, shape, dtype = saved[place]
-                needed.setdefault(place, _sharded_like(shape, dtype, like))
-    return Plan(needed, origins, places)
+                # A source that the state also has is read with the sharding that the state wants.
+                _, shape, dtype = saved[position]
+                needed.setdefault(position, _describe_source(shape, dtype, like))
+    return Plan(needed, origins, source_positions)
+
+
+def _locate_sources(origins: list[Origin], saved_names: Sequence[str]) -> list[list[int]]:
+    """The positions of each origin's sources among the stored leaves."""
+    # Several leaves may have the same path, so an unchanged tree is matched by position.
+    if origins == [Origin((name,)) for name in saved_names]:
+        return [[position] for position in range(len(saved_names))]
+    positions = {name: position for position, name in enumerate(saved_names)}
+    return [[positions[name] for name in origin.sources] for origin in origins]
 
 
 def made_from(data: Mapping[str, jax.Array], plan: Plan, leaves: Leaves) -> list[jax.Array]:
@@ -90,69 +98,90 @@ def made_from(data: Mapping[str, jax.Array], plan: Plan, leaves: Leaves) -> list
     """
     arrays = orbax_arrays.leaves_of(data, plan.needed)
     return [
-        _made(origin, [arrays[place] for place in of_leaf], like)
-        for (_, like), origin, of_leaf in zip(leaves, plan.origins, plan.places, strict=True)
+        _build_leaf(origin, [arrays[position] for position in positions], like)
+        for (_, like), origin, positions in zip(
+            leaves, plan.origins, plan.source_positions, strict=True
+        )
     ]
 
 
-def _of_lora(origin: Origin, stored: Mapping[str, list[Any]], leaf: Sequence[Any]) -> Origin:
+def _upcast_lora(origin: Origin, stored: Mapping[str, list[Any]], leaf: Sequence[Any]) -> Origin:
     """Upcasts LoRA matrices to float32, since earlier releases trained them in half precision."""
     name, _, dtype = leaf
-    known = [stored[source][1] for source in origin.sources if source in stored]
-    if "['lora']" in name and dtype == "float32" and known in (["bfloat16"], ["float16"]):
+    stored_dtypes = [stored[source][1] for source in origin.sources if source in stored]
+    if "['lora']" in name and dtype == "float32" and stored_dtypes in (["bfloat16"], ["float16"]):
         return origin._replace(compute=lambda x: x.astype(jnp.float32))
     return origin
 
 
-def _of_flat_shards(
+def _reshard_flat_state(
     origin: Origin, stored: Mapping[str, list[Any]], leaf: Sequence[Any], shapes: Mapping[str, Any]
 ) -> Origin:
     """Reshards the optimizer state of `jd.sharded_all_reduce`, which earlier releases stored flat."""
-    name, (*cut,), _ = leaf
-    flat = [stored[source][0] for source in origin.sources if source in stored]
-    if origin.compute or len(cut) < 3 or [len(shape) for shape in flat] != [2]:
+    name, sharded_shape, _ = leaf
+    stored_ranks = [len(stored[source][0]) for source in origin.sources if source in stored]
+    if origin.compute or len(sharded_shape) < 3 or stored_ranks != [2]:
         return origin
-    ends = {x.partition(".params")[2]: x for x in shapes if re.match(r"shared\b.*\.params", x)}
-    end = max((end for end in ends if name.endswith(end)), key=len, default=None)
-    whole = [] if end is None else shapes[ends[end]]
-    along = [
-        axis for axis, sizes in enumerate(zip(whole, cut[1:], strict=False)) if len({*sizes}) > 1
-    ]
-    if len(whole) != len(cut) - 1 or len(along) > 1 or math.prod(whole) != math.prod(cut):
+
+    full_shape = _find_parameter_shape(name, shapes)
+    shard_shape = sharded_shape[1:]
+    if len(full_shape) != len(shard_shape) or math.prod(full_shape) != math.prod(sharded_shape):
         return origin
-    return origin._replace(compute=partial(_along_an_axis, whole, sum(along)))
+
+    split_axes = [axis for axis, size in enumerate(full_shape) if size != shard_shape[axis]]
+    if len(split_axes) > 1:
+        return origin
+    axis = split_axes[0] if split_axes else 0  # A single worker splits no axis.
+    return origin._replace(compute=partial(_shard_along_axis, full_shape, axis))
 
 
-def _along_an_axis(whole: Sequence[int], axis: int, flat: jax.Array) -> jax.Array:
+def _find_parameter_shape(name: str, shapes: Mapping[str, list[int]]) -> list[int]:
+    """The shape of the parameter whose path ends that of a leaf of the optimizer; empty if there is none."""
+    parameter_shapes = {
+        path.partition(".params")[2]: shape
+        for path, shape in shapes.items()
+        if re.match(r"shared\b.*\.params", path)
+    }
+    suffixes = [suffix for suffix in parameter_shapes if name.endswith(suffix)]
+    if not suffixes:
+        return []
+    return parameter_shapes[max(suffixes, key=len)]
+
+
+def _shard_along_axis(full_shape: Sequence[int], axis: int, flat: jax.Array) -> jax.Array:
     """Converts flat shards `[workers, n]` of an array to shards along one of its axes, `[workers, ...]`."""
-    array = flat.reshape(-1)[: math.prod(whole)].reshape(whole)
+    array = flat.reshape(-1)[: math.prod(full_shape)].reshape(full_shape)
     return jnp.stack(jnp.split(array, len(flat), axis))
 
 
-def _check(
+def _check_origins(
     step: int,
     saved: list[Any],
-    wanted: list[Any],
+    expected: list[Any],
     origins: Sequence[Origin],
     *,
     partial: bool,
 ) -> None:
     """Rejects a step that lacks a needed leaf, has an unused leaf, or has other shapes."""
-    stored = {name: what for name, *what in saved}
-    used = {name for origin in origins for name in origin.sources}
-    used |= stored.keys() & migrations.LOSS_SCALE
-    if used - stored.keys() if partial else used != stored.keys():
-        checks.check_fits(step, saved, wanted)
-        raise Refused(f"step {step}: {sorted(used ^ stored.keys())[:3]} would be lost")
-    moved = [
-        ([name, *stored[origin.sources[0]]], [name, *what])
-        for (name, *what), origin in zip(wanted, origins, strict=True)
-        if origin.sources and origin.compute is None
-    ]
-    checks.check_fits(step, [has for has, _ in moved], [wants for _, wants in moved])
+    stored = {name: [shape, dtype] for name, shape, dtype in saved}
+    used_names = migrations.collect_sources(origins) | (stored.keys() & migrations.LOSS_SCALE)
+    missing_names = used_names - stored.keys()
+    unused_names = stored.keys() - used_names
+    if missing_names or (unused_names and not partial):
+        checks.check_fits(step, saved, expected)
+        raise Refused(f"step {step}: {sorted(missing_names | unused_names)[:3]} would be lost")
+
+    # A leaf that is not computed must have the shape and the dtype of its source.
+    sources = []
+    targets = []
+    for leaf, origin in zip(expected, origins, strict=True):
+        if origin.sources and origin.compute is None:
+            sources.append([leaf[0], *stored[origin.sources[0]]])
+            targets.append(leaf)
+    checks.check_fits(step, sources, targets)
 
 
-def _sharded_like(shape: Sequence[int], dtype: str, like: Any) -> jax.ShapeDtypeStruct:
+def _describe_source(shape: Sequence[int], dtype: str, like: Any) -> jax.ShapeDtypeStruct:
     """Describes a stored source of `like`, with the sharding of `like` on all axes of equal size."""
     sharding = orbax_arrays.sharding_of(like)
     if isinstance(sharding, NamedSharding):
@@ -162,8 +191,8 @@ def _sharded_like(shape: Sequence[int], dtype: str, like: Any) -> jax.ShapeDtype
     return jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=sharding)
 
 
-def _made(origin: Origin, arrays: Sequence[jax.Array], like: Any) -> jax.Array:
+def _build_leaf(origin: Origin, arrays: Sequence[jax.Array], like: Any) -> jax.Array:
     if arrays and origin.compute is None:
         return arrays[0]
-    make = origin.compute or (lambda: jnp.zeros(like.shape, like.dtype))
-    return jax.jit(make, out_shardings=orbax_arrays.sharding_of(like))(*arrays)
+    compute = origin.compute or (lambda: jnp.zeros(like.shape, like.dtype))
+    return jax.jit(compute, out_shardings=orbax_arrays.sharding_of(like))(*arrays)

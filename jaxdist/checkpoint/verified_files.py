@@ -19,37 +19,44 @@ STATE = "state"
 PARTS = f"{STATE}/{orbax_folders.PARTS}"
 
 
-def read_about(stored: Path, local: Path) -> tuple[dict[str, Any], manifest.Listing, str]:
+def read_about(
+    step_folder: Path, local_folder: Path
+) -> tuple[dict[str, Any], manifest.Listing, str]:
     """Returns the metadata of a step, the files in its manifest, and a fault, which is empty if all is well.
 
     Args:
-      stored: the step's folder.
-      local: the same folder; for a URL a local one, which gets all files but the arrays.
+      step_folder: the step's folder.
+      local_folder: the same folder; for a URL a local one, which gets all files but the arrays.
     """
     try:
         # One process lists the files of the step for all.
-        if coordinator.is_first() and (fault := manifest.fault(stored, sums=False)):
-            return {}, {}, fault
-        listed = manifest.read(stored)
-        for name, (size, _) in listed.items():
+        if coordinator.is_first():
+            fault = manifest.fault(step_folder, sums=False)
+            if fault:
+                return {}, {}, fault
+
+        listing = manifest.read(step_folder)
+        for name, (size, _) in listing.items():
             # Orbax reads its metadata files whole. The array files are bounded by the shapes of `like`.
             if name.rpartition("/")[2].startswith("_") and size > manifest.JSON_BYTES:
                 raise Refused(f"{name} has {size} bytes, at most {manifest.JSON_BYTES}")
+
         names = ["about/metadata"]
-        if stored != local:
-            names = [name for name in listed if not name.startswith(PARTS)]
-            transfers.download(stored, local, names)
-        if fault := manifest.damage(local, listed, names):
+        if step_folder != local_folder:
+            names = [name for name in listing if not name.startswith(PARTS)]
+            transfers.download(step_folder, local_folder, names)
+        fault = manifest.damage(local_folder, listing, names)
+        if fault:
             return {}, {}, fault
-        return checks.read_about(local), listed, ""
+        return checks.read_about(local_folder), listing, ""
     except (OSError, ValueError, KeyError) as error:
         return {}, {}, manifest.error_summary(error)
 
 
 def read_arrays(
-    stored: Path,
-    local: Path,
-    listed: manifest.Listing,
+    step_folder: Path,
+    local_folder: Path,
+    listing: manifest.Listing,
     targets: Mapping[str, jax.ShapeDtypeStruct],
     *,
     heartbeat: Callable[[], None],
@@ -57,47 +64,54 @@ def read_arrays(
     """Verifies the remaining files of a step, and returns the fault, or an empty string.
 
     Args:
-      stored: see `read_about`.
-      local: see `read_about`; for a URL it gets the arrays that the devices of this process need.
-      listed: the files that `read_about` has returned.
+      step_folder: see `read_about`.
+      local_folder: see `read_about`; for a URL it gets the arrays that the devices of this process need.
+      listing: the files that `read_about` has returned.
       targets: see `chunk_files.needed`.
       heartbeat: called whenever the work makes progress.
     """
-    mine, count = coordinator.rank_and_size()
+    rank, process_count = coordinator.rank_and_size()
     try:
-        if stored == local:
-            return manifest.damage(local, listed, sorted(listed)[mine::count], heartbeat=heartbeat)
-        parts = {name for name in listed if name.startswith(PARTS)}
+        if step_folder == local_folder:
+            return manifest.damage(
+                local_folder, listing, sorted(listing)[rank::process_count], heartbeat=heartbeat
+            )
+
+        part_files = {name for name in listing if name.startswith(PARTS)}
         try:
-            files = chunk_files.stored(local / STATE)
-            chunks = chunk_files.needed(local / STATE, targets)
+            files = chunk_files.stored(local_folder / STATE)
+            chunks = chunk_files.needed(local_folder / STATE, targets)
             # Small arrays may be beside the index, which is here already.
-            of_arrays = parts & {f"{STATE}/{file}" for file in files.values()}
-            needed = parts & {f"{STATE}/{files.get(chunk, '')}" for chunk in chunks}
+            array_files = part_files & {f"{STATE}/{file}" for file in files.values()}
+            needed_files = part_files & {f"{STATE}/{files.get(chunk, '')}" for chunk in chunks}
         except ValueError:
-            # A copy of a step whose parts were never merged; see `orbax_folders.merged`.
-            needed, of_arrays = parts, parts
-        names = [*needed, *sorted(parts - of_arrays)[mine::count]]
-        transfers.download(stored, local, names, heartbeat=heartbeat)
-        return manifest.damage(local, listed, names, heartbeat=heartbeat)
+            # This is a copy of a step whose parts were never merged; see `orbax_folders.merged`.
+            needed_files = part_files
+            array_files = part_files
+
+        names = [*needed_files, *sorted(part_files - array_files)[rank::process_count]]
+        transfers.download(step_folder, local_folder, names, heartbeat=heartbeat)
+        return manifest.damage(local_folder, listing, names, heartbeat=heartbeat)
     except (OSError, ValueError, KeyError) as error:
         return manifest.error_summary(error)
 
 
-def change(stored: Path, local: Path, listed: manifest.Listing) -> str:
+def change(step_folder: Path, local_folder: Path, listing: manifest.Listing) -> str:
     """How the files of a step have changed since they were verified; empty if they are the same.
 
     Args:
-      stored: see `read_about`.
-      local: see `read_about`. Nobody else changes the copy of a step in object storage.
-      listed: the files that `read_about` has returned.
+      step_folder: see `read_about`.
+      local_folder: see `read_about`. Nobody else changes the copy of a step in object storage.
+      listing: the files that `read_about` has returned.
     """
-    if stored != local:
+    if step_folder != local_folder:
         return ""
     try:
-        if manifest.read(stored) != listed:
+        if manifest.read(step_folder) != listing:
             return "it was replaced while it was read"
-        fault = manifest.fault(stored, sums=False)
+        fault = manifest.fault(step_folder, sums=False)
     except (OSError, Refused) as error:
         fault = manifest.error_summary(error)
-    return fault and f"it was removed or changed while it was read: {fault}"
+    if not fault:
+        return ""
+    return f"it was removed or changed while it was read: {fault}"

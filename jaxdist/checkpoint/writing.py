@@ -3,7 +3,7 @@
 import contextlib
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
@@ -51,6 +51,7 @@ def ready(state: PyTree, *, extra: dict[str, Any] | None = None, method: str = "
         "extra": checks.checked_extra(extra),
         "leaves": orbax_arrays.signature(leaves),
     }
+
     if len(json.dumps(about)) > manifest.JSON_BYTES:
         raise Refused(
             f"extra and the names of all leaves exceed {manifest.JSON_BYTES} bytes of JSON"
@@ -67,7 +68,7 @@ def _read_version() -> str:
 def write(
     directory: str | os.PathLike[str],
     step: int,
-    ready: Ready,
+    prepared: Ready,
     *,
     keep: step_folders.Retention = None,
     assert_lock_held: Callable[[], None] = lambda: None,
@@ -83,7 +84,7 @@ def write(
     Args:
       directory: see `checkpoint.save`.
       step: see `checkpoint.save`.
-      ready: the result of `ready`.
+      prepared: the result of `ready`.
       keep: see `checkpoint.save`; or a function `keep(steps)` that returns the steps to keep. The new step is
         always kept.
       assert_lock_held: called before the first change and before the step is committed; raises an
@@ -98,96 +99,104 @@ def write(
       NoRoom: see `checkpoint.save`.
     """
     root = step_folders.root_of(directory)
-    path = root / str(step)
-    others = keepalive.exchange(name, heartbeat)
-    explained = partial(_explained, root, step, ready.arrays, assert_lock_held)
-    begin = partial(
-        explained, partial(step_folders.begin, root, step, assert_lock_held=assert_lock_held)
-    )
-    with step_folders.local_folder(root) as local:
-        folder, state = local / step_folders.unfinished(step), step_parts.STATE
-        store = partial(orbax_arrays.write, folder / state, ready.arrays, copied=copied)
-        # In object storage the arrays go to a temporary folder first, so that the copy waits for no request.
-        if not paths.is_remote(root):
-            _on_first_process(others, begin)
-        fault = _or_fault(store)
-        if paths.is_remote(root):
-            _on_first_process(others, begin)
-        deliver = partial(step_parts.deliver, folder, path, heartbeat=others.tell)
-        parts = others.collect(fault or _or_fault(deliver))
+    destination = root / str(step)
+    exchange = keepalive.exchange(name, heartbeat)
 
-        def commit() -> None:
-            if faults := [part["fault"] for part in parts if "fault" in part]:
-                raise NoRoom(faults[0])
+    def begin() -> None:
+        with _clean_up_on_failure(root, step, prepared.arrays, assert_lock_held):
+            step_folders.begin(root, step, assert_lock_held=assert_lock_held)
+
+    def commit(folder: Path, parts: list[dict[str, Any]]) -> None:
+        with _clean_up_on_failure(root, step, prepared.arrays, assert_lock_held):
+            for part in parts:
+                if "fault" in part:
+                    raise NoRoom(part["fault"])
             step_parts.commit(
                 folder,
-                path,
+                destination,
                 parts,
-                ready.about,
+                prepared.about,
                 assert_lock_held=assert_lock_held,
-                heartbeat=others.tell,
+                heartbeat=exchange.tell,
             )
 
-        _on_first_process(others, partial(explained, commit))
+    with step_folders.local_folder(root) as local_root:
+        folder = local_root / step_folders.unfinished(step)
+        write_arrays = partial(
+            orbax_arrays.write, folder / step_parts.STATE, prepared.arrays, copied=copied
+        )
+        if paths.is_remote(root):
+            # The arrays go to a temporary folder first, so that the copy waits for no request.
+            fault = _catch_fault(write_arrays)
+            _run_on_first_process(exchange, begin)
+        else:
+            _run_on_first_process(exchange, begin)
+            fault = _catch_fault(write_arrays)
+
+        # A process that has failed reports its fault in place of its part, so that no other waits for it.
+        deliver_part = partial(step_parts.deliver, folder, destination, heartbeat=exchange.tell)
+        parts = exchange.collect(fault or _catch_fault(deliver_part))
+        _run_on_first_process(exchange, partial(commit, folder, parts))
+
     if coordinator.is_first():
         paths.unlink(root / step_folders.SAVING, missing_ok=True)
         if keep is not None:
             step_folders.prune(root, step, keep=keep, assert_lock_held=assert_lock_held)
 
 
-def _or_fault(work: Callable[[], Any]) -> Any:
+def _catch_fault(work: Callable[[], object]) -> object:
     """Calls a function and returns its result, or `{"fault": message}` if it fails."""
     try:
         return work()
     except (OSError, ValueError, RuntimeError) as error:
         if isinstance(error, RuntimeError) and exits.runtime_failed(error):
-            raise  # another process has died; the disk is not the cause
+            raise  # Another process has died, so the disk is not the cause.
         return {"fault": manifest.error_summary(error)}
 
 
-def _on_first_process(others: keepalive.Exchange, work: Callable[[], None]) -> None:
+def _run_on_first_process(exchange: keepalive.Exchange, work: Callable[[], None]) -> None:
     """Runs some work in process 0. If it is rejected or fails, all processes raise the same error."""
-    error = None
     if coordinator.is_first():
         try:
             work()
-        except (Refused, NoRoom) as raised:
-            error = raised
-    reported = others.announce(error and [isinstance(error, NoRoom), str(error)])
-    if error:
-        raise error
-    if reported:
-        raise (NoRoom if reported[0] else Refused)(reported[1])
+        except (Refused, NoRoom) as error:
+            exchange.announce([isinstance(error, NoRoom), str(error)])
+            raise
+
+    failure = exchange.announce(None)
+    if failure:
+        is_storage_error, message = failure
+        if is_storage_error:
+            raise NoRoom(message)
+        raise Refused(message)
 
 
-def _explained(
-    root: Path,
-    step: int,
-    arrays: dict[str, Any],
-    assert_lock_held: Callable[[], None],
-    work: Callable[[], None],
-) -> None:
-    """Runs a stage of a save.
-
-    If it fails, cleans up and raises `NoRoom` with the disk space needed.
-    """
+@contextlib.contextmanager
+def _clean_up_on_failure(
+    root: Path, step: int, arrays: dict[str, Any], assert_lock_held: Callable[[], None]
+) -> Iterator[None]:
+    """If a stage of a save fails, cleans up and raises `NoRoom` with the disk space needed."""
     try:
-        work()
+        yield
+
     except Refused:
         raise
     except (OSError, ValueError, RuntimeError) as error:
         if isinstance(error, RuntimeError) and exits.runtime_failed(error):
             raise
+
         reason = str(error) if isinstance(error, NoRoom) else manifest.error_summary(error)
         message = f"step {step} was not saved in {root}: {reason.rstrip('.')}"
         if not paths.is_remote(root):
-            free = paths.free_bytes(root)
+            free_space = paths.free_bytes(root)
+            free_text = "no" if free_space is None else f"{free_space:,}"
+            state_bytes = sum(array.nbytes for array in arrays.values())
             message += (
-                f". It needs {sum(x.nbytes for x in arrays.values()):,} bytes and there are "
-                f"{'no' if free is None else f'{free:,}'} free; {paths.remedy(root)}, and run again with "
-                f"--resume auto; the saved steps are {step_folders.steps(root)}"
+                f". It needs {state_bytes:,} bytes and there are {free_text} free; {paths.remedy(root)}, "
+                f"and run again with --resume auto; the saved steps are {step_folders.steps(root)}"
             )
-        # Frees the disk now. The next save removes what remains.
+
+        # This frees the disk now. The next save removes what remains.
         with contextlib.suppress(OSError):
             assert_lock_held()
             step_folders.clean(root)
