@@ -59,18 +59,18 @@ def _read_pieces(file: Path, start: int) -> bytes:
     head = paths.read(file, start=start, end=end) if start < end else b""
 
     # An interrupted merge leaves parts that do not continue the file.
-    wanted = []
+    needed_parts = []
     for name, size in part_sizes.items():
         if name.isdecimal() and int(name) == end:
             end += size
             if start < end:
-                wanted.append(name)
+                needed_parts.append(name)
 
     def read_part(name: str) -> bytes:
         return paths.read(_locate_parts(file) / name, start=max(start - int(name), 0))
 
     with ThreadPoolExecutor(READS_AT_ONCE) as pool:
-        return b"".join([head, *pool.map(read_part, wanted)])
+        return b"".join([head, *pool.map(read_part, needed_parts)])
 
 
 def replace(file: Path, content: bytes) -> None:

@@ -21,6 +21,7 @@ from jaxdist import limits
 Arrays = dict[str, np.ndarray]
 # Lists the file of each array, with its size, modification time and checksum.
 RECORD = "arrays.json"
+BLOCK_BYTES = 1 << 20
 
 
 def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
@@ -42,15 +43,19 @@ def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
       ...     cached(Path(folder, "a"), dict)["x"].tolist()
       [0, 1, 2]
     """
-    if arrays := read(folder):
+    arrays = read(folder)
+    if arrays:
         return arrays
+
     with exclusive(folder):
-        if arrays := read(folder):  # another process has made them meanwhile
+        arrays = read(folder)  # Another process may have made them meanwhile.
+        if arrays:
             return arrays
         arrays = make()
         with contextlib.suppress(OSError):
             _write(folder, arrays)
             return read(folder) or arrays
+
     for array in arrays.values():
         array.setflags(write=False)
     return arrays
@@ -60,7 +65,7 @@ def read(folder: Path) -> Arrays:
     """Maps the arrays into memory; empty if there are none, or if a file is damaged."""
     try:
         record = limits.parsed_json((folder / RECORD).read_bytes(), folder / RECORD)
-        if not all(_is_intact(folder / file, *about) for file, *about in record.values()):
+        if not all(_is_intact(folder / file, *status) for file, *status in record.values()):
             return {}
         return {
             name: np.asarray(np.load(folder / file, mmap_mode="r", allow_pickle=False))
@@ -70,23 +75,24 @@ def read(folder: Path) -> Arrays:
         return {}
 
 
-def _is_intact(file: Path, size: int, changed: int, checksum: int, start: int = 0) -> bool:
+def _is_intact(file: Path, size: int, modified_ns: int, checksum: int, start: int = 0) -> bool:
     """Whether a file is as it was written. It is read only if its modification time has changed."""
-    about = file.stat()
-    same = about.st_size == size
-    return same and (about.st_mtime_ns == changed or _checksum(file, start) == checksum)
+    status = file.stat()
+    if status.st_size != size:
+        return False
+    return status.st_mtime_ns == modified_ns or _compute_crc(file, start) == checksum
 
 
 def _write(folder: Path, arrays: Arrays) -> None:
     """Writes the arrays into a temporary folder, and renames it."""
-    made = folder.with_name(f"{folder.name}.{os.getpid()}.tmp")
+    unfinished = folder.with_name(f"{folder.name}.{os.getpid()}.tmp")
     try:
-        made.mkdir(parents=True)
-        write_record(made, save_arrays(made, arrays))
+        unfinished.mkdir(parents=True)
+        write_record(unfinished, save_arrays(unfinished, arrays))
         shutil.rmtree(folder, ignore_errors=True)
-        made.rename(folder)
+        unfinished.rename(folder)
     finally:
-        shutil.rmtree(made, ignore_errors=True)
+        shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def save_arrays(folder: Path, arrays: Arrays) -> dict[str, Any]:
@@ -96,15 +102,17 @@ def save_arrays(folder: Path, arrays: Arrays) -> dict[str, Any]:
         file = folder / f"{quote(name, safe='')}.npy"
         file.unlink(missing_ok=True)  # Another process may have mapped it.
         np.save(file, array, allow_pickle=False)
-        record[name] = describe_file(file, _checksum(file, 0))
+        record[name] = describe_file(file, _compute_crc(file, 0))
     return record
 
 
 def describe_file(file: Path, checksum: int, start: int = 0) -> list[Any]:
     """The entry of a file, whose CRC covers the bytes from `start` on, and then those before."""
-    about = file.stat()
-    # Earlier releases share some caches, and know no start.
-    return [file.name, about.st_size, about.st_mtime_ns, checksum, *([start] if start else [])]
+    status = file.stat()
+    entry = [file.name, status.st_size, status.st_mtime_ns, checksum]
+    if start:  # Earlier releases share some caches, and know no start.
+        entry.append(start)
+    return entry
 
 
 def write_record(folder: Path, record: dict[str, Any]) -> None:
@@ -112,13 +120,13 @@ def write_record(folder: Path, record: dict[str, Any]) -> None:
     (folder / RECORD).write_text(json.dumps(record), "utf-8")
 
 
-def _checksum(file: Path, start: int) -> int:
-    value = 0
-    with file.open("rb") as data:
-        header = data.read(start)
-        while part := data.read(1 << 20):
-            value = zlib.crc32(part, value)
-    return zlib.crc32(header, value)
+def _compute_crc(file: Path, start: int) -> int:
+    crc = 0
+    with file.open("rb") as handle:
+        header = handle.read(start)
+        while block := handle.read(BLOCK_BYTES):
+            crc = zlib.crc32(block, crc)
+    return zlib.crc32(header, crc)
 
 
 @contextlib.contextmanager
@@ -135,12 +143,12 @@ def try_exclusive(folder: Path) -> contextlib.AbstractContextManager[bool]:
 
 @contextlib.contextmanager
 def _lock(folder: Path, operation: int) -> Iterator[bool]:
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as stack:
         is_free = True
         try:
             folder.parent.mkdir(parents=True, exist_ok=True)
-            file = held.enter_context(folder.with_name(f"{folder.name}.lock").open("w"))
-            fcntl.flock(file, operation)  # the kernel releases it when the process ends
+            file = stack.enter_context(folder.with_name(f"{folder.name}.lock").open("w"))
+            fcntl.flock(file, operation)  # The kernel releases it when the process ends.
         except OSError as error:
             is_free = not isinstance(error, BlockingIOError)
         yield is_free

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Self
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from jaxdist.storage import array_cache
 from jaxdist.storage.array_cache import Arrays
@@ -27,7 +28,7 @@ class Entry(NamedTuple):
     """A piece of all arrays.
 
     Attributes:
-      note: what the writer has said about it.
+      note: the JSON value that the writer has stored with it.
       spans: the first index and the length of the piece in each array.
       checksum: the CRC of the piece.
       end: the position in the journal after this entry.
@@ -74,7 +75,9 @@ class ArrayJournal:
       (['first'], [0, 1, 0, 1])
     """
 
-    def __init__(self, folder: Path, dtypes: Mapping[str, Any], *, writes: bool = False) -> None:
+    def __init__(
+        self, folder: Path, dtypes: Mapping[str, DTypeLike], *, writes: bool = False
+    ) -> None:
         self._folder = folder
         self._dtypes = {name: np.dtype(dtype) for name, dtype in dtypes.items()}
         self.sizes = dict.fromkeys(dtypes, 0)
@@ -108,7 +111,7 @@ class ArrayJournal:
         """The piece of an entry; None if it is damaged."""
         piece = {name: self._read(name, *span) for name, span in entry.spans.items()}
         is_whole = all(len(piece[name]) == count for name, (_, count) in entry.spans.items())
-        return piece if is_whole and _checksum(piece) == entry.checksum else None
+        return piece if is_whole and _compute_crc(piece) == entry.checksum else None
 
     def read_from(self, name: str, start: int) -> Iterator[np.ndarray]:
         """An array from an index on, in chunks."""
@@ -122,7 +125,7 @@ class ArrayJournal:
             piece = self.read_piece(entry)
             if piece is None:
                 break
-            self._count(piece)
+            self._add_to_totals(piece)
             end = entry.end
             yield entry.note
 
@@ -132,30 +135,32 @@ class ArrayJournal:
         for name, file in self._files.items():
             file.seek(self._locate(name, self.sizes[name]))
 
-    def append(self, arrays: Arrays, note: Any) -> None:
+    def append(self, arrays: Arrays, note: object) -> None:
         """Adds a piece to each array, with a note that can be written as JSON."""
-        piece = {name: np.ascontiguousarray(arrays[name], x) for name, x in self._dtypes.items()}
-        spans = {name: [self.sizes[name], len(x)] for name, x in piece.items()}
-        for name, x in piece.items():
-            self._files[name].write(x.data)
-        text = json.dumps([note, spans, _checksum(piece)]).encode() + b"\n"
+        piece = {
+            name: np.ascontiguousarray(arrays[name], dtype) for name, dtype in self._dtypes.items()
+        }
+        spans = {name: [self.sizes[name], len(array)] for name, array in piece.items()}
+        for name, array in piece.items():
+            self._files[name].write(array.data)
+        text = json.dumps([note, spans, _compute_crc(piece)]).encode() + b"\n"
         self._journal.write(b"%08x %b" % (zlib.crc32(text), text))
-        self._count(piece)
+        self._add_to_totals(piece)
 
     def flush(self) -> None:
         """Lets the pieces so far survive the end of this process."""
         for file in (*self._files.values(), self._journal):
             file.flush()
 
-    def finish(self, others: Arrays) -> None:
+    def finish(self, other_arrays: Arrays) -> None:
         """Makes the folder a cache of `array_cache`, with these arrays and some others."""
         self.flush()
-        record = array_cache.save_arrays(self._folder, others)
+        record = array_cache.save_arrays(self._folder, other_arrays)
         for name, file in self._files.items():
             file.truncate(self._locate(name, self.sizes[name]))
             header = io.BytesIO()
-            about = {"descr": self._dtypes[name].str, "shape": (self.sizes[name],)}
-            np.lib.format.write_array_header_1_0(header, {**about, "fortran_order": False})
+            fields = {"descr": self._dtypes[name].str, "shape": (self.sizes[name],)}
+            np.lib.format.write_array_header_1_0(header, {**fields, "fortran_order": False})
             assert header.tell() == HEADER_BYTES
             file.seek(0)
             file.write(header.getvalue())
@@ -174,14 +179,14 @@ class ArrayJournal:
         data = os.pread(file.fileno(), count * dtype.itemsize, self._locate(name, start))
         return np.frombuffer(data, dtype, len(data) // dtype.itemsize)
 
-    def _count(self, piece: Arrays) -> None:
-        for name, x in piece.items():
-            self.sizes[name] += len(x)
-            self._checksums[name] = zlib.crc32(x.data, self._checksums[name])
+    def _add_to_totals(self, piece: Arrays) -> None:
+        for name, array in piece.items():
+            self.sizes[name] += len(array)
+            self._checksums[name] = zlib.crc32(array.data, self._checksums[name])
 
 
-def _checksum(piece: Arrays) -> int:
-    value = 0
-    for x in piece.values():
-        value = zlib.crc32(x.data, value)
-    return value
+def _compute_crc(piece: Arrays) -> int:
+    crc = 0
+    for array in piece.values():
+        crc = zlib.crc32(array.data, crc)
+    return crc

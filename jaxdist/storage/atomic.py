@@ -92,8 +92,8 @@ def _create_in_place(file: Path, data: bytes) -> bool:
 
 def sync_folder(folder: Path) -> None:
     """Flushes a folder's entries to disk: an fsync of a file does not cover its name."""
-    entry = os.open(folder, os.O_RDONLY)
+    descriptor = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(entry)
+        os.fsync(descriptor)
     finally:
-        os.close(entry)
+        os.close(descriptor)

@@ -18,12 +18,14 @@ DIGESTS = ".jaxdist-written"
 
 def write(file: Path, data: bytes) -> Path:
     """Writes a local file, and returns its path. If the name is taken, `a.md` becomes `a.1.md`."""
-    numbered = (file.with_suffix(f".{number}{file.suffix}") for number in itertools.count(1))
-    target = next(filter(_is_replaceable, itertools.chain([file], numbered)))
+    alternatives = (file.with_suffix(f".{number}{file.suffix}") for number in itertools.count(1))
+    target = next(filter(_is_replaceable, itertools.chain([file], alternatives)))
+
     # The digest comes first, so that both versions of the file are recognized after a kill.
     with paths.explain_os_errors(file.parent, DIGESTS), (file.parent / DIGESTS).open("ab") as log:
-        log.write(_entry(target, hashlib.sha256(data).hexdigest()))
+        log.write(_format_entry(target, hashlib.sha256(data).hexdigest()))
     paths.replace(target, data)
+
     if target != file:
         note = (
             f"jaxdist: {file} was not replaced, because it is not a recorded output of jaxdist; the new "
@@ -39,10 +41,12 @@ def _is_replaceable(file: Path) -> bool:
     try:
         entries = (file.parent / DIGESTS).read_bytes()
         with file.open("rb") as content:
-            return _entry(file, hashlib.file_digest(content, "sha256").hexdigest()) in entries
+            return (
+                _format_entry(file, hashlib.file_digest(content, "sha256").hexdigest()) in entries
+            )
     except OSError:
         return False
 
 
-def _entry(file: Path, digest: str) -> bytes:
+def _format_entry(file: Path, digest: str) -> bytes:
     return os.fsencode(f"{digest}  {file.name}\n")

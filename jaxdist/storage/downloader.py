@@ -23,14 +23,14 @@ class Downloader:
     def download(self, file: Path, copy: Path, *, size_bytes: int) -> None:
         """See `transfers.download_listed`."""
         # Other file systems than those of the network, such as memory://, exist only in this process.
-        is_network = paths.is_remote(file).async_impl
+        is_network = paths.get_file_system(file).async_impl
         if is_network and size_bytes >= LARGE_FILE_BYTES and count_cores() > 1:
             from fsspec.config import conf
 
-            call = self._get_pool().submit(file, copy, size_bytes, conf, retries.SECONDS.get())
+            future = self._get_pool().submit(file, copy, size_bytes, conf, retries.SECONDS.get())
             try:
-                return call.result()
-            except BrokenExecutor:  # for example, the kernel has killed a process for its memory
+                return future.result()
+            except BrokenExecutor:  # For example, the kernel has killed a process for its memory.
                 pass
         transfers.download_listed(file, copy, size_bytes=size_bytes)
 

@@ -20,7 +20,12 @@ from jaxdist.errors import NoRoom, Refused
 
 # Process ids and host names repeat, above all in containers.
 TOKEN = secrets.token_hex(8)
-RETRY_SECONDS, ATTEMPTS = 0.01, 500
+RETRY_SECONDS = 0.01
+ATTEMPTS = 500
+# After so many attempts, a process tests whether the lock has an owner, and gives up if it has.
+ATTEMPTS_BEFORE_PROBING = 5
+MAX_OWNER_BYTES = 200
+MAX_CONTENT_BYTES = 1000
 NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
 # A forked child is a different process, and needs its own token.
@@ -53,71 +58,102 @@ def held(
     Raises:
       Refused: another process holds the lock, the file cannot be created, or the file system has no locks.
     """
-    made = [folder for folder in file.parents if not folder.exists()]
-    owner_pid = os.getpid()
-    mine = f"process {owner_pid} on {socket.gethostname()}\n{TOKEN}\n"
-    handle, created = None, False
-
-    def assert_lock_held() -> None:
-        text = _text(file)
-        if handle is None or text != mine or not _is_same_file(file, handle):
-            end = "this run stops, and commits nothing"
-            # The text is `mine` if the file was removed after it had been read.
-            if text in ("", mine):
-                raise NoRoom(
-                    f"the lock of {of} is gone: it was removed, or another process took it over; {end}"
-                )
-            raise NoRoom(f"{of} was taken over by {text.splitlines()[0]}: {end}")
-
+    new_folders = [parent for parent in file.parents if not parent.exists()]
+    lock = _FileLock(file, of)
     try:
         try:
-            while handle is None:
-                file.parent.mkdir(parents=True, exist_ok=True)
-                handle, new = _opened(file)
-                created = created or new
-                _lock(handle, of, used)
-                if not _is_same_file(file, handle):  # deleted between open and lock: try again
-                    os.close(handle)
-                    handle = None
-            if is_shared:
-                # The file may belong to another user, and some mounts have fixed permissions.
-                with contextlib.suppress(OSError):
-                    os.fchmod(handle, file.parent.stat().st_mode & 0o666)
-            os.ftruncate(handle, 0)
-            os.pwrite(handle, mine.encode(), 0)
+            lock.acquire(used, is_shared=is_shared)
         except OSError as error:
-            raise Refused(f"--workdir {of}: {_why(error)}; choose another") from None
-        yield assert_lock_held
+            raise Refused(f"--workdir {of}: {_explain_error(error)}; choose another") from None
+        yield lock.assert_held
     except Refused:
-        if created and (handle is None or _is_same_file(file, handle)) and not keeps():
+        if lock.is_removable() and not keeps():
             with contextlib.suppress(OSError):
                 file.unlink()
-        for folder in made:
-            with contextlib.suppress(OSError):  # not empty
-                folder.rmdir()
+        for new_folder in new_folders:
+            with contextlib.suppress(OSError):  # A folder that is not empty stays.
+                new_folder.rmdir()
         raise
     finally:
-        if handle is not None:
-            # A forked process shares the lock: it must neither keep it nor release it.
-            if os.getpid() == owner_pid:
-                with contextlib.suppress(OSError):
-                    fcntl.flock(handle, fcntl.LOCK_UN)
-            os.close(handle)
+        lock.release()
+
+
+class _FileLock:
+    """The open lock file of a folder, with the name and the token of this process in it."""
+
+    def __init__(self, file: Path, folder: Path) -> None:
+        self._file = file
+        self._folder = folder
+        self._owner_pid = os.getpid()
+        self._content = f"process {self._owner_pid} on {socket.gethostname()}\n{TOKEN}\n"
+        self._descriptor: int | None = None
+        self._has_created_file = False
+
+    def acquire(self, activity: str, *, is_shared: bool) -> None:
+        """Locks the file, and writes the token. `release` must follow, even after an error."""
+        while self._descriptor is None:
+            self._file.parent.mkdir(parents=True, exist_ok=True)
+            self._descriptor, is_new = _open_lock_file(self._file)
+            self._has_created_file |= is_new
+            _lock_exclusively(self._descriptor, self._folder, activity)
+            if not _is_same_file(self._file, self._descriptor):
+                # The file was deleted before it was locked, so this lock excludes nobody.
+                os.close(self._descriptor)
+                self._descriptor = None
+
+        if is_shared:
+            # The file may belong to another user, and some mounts have fixed permissions.
+            with contextlib.suppress(OSError):
+                os.fchmod(self._descriptor, self._file.parent.stat().st_mode & 0o666)
+        os.ftruncate(self._descriptor, 0)
+        os.pwrite(self._descriptor, self._content.encode(), 0)
+
+    def assert_held(self) -> None:
+        """Raises `NoRoom` if the file was removed or replaced, or has another token."""
+        content = _read_content(self._file)
+        is_in_place = self._descriptor is not None and _is_same_file(self._file, self._descriptor)
+        if is_in_place and content == self._content:
+            return
+
+        consequence = "this run stops, and commits nothing"
+        # The content is still that of this process if the file was removed after it had been read.
+        if content in ("", self._content):
+            raise NoRoom(
+                f"the lock of {self._folder} is gone: it was removed, or another process took it over; "
+                f"{consequence}"
+            )
+        raise NoRoom(f"{self._folder} was taken over by {content.splitlines()[0]}: {consequence}")
+
+    def is_removable(self) -> bool:
+        """Whether this process has created the file, and no other has replaced it."""
+        if not self._has_created_file:
+            return False
+        return self._descriptor is None or _is_same_file(self._file, self._descriptor)
+
+    def release(self) -> None:
+        """Unlocks and closes the file."""
+        if self._descriptor is None:
+            return
+        # A forked process shares the lock: it must neither keep it nor release it.
+        if os.getpid() == self._owner_pid:
+            with contextlib.suppress(OSError):
+                fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+        os.close(self._descriptor)
 
 
 def is_free(file: Path) -> bool:
     """Whether a lock file exists and no process holds it; False if this cannot be determined."""
     try:
-        handle = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        descriptor = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
         return False
     try:
-        # This holds the lock for a moment; `_lock` waits and tries again for that reason.
-        fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        # This holds the lock for a moment; `_lock_exclusively` waits and tries again for that reason.
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError:
         return False
     finally:
-        os.close(handle)
+        os.close(descriptor)
     return True
 
 
@@ -128,46 +164,48 @@ def is_held(file: Path) -> bool:
 
 def holder(file: Path) -> str:
     """The `TOKEN` of the process that has locked a file last; empty if there is none."""
-    return "".join(_text(file).splitlines()[1:2])
+    lines = _read_content(file).splitlines()
+    return lines[1] if len(lines) > 1 else ""
 
 
-def _opened(file: Path) -> tuple[int, bool]:
+def _open_lock_file(file: Path) -> tuple[int, bool]:
     """Opens the lock file; returns its descriptor, and whether it was created."""
     flags = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
         return os.open(file, flags | os.O_CREAT | os.O_EXCL, 0o600), True
     except FileExistsError:
-        handle = os.open(file, flags | os.O_CREAT, 0o600)
-    if not stat.S_ISREG(os.fstat(handle).st_mode):
-        os.close(handle)
+        descriptor = os.open(file, flags | os.O_CREAT, 0o600)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
         raise FileExistsError(errno.EEXIST, f"{file} is not a file")
     # A crash may leave a part of the text, or zeros. The lock of a copied bucket is JSON.
-    start = os.pread(handle, 8, 0).strip(b"\0")
+    start = os.pread(descriptor, 8, 0).strip(b"\0")
     if not (b"process ".startswith(start) or start == b'{"who": '):
-        os.close(handle)
+        os.close(descriptor)
         raise FileExistsError(errno.EEXIST, f"{file} was not written by jaxdist")
-    return handle, False
+    return descriptor, False
 
 
-def _lock(handle: int, of: Path, used: str) -> None:
+def _lock_exclusively(descriptor: int, folder: Path, activity: str) -> None:
     try:
         for attempt in range(ATTEMPTS):
             with contextlib.suppress(BlockingIOError):
-                return fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if attempt >= 5:
+                return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if attempt >= ATTEMPTS_BEFORE_PROBING:
                 # This fails if there is an owner, and not if there are only callers of `is_free`.
-                fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                fcntl.flock(handle, fcntl.LOCK_UN)
+                fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                fcntl.flock(descriptor, fcntl.LOCK_UN)
             time.sleep(RETRY_SECONDS)
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        owner = os.pread(handle, 200, 0).decode(errors="replace").partition("\n")[0]
+        content = os.pread(descriptor, MAX_OWNER_BYTES, 0).decode(errors="replace")
+        owner = content.partition("\n")[0]
         raise Refused(
-            f"--workdir {of} {used} {owner or 'another process'}: wait for it, or choose another"
+            f"--workdir {folder} {activity} {owner or 'another process'}: wait for it, or choose another"
         ) from None
 
 
-def _why(error: OSError) -> str:
+def _explain_error(error: OSError) -> str:
     if error.errno in NO_LOCKS:
         return (
             f"its file system has no locks ({error.strerror}), so a second writer would go unnoticed: "
@@ -178,18 +216,18 @@ def _why(error: OSError) -> str:
     return error.strerror or str(error)
 
 
-def _text(file: Path) -> str:
+def _read_content(file: Path) -> str:
     """The text of the lock file that is at this path now; empty if there is none."""
     try:
-        handle = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        descriptor = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError:
         return ""
-    with os.fdopen(handle, "rb") as lock:
-        return lock.read(1000).decode(errors="replace")
+    with os.fdopen(descriptor, "rb") as lock:
+        return lock.read(MAX_CONTENT_BYTES).decode(errors="replace")
 
 
-def _is_same_file(file: Path, handle: int) -> bool:
+def _is_same_file(file: Path, descriptor: int) -> bool:
     try:
-        return os.path.samestat(os.lstat(file), os.fstat(handle))
+        return os.path.samestat(os.lstat(file), os.fstat(descriptor))
     except OSError:
         return False

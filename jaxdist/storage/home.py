@@ -34,12 +34,12 @@ def check_current() -> None:
 
 def state_folder() -> Path | None:
     """The folder for the state of jaxdist; None if this user has no home folder."""
-    return _folder_of("XDG_STATE_HOME", "~/.local/state")
+    return _find_xdg_folder("XDG_STATE_HOME", "~/.local/state")
 
 
 def cache_folder() -> Path | None:
     """The folder for caches; None if this user has no home folder."""
-    return _folder_of("XDG_CACHE_HOME", "~/.cache")
+    return _find_xdg_folder("XDG_CACHE_HOME", "~/.cache")
 
 
 def cache_or_temporary_folder() -> Path:
@@ -47,12 +47,13 @@ def cache_or_temporary_folder() -> Path:
     return cache_folder() or Path(tempfile.gettempdir(), "jaxdist")
 
 
-def _folder_of(variable: str, default: str) -> Path | None:
+def _find_xdg_folder(variable: str, default: str) -> Path | None:
     """The jaxdist folder below an XDG base directory.
 
     A relative path in the variable is ignored, as the XDG specification demands.
     """
-    for given in (os.environ.get(variable, ""), default):
-        if os.path.isabs(place := os.path.expanduser(given)):
-            return Path(place, "jaxdist")
+    for candidate in (os.environ.get(variable, ""), default):
+        base_folder = os.path.expanduser(candidate)
+        if os.path.isabs(base_folder):
+            return Path(base_folder, "jaxdist")
     return None

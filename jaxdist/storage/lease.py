@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
@@ -27,10 +27,29 @@ from jaxdist.type_aliases import Log
 from jaxdist.utils import linux
 
 LOCK = "lock"
-RENEW_SECONDS, STALE_SECONDS, SETTLE_SECONDS = 7.0, 30.0, 1.0
+RENEW_SECONDS = 7.0
+STALE_SECONDS = 30.0
+# After a takeover, a process waits so long to see whether another one has taken the lock at the same time.
+SETTLE_SECONDS = 1.0
+POLLS_PER_RENEWAL = 5
+MAX_LOCK_BYTES = 10_000
 
-# For each lock of this process: when it was last renewed, and when it was last renewed late.
-_RENEWALS: dict[str, tuple[float, float]] = {}
+
+class _Renewal(NamedTuple):
+    """When a lock was last renewed, and when it was last renewed late, by `time.monotonic`."""
+
+    renewed_at: float
+    late_at: float
+
+    def find_last_delay(self) -> float:
+        """The last time at which a renewal was overdue, which may be now."""
+        now = time.monotonic()
+        is_overdue = now - self.renewed_at >= 2 * RENEW_SECONDS
+        return now if is_overdue else self.late_at
+
+
+# This has an entry for each lock of this process, by its token.
+_RENEWALS: dict[str, _Renewal] = {}
 
 
 @contextlib.contextmanager
@@ -53,114 +72,156 @@ def held(
     Raises:
       Refused: another process holds the lock, or the store is not writable.
     """
-    file, token = folder / LOCK, secrets.token_hex(8)
-    mine = {"who": f"process {os.getpid()} on {socket.gethostname()}", "token": token}
-    mine |= {"pid": os.getpid(), "machine": _machine()}
-
-    def text(beat: int) -> str:
-        phase, step = now()
-        return json.dumps({**mine, "beat": beat, "phase": phase, "step": step, "time": time.time()})
-
-    def assert_lock_held() -> None:
-        if (lock := _read(file)).get("token") != token:
-            holder = lock.get("who", "another process, which removed its lock")
-            raise NoRoom(
-                f"{folder} was taken over by {holder}: this run stops, and commits nothing"
-            )
-
-    def renew() -> None:
-        retries.SECONDS.set(0.0)  # the next renewal is the next attempt
-        beat = 0
-        while not over.wait(RENEW_SECONDS):
-            beat += 1
-            # The store may answer at the next renewal, and every commit calls `assert_lock_held` anyway.
-            with contextlib.suppress(OSError):
-                if _read(file).get("token") != token:
-                    return
-                paths.write(file, text(beat))
-                _RENEWALS[token] = time.monotonic(), _late_at(*_RENEWALS[token])
-
+    lease = _Lease(folder, now)
     try:
         paths.make(folder)
         paths.check_store(folder)
-        # Read first: not every store can create an object exclusively.
-        while _read(file) or not paths.create(file, text(0)):
-            if _stale(file, log):
-                paths.write(file, text(0))
-                time.sleep(SETTLE_SECONDS)  # another process may take it over at the same time
-                if (lock := _read(file)).get("token") != token:
-                    raise _in_use(folder, lock)
-                break
-            if lock := _read(file):
-                raise _in_use(folder, lock)
+        lease.acquire(log)
     except OSError as error:
         raise Refused(f"--workdir {folder}: {error.strerror or error}; choose another") from None
-    over, _RENEWALS[token] = threading.Event(), (time.monotonic(), -math.inf)
-    thread = threading.Thread(target=renew, name="lease", daemon=True)
-    thread.start()
+
+    lease.start_renewing()
     try:
-        yield assert_lock_held
+        yield lease.assert_held
     finally:
-        over.set()
-        thread.join()
-        del _RENEWALS[token]
+        lease.release()
+
+
+class _Lease:
+    """The lock object of a folder, and the thread that renews it."""
+
+    def __init__(self, folder: Path, get_progress: Callable[[], tuple[str, int]]) -> None:
+        self._folder = folder
+        self._file = folder / LOCK
+        self._get_progress = get_progress
+        self._token = secrets.token_hex(8)
+        self._owner = {
+            "who": f"process {os.getpid()} on {socket.gethostname()}",
+            "token": self._token,
+            "pid": os.getpid(),
+            "machine": _identify_machine(),
+        }
+        self._released = threading.Event()
+        self._thread = threading.Thread(target=self._keep_renewing, name="lease", daemon=True)
+
+    def acquire(self, log: Log) -> None:
+        """Creates the lock, or takes a stale one over. Raises `Refused` if its owner is alive."""
+        # The read comes first, because not every store can create an object exclusively.
+        while _read_lock(self._file) or not paths.create(self._file, self._format_lock(beat=0)):
+            if _is_stale(self._file, log):
+                self._take_over()
+                return
+            lock = _read_lock(self._file)
+            if lock:
+                raise _make_in_use_error(self._folder, lock)
+
+    def start_renewing(self) -> None:
+        """Renews the lock until it is released or lost."""
+        _RENEWALS[self._token] = _Renewal(renewed_at=time.monotonic(), late_at=-math.inf)
+        self._thread.start()
+
+    def assert_held(self) -> None:
+        """Raises `NoRoom` if another process has taken the lock over."""
+        lock = _read_lock(self._file)
+        if not self._owns(lock):
+            holder = lock.get("who", "another process, which removed its lock")
+            raise NoRoom(
+                f"{self._folder} was taken over by {holder}: this run stops, and commits nothing"
+            )
+
+    def release(self) -> None:
+        """Removes the lock, unless it now belongs to another process."""
+        self._released.set()
+        self._thread.join()  # A running renewal would create the lock again.
+        del _RENEWALS[self._token]
+
         with contextlib.suppress(OSError):
-            if _read(file).get("token") == token:
-                paths.unlink(file)
+            if self._owns(_read_lock(self._file)):
+                paths.unlink(self._file)
+
+    def _take_over(self) -> None:
+        paths.write(self._file, self._format_lock(beat=0))
+        time.sleep(SETTLE_SECONDS)
+        lock = _read_lock(self._file)
+        if not self._owns(lock):
+            raise _make_in_use_error(self._folder, lock)
+
+    def _keep_renewing(self) -> None:
+        retries.SECONDS.set(0.0)  # The next renewal is the next attempt.
+        beat = 0
+        while not self._released.wait(RENEW_SECONDS):
+            beat += 1
+            # The store may answer at the next renewal, and every commit calls `assert_held` anyway.
+            with contextlib.suppress(OSError):
+                if not self._renew(beat):
+                    return
+                late_at = _RENEWALS[self._token].find_last_delay()
+                _RENEWALS[self._token] = _Renewal(time.monotonic(), late_at)
+
+    def _renew(self, beat: int) -> bool:
+        """Writes the lock again; returns False if it is lost."""
+        if not self._owns(_read_lock(self._file)):
+            return False
+        paths.write(self._file, self._format_lock(beat))
+        return True
+
+    def _owns(self, lock: dict[str, Any]) -> bool:
+        return lock.get("token") == self._token
+
+    def _format_lock(self, beat: int) -> str:
+        phase, step = self._get_progress()
+        progress = {"beat": beat, "phase": phase, "step": step, "time": time.time()}
+        return json.dumps(self._owner | progress)
 
 
 def punctual_seconds() -> float:
     """For how long this process has renewed its locks on time, which shows that the store has worked."""
-    late = max((_late_at(*times) for times in [*_RENEWALS.values()]), default=-math.inf)
-    return time.monotonic() - late
-
-
-def _late_at(renewed: float, late: float) -> float:
-    now = time.monotonic()
-    return now if now - renewed >= 2 * RENEW_SECONDS else late
+    renewals = list(_RENEWALS.values())  # Other threads change the dict.
+    late_at = max((renewal.find_last_delay() for renewal in renewals), default=-math.inf)
+    return time.monotonic() - late_at
 
 
 def read_lease(folder: Path) -> dict[str, Any]:
     """Reads the owner, phase, step and time in a folder's lock; empty if the folder is not locked."""
-    return _read(folder / LOCK)
+    return _read_lock(folder / LOCK)
 
 
-def _in_use(folder: Path, lock: dict[str, Any]) -> Refused:
+def _make_in_use_error(folder: Path, lock: dict[str, Any]) -> Refused:
     holder = lock.get("who", "another process")
     return Refused(
         f"--workdir {folder} is being written to by {holder}: wait for it, or choose another"
     )
 
 
-def _stale(file: Path, log: Log) -> bool:
+def _is_stale(file: Path, log: Log) -> bool:
     """Whether the owner of a lock is gone; watches the lock for up to `STALE_SECONDS`."""
-    before = _read(file)
-    if before.get("machine") == _machine() and not _runs(before.get("pid")):
+    lock = _read_lock(file)
+    if lock.get("machine") == _identify_machine() and not _may_be_running(lock.get("pid")):
         return True
-    log(f"waiting up to {STALE_SECONDS:.0f} s to see whether {before.get('who', '?')} is alive")
-    end = time.monotonic() + STALE_SECONDS
-    while time.monotonic() < end:
-        time.sleep(min(RENEW_SECONDS, STALE_SECONDS) / 5)
-        if _read(file) != before:
+    log(f"waiting up to {STALE_SECONDS:.0f} s to see whether {lock.get('who', '?')} is alive")
+    deadline = time.monotonic() + STALE_SECONDS
+    while time.monotonic() < deadline:
+        time.sleep(min(RENEW_SECONDS, STALE_SECONDS) / POLLS_PER_RENEWAL)
+        if _read_lock(file) != lock:
             return False
     return True
 
 
-def _read(file: Path) -> dict[str, Any]:
+def _read_lock(file: Path) -> dict[str, Any]:
     """The content of a lock; empty if there is none, or if it is not a JSON object."""
     try:
-        lock = limits.parsed_json(paths.read(file)[:10_000], file)
+        lock = limits.parsed_json(paths.read(file)[:MAX_LOCK_BYTES], file)
     except (FileNotFoundError, ValueError):
         return {}
     return lock if isinstance(lock, dict) else {}
 
 
-def _machine() -> str:
+def _identify_machine() -> str:
     """Identifies the pid namespace of this boot; random if unknown, so that it never matches."""
     return linux.identify_namespaces("pid") or secrets.token_hex(8)
 
 
-def _runs(pid: Any) -> bool:
+def _may_be_running(pid: Any) -> bool:
     try:
         os.kill(int(pid), 0)
     except ProcessLookupError:

@@ -12,8 +12,8 @@ _digests: set[str] = set()
 
 def digest_folder(folder: Path) -> str:
     """Identifies a folder without showing its name, because a record may be published."""
-    place = folder if paths.is_remote(folder) else folder.resolve()
-    return hashlib.sha256(os.fsencode(str(place))).hexdigest()[:16]
+    location = folder if paths.is_remote(folder) else folder.resolve()
+    return hashlib.sha256(os.fsencode(str(location))).hexdigest()[:16]
 
 
 def remember(*folders: Path | None) -> None:

@@ -20,14 +20,16 @@ NEWER = "a newer jaxdist wrote it: install that version"
 Listing = dict[str, list[Any]]
 # Larger JSON files are rejected before they are read: a damaged or foreign file may have any size.
 JSON_BYTES = 16 * 2**20
+# A long error message is cut to so many characters at each end.
+SUMMARY_END_LENGTH = 100
 
 
 def files(path: Path) -> dict[str, Path]:
     """All files of a step by relative path, without the manifest."""
-    return {name: path.joinpath(*name.split("/")) for name in _sizes(path)}
+    return {name: path.joinpath(*name.split("/")) for name in _list_sizes(path)}
 
 
-def _sizes(path: Path) -> dict[str, int]:
+def _list_sizes(path: Path) -> dict[str, int]:
     sizes = paths.sizes_below(path)
     # A killed process may have left an unfinished manifest.
     return {name: size for name, size in sizes.items() if not name.startswith(MANIFEST)}
@@ -39,36 +41,37 @@ def saved(directory: Path) -> list[int]:
     return sorted(int(path.name) for path in steps if paths.exists(path / MANIFEST))
 
 
-def _sha256(path: Path) -> str:
+def _hash_file(path: Path) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _checksum(files: dict[str, Any]) -> str:
-    return hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest()
+def _hash_listing(entries: Listing) -> str:
+    return hashlib.sha256(json.dumps(entries, sort_keys=True).encode()).hexdigest()
 
 
 def listing(
     path: Path, names: Iterable[str], *, heartbeat: Callable[[], None] = lambda: None
 ) -> Listing:
     """Size and checksum of local files of a step, by relative path; calls `heartbeat` after each file."""
-    listed: Listing = {}
+    entries: Listing = {}
     for name in names:
-        listed[name] = [(path / name).stat().st_size, _sha256(path / name)]
+        entries[name] = [(path / name).stat().st_size, _hash_file(path / name)]
         heartbeat()
-    return listed
+    return entries
 
 
-def write(path: Path, listed: Listing | None = None) -> None:
+def write(path: Path, entries: Listing | None = None) -> None:
     """Writes the manifest of a step; it is stored safely when this returns.
 
     Args:
       path: the step's directory.
-      listed: size and checksum of every file; None reads all files, which must be local.
+      entries: size and checksum of every file; None reads all files, which must be local.
     """
-    listed = listing(path, files(path)) if listed is None else listed
-    value = {"format": FORMAT, "files": listed, "sha256": _checksum(listed)}
-    paths.write(path / MANIFEST, json.dumps(value, indent=1))
+    if entries is None:
+        entries = listing(path, files(path))
+    content = {"format": FORMAT, "files": entries, "sha256": _hash_listing(entries)}
+    paths.write(path / MANIFEST, json.dumps(content, indent=1))
     if not paths.is_remote(path):
         atomic.sync_folder(path)
 
@@ -79,16 +82,17 @@ def read_json(path: Path) -> dict[str, Any]:
     if size > JSON_BYTES:
         raise Refused(f"{path.name} has {size} bytes, at most {JSON_BYTES} are read")
     try:
-        value = json.loads(paths.read(path))
+        content = json.loads(paths.read(path))
     except (ValueError, RecursionError) as error:
         raise Refused(f"{path.name} is not valid JSON: {error_summary(error)}") from error
-    number = value.get("format") if isinstance(value, dict) else None
-    if type(number) is not int or not 1 <= number <= FORMAT:
-        cure = f"; {NEWER}" if type(number) is int and number > FORMAT else ""
+
+    version = content.get("format") if isinstance(content, dict) else None
+    if type(version) is not int or not 1 <= version <= FORMAT:
+        hint = f"; {NEWER}" if type(version) is int and version > FORMAT else ""
         raise Refused(
-            f"{path.name} has format {str(number)[:20]}, and this jaxdist reads 1 to {FORMAT}{cure}"
+            f"{path.name} has format {str(version)[:20]}, and this jaxdist reads 1 to {FORMAT}{hint}"
         )
-    return value
+    return content
 
 
 def read(path: Path) -> Listing:
@@ -97,13 +101,14 @@ def read(path: Path) -> Listing:
     Raises:
       Refused: the manifest is damaged, or has names that are not relative paths.
     """
-    value = read_json(path / MANIFEST)
-    listed = value.get("files")
-    if not isinstance(listed, dict) or _checksum(listed) != value.get("sha256"):
+    content = read_json(path / MANIFEST)
+    entries = content.get("files")
+    if not isinstance(entries, dict) or _hash_listing(entries) != content.get("sha256"):
         raise Refused(f"{MANIFEST} does not match its own checksum")
-    if strange := [name for name in listed if {*name.split("/")} & {"", ".", ".."}]:
-        raise Refused(f"{MANIFEST} lists {strange[0]!r}, which is not a file of a step")
-    return listed
+    for name in entries:
+        if any(part in ("", ".", "..") for part in name.split("/")):
+            raise Refused(f"{MANIFEST} lists {name!r}, which is not a file of a step")
+    return entries
 
 
 def read_listed(path: Path, name: str) -> bytes:
@@ -136,15 +141,21 @@ def fault(path: Path, *, sums: bool = True) -> str:
     if not paths.exists(path / MANIFEST):
         return f"it has no {MANIFEST}, its save was interrupted"
     try:
-        listed, present = read(path), _sizes(path)
-        if lost := sorted(listed.keys() - present.keys()):
-            return f"{lost[0]} is missing"
-        if more := sorted(present.keys() - listed.keys()):
-            return f"{more[0]} is not in {MANIFEST}"
-        for name, (size, _) in listed.items():
-            if present[name] != size:
-                return f"{name} has {present[name]} bytes, not {size}"
-        return damage(path, listed, listed if sums else ())
+        entries = read(path)
+        sizes = _list_sizes(path)
+        missing_files = entries.keys() - sizes.keys()
+        if missing_files:
+            return f"{min(missing_files)} is missing"
+        unlisted_files = sizes.keys() - entries.keys()
+        if unlisted_files:
+            return f"{min(unlisted_files)} is not in {MANIFEST}"
+
+        for name, (expected_size, _) in entries.items():
+            if sizes[name] != expected_size:
+                return f"{name} has {sizes[name]} bytes, not {expected_size}"
+        if not sums:
+            return ""
+        return damage(path, entries, entries.keys())
     except Refused as error:
         return str(error)
     except (OSError, ValueError, TypeError) as error:
@@ -153,16 +164,18 @@ def fault(path: Path, *, sums: bool = True) -> str:
 
 def damage(
     path: Path,
-    listed: Listing,
+    entries: Listing,
     names: Iterable[str],
     *,
     heartbeat: Callable[[], None] = lambda: None,
 ) -> str:
     """Describes the first file whose size or checksum differs from the manifest; empty if all match."""
     for name in names:
-        if (size := paths.size(path / name)) != listed[name][0]:
-            return f"{name} has {size} bytes, not {listed[name][0]}"
-        if _sha256(path / name) != listed[name][1]:
+        size = paths.size(path / name)
+        expected_size, expected_checksum = entries[name]
+        if size != expected_size:
+            return f"{name} has {size} bytes, not {expected_size}"
+        if _hash_file(path / name) != expected_checksum:
             return f"{name} has another checksum"
         heartbeat()
     return ""
@@ -175,13 +188,16 @@ def error_summary(error: BaseException) -> str:
     '(No space left on device)'
     """
     text = " ".join(str(error).split())
-    short = text if len(text) <= 200 else f"{text[:100]} ... {text[-100:]}"
+    summary = text
+    if len(text) > 2 * SUMMARY_END_LENGTH:
+        summary = f"{text[:SUMMARY_END_LENGTH]} ... {text[-SUMMARY_END_LENGTH:]}"
+
     # TensorStore may have the cause in the middle, and only its number at the end.
     code = re.search(r"os_error_code='(\d+)'", text)
     cause = os.strerror(int(code[1])) if code else ""
-    if cause not in short:
-        short += f" ({cause})"
-    return f"{type(error).__name__}: {short}"
+    if cause not in summary:
+        summary += f" ({cause})"
+    return f"{type(error).__name__}: {summary}"
 
 
 def read_extra(path: Path) -> dict[str, Any]:
@@ -194,11 +210,11 @@ def read_extra(path: Path) -> dict[str, Any]:
       OSError: the file system cannot be read.
     """
     try:
-        about = json.loads(read_listed(path, "about/metadata"))
+        metadata = json.loads(read_listed(path, "about/metadata"))
     except (FileNotFoundError, ValueError):
         return {}
     except OSError as error:
-        if error.errno != errno.ESTALE:  # NFS reports this if another host removes an open file
+        if error.errno != errno.ESTALE:  # NFS reports this if another host removes an open file.
             raise
         return {}
-    return about["extra"]
+    return metadata["extra"]

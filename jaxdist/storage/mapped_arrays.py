@@ -5,16 +5,17 @@ import mmap
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from jaxdist.utils import linux
 
-COPIED_BYTES = 1 << 22  # at a time, which also keeps a transposition in the cache
+# So many bytes are copied at a time, which also keeps a transposition in the cache.
+COPIED_BYTES = 1 << 22
 
 
-def temporary(folder: Path | None, shape: Sequence[int], dtype: Any) -> np.ndarray:
+def temporary(folder: Path | None, shape: Sequence[int], dtype: DTypeLike) -> np.ndarray:
     """An array in a file without a name, which disappears with the array or the process.
 
     Raises:
@@ -37,11 +38,13 @@ def copy(source: np.ndarray, target: np.ndarray) -> None:
         release(target)
         return
     axis = max(range(source.ndim), key=lambda i: (source.shape[i] > 1, source.strides[i]))
-    for halves in zip(*(np.array_split(x, 2, axis) for x in (source, target)), strict=True):
-        copy(*halves)
+    source_halves = np.array_split(source, 2, axis)
+    target_halves = np.array_split(target, 2, axis)
+    for source_half, target_half in zip(source_halves, target_halves, strict=True):
+        copy(source_half, target_half)
 
 
-def release(array: Any) -> None:
+def release(array: object) -> None:
     """Gives back the pages of an array's file, if it has one; they are read again when they are needed."""
     while isinstance(array, np.ndarray) and not isinstance(array.base, mmap.mmap):
         array = array.base

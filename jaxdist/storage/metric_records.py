@@ -15,27 +15,32 @@ METRICS = "metrics.jsonl"
 # The fields of every record. All fields are numbers.
 ALWAYS = ("step", "loss", "seconds")
 SENT = "bytes_sent"  # Every record has this field, unless its value is unknown.
-REQUIRED, NUMBERS = frozenset(ALWAYS), frozenset((int, float))
+REQUIRED_FIELDS = frozenset(ALWAYS)
+NUMBER_TYPES = frozenset((int, float))
 DECODER = json.JSONDecoder()
 BEGIN = b'{"step": '  # How every line of the file begins.
 BLOCK_BYTES = 1 << 20
 # Measurements of the machine's speed: they differ between two equal runs.
 MEASURED = (
-    *("seconds", "examples_per_second", "tokens_per_second", "mfu"),
-    *("outer_seconds", "outer_waiting_seconds"),
+    "seconds",
+    "examples_per_second",
+    "tokens_per_second",
+    "mfu",
+    "outer_seconds",
+    "outer_waiting_seconds",
 )
-SUMS = "sums"  # the key of the totals in a checkpoint's `extra`
-DISTANCE = "consensus_distance"  # how far the workers are apart
+SUMS = "sums"  # The key of the totals in a checkpoint's `extra`.
+DISTANCE = "consensus_distance"  # It says how far the workers are apart.
 EVALUATED = DISTANCE.encode()
-WORST = "worst_"  # prefix of a metric's value for the worst worker
-POOLED = "pooled_"  # prefix of its value on the examples of several sites
+WORST = "worst_"  # The prefix of a metric's value for the worst worker.
+POOLED = "pooled_"  # The prefix of its value on the examples of several sites.
 # The metrics of the first release, with their present names.
 FIRST_NAMES = {
     "accuracy": "test/accuracy",
     "worst_accuracy": "test/worst_accuracy",
     "consensus_distance": "consensus_distance",
 }
-NAMED = 5  # how many damaged lines or missing spans a message lists
+NAMED = 5  # A message lists at most so many damaged lines or missing spans.
 
 
 class Sums(NamedTuple):
@@ -75,10 +80,11 @@ def read_blocks(folder: Path, start: int = 0) -> Iterator[bytes]:
             handle.seek(start)
     except FileNotFoundError:
         return
+
     with handle:
-        rest = b""
+        partial_line = b""
         while data := handle.read(BLOCK_BYTES):
-            lines, newline, rest = (rest + data).rpartition(b"\n")
+            lines, newline, partial_line = (partial_line + data).rpartition(b"\n")
             if newline:
                 yield lines + newline
 
@@ -102,15 +108,19 @@ def stream_metrics(
       wanted: `wanted(text)` returns whether to parse a line and to yield it.
       log: called with a message for the user at the end if some lines are damaged.
     """
-    count, damaged = 0, []
-    for count, text in enumerate(read_texts(folder), 1):
-        if wanted(text):
-            if line := parsed(text):
-                yield line
-            else:
-                damaged.append(count)
-    if damaged:
-        log(damaged_lines(folder, damaged, count))
+    line_number = 0
+    damaged_numbers = []
+    for line_number, text in enumerate(read_texts(folder), 1):
+        if not wanted(text):
+            continue
+        record = parsed(text)
+        if record is None:
+            damaged_numbers.append(line_number)
+        else:
+            yield record
+
+    if damaged_numbers:
+        log(damaged_lines(folder, damaged_numbers, line_number))
 
 
 def read_metrics(folder: Path, *, log: Log = lambda line: None) -> list[dict[str, Any]]:
@@ -118,23 +128,23 @@ def read_metrics(folder: Path, *, log: Log = lambda line: None) -> list[dict[str
     return [*stream_metrics(folder, log=log)]
 
 
-def metric_names(lines: Iterable[Mapping[str, Any]]) -> list[str]:
+def metric_names(records: Iterable[Mapping[str, Any]]) -> list[str]:
     """Lists the names `EVALUATION/METRIC` in some records, in order, without worst-worker metrics.
 
     >>> metric_names([{"step": 1, "loss": 2.0}, {"test/auc": 0.5, "test/worst_auc": 0.4}])
     ['test/auc']
     """
-    names = dict.fromkeys(name for line in lines for name in line if "/" in name)
+    names = dict.fromkeys(name for record in records for name in record if "/" in name)
     return [name for name in names if best_of(name) not in names]
 
 
-def is_evaluated(line: Mapping[str, Any]) -> bool:
+def is_evaluated(record: Mapping[str, Any]) -> bool:
     """Whether a record has evaluation metrics. A name with a slash may also come from the loss.
 
     >>> is_evaluated({"test/auc": 0.5, "consensus_distance": 0.0}), is_evaluated({"head/auc": 0.5})
     (True, False)
     """
-    return DISTANCE in line and bool(metric_names([line]))
+    return DISTANCE in record and bool(metric_names([record]))
 
 
 def may_be_evaluated(text: bytes) -> bool:
@@ -145,11 +155,15 @@ def may_be_evaluated(text: bytes) -> bool:
 def best_of(name: str) -> str:
     """The inverse of `worst_of`; empty if the name is not a worst-worker metric.
 
-    >>> best_of("test/worst_auc"), best_of("test/auc"), worst_of("test/auc")
-    ('test/auc', '', 'test/worst_auc')
+    >>> best_of("test/worst_auc"), best_of("test/auc")
+    ('test/auc', '')
+    >>> worst_of("test/auc")
+    'test/worst_auc'
     """
     evaluation, _, metric = name.partition("/")
-    return f"{evaluation}/{metric[len(WORST) :]}" if metric.startswith(WORST) else ""
+    if not metric.startswith(WORST):
+        return ""
+    return f"{evaluation}/{metric.removeprefix(WORST)}"
 
 
 def worst_of(name: str) -> str:
@@ -175,7 +189,7 @@ class Target(NamedTuple):
         """A phrase: `test/accuracy of at least 0.95`."""
         return f"{self.metric} of at {'least' if self.end == 'higher' else 'most'} {self.value:g}"
 
-    def first_line(self, lines: Iterable[Mapping[str, Any]]) -> Mapping[str, Any]:
+    def first_line(self, records: Iterable[Mapping[str, Any]]) -> Mapping[str, Any]:
         """The first record with this value or a better one; empty if there is none.
 
         >>> lines = [{"step": 10, "test/loss": 2.0}, {"step": 20, "test/loss": 0.5}]
@@ -183,9 +197,9 @@ class Target(NamedTuple):
         20
         """
         sign = 1 if self.end == "higher" else -1
-        for line in lines:
-            if sign * line.get(self.metric, math.nan) >= sign * self.value:
-                return line
+        for record in records:
+            if sign * record.get(self.metric, math.nan) >= sign * self.value:
+                return record
         return {}
 
 
@@ -218,11 +232,11 @@ def better_of(record: Mapping[str, Any], name: str) -> Literal["higher", "lower"
     ['higher', '', 'lower', '']
     """
     evaluation, _, metric = (best_of(name) or name).partition("/")
-    ends = record.get("better")
-    end = ends.get(evaluation) if isinstance(ends, Mapping) else None
-    if isinstance(end, Mapping):
-        end = end.get(metric) or end.get(metric.removeprefix(POOLED))
-    return end if end in ("higher", "lower") else ""
+    directions = record.get("better")
+    direction = directions.get(evaluation) if isinstance(directions, Mapping) else None
+    if isinstance(direction, Mapping):
+        direction = direction.get(metric) or direction.get(metric.removeprefix(POOLED))
+    return direction if direction in ("higher", "lower") else ""
 
 
 def as_text(value: float) -> str:
@@ -231,8 +245,8 @@ def as_text(value: float) -> str:
     >>> [as_text(x) for x in (0.97784, -3.5, 0.0, 1.5e-5, 1234567.0)]
     ['0.9778', '-3.5000', '0.0000', '1.500e-05', '1.235e+06']
     """
-    plain = value == 0 or 1e-3 <= abs(value) < 1e5
-    return format(value, ".4f" if plain else ".3e")
+    is_moderate = value == 0 or 1e-3 <= abs(value) < 1e5
+    return format(value, ".4f" if is_moderate else ".3e")
 
 
 def sums(extra: dict[str, Any], folder: Path, step: int) -> Sums:
@@ -244,16 +258,21 @@ def sums(extra: dict[str, Any], folder: Path, step: int) -> Sums:
       folder: the run's folder.
       step: the step of the checkpoint.
     """
-    given = extra.get(SUMS)
-    if isinstance(given, dict) and given:
-        return Sums(**{name: value for name, value in given.items() if name in Sums._fields})
-    first, last = None, {}
-    for line in stream_metrics(folder):
-        if line["step"] <= step:
-            first, last = first or line, line
-    if first is None:
+    totals = extra.get(SUMS)
+    if isinstance(totals, dict) and totals:
+        return Sums(**{name: value for name, value in totals.items() if name in Sums._fields})
+
+    first_step = None
+    last_record = {}
+    for record in stream_metrics(folder):
+        if record["step"] <= step:
+            if first_step is None:
+                first_step = record["step"]
+            last_record = record
+
+    if first_step is None:
         return Sums(began=step)
-    return Sums(first["step"] - 1, last.get(SENT), last["seconds"])
+    return Sums(first_step - 1, last_record.get(SENT), last_record["seconds"])
 
 
 def spans(numbers: Iterable[int]) -> str:
@@ -262,14 +281,17 @@ def spans(numbers: Iterable[int]) -> str:
     >>> spans([1, 2, 3, 7, 9, 10])
     '1 to 3, 7, 9 to 10'
     """
-    ends: list[list[int]] = []
+    ranges: list[list[int]] = []
     for number in numbers:
-        if ends and number == ends[-1][1] + 1:
-            ends[-1][1] = number
+        if ranges and number == ranges[-1][1] + 1:
+            ranges[-1][1] = number
         else:
-            ends.append([number, number])
-    ranges = [f"{a} to {b}" if a < b else str(a) for a, b in ends]
-    return ", ".join([*ranges[:NAMED], *(["..."] if len(ranges) > NAMED else [])])
+            ranges.append([number, number])
+
+    texts = [f"{first} to {last}" if first < last else str(first) for first, last in ranges[:NAMED]]
+    if len(ranges) > NAMED:
+        texts.append("...")
+    return ", ".join(texts)
 
 
 def parsed(text: bytes) -> dict[str, Any] | None:
@@ -277,20 +299,23 @@ def parsed(text: bytes) -> dict[str, Any] | None:
     # This takes half as long as json.loads.
     try:
         json_text = text.decode("utf-8").strip()
-        line, end = DECODER.raw_decode(json_text)
+        record, end = DECODER.raw_decode(json_text)
     except (ValueError, RecursionError):
         return None
-    if end < len(json_text) or not isinstance(line, dict) or not line.keys() >= REQUIRED:
+
+    if end < len(json_text) or not isinstance(record, dict) or not record.keys() >= REQUIRED_FIELDS:
         return None
-    numbers = NUMBERS.issuperset(map(type, line.values()))
-    return _renamed(line) if numbers and type(line["step"]) is int else None
+    has_only_numbers = NUMBER_TYPES.issuperset(map(type, record.values()))
+    if not has_only_numbers or type(record["step"]) is not int:
+        return None
+    return _rename_old_metrics(record)
 
 
-def _renamed(line: dict[str, Any]) -> dict[str, Any]:
+def _rename_old_metrics(record: dict[str, Any]) -> dict[str, Any]:
     """Gives the metrics of a record of the first release their present names. It has all of them or none."""
-    if not FIRST_NAMES.keys() <= line.keys():
-        return line
-    return {FIRST_NAMES.get(name, name): value for name, value in line.items()}
+    if not FIRST_NAMES.keys() <= record.keys():
+        return record
+    return {FIRST_NAMES.get(name, name): value for name, value in record.items()}
 
 
 def damaged_lines(folder: Path, damaged: Sequence[int], count: int) -> str:

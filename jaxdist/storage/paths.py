@@ -7,44 +7,29 @@ each object is written atomically. So a checkpoint is uploaded file by file, wit
 
 import base64
 import contextlib
-import errno
 import glob
 import operator
 import os
 import secrets
 import shutil
-import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.storage import atomic, home, retries, time_limits
-from jaxdist.utils import compat, error_texts
+from jaxdist.storage import atomic, path_parsing, retries, time_limits
+from jaxdist.utils import compat
 
 Rest = ParamSpec("Rest")
 Result = TypeVar("Result")
 
-# The package to install for a URL scheme.
-PACKAGES = {
-    "gs": "gcsfs",
-    "gcs": "gcsfs",
-    "s3": "s3fs",
-    "s3a": "s3fs",
-    "az": "adlfs",
-    "abfs": "adlfs",
-}
-# With a higher concurrency s3fs asks for the size of every file before it reads it; see also
-# `transfers.PARTS_AT_ONCE`.
-OPTIONS: dict[str, dict[str, Any]] = {scheme: {"max_concurrency": 1} for scheme in ("s3", "s3a")}
-MISREAD = {
+UNSUPPORTED_PATH_PARTS = {
     "\\": "a backslash, which the writer of checkpoints takes for a slash",
     ".__lock/": "a name that ends in .__lock, which the writer of checkpoints reserves",
     "gs:/": "a name that ends in gs:, which the writer of checkpoints takes for a bucket",
 }
 PRECONDITION_FAILED = 412  # An HTTP status.
-EXTRA = "run pip install 'jaxdist[stores]'"
 S3_KEYS_PER_REQUEST = 1000
 # What the listings of object stores call the values that change with a file.
 VERSION_FIELDS = ("size", "ETag", "etag", "generation", "md5Hash", "mtime", "created")
@@ -63,35 +48,8 @@ def folder(text: str | os.PathLike[str]) -> Path:
     if not isinstance(text, str | Path):
         return cast(Path, text)
     if isinstance(text, Path) or "://" not in text:
-        _check_path(str(text))
-        return home.expanded(str(text))
-    scheme = text.split("://")[0]
-    try:
-        from upath import UPath
-    except ImportError:
-        raise Refused(f"{text}: URLs need the package universal_pathlib; {EXTRA}") from None
-    path = None
-    try:
-        # A cached listing would hide what other processes have just written.
-        options = OPTIONS.get(scheme, {}) | time_limits.options_for_store(scheme)
-        path = UPath(text, use_listings_cache=False, **options)
-        if not retries.is_restarted():
-            path.fs.exists(path.path)
-    except ImportError as error:
-        package = PACKAGES.get(scheme)
-        cure = f"run pip install {package}" if package else str(error)
-        raise Refused(f"{text}: no package for {scheme}:// is installed; {cure}") from None
-    except Exception as error:
-        # Unknown scheme, missing bucket, no permission: each package raises its own errors.
-        cure = "check that the object storage responds, and that the bucket exists"
-        if retries.is_denied(error) or error_texts.search(error_texts.CREDENTIALS, repr(error)):
-            cure = (
-                "the object storage does not accept your credentials: check the key, its secret and its "
-                "permissions"
-            )
-        cure = "write a path, or gs://, s3://, file://" if path is None else cure
-        raise Refused(f"{text}: {' '.join(str(error).split())}; {cure}") from None
-    return cast(Path, path)
+        return path_parsing.parse_local_path(str(text))
+    return path_parsing.parse_url(text)
 
 
 def check_store(folder: Path) -> None:
@@ -100,17 +58,18 @@ def check_store(folder: Path) -> None:
     Raises:
       Refused: objects cannot be deleted there, or the bucket is a zonal one of Google Cloud.
     """
-    store = is_remote(folder)
+    fs = get_file_system(folder)
     # Only the extended file system of gcsfs can write to zonal buckets. It has looked the type up already.
-    extended = type(store).__module__ == "gcsfs.extended_gcsfs"
-    is_zonal = compat.is_zonal() if extended else None
-    if is_zonal and is_zonal(store, cast(Any, folder).path.split("/")[0]):
+    is_extended = type(fs).__module__ == "gcsfs.extended_gcsfs"
+    is_zonal = compat.is_zonal() if is_extended else None
+    if is_zonal and is_zonal(fs, _strip_scheme(folder).split("/")[0]):
         raise Refused(
             f"{folder} is in a zonal bucket (Rapid), which writes no object atomically or exclusively, as "
             "locks and checkpoints need it; choose a regional bucket"
         )
+
     try:
-        unlink(folder / "may_delete", missing_ok=True)  # permissions are checked before existence
+        unlink(folder / "may_delete", missing_ok=True)  # Permissions are checked before existence.
     except PermissionError:
         raise Refused(
             f"{folder}: you may not delete objects there, as a run does with old checkpoints and its lock; "
@@ -125,45 +84,33 @@ def check_for_checkpoints(folder: Path) -> None:
     Traceback (most recent call last):
     jaxdist.Refused: ... has a backslash, which the writer of checkpoints takes for a slash: ...
     """
-    if is_remote(folder):  # its checkpoints are written to a temporary folder first
+    if is_remote(folder):  # Its checkpoints are written to a temporary folder first.
         return
-    path = f"{folder.resolve() if '..' in folder.parts else folder.absolute()}/"
-    for part, what in MISREAD.items():
-        if part in path:
-            raise Refused(f"{path[:-1]} has {what}: choose a folder without it, such as runs/first")
 
-
-def _check_path(text: str) -> None:
-    """Rejects a path that is invalid on this system; it need not exist."""
-    if not os.path.isabs(text):
-        home.check_current()
-    try:
-        os.path.abspath(text).encode()
-    except UnicodeEncodeError:
-        # TensorStore, which writes checkpoints, takes no other names.
-        cure = "choose a folder whose path is in UTF-8"
-        if (encoding := sys.getfilesystemencoding()) != "utf-8":
-            cure = f"Python reads names of files as {encoding} here; set PYTHONUTF8=1, or {cure}"
-        raise Refused(f"{os.path.abspath(text)!r} is not a valid path: {cure}") from None
-    try:
-        os.lstat(text)
-    except ValueError as error:
-        raise Refused(f"{text!r} is not a valid path: {error}; write runs/NAME") from None
-    except OSError as error:
-        if error.errno == errno.ENAMETOOLONG:
-            raise Refused(
-                f"{text!r} is not a valid path: {error.strerror}; write runs/NAME"
-            ) from None
+    path = folder.resolve() if ".." in folder.parts else folder.absolute()
+    for part, problem in UNSUPPORTED_PATH_PARTS.items():
+        if part in f"{path}/":
+            raise Refused(f"{path} has {problem}: choose a folder without it, such as runs/first")
 
 
 def is_remote(path: Path) -> Any:
+    """Whether a path is a URL."""
+    return get_file_system(path)
+
+
+def get_file_system(path: Path) -> Any:
     """The fsspec file system of a path; None for a local path."""
     return None if isinstance(path, Path) else cast(Any, path).fs
 
 
+def _strip_scheme(url: Path) -> str:
+    """The path of a URL as its file system takes it, such as `bucket/run`."""
+    return cast(Any, url).path
+
+
 def _may_fail(path: Path) -> bool:
     """Whether a path is in an object store, whose errors may be transient, unlike a disk's."""
-    return bool(fs := is_remote(path)) and not _renames(fs)
+    return bool(is_remote(path)) and not _is_local_disk(get_file_system(path))
 
 
 def retried(
@@ -179,8 +126,8 @@ def make(folder: Path) -> None:
 
     Object stores have no folders: there `mkdir` does nothing, or creates the bucket of a misspelled URL.
     """
-    fs = is_remote(folder)
-    if fs is None or _renames(fs) or _schemes(fs) & {"memory"}:
+    fs = get_file_system(folder)
+    if fs is None or _is_local_disk(fs) or "memory" in _get_schemes(fs):
         folder.mkdir(parents=True, exist_ok=True)
 
 
@@ -192,19 +139,20 @@ def children(folder: Path) -> list[Path]:
 @retried
 def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
     """Maps each entry of a folder to a function that tells, without a request, whether it is a folder."""
+    fs = get_file_system(folder)
     try:
-        if not (fs := is_remote(folder)):
+        if fs is None:
             return {path: path.is_dir for path in folder.iterdir()}
-        root = cast(Any, folder).path.strip("/")
-        listed = {
-            x["name"].strip("/"): x["type"] for x in fs.ls(cast(Any, folder).path, detail=True)
-        }
+        listing = fs.ls(_strip_scheme(folder), detail=True)
     except (FileNotFoundError, NotADirectoryError):
         return {}
+
+    root = _strip_scheme(folder).strip("/")
+    kinds = {details["name"].strip("/"): details["type"] for details in listing}
     # Listing a file returns the file itself, and some stores include a folder in its own listing.
     return {
         folder / name.rpartition("/")[2]: partial(operator.eq, kind, "directory")
-        for name, kind in listed.items()
+        for name, kind in kinds.items()
         if name != root
     }
 
@@ -225,10 +173,12 @@ def sizes_below(folder: Path) -> dict[str, int]:
 
     For a URL, `Path.rglob` and `Path.unlink` take `[`, `]`, `*` and `?` anywhere in it for a pattern.
     """
-    if fs := is_remote(folder):
-        root = cast(Any, folder).path.rstrip("/")
-        entries = fs.find(root, detail=True)
-        sizes = {name.removeprefix(root).strip("/"): x["size"] for name, x in entries.items()}
+    if is_remote(folder):
+        root = _strip_scheme(folder).rstrip("/")
+        listing = get_file_system(folder).find(root, detail=True)
+        sizes = {
+            name.removeprefix(root).strip("/"): details["size"] for name, details in listing.items()
+        }
     else:
         files = [file for file in folder.rglob("*") if file.is_file()]
         sizes = {file.relative_to(folder).as_posix(): file.stat().st_size for file in files}
@@ -238,22 +188,26 @@ def sizes_below(folder: Path) -> dict[str, int]:
 @retried
 def exists(path: Path) -> bool:
     """Whether there is a file or a folder. In an object store an empty folder does not exist."""
-    return bool(_remote_type(path)) if is_remote(path) else path.exists()
+    if is_remote(path):
+        return bool(_read_remote_type(path))
+    return path.exists()
 
 
 @retried
 def is_folder(path: Path) -> bool:
     """Whether there is a folder; see `exists`."""
-    return _remote_type(path) == "directory" if is_remote(path) else path.is_dir()
+    if is_remote(path):
+        return _read_remote_type(path) == "directory"
+    return path.is_dir()
 
 
-def _remote_type(path: Path) -> str:
+def _read_remote_type(path: Path) -> str:
     """Returns "file", "directory", or an empty text if there is neither.
 
     `Path.is_dir` returns False if the store fails; a run would then not find its checkpoints.
     """
     try:
-        return is_remote(path).info(cast(Any, path).path)["type"]
+        return get_file_system(path).info(_strip_scheme(path))["type"]
     except (FileNotFoundError, NotADirectoryError):
         return ""
 
@@ -271,11 +225,11 @@ def unlink(file: Path, *, missing_ok: bool = False) -> None:
     Raises:
       FileNotFoundError: it does not exist, and `missing_ok` is False.
     """
-    if not (fs := is_remote(file)):
+    if not is_remote(file):
         file.unlink(missing_ok=missing_ok)
-    elif missing_ok or exists(file):  # S3 deletes what is not there without an error
+    elif missing_ok or exists(file):  # S3 deletes what is not there without an error.
         with contextlib.suppress(FileNotFoundError):
-            fs.rm_file(cast(Any, file).path)
+            get_file_system(file).rm_file(_strip_scheme(file))
     else:
         raise FileNotFoundError(str(file))
 
@@ -290,8 +244,9 @@ def read(file: Path, *, start: int = 0, end: int | None = None) -> bytes:
     Raises:
       FileNotFoundError: the file does not exist.
     """
-    if fs := is_remote(file):
-        return fs.cat_file(cast(Any, file).path, start=start or None, end=end)
+    fs = get_file_system(file)
+    if fs is not None:
+        return fs.cat_file(_strip_scheme(file), start=start or None, end=end)
     with file.open("rb") as handle:
         handle.seek(start)
         return handle.read(-1 if end is None else end - start)
@@ -304,17 +259,19 @@ def write(file: Path, data: str | bytes) -> None:
     Raises:
       OSError: the file could not be written; the old content is unchanged.
     """
-    data = data.encode() if isinstance(data, str) else data
-    if fs := is_remote(file):
-        _put(fs, file, data)
+    if isinstance(data, str):
+        data = data.encode()
+    if is_remote(file):
+        _write_to_url(file, data)
         return
     with atomic.replacing(file) as handle:
         handle.write(data)
 
 
-def _put(fs: Any, file: Path, data: bytes) -> None:
-    path = cast(Any, file).path
-    if not _renames(fs):
+def _write_to_url(file: Path, data: bytes) -> None:
+    fs = get_file_system(file)
+    path = _strip_scheme(file)
+    if not _is_local_disk(fs):
         # Objects are written atomically.
         fs.pipe_file(path, data, **time_limits.options_for_upload(fs, len(data)))
         return
@@ -323,12 +280,12 @@ def _put(fs: Any, file: Path, data: bytes) -> None:
         handle.write(data)
 
 
-def _renames(fs: Any) -> bool:
+def _is_local_disk(fs: Any) -> bool:
     """Whether a URL names a local disk, where files can be renamed and writes are not atomic."""
-    return bool({"file", "local"} & _schemes(fs))
+    return bool({"file", "local"} & _get_schemes(fs))
 
 
-def _schemes(fs: Any) -> set[str]:
+def _get_schemes(fs: Any) -> set[str]:
     return {fs.protocol} if isinstance(fs.protocol, str) else {*fs.protocol}
 
 
@@ -338,18 +295,21 @@ def create(file: Path, data: str | bytes) -> bool:
 
     Atomic for disks, memory, gcsfs and s3fs. With other stores two processes may both get True.
     """
-    fs, data = is_remote(file), data.encode() if isinstance(data, str) else data
+    if isinstance(data, str):
+        data = data.encode()
+    fs = get_file_system(file)
     if fs is None:
         return atomic.create(file, data)
-    path = cast(Any, file).path
-    if _renames(fs):
+    path = _strip_scheme(file)
+    if _is_local_disk(fs):
         return atomic.create(Path(path), data)
+
     try:
         fs.pipe_file(path, data, mode="create", **time_limits.options_for_upload(fs, len(data)))
     except FileExistsError:
         return False
     except OSError as error:
-        if _status(error) != PRECONDITION_FAILED:
+        if _get_http_status(error) != PRECONDITION_FAILED:
             raise
         return False
     return True
@@ -361,9 +321,8 @@ def read_md5(file: Path) -> str:
 
     The ETag of S3 is that hash, unless the file was uploaded in parts or is encrypted by a key of the user.
     """
-    remote = cast(Any, file)
     try:
-        details = remote.fs.info(remote.path)
+        details = get_file_system(file).info(_strip_scheme(file))
     except FileNotFoundError:
         return ""
     if details.get("md5Hash"):
@@ -371,35 +330,39 @@ def read_md5(file: Path) -> str:
     return str(details.get("ETag", "")).strip('"')
 
 
-def _status(error: BaseException) -> int | None:
+def _get_http_status(error: BaseException) -> int | None:
     """The HTTP status of the S3 response that caused an error; None if there is none.
 
     s3fs recognizes a failed exclusive create by a text in the answer, which not every store writes.
     """
     response = getattr(error.__cause__, "response", None)
-    about = response.get("ResponseMetadata") if isinstance(response, dict) else None
-    return about.get("HTTPStatusCode") if isinstance(about, dict) else None
+    if not isinstance(response, dict):
+        return None
+    metadata = response.get("ResponseMetadata")
+    return metadata.get("HTTPStatusCode") if isinstance(metadata, dict) else None
 
 
 @retried
 def remove(folder: Path) -> None:
     """Removes a folder with its content."""
-    if not (fs := is_remote(folder)):
+    fs = get_file_system(folder)
+    if fs is None:
         shutil.rmtree(folder)
         return
-    path = cast(Any, folder).path
+
+    path = _strip_scheme(folder)
     # In an object store an empty folder does not exist.
     with contextlib.suppress(FileNotFoundError):
-        if "s3" in _schemes(fs):
+        if "s3" in _get_schemes(fs):
             _remove_from_s3(fs, path)
             return
-        if _renames(fs) or glob.escape(path) == path:
+        if _is_local_disk(fs) or glob.escape(path) == path:
             fs.rm(path, recursive=True)
             return
         # `rm` would take the path for a pattern, and remove the folders of others that match it.
         for file in files_below(folder):
-            fs.rm_file(cast(Any, file).path)
-        if _schemes(fs) & {"memory"}:
+            fs.rm_file(_strip_scheme(file))
+        if "memory" in _get_schemes(fs):
             for empty in sorted(fs.find(path, withdirs=True), reverse=True):
                 fs.rmdir(empty)
             fs.rmdir(path)
@@ -418,15 +381,16 @@ def _remove_from_s3(fs: Any, path: str) -> None:
 
 
 @retried
-def move(folder: Path, to: Path) -> None:
+def move(folder: Path, destination: Path) -> None:
     """Renames a folder; in an object store each file is copied and deleted."""
-    if not (fs := is_remote(folder)):
-        folder.rename(to)
+    fs = get_file_system(folder)
+    if fs is None:
+        folder.rename(destination)
         return
     for file in files_below(folder):
-        target = to.joinpath(*file.relative_to(folder).parts)
+        target = destination.joinpath(*file.relative_to(folder).parts)
         make(target.parent)
-        fs.cp_file(cast(Any, file).path, cast(Any, target).path)
+        fs.cp_file(_strip_scheme(file), _strip_scheme(target))
     remove(folder)
 
 
@@ -444,10 +408,10 @@ def explain_os_errors(folder: Path, what: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        free = free_bytes(folder)
-        room = "" if free is None else f"; there are {free:,} bytes free"
+        free_space = free_bytes(folder)
+        space_note = "" if free_space is None else f"; there are {free_space:,} bytes free"
         raise NoRoom(
-            f"{what} was not written in {folder}: {error.strerror or error}{room}; "
+            f"{what} was not written in {folder}: {error.strerror or error}{space_note}; "
             f"{remedy(folder)}, and run the same command again"
         ) from error
 
@@ -476,7 +440,8 @@ def remedy(folder: Path) -> str:
         return "you may not write there: change its permissions, or choose another folder"
     import resource  # Windows lacks it, and `jd.execute` imports this module.
 
-    if (limit := resource.getrlimit(resource.RLIMIT_FSIZE)[0]) != resource.RLIM_INFINITY:
+    limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    if limit != resource.RLIM_INFINITY:
         return f"raise the limit of {limit:,} bytes for a file (ulimit -f), or free some disk space"
     return "free some disk space"
 

@@ -28,9 +28,9 @@ def format_statement(status: Mapping[str, Any]) -> str:
     if "records" in status:
         unit += f", and there are {status['records']:,}"
 
-    several = "with several records"
+    person_clause = "with several records"
     if status.get("unit", "").startswith("person"):
-        several = "who has several identifiers or is at several sites"
+        person_clause = "who has several identifiers or is at several sites"
 
     rows = [
         ("guarantee", guarantee),
@@ -44,7 +44,7 @@ def format_statement(status: Mapping[str, Any]) -> str:
             "not protected",
             "the number of records, and so who took part if all the others are known",
         ),
-        ("", f"a person {several}, beyond the weaker bound for a group"),
+        ("", f"a person {person_clause}, beyond the weaker bound for a group"),
         ("", "what other trainings on these data reveal, unless one ledger counts them all"),
         ("", "the run folder, logs, metrics, test data, and the time that the training takes"),
         ("", "settings, encodings or initial weights that were chosen by looking at these data"),

@@ -17,6 +17,7 @@ def read(folder: Path) -> dict[str, Any]:
     """The entry for the status of a run; empty if the run is not private."""
     try:
         status = limits.parsed_json(paths.read(folder / STATUS_FILE), folder / STATUS_FILE)
+        # Formatting fails if a field is missing or has another type.
         describe(status)
         format_statement(status)
     except FileNotFoundError:
@@ -34,7 +35,9 @@ def read_statement(folder: Path) -> str:
 
 def describe(status: Mapping[str, Any]) -> str:
     """Says what this training has spent, and what its ledger has if that is something else."""
-    mine = f"{round_up(status['epsilon'])} of {status['planned_epsilon']:g}"
-    total = f"{round_up(status['ledger_epsilon'])} of {status['total_epsilon']:g}"
-    more = f", and {total} in all trainings of the ledger" * (total != mine)
-    return f"epsilon spent: {mine} at delta {status['delta']:g}{more}"
+    run_budget = f"{round_up(status['epsilon'])} of {status['planned_epsilon']:g}"
+    ledger_budget = f"{round_up(status['ledger_epsilon'])} of {status['total_epsilon']:g}"
+    message = f"epsilon spent: {run_budget} at delta {status['delta']:g}"
+    if ledger_budget != run_budget:
+        message += f", and {ledger_budget} in all trainings of the ledger"
+    return message

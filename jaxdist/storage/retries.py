@@ -19,19 +19,21 @@ Result = TypeVar("Result")
 # How long a request is repeated; a thread may set its own value. Shorter than the stall timeout of a run.
 SECONDS = contextvars.ContextVar("seconds", default=300.0)
 # The number of restarts of this job, as `jaxdist launch` and SLURM set it.
-RESTARTS, SLURM_RESTARTS = "JAXDIST_RESTARTS", "SLURM_RESTART_COUNT"
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.5, 5.0
+RESTARTS = "JAXDIST_RESTARTS"
+SLURM_RESTARTS = "SLURM_RESTART_COUNT"
+FIRST_PAUSE_SECONDS = 0.5
+LONGEST_PAUSE_SECONDS = 5.0
 # These errors come from a store that works. `NoRoom` comes from a request that was retried already.
-ANSWERS = (FileNotFoundError, FileExistsError, PermissionError, NotADirectoryError, NoRoom)
+FINAL_ERRORS = (FileNotFoundError, FileExistsError, PermissionError, NotADirectoryError, NoRoom)
 
 
-def is_restarted(surroundings: Mapping[str, str] = os.environ) -> bool:
+def is_restarted(environment: Mapping[str, str] = os.environ) -> bool:
     """Whether this job was restarted, in which case its URLs are valid and an error means an outage.
 
     >>> is_restarted({}), is_restarted({RESTARTS: "0"}), is_restarted({SLURM_RESTARTS: "1"})
     (False, False, True)
     """
-    counts = (surroundings.get(name, "") for name in (RESTARTS, SLURM_RESTARTS))
+    counts = (environment.get(name, "") for name in (RESTARTS, SLURM_RESTARTS))
     return any(count.isdecimal() and int(count) for count in counts)
 
 
@@ -77,27 +79,29 @@ def retried(
     """
 
     @functools.wraps(function)
-    def call(path: Path, *given: Rest.args, **named: Rest.kwargs) -> Result:
-        end, pause = time.monotonic() + SECONDS.get(), FIRST_PAUSE_SECONDS
+    def call(path: Path, *args: Rest.args, **kwargs: Rest.kwargs) -> Result:
+        deadline = time.monotonic() + SECONDS.get()
+        pause = FIRST_PAUSE_SECONDS
         while True:
             try:
-                return function(path, *given, **named)
+                return function(path, *args, **kwargs)
             except Exception as error:
                 _check_clock(error)
-                if isinstance(error, ANSWERS):
+                if isinstance(error, FINAL_ERRORS):
                     raise
-                fails = may_fail(path)
+                is_transient = may_fail(path)
                 if is_denied(error):
                     raise PermissionError(errno.EACCES, " ".join(str(error).split())) from error
-                if isinstance(error, OSError) and not fails:
+                if isinstance(error, OSError) and not is_transient:
                     raise
+
                 # The packages of fsspec raise errors of their own.
                 text = f"{type(error).__name__}: {' '.join(str(error).split())}"
-                if not fails or time.monotonic() + pause > end:
+                if not is_transient or time.monotonic() + pause > deadline:
                     raise NoRoom(text) from error
                 if pause == FIRST_PAUSE_SECONDS:
-                    left = f"trying again for up to {SECONDS.get():.0f} s"
-                    print(f"{path}: {text[:200]}; {left}", file=sys.stderr, flush=True)
+                    notice = f"trying again for up to {SECONDS.get():.0f} s"
+                    print(f"{path}: {text[:200]}; {notice}", file=sys.stderr, flush=True)
             time.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
 

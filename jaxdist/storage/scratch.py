@@ -10,7 +10,9 @@ from pathlib import Path
 from jaxdist.errors import Refused
 
 # Blocks until it gets a byte or its input ends: the kernel closes the pipe when the parent process ends.
-REMOVE = "import shutil, sys; sys.stdin.read(1); shutil.rmtree(sys.argv[1], ignore_errors=True)"
+REMOVER_PROGRAM = (
+    "import shutil, sys; sys.stdin.read(1); shutil.rmtree(sys.argv[1], ignore_errors=True)"
+)
 
 
 @contextlib.contextmanager
@@ -24,10 +26,10 @@ def folder() -> Iterator[Path]:
       Refused: this process may write to no temporary folder, as in a container whose disk is read-only.
 
     Example:
-      >>> with folder() as made:
-      ...     made.is_dir()
+      >>> with folder() as path:
+      ...     path.is_dir()
       True
-      >>> made.exists()
+      >>> path.exists()
       False
     """
     try:
@@ -36,15 +38,15 @@ def folder() -> Iterator[Path]:
         raise Refused(
             f"{error.strerror}: set TMPDIR to a folder on a disk with free space"
         ) from None
-    with tempfile.TemporaryDirectory(prefix="jaxdist-", ignore_cleanup_errors=True) as made:
+    with tempfile.TemporaryDirectory(prefix="jaxdist-", ignore_cleanup_errors=True) as path:
         remover = subprocess.Popen(
-            [sys.executable, "-I", "-S", "-c", REMOVE, made],
+            [sys.executable, "-I", "-S", "-c", REMOVER_PROGRAM, path],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
         try:
-            yield Path(made)
+            yield Path(path)
         finally:
-            remover.communicate(b".")  # a forked process may keep the pipe open
+            remover.communicate(b".")  # A forked process may keep the pipe open.

@@ -22,7 +22,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import file_lock, home, paths
 
 LIMIT = "JAXDIST_SHARD_CACHE_GB"
-MOST_UNCLAIMED_FILES = 4096  # every download lists the folder
+MOST_UNCLAIMED_FILES = 4096  # Their number is limited, because every download lists the folder.
 POLL_SECONDS = 0.05
 
 
@@ -78,7 +78,7 @@ class ShardCache:
         """The file of an entry if it is cached, which counts as a use."""
         file = self._files / entry.name
         with contextlib.suppress(FileNotFoundError):
-            if file.stat().st_size == entry.size_bytes:  # a crash of the host may have cut it
+            if file.stat().st_size == entry.size_bytes:  # A crash of the host may have cut it.
                 os.utime(file)
                 return file
         return None
@@ -95,8 +95,10 @@ class ShardCache:
         unfinished = self._unfinished / f"{self._user}.{entry.name}"
         while True:
             with self._explain_os_errors(), self._lock():
-                if file := self.find(entry):
+                file = self.find(entry)
+                if file is not None:
                     return file
+
                 needed, upcoming = self._read_claims()
                 downloads = [name.partition(".")[2] for name in os.listdir(self._unfinished)]
                 if entry.name not in downloads:
@@ -105,9 +107,8 @@ class ShardCache:
                         break
                     if not is_needed:
                         return None
-                    if needed.issuperset(
-                        downloads
-                    ):  # otherwise one can be evicted once it is there
+                    # A download that nobody needs yet can be evicted once it is complete.
+                    if needed.issuperset(downloads):
                         raise NoRoom(self._describe_shortage(needed))
             time.sleep(POLL_SECONDS)
 
@@ -127,7 +128,9 @@ class ShardCache:
         for claim in self._claims.iterdir():
             if file_lock.is_free(claim):
                 claim.unlink()
-            elif text := claim.read_bytes():
+                continue
+            text = claim.read_bytes()
+            if text:
                 own_needed, own_upcoming = json.loads(text)
                 needed.update(own_needed)
                 upcoming.update(own_upcoming)
@@ -171,12 +174,12 @@ class ShardCache:
         """By default the cache leaves as much space free as it takes."""
         if self._limit_bytes is not None:
             return self._limit_bytes
-        written = 0
+        unfinished_bytes = 0
         for folder in self._unfinished.iterdir():
             with contextlib.suppress(FileNotFoundError):
-                written += (folder / "shard").stat().st_size
-        used = _sum_sizes(os.listdir(self._files)) + written
-        return (used + (paths.free_bytes(self._root) or 0)) // 2
+                unfinished_bytes += (folder / "shard").stat().st_size
+        used_bytes = _sum_sizes(os.listdir(self._files)) + unfinished_bytes
+        return (used_bytes + (paths.free_bytes(self._root) or 0)) // 2
 
     def _describe_shortage(self, needed: set[str]) -> str:
         return (
@@ -192,7 +195,7 @@ class ShardCache:
             try:
                 yield
             finally:
-                fcntl.flock(file, fcntl.LOCK_UN)  # a forked process may have the file open too
+                fcntl.flock(file, fcntl.LOCK_UN)  # A forked process may have the file open too.
 
     def _explain_os_errors(self) -> contextlib.AbstractContextManager[None]:
         return paths.explain_os_errors(self._root, "a shard")

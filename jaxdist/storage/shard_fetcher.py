@@ -38,16 +38,17 @@ class ShardFetcher:
         self._locate = locate
         self._open_shard = open_shard
         self._cache = ShardCache() if is_remote else None
-        self._one_caller = threading.Lock()
-        self._changed = threading.Condition()  # guards all of the following
+        self._caller_lock = threading.Lock()
+        self._condition = threading.Condition()  # It guards all of the following.
         self._batch = 0
-        self._held: dict[int, int] = {}  # the last batch for which each shard stays at hand
+        # This maps each shard to the last batch for which it stays at hand.
+        self._held_until: dict[int, int] = {}
         self._upcoming: Sequence[int] = ()
         self._queue: collections.deque[int] = collections.deque()
         self._running: set[int] = set()
-        self._opened: dict[int, Any] = {}
+        self._open_shards: dict[int, Any] = {}
         self._errors: dict[int, Exception] = {}
-        self._threads = 0
+        self._thread_count = 0
 
     def begin_batch(
         self, shards: Iterable[int], *, upcoming: Sequence[int] = (), later_batches: int = 0
@@ -59,36 +60,36 @@ class ShardFetcher:
           upcoming: those to fetch afterwards, in this order, as far as the cache has room.
           later_batches: how many more batches may begin before this one has been read.
         """
-        with self._one_caller, self._changed:
+        with self._caller_lock, self._condition:
             self._begin_batch(set(shards), upcoming, later_batches)
 
     def get(self, shards: Iterable[int]) -> dict[int, Any]:
         """Waits for some shards. Unless all of them are held, they begin a batch."""
-        wanted = set(shards)
-        with self._one_caller, self._changed:
-            if not wanted <= self._held.keys():
-                self._begin_batch(wanted, self._upcoming, 0)
+        requested_shards = set(shards)
+        with self._caller_lock, self._condition:
+            if not requested_shards <= self._held_until.keys():
+                self._begin_batch(requested_shards, self._upcoming, 0)
             reported_at = time.monotonic()
-            while missing := wanted - self._opened.keys():
+            while missing := requested_shards - self._open_shards.keys():
                 for shard in missing & self._errors.keys():
                     raise self._errors.pop(shard)
                 self._enqueue(missing)
-                self._changed.wait(1)  # Python notices some signals only when a wait ends
+                self._condition.wait(1)  # Python notices some signals only when a wait ends.
                 if time.monotonic() - reported_at >= PROGRESS_SECONDS:
-                    self._report_progress(wanted)
+                    self._report_progress(requested_shards)
                     reported_at = time.monotonic()
-            return {shard: self._opened[shard] for shard in wanted}
+            return {shard: self._open_shards[shard] for shard in requested_shards}
 
     def _begin_batch(self, shards: set[int], upcoming: Sequence[int], later_batches: int) -> None:
         self._batch += 1
-        held = {shard: last for shard, last in self._held.items() if last >= self._batch}
+        held = {shard: last for shard, last in self._held_until.items() if last >= self._batch}
         for shard in shards:
             held[shard] = max(held.get(shard, 0), self._batch + later_batches)
-        if held.keys() != self._held.keys() or set(upcoming) != set(self._upcoming):
+        if held.keys() != self._held_until.keys() or set(upcoming) != set(self._upcoming):
             self._claim(held.keys(), upcoming)
             self._queue.clear()
             self._enqueue([*held, *upcoming])
-        self._held = held
+        self._held_until = held
         self._upcoming = upcoming
 
     def _claim(self, held: Set[int], upcoming: Sequence[int]) -> None:
@@ -97,10 +98,10 @@ class ShardFetcher:
             self._cache.claim(
                 needed=self._list_entries(held), upcoming=self._list_entries(upcoming)
             )
-        newly_held = held - self._held.keys()
+        newly_held = held - self._held_until.keys()
         evicted = set(filter(self._is_evicted, newly_held))
         claimed = {*held, *upcoming} - evicted
-        self._opened = {shard: x for shard, x in self._opened.items() if shard in claimed}
+        self._open_shards = {shard: x for shard, x in self._open_shards.items() if shard in claimed}
         self._errors = {shard: x for shard, x in self._errors.items() if shard in held}
 
     def _list_entries(self, shards: Iterable[int]) -> list[Entry]:
@@ -112,28 +113,30 @@ class ShardFetcher:
 
     def _enqueue(self, shards: Iterable[int]) -> None:
         """Puts shards at the front of the queue, and starts threads for them."""
-        begun = {*self._opened, *self._running, *self._errors}
-        new = [shard for shard in shards if shard not in begun]
-        self._queue = collections.deque(dict.fromkeys([*new, *self._queue]))
-        for _ in range(min(len(self._queue), DOWNLOADS_AT_ONCE - self._threads)):
-            # A daemon, so that an ending process does not wait for a download.
+        started_shards = {*self._open_shards, *self._running, *self._errors}
+        new_shards = [shard for shard in shards if shard not in started_shards]
+        self._queue = collections.deque(dict.fromkeys([*new_shards, *self._queue]))
+        for _ in range(min(len(self._queue), DOWNLOADS_AT_ONCE - self._thread_count)):
+            # The thread is a daemon, so that an ending process does not wait for a download.
             run = contextvars.copy_context().run
-            threading.Thread(target=run, args=(self._work,), name="shards", daemon=True).start()
-            self._threads += 1
+            threading.Thread(
+                target=run, args=(self._fetch_queued_shards,), name="shards", daemon=True
+            ).start()
+            self._thread_count += 1
 
-    def _work(self) -> None:
+    def _fetch_queued_shards(self) -> None:
         while True:
-            with self._changed:
+            with self._condition:
                 if not self._queue:
-                    self._threads -= 1
+                    self._thread_count -= 1
                     return
                 shard = self._queue.popleft()
-                is_needed = shard in self._held
+                is_needed = shard in self._held_until
                 self._running.add(shard)
             self._fetch(shard, is_needed=is_needed)
-            with self._changed:
+            with self._condition:
                 self._running.remove(shard)
-                self._changed.notify_all()
+                self._condition.notify_all()
 
     def _fetch(self, shard: int, *, is_needed: bool) -> None:
         try:
@@ -143,18 +146,18 @@ class ShardFetcher:
                 path = self._cache.fetch(path, is_needed=is_needed)
             if path is None:
                 return
-            opened = self._open_shard(shard, path)
+            reader = self._open_shard(shard, path)
         except Exception as error:
-            with self._changed:
-                if is_needed:  # an upcoming shard gets another attempt when it is needed
+            with self._condition:
+                if is_needed:  # An upcoming shard gets another attempt when it is needed.
                     self._errors[shard] = error
             return
-        with self._changed:
+        with self._condition:
             if not self._is_evicted(shard):
-                self._opened[shard] = opened
+                self._open_shards[shard] = reader
 
-    def _report_progress(self, wanted: set[int]) -> None:
-        needed = wanted.union(self._held)
-        done = len(needed & self._opened.keys())
-        message = f"fetching the next shards of {self._name}: {done:,} of {len(needed):,}"
+    def _report_progress(self, requested_shards: set[int]) -> None:
+        needed = requested_shards.union(self._held_until)
+        ready_count = len(needed & self._open_shards.keys())
+        message = f"fetching the next shards of {self._name}: {ready_count:,} of {len(needed):,}"
         terminal.print_line(terminal.printable(message), sys.stderr)

@@ -10,14 +10,14 @@ from queue import Empty, SimpleQueue
 from typing import Any, BinaryIO, TypeVar, cast
 
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.storage import atomic, paths, scratch, time_limits
+from jaxdist.storage import atomic, path_parsing, paths, scratch, time_limits
 
 Item = TypeVar("Item")
 
 # One connection seldom fills a link. Each may hold 100 MB of a file in memory.
 FILES_AT_ONCE = 4
 # The parts of a file that are sent at once, of 50 MB each, by URL scheme.
-PARTS_AT_ONCE = {scheme: {"max_concurrency": 2} for scheme in paths.OPTIONS}
+PARTS_AT_ONCE = {scheme: {"max_concurrency": 2} for scheme in path_parsing.OPTIONS}
 
 
 def upload(
@@ -36,8 +36,7 @@ def upload(
       heartbeat: called from several threads, after every file, and after every part of a file if the store
         reports progress.
     """
-
-    progress = _progress(heartbeat)
+    progress = _make_progress_callback(heartbeat)
 
     def copy(name: str) -> None:
         target = destination.joinpath(*name.split("/"))
@@ -53,7 +52,8 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
     """Writes a large file atomically, on a disk or, through a temporary file, in object storage."""
     remote = cast(Any, file)
     if not paths.is_remote(file) or remote.protocol in ("file", "local"):
-        with atomic.replacing(Path(remote.path) if paths.is_remote(file) else file) as handle:
+        local_file = Path(remote.path) if paths.is_remote(file) else file
+        with atomic.replacing(local_file) as handle:
             yield handle
         return
     with scratch.folder() as folder:
@@ -70,8 +70,7 @@ def download(
     heartbeat: Callable[[], None] = lambda: None,
 ) -> None:
     """Copies files from a folder in object storage into a local one, which is created; see `upload`."""
-
-    progress = _progress(heartbeat)
+    progress = _make_progress_callback(heartbeat)
 
     def copy(name: str) -> None:
         target = destination / name
@@ -89,7 +88,7 @@ def download_listed(file: Path, copy: Path, *, size_bytes: int) -> None:
       Refused: the file has changed or is gone, or may not be read.
     """
     with explain_read_errors(file):
-        _download_file(file, copy, _progress(lambda: None))
+        _download_file(file, copy, _make_progress_callback(lambda: None))
     if copy.stat().st_size != size_bytes:
         raise Refused(f"{file} has changed since the run began: restore it")
 
@@ -117,55 +116,61 @@ def together(*functions: Callable[[], Any]) -> list[Any]:
     [1, 'b']
     """
     results: list[Any] = [None] * len(functions)
-    each(lambda i: results.__setitem__(i, functions[i]()), range(len(functions)))
+
+    def store_result(index: int) -> None:
+        results[index] = functions[index]()
+
+    each(store_result, range(len(functions)))
     return results
 
 
 def each(
-    function: Callable[[Item], Any], items: Iterable[Item], *, at_once: int = FILES_AT_ONCE
+    function: Callable[[Item], object], items: Iterable[Item], *, at_once: int = FILES_AT_ONCE
 ) -> None:
     """Calls a function on all items, several at a time.
 
     After an error or an interrupt no more are started.
     """
     items = [*items]
-    left, ended = iter(items), SimpleQueue[BaseException | None]()
-    threads = min(at_once, len(items))
+    remaining_items = iter(items)  # All threads take their items from it.
+    outcomes = SimpleQueue[BaseException | None]()
+    thread_count = min(at_once, len(items))
 
     def work() -> None:
-        error = None
         try:
-            for item in left:  # all threads take their items from it
+            for item in remaining_items:
                 function(item)
-        except BaseException as raised:
-            error = raised
-        ended.put(error)
+        except BaseException as error:
+            outcomes.put(error)
+        else:
+            outcomes.put(None)
 
     try:
-        for _ in range(threads):
+        for _ in range(thread_count):
             # The threads run in the caller's context, which sets how long to wait for a busy store. They are
             # daemons, so that an ending process does not wait for them.
             run = contextvars.copy_context().run
             threading.Thread(target=run, args=(work,), name="transfer", daemon=True).start()
-        for _ in range(threads):
-            if error := _next(ended):
+        for _ in range(thread_count):
+            error = _wait_for_outcome(outcomes)
+            if error is not None:
                 raise error
     finally:
-        deque(left, maxlen=0)
+        deque(remaining_items, maxlen=0)  # This leaves no items for the threads that still run.
 
 
-def _next(ended: "SimpleQueue[BaseException | None]") -> BaseException | None:
+def _wait_for_outcome(outcomes: "SimpleQueue[BaseException | None]") -> BaseException | None:
     """Waits for the next entry of a queue.
 
     It polls, because Python notices a signal that came just before a wait only when the wait ends.
     """
     while True:
         with contextlib.suppress(Empty):
-            return ended.get(timeout=1)
+            return outcomes.get(timeout=1)
 
 
 @paths.retried
-def _upload_file(copy: Path, file: Path, progress: Any) -> None:
+def _upload_file(copy: Path, file: Path, progress: object) -> None:
     remote = cast(Any, copy)
     time_limit = time_limits.options_for_upload(remote.fs, file.stat().st_size)
     parts = PARTS_AT_ONCE.get(remote.protocol, {})
@@ -173,14 +178,14 @@ def _upload_file(copy: Path, file: Path, progress: Any) -> None:
 
 
 @paths.retried
-def _download_file(file: Path, copy: Path, progress: Any) -> None:
+def _download_file(file: Path, copy: Path, progress: object) -> None:
     remote = cast(Any, file)
     remote.fs.get_file(
         remote.path, str(copy), callback=progress, **PARTS_AT_ONCE.get(remote.protocol, {})
     )
 
 
-def _progress(heartbeat: Callable[[], None]) -> Any:
+def _make_progress_callback(heartbeat: Callable[[], None]) -> object:
     # This is not imported in the threads, because a process that ends during such an import can hang.
     from fsspec.callbacks import Callback
 

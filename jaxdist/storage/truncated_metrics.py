@@ -1,5 +1,6 @@
 """Removes damaged lines, and those of steps that a run repeats, from metrics.jsonl."""
 
+import itertools
 import os
 import shutil
 from pathlib import Path
@@ -36,69 +37,96 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
     with paths.explain_os_errors(folder, file.name):
         appended_files.merge(file)
 
-    size = _size_up_to(folder, step, began)
     # If the lines up to the step are intact, only those after it are parsed.
-    first = step if size else began
-    end, present, again, damaged = size, bytearray(step - first), set(), []
-    before = number = first - began
-    for number, text in enumerate(read_texts(folder, size), before + 1):
-        end += len(text) + 1
-        if (line := parsed(text)) is None:
-            damaged.append(number)
-        elif line["step"] > step:
-            again.add(line["step"])
-        elif line["step"] > first:
-            present[line["step"] - first - 1] = True
-    if damaged:
-        copy = _copy(file)
-        log(f"{damaged_lines(folder, damaged, number)}; the file as it was is kept as {copy.name}")
-    or_skipped = ", unless the other sites are ahead" if skips else ""
-    if len(again) == 1:
-        log(f"step {min(again)} was recorded but not saved: it is repeated{or_skipped}")
-    elif again:
+    intact_bytes = _measure_intact_prefix(folder, step, began)
+    checked_step = step if intact_bytes else began
+
+    line_number = checked_step - began
+    scanned_bytes = intact_bytes
+    is_recorded = bytearray(
+        step - checked_step
+    )  # It has a flag for each step after `checked_step`.
+    repeated_steps = set()
+    damaged_numbers = []
+    for text in read_texts(folder, intact_bytes):
+        line_number += 1
+        scanned_bytes += len(text) + 1
+        record = parsed(text)
+        if record is None:
+            damaged_numbers.append(line_number)
+        elif record["step"] > step:
+            repeated_steps.add(record["step"])
+        elif record["step"] > checked_step:
+            is_recorded[record["step"] - checked_step - 1] = True
+
+    if damaged_numbers:
+        backup = _back_up_file(file)
+        description = damaged_lines(folder, damaged_numbers, line_number)
+        log(f"{description}; the file as it was is kept as {backup.name}")
+    if repeated_steps:
+        log(_describe_repeated_steps(sorted(repeated_steps), skips=skips))
+    missing_count = is_recorded.count(False)
+    if missing_count and not skips:
+        missing_steps = (i for i, flag in enumerate(is_recorded, checked_step + 1) if not flag)
         log(
-            f"steps {spans(sorted(again))} were recorded but not saved: they are repeated{or_skipped}"
+            f"{file} lacks {missing_count} of the steps up to {step}: {spans(missing_steps)}; "
+            "they are not repeated, and the totals of bytes and seconds include them"
         )
-    if (lost := present.count(False)) and not skips:
-        steps = (first + 1 + i for i, is_present in enumerate(present) if not is_present)
-        log(
-            f"{file} lacks {lost} of the steps up to {step}: {spans(steps)}; they are not repeated, "
-            "and the totals of bytes and seconds include them"
-        )
-    if damaged or again or (paths.exists(file) and paths.size(file) != end):
+
+    # A file that is longer than its scanned lines ends in an incomplete one.
+    if (
+        damaged_numbers
+        or repeated_steps
+        or (paths.exists(file) and paths.size(file) != scanned_bytes)
+    ):
         with paths.explain_os_errors(folder, file.name):
-            if size:
-                _truncate(file, size)
+            if intact_bytes:
+                _truncate(file, intact_bytes)
             else:
                 _keep_lines(folder, step)
 
 
-def _size_up_to(folder: Path, step: int, began: int) -> int:
+def _describe_repeated_steps(steps: list[int], *, skips: bool) -> str:
+    caveat = ", unless the other sites are ahead" if skips else ""
+    if len(steps) == 1:
+        return f"step {steps[0]} was recorded but not saved: it is repeated{caveat}"
+    return f"steps {spans(steps)} were recorded but not saved: they are repeated{caveat}"
+
+
+def _measure_intact_prefix(folder: Path, step: int, began: int) -> int:
     """The total size of the lines up to a step if they are all present and intact, and otherwise 0.
 
     The lines are checked by their first and last characters and not parsed, so that a long run restarts as
     fast as a short one.
     """
-    left, size = step - began, 0
-    for block in read_blocks(folder) if left else ():
-        if block.count(b"\n") > left:
-            block = b"\n".join([*block.split(b"\n", left)[:left], b""])
-        count = block.count(b"\n")
-        begin = block.startswith(BEGIN) + block.count(b"\n" + BEGIN)
-        if not block.isascii() or {begin, block.count(b"}\n")} != {count}:
+    remaining_lines = step - began
+    if not remaining_lines:
+        return 0
+
+    size = 0
+    for block in read_blocks(folder):
+        if block.count(b"\n") > remaining_lines:
+            lines = block.split(b"\n", remaining_lines)[:remaining_lines]
+            block = b"\n".join([*lines, b""])
+
+        line_count = block.count(b"\n")
+        intact_starts = int(block.startswith(BEGIN)) + block.count(b"\n" + BEGIN)
+        intact_ends = block.count(b"}\n")
+        if not block.isascii() or intact_starts != line_count or intact_ends != line_count:
             return 0
-        left, size = left - count, size + len(block)
-        if not left:
-            line = parsed(block[:-1].rpartition(b"\n")[2])
-            return size if line and line["step"] == step else 0
+
+        remaining_lines -= line_count
+        size += len(block)
+        if not remaining_lines:
+            last_record = parsed(block[:-1].rpartition(b"\n")[2])
+            return size if last_record and last_record["step"] == step else 0
     return 0
 
 
-def _copy(file: Path) -> Path:
+def _back_up_file(file: Path) -> Path:
     """Copies a file to a new name beside it."""
-    number = 1
-    while (copy := file.with_name(f"{file.name}.damaged-{number}")).exists():
-        number += 1
+    candidates = (file.with_name(f"{file.name}.damaged-{n}") for n in itertools.count(1))
+    copy = next(candidate for candidate in candidates if not candidate.exists())
     with paths.explain_os_errors(file.parent, copy.name):
         if paths.is_remote(file):
             paths.write(copy, paths.read(file))
@@ -117,9 +145,9 @@ def _truncate(file: Path, size: int) -> None:
 def _keep_lines(folder: Path, step: int) -> None:
     """Keeps the intact lines up to a step. Only for object storage are they all held in memory."""
     lines = ((text, parsed(text)) for text in read_texts(folder))
-    kept = (text + b"\n" for text, line in lines if line and line["step"] <= step)
+    intact_lines = (text + b"\n" for text, record in lines if record and record["step"] <= step)
     if paths.is_remote(folder):
-        paths.write(folder / METRICS, b"".join(kept))
+        paths.write(folder / METRICS, b"".join(intact_lines))
     else:
         with atomic.replacing(folder / METRICS) as handle:
-            handle.writelines(kept)
+            handle.writelines(intact_lines)

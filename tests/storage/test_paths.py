@@ -147,7 +147,7 @@ def test_a_copy_reports_progress_inside_a_file(url, monkeypatch):
     checkpoint.write(url, 1, checkpoint.ready(state_of(1)), heartbeat=lambda: moved.append(1))
     files = len(files_of(url, 1)) + 1
     assert len(moved) >= files
-    monkeypatch.setattr(type(paths.is_remote(paths.folder(url))), "blocksize", 16)
+    monkeypatch.setattr(type(paths.get_file_system(paths.folder(url))), "blocksize", 16)
     before = len(moved)
     checkpoint.write(url, 2, checkpoint.ready(state_of(2)), heartbeat=lambda: moved.append(1))
     # The local disk behind file:// copies a file in one call.
@@ -157,7 +157,7 @@ def test_a_copy_reports_progress_inside_a_file(url, monkeypatch):
 @pytest.mark.parametrize("after", [0, 1, 4])
 def test_a_kill_while_a_step_is_copied_leaves_no_step(url, monkeypatch, after):
     checkpoint.save(url, 1, state_of(1))
-    fs, left = paths.is_remote(paths.folder(url)), [after]
+    fs, left = paths.get_file_system(paths.folder(url)), [after]
     whole = fs.put_file
 
     def killed(*given, **named):
@@ -197,7 +197,7 @@ def test_an_object_store_that_fails_is_reported_and_the_older_step_stays(url, mo
 
     checkpoint.save(url, 1, state_of(1))
     with monkeypatch.context() as patch:
-        patch.setattr(paths.is_remote(paths.folder(url)), "put_file", failing)
+        patch.setattr(paths.get_file_system(paths.folder(url)), "put_file", failing)
         given_up_at_once = retries.SECONDS.set(0.0)
         with pytest.raises(OSError, match="step 2 was not saved in .*quota exceeded"):
             checkpoint.save(url, 2, state_of(2))
@@ -208,7 +208,7 @@ def test_an_object_store_that_fails_is_reported_and_the_older_step_stays(url, mo
 def test_an_object_store_that_fails_for_a_while_loses_no_step(monkeypatch, capsys):
     """Each kind of request fails once, while a step is saved and while it is restored."""
     url = f"memory://bucket/{next(COUNT)}"
-    fs, failed = paths.is_remote(paths.folder(url)), []
+    fs, failed = paths.get_file_system(paths.folder(url)), []
     checkpoint.save(url, 1, state_of(1))
 
     def failing_once(name):
@@ -264,7 +264,7 @@ def test_an_object_store_that_fails_does_not_block_a_restarted_job(monkeypatch):
         raise OSError("503 Slow Down")
 
     url = f"memory://bucket/{next(COUNT)}"
-    monkeypatch.setattr(type(paths.is_remote(paths.folder(url))), "exists", failing)
+    monkeypatch.setattr(type(paths.get_file_system(paths.folder(url))), "exists", failing)
     with pytest.raises(Refused, match="503 Slow Down"):
         paths.folder(url)
     monkeypatch.setenv(protocol.RESTARTS, "1")
@@ -325,13 +325,13 @@ def test_two_concurrent_writers_of_a_file_both_succeed(tmp_path, folder):
 @pytest.mark.parametrize("gone", [True, False])
 def test_a_lock_is_taken_over_when_its_writer_is_gone_or_silent(url, quick, gone, monkeypatch):
     if sys.platform != "linux":
-        monkeypatch.setattr(lease, "_machine", lambda: "this one")
+        monkeypatch.setattr(lease, "_identify_machine", lambda: "this one")
     messages, folder = [], paths.folder(url)
     folder.mkdir(parents=True, exist_ok=True)
     number = subprocess.Popen(["true"])
     number.wait()
     other = {"who": "the other", "token": "x", "pid": number.pid}
-    other["machine"] = lease._machine() if gone else "another"
+    other["machine"] = lease._identify_machine() if gone else "another"
     (folder / "lock").write_text(json.dumps(other))
     with locks(url, messages) as check:
         check()
