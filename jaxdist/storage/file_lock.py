@@ -87,15 +87,20 @@ class _FileLock:
         self._owner_pid = os.getpid()
         self._content = f"process {self._owner_pid} on {socket.gethostname()}\n{TOKEN}\n"
         self._descriptor: int | None = None
-        self._has_created_file = False
+        self._owns_new_file = False
 
     def acquire(self, activity: str, *, is_shared: bool) -> None:
         """Locks the file, and writes the token. `release` must follow, even after an error."""
         while self._descriptor is None:
             self._file.parent.mkdir(parents=True, exist_ok=True)
             self._descriptor, is_new = _open_lock_file(self._file)
-            self._has_created_file |= is_new
-            _lock_exclusively(self._descriptor, self._folder, activity)
+            self._owns_new_file |= is_new
+            try:
+                _lock_exclusively(self._descriptor, self._folder, activity)
+            except Refused:
+                # Another process has locked the file first. Removing it would stop that process too.
+                self._owns_new_file = False
+                raise
             if not _is_same_file(self._file, self._descriptor):
                 # The file was deleted before it was locked, so this lock excludes nobody.
                 os.close(self._descriptor)
@@ -125,8 +130,8 @@ class _FileLock:
         raise NoRoom(f"{self._folder} was taken over by {content.splitlines()[0]}: {consequence}")
 
     def is_removable(self) -> bool:
-        """Whether this process has created the file, and no other has replaced it."""
-        if not self._has_created_file:
+        """Whether this process has created the file, and no other has locked or replaced it."""
+        if not self._owns_new_file:
             return False
         return self._descriptor is None or _is_same_file(self._file, self._descriptor)
 

@@ -196,3 +196,24 @@ def test_a_file_of_the_user_is_not_taken_for_the_lock(tmp_path):
     ):
         pass
     assert file.read_text() == "mine"
+
+
+def test_the_creator_of_a_lock_file_leaves_it_to_a_process_that_locks_it_first(
+    tmp_path, monkeypatch
+):
+    file = tmp_path / "lock"
+    flock = fcntl.flock
+    checks = []
+
+    with contextlib.ExitStack() as winner:
+
+        def lose_race(descriptor, operation):
+            monkeypatch.setattr(fcntl, "flock", flock)
+            checks.append(winner.enter_context(file_lock.held(file, of=tmp_path)))
+            flock(descriptor, operation)
+
+        monkeypatch.setattr(fcntl, "flock", lose_race)
+        with pytest.raises(Refused, match="wait for it"), file_lock.held(file, of=tmp_path):
+            pass
+        (assert_winner_holds_lock,) = checks
+        assert_winner_holds_lock()
