@@ -6,6 +6,7 @@ the second process takes the lock over. Clocks of different hosts are never comp
 
 The lock is weaker than `flock`: the owner checks it before each commit, but another process can take it over
 between that check and the commit. What both write is still verified by checksum when it is restored.
+Without the conditional writes of S3, a delayed renewal can also undo a takeover, which stops the new owner.
 """
 
 import contextlib
@@ -160,9 +161,19 @@ class _Lease:
 
     def _renew(self, beat: int) -> bool:
         """Writes the lock again; returns False if it is lost."""
-        if not self._owns(_read_lock(self._file)):
+        lock = _read_lock(self._file)
+        if not self._owns(lock):
             return False
-        paths.write(self._file, self._format_lock(beat))
+
+        content = self._format_lock(beat)
+        if paths.is_in_s3(self._file):
+            # A write may be delayed until after a takeover, and must not replace the new owner's lock then.
+            if paths.write_if_unchanged(self._file, content, old_text=json.dumps(lock)):
+                return True
+            # If the lock is still that of this process, the store cannot check the condition.
+            if not self._owns(_read_lock(self._file)):
+                return False
+        paths.write(self._file, content)
         return True
 
     def _owns(self, lock: dict[str, Any]) -> bool:

@@ -8,6 +8,7 @@ each object is written atomically. So a checkpoint is uploaded file by file, wit
 import base64
 import contextlib
 import glob
+import hashlib
 import operator
 import os
 import secrets
@@ -311,6 +312,29 @@ def create(file: Path, data: str | bytes) -> bool:
     except OSError as error:
         if _get_http_status(error) != PRECONDITION_FAILED:
             raise
+        return False
+    return True
+
+
+def is_in_s3(path: Path) -> bool:
+    """Whether a path is in a store with the interface of S3."""
+    fs = get_file_system(path)
+    return fs is not None and "s3" in _get_schemes(fs)
+
+
+@retried
+def write_if_unchanged(file: Path, text: str, *, old_text: str) -> bool:
+    """Replaces a small object in S3 if it still has its old content; returns False if the store declines.
+
+    A store also declines if it has no conditional writes, or if its ETags are no MD5 hashes (`read_md5`).
+    """
+    fs = get_file_system(file)
+    data = text.encode()
+    etag = hashlib.md5(old_text.encode(), usedforsecurity=False).hexdigest()
+    time_limit = time_limits.options_for_upload(fs, len(data))
+    try:
+        fs.pipe_file(_strip_scheme(file), data, IfMatch=f'"{etag}"', **time_limit)
+    except OSError:  # Stores reject a condition with many different statuses.
         return False
     return True
 

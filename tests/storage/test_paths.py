@@ -4,9 +4,10 @@ import concurrent.futures
 import itertools
 import json
 import os
+import queue
 import subprocess
 import sys
-import time
+import threading
 
 import fsspec
 import jax
@@ -338,15 +339,14 @@ def test_a_lock_is_taken_over_when_its_writer_is_gone_or_silent(url, quick, gone
     assert len(messages) == (0 if gone else 1)  # it says so before it waits
 
 
-def test_a_writer_whose_lock_was_taken_over_commits_nothing(url, quick):
+def test_a_writer_whose_lock_was_taken_over_commits_nothing(url, monkeypatch):
+    # The owner is silent, as it is before any real takeover.
+    monkeypatch.setattr(lease, "RENEW_SECONDS", 3600)
     state, folder = state_of(1), paths.folder(url)
     with locks(url, []) as check, saving(url, keep=2, assert_lock_held=check) as saver:
         saver.save(1, state)
         saver.wait()
-        # Of a renewal that has begun the write may come later: then it is the other who finds out.
-        while lease.read_lease(folder).get("token") != "x":
-            paths.write(folder / "lock", json.dumps({"who": "the other", "token": "x"}))
-            time.sleep(0.3)
+        paths.write(folder / "lock", json.dumps({"who": "the other", "token": "x"}))
         # The other one is in the middle of a save of its own.
         (folder / "saving").write_text("5")
         paths.make(folder / "5")
@@ -358,6 +358,46 @@ def test_a_writer_whose_lock_was_taken_over_commits_nothing(url, quick):
     assert (folder / "saving").read_text() == "5"
     assert (folder / "5" / "half").exists()
     assert json.loads((folder / "lock").read_text())["token"] == "x"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_a_delayed_renewal_does_not_overwrite_the_lock_of_a_new_owner(url, quick):
+    folder = paths.folder(url)
+    taken_over = threading.Event()
+
+    def take_over_between_read_and_write():
+        if threading.current_thread().name == "lease" and not taken_over.is_set():
+            paths.write(folder / "lock", json.dumps({"who": "the other", "token": "x"}))
+            taken_over.set()
+        return "step", 0
+
+    with lease.held(folder, now=take_over_between_read_and_write):
+        assert taken_over.wait(60)
+    assert lease.read_lease(folder).get("token") == "x"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+@pytest.mark.parametrize("has_conditional_writes", [True, False])
+def test_a_lock_is_renewed_with_or_without_conditional_writes(
+    url, quick, monkeypatch, has_conditional_writes
+):
+    folder = paths.folder(url)
+    fs = paths.get_file_system(folder)
+    pipe_file = fs.pipe_file
+    renewals = queue.SimpleQueue()
+
+    def upload(path, data, **options):
+        if "IfMatch" in options and not has_conditional_writes:
+            raise OSError("NotImplemented")
+        pipe_file(path, data, **options)
+        if json.loads(data)["beat"]:
+            renewals.put("IfMatch" in options)
+
+    monkeypatch.setattr(fs, "pipe_file", upload)
+    with lease.held(folder):
+        assert [renewals.get(timeout=60) for _ in range(2)] == [has_conditional_writes] * 2
 
 
 @pytest.mark.slow
