@@ -184,9 +184,8 @@ def _from_linen(model: Any, inputs: Inputs, overrides: Collection[str]) -> Netwo
 
 
 def _init_model(model: Any, inputs: Inputs, modes: Sequence[str], key: jax.Array) -> Params:
-    variables = model.init(
-        key, *_make_inputs(inputs), **_make_mode_options(modes, is_training=False)
-    )
+    options = _make_mode_options(modes, is_training=False)
+    variables = model.init(key, *_make_inputs(inputs), **options)
     return variables if modes else variables["params"]
 
 
@@ -256,7 +255,6 @@ def _has_equinox_state(model: Any) -> bool:
 
 def _call_pytree(model: Any, key: jax.Array | None, *inputs: Any) -> tuple[Any, Updates]:
     """Calls a model in training, or without a key in evaluation. An NNX module updates itself."""
-
     if _has_equinox_state(model):
         module, *state = model
     else:
@@ -314,9 +312,8 @@ def _from_haiku(model: Any, inputs: Inputs) -> Network:
 
     def init(key: jax.Array) -> Params:
         # The batch norm of Haiku creates its state only in training.
-        arrays = model.init(
-            key, *_make_inputs(inputs), **_make_mode_options(modes, is_training=True)
-        )
+        options = _make_mode_options(modes, is_training=True)
+        arrays = model.init(key, *_make_inputs(inputs), **options)
         params, state = arrays if has_state else (arrays, {})
         return {"params": params, "state": state}
 
@@ -326,9 +323,8 @@ def _from_haiku(model: Any, inputs: Inputs) -> Network:
             arguments.append(variables["state"])
         if takes_key:
             arguments.append(key)
-        result = model.apply(
-            *arguments, *inputs, **_make_mode_options(modes, is_training=key is not None)
-        )
+        options = _make_mode_options(modes, is_training=key is not None)
+        result = model.apply(*arguments, *inputs, **options)
         output, state = result if has_state else (result, {})
         return output, {"state": state} if state else {}
 

@@ -129,9 +129,8 @@ class Structure(NamedTuple):
         outer_array_count = sum(slot.kind == "array" for slot in self.slots)
         modules = []
         if self.graph is not None:
-            modules = nnx_modules.merge(
-                self.graph, self.state.unflatten(arrays[outer_array_count:])
-            )
+            state = self.state.unflatten(arrays[outer_array_count:])
+            modules = nnx_modules.merge(self.graph, state)
 
         sources = {"array": iter(arrays), "module": iter(modules)}
         leaves = [

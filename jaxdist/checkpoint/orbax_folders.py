@@ -132,9 +132,8 @@ def _merge_stores(state_folder: Path, stores: Sequence[Mapping[str, Any]]) -> No
     def open_store(spec: Mapping[str, Any]) -> ts.KvStore:
         return ts.KvStore.open({"driver": "ocdbt", **spec}, context=context).result()
 
-    merged_store = open_store({"base": files_in(state_folder), "config": CONFIG}).with_transaction(
-        transaction
-    )
+    merged_store = open_store({"base": files_in(state_folder), "config": CONFIG})
+    merged_store = merged_store.with_transaction(transaction)
     for spec in stores:
         open_store(spec).experimental_copy_range_to(merged_store).result()
     transaction.commit_sync()

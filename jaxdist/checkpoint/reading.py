@@ -170,9 +170,9 @@ def _try_restore_step(
     # Only process 0 gets the faults, once all processes have read.
     faults = exchange.collect(fault)
     if faults:
-        fault = _find_first_fault(faults) or verified_files.change(
-            step_folder, local_folder, listing
-        )
+        fault = _find_first_fault(faults)
+        if not fault:
+            fault = verified_files.change(step_folder, local_folder, listing)
     fault = exchange.announce(fault)
     if fault:
         return fault

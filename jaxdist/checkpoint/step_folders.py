@@ -215,9 +215,9 @@ def prune(
 def discard(path: Path) -> None:
     """Removes a step. If interrupted, the step is still complete, or `steps` no longer lists it."""
     if not paths.is_remote(path):
-        doomed_folder = path.with_name(f"{path.name}{UNFINISHED}")
-        paths.move(path, doomed_folder)
-        paths.remove(doomed_folder)
+        unlisted_folder = path.with_name(f"{path.name}{UNFINISHED}")
+        paths.move(path, unlisted_folder)
+        paths.remove(unlisted_folder)
         return
     # Objects cannot be renamed, so the step is first marked as an interrupted save.
     paths.write(path.parent / SAVING, path.name)

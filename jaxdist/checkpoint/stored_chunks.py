@@ -74,9 +74,8 @@ def _has_equal_shards(array: jax.Array, stored: Any) -> bool:
         # On a CPU this is a view. From an accelerator only one box at a time is fetched.
         data = np.asarray(shard.data) if shard.device.platform == "cpu" else shard.data
         for box in boxes(stored_shard):
-            if not np.array_equal(
-                _view_bits(data[box]), _view_bits(stored_shard[box].read().result())
-            ):
+            stored_chunk = stored_shard[box].read().result()
+            if not np.array_equal(_view_bits(data[box]), _view_bits(stored_chunk)):
                 return False
     return True
 

@@ -41,9 +41,8 @@ def _is_replaceable(file: Path) -> bool:
     try:
         entries = (file.parent / DIGESTS).read_bytes()
         with file.open("rb") as content:
-            return (
-                _format_entry(file, hashlib.file_digest(content, "sha256").hexdigest()) in entries
-            )
+            digest = hashlib.file_digest(content, "sha256").hexdigest()
+        return _format_entry(file, digest) in entries
     except OSError:
         return False
 

@@ -15,7 +15,7 @@ METRICS = "metrics.jsonl"
 # The fields of every record. All fields are numbers.
 ALWAYS = ("step", "loss", "seconds")
 SENT = "bytes_sent"  # Every record has this field, unless its value is unknown.
-REQUIRED_FIELDS = frozenset(ALWAYS)
+REQUIRED = frozenset(ALWAYS)
 NUMBER_TYPES = frozenset((int, float))
 DECODER = json.JSONDecoder()
 BEGIN = b'{"step": '  # How every line of the file begins.
@@ -303,7 +303,7 @@ def parsed(text: bytes) -> dict[str, Any] | None:
     except (ValueError, RecursionError):
         return None
 
-    if end < len(json_text) or not isinstance(record, dict) or not record.keys() >= REQUIRED_FIELDS:
+    if end < len(json_text) or not isinstance(record, dict) or not record.keys() >= REQUIRED:
         return None
     has_only_numbers = NUMBER_TYPES.issuperset(map(type, record.values()))
     if not has_only_numbers or type(record["step"]) is not int:

@@ -43,7 +43,7 @@ def redact(record: Mapping[str, Any]) -> dict[str, Any]:
     return _map_texts(record, lambda text: pattern.sub(_make_mark, text))
 
 
-def unredact(record: Mapping[str, object], *, near: object) -> dict[str, object]:
+def unredact(record: Mapping[str, Any], *, near: object) -> dict[str, Any]:
     """Replaces the marks by their folders again. The marks of unknown folders stay.
 
     Args:

@@ -46,7 +46,7 @@ class ShardFetcher:
         self._upcoming: Sequence[int] = ()
         self._queue: collections.deque[int] = collections.deque()
         self._running: set[int] = set()
-        self._open_shards: dict[int, Any] = {}
+        self._readers: dict[int, Any] = {}
         self._errors: dict[int, Exception] = {}
         self._thread_count = 0
 
@@ -70,7 +70,7 @@ class ShardFetcher:
             if not requested_shards <= self._held_until.keys():
                 self._begin_batch(requested_shards, self._upcoming, 0)
             reported_at = time.monotonic()
-            while missing := requested_shards - self._open_shards.keys():
+            while missing := requested_shards - self._readers.keys():
                 for shard in missing & self._errors.keys():
                     raise self._errors.pop(shard)
                 self._enqueue(missing)
@@ -78,7 +78,7 @@ class ShardFetcher:
                 if time.monotonic() - reported_at >= PROGRESS_SECONDS:
                     self._report_progress(requested_shards)
                     reported_at = time.monotonic()
-            return {shard: self._open_shards[shard] for shard in requested_shards}
+            return {shard: self._readers[shard] for shard in requested_shards}
 
     def _begin_batch(self, shards: set[int], upcoming: Sequence[int], later_batches: int) -> None:
         self._batch += 1
@@ -101,7 +101,7 @@ class ShardFetcher:
         newly_held = held - self._held_until.keys()
         evicted = set(filter(self._is_evicted, newly_held))
         claimed = {*held, *upcoming} - evicted
-        self._open_shards = {shard: x for shard, x in self._open_shards.items() if shard in claimed}
+        self._readers = {shard: x for shard, x in self._readers.items() if shard in claimed}
         self._errors = {shard: x for shard, x in self._errors.items() if shard in held}
 
     def _list_entries(self, shards: Iterable[int]) -> list[Entry]:
@@ -113,7 +113,7 @@ class ShardFetcher:
 
     def _enqueue(self, shards: Iterable[int]) -> None:
         """Puts shards at the front of the queue, and starts threads for them."""
-        started_shards = {*self._open_shards, *self._running, *self._errors}
+        started_shards = {*self._readers, *self._running, *self._errors}
         new_shards = [shard for shard in shards if shard not in started_shards]
         self._queue = collections.deque(dict.fromkeys([*new_shards, *self._queue]))
         for _ in range(min(len(self._queue), DOWNLOADS_AT_ONCE - self._thread_count)):
@@ -154,10 +154,10 @@ class ShardFetcher:
             return
         with self._condition:
             if not self._is_evicted(shard):
-                self._open_shards[shard] = reader
+                self._readers[shard] = reader
 
     def _report_progress(self, requested_shards: set[int]) -> None:
         needed = requested_shards.union(self._held_until)
-        ready_count = len(needed & self._open_shards.keys())
+        ready_count = len(needed & self._readers.keys())
         message = f"fetching the next shards of {self._name}: {ready_count:,} of {len(needed):,}"
         terminal.print_line(terminal.printable(message), sys.stderr)

@@ -43,9 +43,8 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
 
     line_number = checked_step - began
     scanned_bytes = intact_bytes
-    is_recorded = bytearray(
-        step - checked_step
-    )  # It has a flag for each step after `checked_step`.
+    # This has a flag for each step after `checked_step`.
+    is_recorded = bytearray(step - checked_step)
     repeated_steps = set()
     damaged_numbers = []
     for text in read_texts(folder, intact_bytes):
