@@ -17,7 +17,8 @@ SOWN = ("intermediates", "losses")
 def without_weights(model: object) -> set[Path]:
     """The paths of the statistics and the sown values in each dict of a model that has the key "params".
 
-    >>> sorted(without_weights({"params": 1.0, "batch_stats": 2.0, "losses": {"kl": (3.0,)}, "lora": 4.0}))
+    >>> variables = {"params": 1.0, "batch_stats": 2.0, "losses": {"kl": (3.0,)}, "lora": 4.0}
+    >>> sorted(without_weights(variables))
     [('batch_stats',), ('losses',)]
     """
     nodes = jax.tree.leaves_with_path(model, lambda x: is_module(x) or _is_variables(x))

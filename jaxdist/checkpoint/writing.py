@@ -178,7 +178,6 @@ def _clean_up_on_failure(
     """If a stage of a save fails, cleans up and raises `NoRoom` with the disk space needed."""
     try:
         yield
-
     except Refused:
         raise
     except (OSError, ValueError, RuntimeError) as error:
