@@ -1,8 +1,7 @@
 """The `Trainer`: checks arguments, puts them on the devices and calls the jitted functions."""
 
-import warnings
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -14,48 +13,32 @@ from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
-from jaxdist.algorithms.features.shared_model import shares_model
-from jaxdist.algorithms.local_updates import privacy
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.deprecated import keep_arguments
-from jaxdist.execution import debug_nans, flat_state, frozen, interrupts, program
+from jaxdist.execution import frozen, interrupts, program
 from jaxdist.execution.checks import arguments as checks
-from jaxdist.execution.checks.masks import warn_of_missed_names
+from jaxdist.execution.checks.trainer_checks import TrainerChecks
+from jaxdist.execution.dispatcher import Metrics, StepDispatcher
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import as_static_function
-from jaxdist.execution.loss import batch_axes as axes_of_batch
-from jaxdist.execution.loss import declared_metrics, worker_traces
-from jaxdist.execution.page_advisor import PageAdvisor
+from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import Annotations, replicated_note
+from jaxdist.execution.sharding.batch_placer import BatchPlacer
 from jaxdist.execution.sharding.placement import (
     batch_layout,
-    call_from_host,
-    examples_sharding,
     local_workers,
     put_batch,
     put_global,
-    rows_in,
     tree_signature,
 )
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.step_spec import StepSpec
-from jaxdist.processes import equal_values, huge_pages
 from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
-
-Metrics = dict[str, Any]
-# The result of `tree_signature`: the number of leading axes, the structure, and each leaf's shape and dtype.
-Signature = tuple[Any, ...]
-
-# More shapes of batches than this are hardly buckets of lengths.
-MOST_BUCKETS = 16
-# XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs host
-# time, so every 8 steps the host waits for the 8 steps before those.
-STEPS_BETWEEN_WAITS = 8
 
 
 class EvaluationResult(NamedTuple):
@@ -71,7 +54,7 @@ class EvaluationResult(NamedTuple):
 
 
 @keep_arguments
-@dataclass(frozen=True, eq=False, repr=False)
+@dataclass(init=False, eq=False, repr=False)
 class Trainer:
     """Trains a model with an algorithm on a mesh; made by `jd.execute`.
 
@@ -87,23 +70,27 @@ class Trainer:
     mesh: Mesh
     programs: program.Programs
 
-    # The remaining fields are caches, and the only ones that change.
-    # The batches that have passed the checks.
-    _checked: set[Signature] = field(default_factory=set)
-    # The layouts of batches that go to the jitted step as they are, and whether these are on the host.
-    _in_place: dict[Any, bool] = field(default_factory=dict)
-    # The ids of the fields of the state that the last step returned.
-    _newest: list[int] = field(default_factory=list)
-    # The other checks and warnings that have been done, and are not repeated.
-    _started: set[Any] = field(default_factory=set)
-    # The shardings of each kind of batch, and which workers' rows it has.
-    _shardings: dict[Signature, PyTree] = field(default_factory=dict)
-    # This is empty until the user has been warned that the batches have many shapes.
-    _warned: list[bool] = field(default_factory=list)
-    # The losses of the steps that may still be running.
-    _in_flight: list[jax.Array] = field(default_factory=list)
-    # This has the NNX objects of the last two states.
-    _stepper: flat_state.FlatStepper = field(default_factory=flat_state.FlatStepper)
+    def __init__(
+        self,
+        loss_fn: Loss,
+        spec: StepSpec,
+        mesh: Mesh,
+        programs: program.Programs,
+        **_caches: object,
+    ) -> None:
+        del _caches  # The signature of earlier releases had an argument for each cache.
+        self.loss_fn = loss_fn
+        self.spec = spec
+        self.mesh = mesh
+        self.programs = programs
+
+        self._is_spread = bool(state_sharding.model_axes(mesh))
+        self._checks = TrainerChecks(spec, mesh, programs)
+        self._placer = BatchPlacer(spec, mesh)
+        self._dispatcher = StepDispatcher(spec, mesh)
+        self._total_bytes = TotalBytes()
+        # The layouts of batches that go to the jitted step as they are, and whether these are on the host.
+        self._ready_layouts: dict[Any, bool] = {}
 
     def __repr__(self) -> str:
         axes = " x ".join(f"{size} {name}" for name, size in self.mesh.shape.items())
@@ -124,24 +111,6 @@ class Trainer:
     def compiled(self) -> Any:
         """The jitted step without checks, for lowering and timing: `compiled(state, batch)`."""
         return self.programs.step
-
-    @cached_property
-    def _is_spread(self) -> bool:
-        """Whether a worker has several devices."""
-        return bool(state_sharding.model_axes(self.mesh))
-
-    @cached_property
-    def _limits_steps_in_flight(self) -> bool:
-        """Whether the number of steps in flight is limited; see `STEPS_BETWEEN_WAITS`."""
-        return self.mesh.size > 1 and self.mesh.devices.flat[0].platform == "cpu"
-
-    @cached_property
-    def _page_advisor(self) -> PageAdvisor | None:
-        """What gives the steps huge pages, if they need that."""
-        on_cpu = self.mesh.devices.flat[0].platform == "cpu"
-        if on_cpu and huge_pages.need_request():
-            return PageAdvisor()
-        return None
 
     @under_any_mesh
     def init(self, params: ModelOrFunction[ModelT], *, share_frozen: bool = False) -> State[ModelT]:
@@ -167,8 +136,8 @@ class Trainer:
 
         params = checks.as_params(params, self.spec.untrained)
         annotated = self._annotate(params)
-        self._check_state_once(params)
-        self._check_close("params", params)
+        self._checks.check_state_once(params)
+        self._checks.check_close("params", params)
 
         shardings = program.param_shardings(self.spec, self.mesh, params, annotated)
         pinned = ()
@@ -186,23 +155,18 @@ class Trainer:
         if self._is_spread:
             shardings = program.param_shardings(self.spec, self.mesh, params, annotated)
             self.spec.axes.layouts = mirrors.list_layouts(params, shardings)
-        self._warn_once(replicated_note(annotated))
+        self._checks.warn_once(replicated_note(annotated))
         return annotated
 
     def _abstract_state(self, params: Params, annotated: Annotations) -> State:
         """The shapes and shardings of the state; warns once of large arrays that are replicated."""
         state = program.abstract_state(self.spec, self.mesh, params, annotated)
-        self._warn_once(state_sharding.describe_replicated_state(state, self.mesh))
+        self._checks.warn_once(state_sharding.describe_replicated_state(state, self.mesh))
         return state
-
-    def _warn_once(self, note: str) -> None:
-        if note and note not in self._started:
-            self._started.add(note)
-            warnings.warn(note, stacklevel=5)
 
     def _init_in_place(self, params: TracedParams) -> State:
         """The initial state, made by one program together with the parameters."""
-        self._check_close("the function that makes params: number", params.inputs)
+        self._checks.check_close("the function that makes params: number", params.inputs)
         pinned = _leaf_shardings(self.abstract_state(params))
         annotated = self._annotate(params.shapes)
         shardings = program.param_shardings(self.spec, self.mesh, params.shapes, annotated)
@@ -217,9 +181,9 @@ class Trainer:
     def _init_sharing(self, params: Params | TracedParams) -> State:
         """The initial state around the frozen arrays of these parameters."""
         if isinstance(params, TracedParams):
-            self._check_close("params", params.inputs)
+            self._checks.check_close("params", params.inputs)
         else:
-            self._check_close("params", split(params, self.spec.untrained))
+            self._checks.check_close("params", split(params, self.spec.untrained))
 
         pinned = _leaf_shardings(self.abstract_state(params))
         start = partial(self.programs.start, pinned if self._is_spread else ())
@@ -229,12 +193,6 @@ class Trainer:
         # The program would copy the frozen arrays if it returned them.
         state = jax.jit(lambda model: with_frozen(start(model), {}))(model)
         return jax.block_until_ready(with_frozen(state, frozen_arrays))
-
-    def _check_close(self, name: str, tree: PyTree) -> None:
-        """Rejects arrays that differ between processes, if the mesh spans all processes."""
-        processes = {device.process_index for device in self.mesh.devices.flat}
-        if processes == set(range(jax.process_count())):
-            equal_values.check_close(name, tree)
 
     @under_any_mesh
     def abstract_state(self, params: Params | Callable[[], Params]) -> State:
@@ -256,7 +214,7 @@ class Trainer:
 
         shapes = sharded_init.param_shapes(params)
         annotated = self._annotate(params)
-        self._check_state_once(shapes)
+        self._checks.check_state_once(shapes)
         return self._abstract_state(shapes, annotated)
 
     @under_any_mesh
@@ -330,28 +288,7 @@ class Trainer:
           leading: 1 for a batch of `steps`, else 0.
         """
         batch = _as_arrays(batch, leading)
-        self._check_once(tree_signature(batch, leading), state, batch, leading=leading)
-
-    def _check_once(
-        self, signature: Signature, state: State, batch: PyTree, *, leading: int
-    ) -> None:
-        """Checks once per structure, shapes and dtypes, because the check traces the loss."""
-        if signature in self._checked:
-            return
-
-        self._check_batch(batch, leading=leading)
-        checked_examples = {_example_signature(other) for other in self._checked}
-        if _example_signature(signature) not in checked_examples:
-            self._check_loss(state, batch, leading=leading)
-            if len(checked_examples) >= MOST_BUCKETS and not self._warned:
-                self._warned.append(True)
-                warnings.warn(
-                    f"the batches have had more than {MOST_BUCKETS} shapes, and every new shape compiles the "
-                    "step again, which can take minutes; pad the examples to a few lengths, as with "
-                    "pad_to_multiple_of=128 of transformers",
-                    stacklevel=5,
-                )
-        self._checked.add(signature)
+        self._checks.check_step_once(tree_signature(batch, leading), state, batch, leading=leading)
 
     @under_any_mesh
     def gradient_at(self, state: State) -> Params:
@@ -396,7 +333,7 @@ class Trainer:
         """
         check_function("metric", metric, "params", "batch")
         batch = convert_tensors(batch)
-        self._check_evaluation_batch(batch)
+        self._checks.check_evaluation_batch(batch)
 
         replicated = NamedSharding(self.mesh, PartitionSpec())
         batch = put_batch(batch, jax.tree.map(lambda _: replicated, batch))
@@ -409,16 +346,6 @@ class Trainer:
             workers=self.programs.metric_of_workers(metric, state, batch),
         )
         return declared_metrics.unwrap(result)
-
-    def _check_evaluation_batch(self, batch: PyTree) -> None:
-        for path, x in jax.tree_util.tree_leaves_with_path(batch):
-            if not np.isscalar(x) or isinstance(x, str):
-                checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
-
-        cache_key = ("evaluated", tree_signature(batch))
-        if cache_key not in self._started:
-            self._check_close("batch", batch)
-            self._started.add(cache_key)
 
     @under_any_mesh
     def lower(self, params: Params, batch: PyTree) -> Any:
@@ -434,11 +361,11 @@ class Trainer:
         """
         state = self.abstract_state(params)
         batch = _as_arrays(batch, 0)
-        self._check_batch(batch, leading=0)
-        self._check_loss(state, batch, leading=0)
+        self._checks.check_batch(batch, leading=0)
+        self._checks.check_loss(state, batch, leading=0)
 
         shapes = jax.eval_shape(lambda tree: tree, batch)
-        shardings = self._batch_shardings(shapes, leading=0)
+        shardings = self._placer.make_shardings(shapes, leading=0)
         return self.compiled.lower(state, program.with_shardings(shapes, shardings))
 
     @under_any_mesh
@@ -453,10 +380,6 @@ class Trainer:
         param_shapes = jax.eval_shape(self.programs.readout, state)
         return self._total_bytes(self, param_shapes, int(state.step))
 
-    @cached_property
-    def _total_bytes(self) -> TotalBytes:
-        return TotalBytes()
-
     @under_any_mesh
     def put_batch(self, batch: PyTree, *, leading: int = 0) -> PyTree:
         """Puts a batch on the devices; `leading=1` for the batches of `steps`.
@@ -464,14 +387,7 @@ class Trainer:
         On a single device `step` compiles once for such batches and once for those of NumPy arrays.
         """
         batch = _as_arrays(batch, leading)
-        return self._put_once(tree_signature(batch, leading), batch, leading=leading)
-
-    def _put_once(self, signature: Signature, batch: PyTree, *, leading: int) -> PyTree:
-        if signature not in self._shardings:
-            rows = rows_in(batch, self.local_workers, workers=self.workers, axis=leading)
-            self._shardings[signature] = self._batch_shardings(batch, leading=leading), rows
-        shardings, rows = self._shardings[signature]
-        return put_batch(batch, shardings, rows)
+        return self._placer.put(tree_signature(batch, leading), batch, leading=leading)
 
     @cached_property
     def local_workers(self) -> tuple[int, ...]:
@@ -482,135 +398,33 @@ class Trainer:
         """
         return local_workers(self.mesh, self.workers)
 
-    def _batch_shardings(self, batch: PyTree, *, leading: int) -> PyTree:
-        leaves, structure = jax.tree.flatten(batch)
-        axes = axes_of_batch.find_axes(self.spec.execution.batch_axes, batch, leading=leading + 1)
-        shardings = [
-            examples_sharding(x, mesh=self.mesh, leading=leading, spread=self._is_spread, axis=axis)
-            for x, axis in zip(leaves, axes, strict=True)
-        ]
-        return jax.tree.unflatten(structure, shardings)
-
     def _run(self, state: State, batch: PyTree, *, leading: int) -> tuple[State, Metrics]:
         # Checking every array in Python is slow compared with a small step. So the checks are skipped for the
         # newest state, which cannot have been donated, and for a batch with a known layout.
-        is_newest = self._is_newest(state)
+        is_newest = self._dispatcher.is_newest(state)
         if not is_newest:
             checks.check_state(state)
             state = checks.without_derivative(state)
 
         layout = batch_layout(batch, leading)
-        on_host = self._in_place.get(layout)
+        on_host = self._ready_layouts.get(layout)
         if on_host is None:
             original_batch = batch
             batch = _as_arrays(batch, leading)
             signature = tree_signature(batch, leading)
-            self._check_once(signature, state, batch, leading=leading)
+            self._checks.check_step_once(signature, state, batch, leading=leading)
 
             # On a single device, the jitted call transfers NumPy arrays itself.
             is_numpy = all(isinstance(x, np.ndarray) for x in jax.tree.leaves(batch))
             on_host = is_numpy and self.mesh.size == 1
             if not on_host:
-                batch = self._put_once(signature, batch, leading=leading)
+                batch = self._placer.put(signature, batch, leading=leading)
             if batch is original_batch:
-                self._in_place[layout] = on_host
+                self._ready_layouts[layout] = on_host
 
-        if debug_nans.is_requested(state):
-            step = self._choose_program(state, leading=0)
-            return debug_nans.run_checked(self.spec, self.mesh, step, state, batch, leading=leading)
-
-        step = partial(self._dispatch, leading=leading, on_host=on_host)
-        state, metrics = self._stepper.run(step, state, batch, is_newest=is_newest)
-        self._newest[:] = map(id, state)
-        if self._limits_steps_in_flight:
-            self._wait_for_older_steps(metrics)
-        return state, metrics
-
-    def _dispatch(
-        self, state: State, batch: PyTree, *, leading: int, on_host: bool
-    ) -> tuple[State, Metrics]:
-        compiled = self._choose_program(state, leading=leading)
-        if on_host:
-            compiled = partial(call_from_host, compiled)
-        if self._page_advisor is None:
-            return compiled(state, batch)
-        return self._page_advisor.run(compiled, state, batch)
-
-    def _wait_for_older_steps(self, metrics: Metrics) -> None:
-        """Records a step that was just dispatched, and waits if too many are in flight."""
-        if self.spec.execution.metrics == "workers":
-            metrics = metrics["workers"]
-        self._in_flight.append(metrics["loss"])
-
-        if len(self._in_flight) == 2 * STEPS_BETWEEN_WAITS:
-            jax.block_until_ready(self._in_flight[STEPS_BETWEEN_WAITS - 1])
-            del self._in_flight[:STEPS_BETWEEN_WAITS]
-
-    def _choose_program(self, state: State, *, leading: int) -> Any:
-        """The jitted step, or with `leading=1` the scan, which must not donate frozen arrays."""
-        if frozen.has_frozen_arrays(state):
-            return self.programs.sharing_steps if leading else self.programs.sharing_step
-        return self.programs.steps if leading else self.programs.step
-
-    def _is_newest(self, state: Any) -> bool:
-        """Whether this is what the last step returned, and was not donated since."""
-        if not isinstance(state, State) or list(map(id, state)) != self._newest:
-            return False
-        return not checks.is_deleted(state.step)
-
-    def _check_state_once(self, params: Params) -> None:
-        signature = tree_signature(params)
-        if signature not in self._started:
-            program.check_algorithm_state(self.spec, self.mesh, params)
-            warn_of_missed_names(self.algorithm.inner, params)
-            self._started.add(signature)
-
-    def _check_batch(self, batch: PyTree, *, leading: int) -> None:
-        execution = self.spec.execution
-        checks.check_batch(batch, workers=self.workers, leading=leading, held=self.local_workers)
-        axes_of_batch.check(
-            execution.batch_axes, batch, leading=leading, parts=execution.accumulate
+        return self._dispatcher.run(
+            self.programs, state, batch, leading=leading, on_host=on_host, is_newest=is_newest
         )
-
-    def _reserved_metric_names(self, state: State) -> set[str]:
-        """The names in the metrics that would overwrite an entry of aux."""
-        spec = self.spec
-        if spec.execution.metrics == "workers":
-            return set()
-        flags = {"finite"} if spec.execution.finite else set()
-        if spec.algorithm.report is None:
-            return flags
-
-        over_workers = program.make_worker_map(spec, self.mesh)
-        report = over_workers(spec.algorithm.report, (program.STATE_AXES,), None)
-        return {*flags, *jax.eval_shape(report, state)}
-
-    def _check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:
-        params = worker_traces.without_axes(jax.eval_shape(self.programs.evaluated_at, state), 1)
-        rows = worker_traces.without_axes(batch, leading + 1)
-        reserved = self._reserved_metric_names(state)
-        is_private = bool(privacy.bounds(state.shared, state.local))
-        worker_traces.check(
-            self.spec,
-            self.mesh,
-            params,
-            rows,
-            taken=reserved,
-            is_private=is_private,
-            shares_model=partial(self._shares_model, state),
-        )
-
-    def _shares_model(self, state: State) -> bool:
-        """Asks inside the map over workers, where alone the functions of an algorithm can be called."""
-        answers = []
-
-        def ask(state: State) -> jax.Array:
-            answers.append(shares_model(self.algorithm, state))
-            return state.step
-
-        over_workers = program.make_worker_map(self.spec, self.mesh)
-        jax.eval_shape(over_workers(ask, (program.STATE_AXES,), None), state)
-        return answers[0]
 
 
 def _leaf_shardings(state: State) -> tuple[NamedSharding, ...]:
@@ -620,9 +434,3 @@ def _leaf_shardings(state: State) -> tuple[NamedSharding, ...]:
 def _as_arrays(batch: PyTree, leading: int) -> PyTree:
     """Converts tensors and Python numbers; a batch that has none is returned itself."""
     return repeat_scalars(convert_tensors(batch), leading_axes=leading + 1)
-
-
-def _example_signature(signature: Signature) -> tuple[Any, ...]:
-    """Reduces the signature of a batch to that of one worker's examples in one step."""
-    leading, structure, *leaves = signature
-    return structure, *((shape[leading + 1 :], dtype) for shape, dtype in leaves)

@@ -210,7 +210,7 @@ def test_a_derivative_through_a_step_is_rejected_and_one_through_a_readout_is_no
 
 
 def test_the_warning_of_other_shapes_names_the_callers_line(monkeypatch):
-    monkeypatch.setattr("jaxdist.execution.trainer.MOST_BUCKETS", 1)
+    monkeypatch.setattr("jaxdist.execution.checks.trainer_checks.MOST_BUCKETS", 1)
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W)
     state, _ = trainer.step(trainer.init(jnp.zeros(())), TARGETS)
     with pytest.warns(UserWarning, match="every new shape compiles the step again") as caught:

@@ -1,6 +1,6 @@
 """Finds the runs of a sweep that have the same program apart from numbers, and compiles it once for them."""
 
-import dataclasses
+import copy
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -181,10 +181,10 @@ def _compiled(members: Sequence[Member]) -> tuple[Compiled, ...]:
     measures = _measures(members)
     compiled = []
     for place, (trainer, experiment) in enumerate(zip(trainers, experiments, strict=True)):
-        mine = trainer.programs._replace(
+        trainer = copy.copy(trainer)  # A copy does not repeat the checks that have passed.
+        trainer.programs = trainer.programs._replace(
             **{name: functions[place] for name, functions in shared.items()}
         )
-        trainer = dataclasses.replace(trainer, programs=mine)
         evaluations = Evaluator(
             experiment.task.evaluations,
             trainer,

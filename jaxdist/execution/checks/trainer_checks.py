@@ -1,0 +1,149 @@
+"""The checks of a trainer's arguments, most of which trace a function and therefore run only once."""
+
+import warnings
+from functools import partial
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh
+
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.shared_model import shares_model
+from jaxdist.algorithms.local_updates import privacy
+from jaxdist.execution import program
+from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.checks.masks import warn_of_missed_names
+from jaxdist.execution.loss import batch_axes as axes_of_batch
+from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.sharding.batch_placer import Signature
+from jaxdist.execution.sharding.placement import (
+    local_workers,
+    tree_signature,
+)
+from jaxdist.execution.step_spec import StepSpec
+from jaxdist.processes import equal_values
+from jaxdist.type_aliases import Params, PyTree
+
+# More shapes of batches than this are hardly buckets of lengths.
+MOST_BUCKETS = 16
+
+
+class TrainerChecks:
+    """Checks parameters, batches and the loss, and remembers the shapes that have passed."""
+
+    def __init__(self, spec: StepSpec, mesh: Mesh, programs: program.Programs) -> None:
+        self._spec = spec
+        self._mesh = mesh
+        self._programs = programs
+        self._checked_params: set[Signature] = set()
+        self._checked_batches: set[Signature] = set()
+        self._checked_evaluation_batches: set[Signature] = set()
+        self._shown_warnings: set[str] = set()
+
+    def check_step_once(
+        self, signature: Signature, state: State, batch: PyTree, *, leading: int
+    ) -> None:
+        """Checks once per structure, shapes and dtypes, because the check traces the loss."""
+        if signature in self._checked_batches:
+            return
+
+        self.check_batch(batch, leading=leading)
+        checked_examples = {_example_signature(other) for other in self._checked_batches}
+        if _example_signature(signature) not in checked_examples:
+            self.check_loss(state, batch, leading=leading)
+            if len(checked_examples) == MOST_BUCKETS:
+                warnings.warn(
+                    f"the batches have had more than {MOST_BUCKETS} shapes, and every new shape compiles the "
+                    "step again, which can take minutes; pad the examples to a few lengths, as with "
+                    "pad_to_multiple_of=128 of transformers",
+                    stacklevel=5,
+                )
+        self._checked_batches.add(signature)
+
+    def check_evaluation_batch(self, batch: PyTree) -> None:
+        """Rejects a batch that holds anything but numbers, or that differs between processes."""
+        for path, x in jax.tree_util.tree_leaves_with_path(batch):
+            if not np.isscalar(x) or isinstance(x, str):
+                checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
+
+        signature = tree_signature(batch)
+        if signature not in self._checked_evaluation_batches:
+            self.check_close("batch", batch)
+            self._checked_evaluation_batches.add(signature)
+
+    def check_close(self, name: str, tree: PyTree) -> None:
+        """Rejects arrays that differ between processes, if the mesh spans all processes."""
+        processes = {device.process_index for device in self._mesh.devices.flat}
+        if processes == set(range(jax.process_count())):
+            equal_values.check_close(name, tree)
+
+    def warn_once(self, note: str) -> None:
+        """Shows a warning, unless it is empty or was shown before."""
+        if note and note not in self._shown_warnings:
+            self._shown_warnings.add(note)
+            warnings.warn(note, stacklevel=5)
+
+    def check_state_once(self, params: Params) -> None:
+        """Checks the state that the algorithm makes of these parameters."""
+        signature = tree_signature(params)
+        if signature not in self._checked_params:
+            program.check_algorithm_state(self._spec, self._mesh, params)
+            warn_of_missed_names(self._spec.algorithm.inner, params)
+            self._checked_params.add(signature)
+
+    def check_batch(self, batch: PyTree, *, leading: int) -> None:
+        """Checks the axes of the workers and of the examples."""
+        execution = self._spec.execution
+        own_workers = local_workers(self._mesh, self._spec.workers)
+        checks.check_batch(batch, workers=self._spec.workers, leading=leading, held=own_workers)
+        axes_of_batch.check(
+            execution.batch_axes, batch, leading=leading, parts=execution.accumulate
+        )
+
+    def _reserved_metric_names(self, state: State) -> set[str]:
+        """The names in the metrics that would overwrite an entry of aux."""
+        spec = self._spec
+        if spec.execution.metrics == "workers":
+            return set()
+        flags = {"finite"} if spec.execution.finite else set()
+        if spec.algorithm.report is None:
+            return flags
+
+        over_workers = program.make_worker_map(spec, self._mesh)
+        report = over_workers(spec.algorithm.report, (program.STATE_AXES,), None)
+        return {*flags, *jax.eval_shape(report, state)}
+
+    def check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:
+        """Traces the loss of one worker, and checks what it computes and returns."""
+        params = worker_traces.without_axes(jax.eval_shape(self._programs.evaluated_at, state), 1)
+        rows = worker_traces.without_axes(batch, leading + 1)
+        reserved = self._reserved_metric_names(state)
+        is_private = bool(privacy.bounds(state.shared, state.local))
+        worker_traces.check(
+            self._spec,
+            self._mesh,
+            params,
+            rows,
+            taken=reserved,
+            is_private=is_private,
+            shares_model=partial(self._shares_model, state),
+        )
+
+    def _shares_model(self, state: State) -> bool:
+        """Asks inside the map over workers, where alone the functions of an algorithm can be called."""
+        answers = []
+
+        def ask(state: State) -> jax.Array:
+            answers.append(shares_model(self._spec.algorithm, state))
+            return state.step
+
+        over_workers = program.make_worker_map(self._spec, self._mesh)
+        jax.eval_shape(over_workers(ask, (program.STATE_AXES,), None), state)
+        return answers[0]
+
+
+def _example_signature(signature: Signature) -> tuple[Any, ...]:
+    """Reduces the signature of a batch to that of one worker's examples in one step."""
+    leading, structure, *leaves = signature
+    return structure, *((shape[leading + 1 :], dtype) for shape, dtype in leaves)

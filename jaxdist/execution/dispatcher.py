@@ -1,0 +1,96 @@
+"""Calls the jitted step with little work on the host, and limits the steps in flight on CPUs."""
+
+from functools import cached_property, partial
+from typing import Any
+
+import jax
+from jax.sharding import Mesh
+
+from jaxdist.algorithms.base import State
+from jaxdist.execution import debug_nans, flat_state, frozen, program
+from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.page_advisor import PageAdvisor
+from jaxdist.execution.sharding.placement import (
+    call_from_host,
+)
+from jaxdist.execution.step_spec import StepSpec
+from jaxdist.processes import huge_pages
+from jaxdist.type_aliases import PyTree
+
+Metrics = dict[str, Any]
+
+# XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs host
+# time, so every 8 steps the host waits for the 8 steps before those.
+STEPS_BETWEEN_WAITS = 8
+
+
+class StepDispatcher:
+    """Starts the steps of one trainer, and keeps track of what the latest ones have returned."""
+
+    def __init__(self, spec: StepSpec, mesh: Mesh) -> None:
+        self._spec = spec
+        self._mesh = mesh
+        self._is_on_cpu = mesh.devices.flat[0].platform == "cpu"
+        self._stepper = flat_state.FlatStepper()
+        self._newest_field_ids: list[int] = []
+        self._losses_in_flight: list[jax.Array] = []
+
+    @cached_property
+    def _page_advisor(self) -> PageAdvisor | None:
+        if self._is_on_cpu and huge_pages.need_request():
+            return PageAdvisor()
+        return None
+
+    def is_newest(self, state: object) -> bool:
+        """Whether this is what the last step returned, and was not donated since."""
+        if not isinstance(state, State) or list(map(id, state)) != self._newest_field_ids:
+            return False
+        return not checks.is_deleted(state.step)
+
+    def run(
+        self,
+        programs: program.Programs,
+        state: State,
+        batch: PyTree,
+        *,
+        leading: int,
+        on_host: bool,
+        is_newest: bool,
+    ) -> tuple[State, Metrics]:
+        """Starts one step, or with `leading=1` a scan of steps, on arguments that have been checked."""
+        if debug_nans.is_requested(state):
+            step = _choose_program(programs, state, leading=0)
+            return debug_nans.run_checked(
+                self._spec, self._mesh, step, state, batch, leading=leading
+            )
+
+        def call_program(state: State, batch: PyTree) -> tuple[State, Metrics]:
+            compiled = _choose_program(programs, state, leading=leading)
+            if on_host:
+                compiled = partial(call_from_host, compiled)
+            if self._page_advisor is None:
+                return compiled(state, batch)
+            return self._page_advisor.run(compiled, state, batch)
+
+        state, metrics = self._stepper.run(call_program, state, batch, is_newest=is_newest)
+        self._newest_field_ids = list(map(id, state))
+        if self._is_on_cpu and self._mesh.size > 1:
+            self._wait_for_older_steps(metrics)
+        return state, metrics
+
+    def _wait_for_older_steps(self, metrics: Metrics) -> None:
+        """Records a step that was just dispatched, and waits if too many are in flight."""
+        if self._spec.execution.metrics == "workers":
+            metrics = metrics["workers"]
+        self._losses_in_flight.append(metrics["loss"])
+
+        if len(self._losses_in_flight) == 2 * STEPS_BETWEEN_WAITS:
+            jax.block_until_ready(self._losses_in_flight[STEPS_BETWEEN_WAITS - 1])
+            del self._losses_in_flight[:STEPS_BETWEEN_WAITS]
+
+
+def _choose_program(programs: program.Programs, state: State, *, leading: int) -> Any:
+    """The jitted step, or with `leading=1` the scan, which must not donate frozen arrays."""
+    if frozen.has_frozen_arrays(state):
+        return programs.sharing_steps if leading else programs.sharing_step
+    return programs.steps if leading else programs.step
