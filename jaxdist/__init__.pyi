@@ -90,7 +90,7 @@ from .run import options as options
 from .run import writers as writers
 from .run.callback import Callback as Callback
 from .run.early_stopping import early_stopping as early_stopping
-from .run.entry.script import train as train
+from .run.entry.train import train as train
 from .run.experiment import Experiment as Experiment
 from .run.export.exported_model import load_model as load_model
 from .run.plateau import Plateau as Plateau

@@ -21,7 +21,7 @@ from jaxdist.execution.program import detect_link
 from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.processes import coordinator
-from jaxdist.run.entry.script import train
+from jaxdist.run.entry.train import train
 from jaxdist.run.experiment import Experiment
 from jaxdist.storage import paths
 from jaxdist.tasks.base import Task

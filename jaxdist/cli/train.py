@@ -111,7 +111,7 @@ def _train_joined(
     from jaxdist.execution.sharding import state_sharding
     from jaxdist.processes import barriers, coordinator
     from jaxdist.run.config import config_file
-    from jaxdist.run.entry.train import train
+    from jaxdist.run.entry.train_config import train_config
     from jaxdist.run.experiment import get_best_metric
     from jaxdist.run.identity import handshake
     from jaxdist.run.loop.overwrite import choose_resume
@@ -139,7 +139,7 @@ def _train_joined(
         )
         world_sizes.report(layout)
     with printing.memory_explained(), config_file.naming_flags(config):
-        outcome = train(
+        outcome = train_config(
             config,
             folder,
             resume=resume,

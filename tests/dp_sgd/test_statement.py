@@ -12,7 +12,7 @@ from support.source_tree import ROOT
 import jaxdist as jd
 from jaxdist.cli import check, export
 from jaxdist.run.config import config_file
-from jaxdist.run.entry.train import train
+from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.privacy.preview import preview_statement
 from jaxdist.storage import privacy_statement
@@ -33,7 +33,7 @@ def _patients(tmp_path, monkeypatch):
 
 def run(options, config=CONFIG, data_version=None):
     lines = []
-    train(
+    train_config(
         config_file.read(str(config), options.split(), data_version=data_version),
         Path("run"),
         log=lines.append,

@@ -9,7 +9,7 @@ import runs
 import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run.config import config_file
-from jaxdist.run.entry.train import train
+from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.record import config_diff, run_folder
 
 CONFIG = '''
@@ -76,7 +76,7 @@ def seen():
 def test_config_options_of_every_type_come_back_as_they_were(config, tmp_path, words):
     made = config_file.read(str(config), words.split())
     before, folder = seen(), tmp_path / "run"
-    train(made, folder, log=lambda line: None)
+    train_config(made, folder, log=lambda line: None)
     json.loads((folder / run_folder.RECORD).read_text(), parse_constant=pytest.fail)
     again = config_file.read_recorded(folder)
     assert again.keywords == made.keywords
@@ -88,25 +88,25 @@ def test_config_options_of_every_type_come_back_as_they_were(config, tmp_path, w
 @pytest.mark.slow
 def test_another_value_of_any_type_is_another_experiment(config, tmp_path):
     folder = tmp_path / "run"
-    train(config_file.read(str(config)), folder, log=lambda line: None)
+    train_config(config_file.read(str(config)), folder, log=lambda line: None)
     for words in (["--path", "z"], ["--model.depth", "4"], ["--color", "BLUE"], ["--chosen", "2"]):
         with pytest.raises(jd.Refused, match="finished run of another experiment"):
-            train(config_file.read(str(config), words), folder, log=lambda line: None)
+            train_config(config_file.read(str(config), words), folder, log=lambda line: None)
 
 
 @pytest.mark.medium
 def test_a_file_that_a_config_reads_and_that_has_changed_since_is_reported(config, tmp_path):
     folder, lines = tmp_path / "run", []
-    train(config_file.read(str(config)), folder, log=lines.append)
+    train_config(config_file.read(str(config)), folder, log=lines.append)
     (tmp_path / "rates.yaml").write_text("rate: 0.2\n")
-    train(config_file.read(str(config)), folder, log=lines.append)
+    train_config(config_file.read(str(config)), folder, log=lines.append)
     assert len([line for line in lines if "file ./rates.yaml has changed" in line]) == 1
 
 
 @pytest.mark.medium
 def test_a_record_can_ask_the_command_line_for_nothing_but_config_options(config, tmp_path):
     folder = tmp_path / "run"
-    train(config_file.read(str(config)), folder, log=lambda line: None)
+    train_config(config_file.read(str(config)), folder, log=lambda line: None)
     record = json.loads((folder / run_folder.RECORD).read_text())
     record["arguments"] = ["--tyro-write-completion", "bash", str(tmp_path / "written")]
     (folder / run_folder.RECORD).write_text(json.dumps(record))

@@ -8,7 +8,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.run.config import config_file
-from jaxdist.run.entry import train
+from jaxdist.run.entry.train_config import train_config
 
 CONFIG = """
 import jax.numpy as jnp
@@ -72,7 +72,7 @@ def test_the_batch_and_the_call_in_the_error_lead_to_the_cause(config, tmp_path,
 @pytest.mark.medium
 def test_a_print_that_is_added_to_a_config_shows_only_the_failed_step(config, tmp_path, capsys):
     with pytest.raises(FloatingPointError, match=r"jaxdist.replay\('[^']*'\) in Python"):
-        train.train(config_file.read(str(config), []), tmp_path / "run", log=lambda message: None)
+        train_config(config_file.read(str(config), []), tmp_path / "run", log=lambda message: None)
     config.write_text(
         CONFIG.replace("    return jnp.mean", "    print(batch)\n    return jnp.mean")
     )

@@ -1,167 +1,138 @@
-"""Trains a config in a folder: locks the folder, prepares the run, and runs the training loop."""
+"""`jd.train`: trains an experiment that was built in a script or a notebook, without a config file."""
 
 import contextlib
+import dataclasses
+import os
+import secrets
+import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.processes import coordinator, folder_lock, signals
-from jaxdist.processes.context import RunContext
-from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
-from jaxdist.run.config.config_file import Config
-from jaxdist.run.identity.messages import suggest_new_run
-from jaxdist.run.loop import input_pipeline, outcome, overwrite
-from jaxdist.run.loop.callback_hook import CallbackHook
-from jaxdist.run.loop.hooks import Hook
-from jaxdist.run.loop.last_lines import describe_ending
-from jaxdist.run.loop.late_evaluations import evaluate_earlier_winners
+from jaxdist.processes import barriers, coordinator, signals
+from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.run.config.config_file import read_data_version
+from jaxdist.run.config.operational import apply_options
+from jaxdist.run.entry.train_config import train_config
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity import handshake
+from jaxdist.run.identity.options import as_config
 from jaxdist.run.loop.outcome import Outcome
-from jaxdist.run.loop.preparing import prepare
-from jaxdist.run.loop.tracker import open_tracker
-from jaxdist.run.loop.training_loop import TrainingLoop
-from jaxdist.run.metrics import throughput
-from jaxdist.run.privacy.planning import fill_in_clip_norm
-from jaxdist.run.record import compiled_programs, run_folder
-from jaxdist.run.record.run_warnings import RunWarnings
-from jaxdist.run.restore.warm_start import NOTHING, InitFrom
-from jaxdist.storage import paths, privacy_status
-from jaxdist.type_aliases import Log, Resume
-from jaxdist.utils import result_warnings
-from jaxdist.utils.terminal import printable
-
-if TYPE_CHECKING:  # These are imported only by the runs that need them, which keeps the start fast.
-    from jaxdist.run.privacy.hook import PrivacyHook
+from jaxdist.run.loop.overwrite import choose_resume
+from jaxdist.run.site_experiment import share_of_site
+from jaxdist.storage import home, paths
+from jaxdist.tasks.stored_runs import restore_task
+from jaxdist.type_aliases import ModelT, Resume
+from jaxdist.utils import data_versions, terminal
+from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.arguments import log_of
 
 
+@under_any_mesh
+@terminal.outlive_reader()
 def train(
-    config: Config,
-    folder: Path,
+    experiment: Experiment[ModelT],
+    workdir: str | os.PathLike[str] | None = None,
     *,
     resume: Resume = "auto",
-    log: Log = print,
-    watch: Watch = NO_WATCHDOG,
-    init_from: InitFrom = NOTHING,
-) -> Outcome:
-    """Trains an experiment, or resumes it from the newest checkpoint in its folder.
+    say: Callable[[str], None] = print,
+    log: Callable[[str], None] | None = None,
+    verbose: bool = True,
+    options: Mapping[str, Any] | None = None,
+) -> Outcome[ModelT]:
+    """Trains an experiment, or resumes it from the newest checkpoint in its folder. Ctrl-C saves and stops.
+
+    SIGTERM, with which schedulers preempt a job, also saves and stops. The next call of `jd.train` or
+    `jd.sweep` then ends the script.
+
+    This is `jaxdist train CONFIG` for an `Experiment` built in a script or notebook. The folder has the same
+    files: call `jd.train` again to resume a killed run, and compare runs with `jaxdist compare`. Two things
+    differ: there is no watchdog, since it would end the process of a notebook, and `jaxdist eval` shows the
+    recorded evaluation, unless it gets a config (`--config FILE`).
+
+    A run resumes with other devices, gradient accumulation, saving or logging, and more `steps` extend it. A
+    finished run is rejected for an experiment that is seen to give another result. An unfinished one
+    continues with another loss or learning rate, with a `jd.ResultWarning`. See docs/reference/resuming.md.
+
+    With several processes, all call this function after `jd.processes.initialize()`.
 
     Args:
-      config: the result of `config_file.read`.
-      folder: the run's folder (see `jaxdist/storage/paths.py`), created if missing. Its files are listed in
-        `jaxdist/run/record/run_folder.py`.
+      experiment: the experiment to train.
+      workdir: the run's folder, created if missing; or a URL, see `jaxdist train --workdir`. None takes a
+        new folder in `runs/` at each call, which suits a notebook; `Outcome.folder` names it.
       resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
-        replaces the run in the folder; see `overwrite.choose_resume`. `"force"` continues it with any change.
-      log: shows a message to the user.
-      watch: is notified of each phase of the loop.
-      init_from: another run, from whose newest checkpoint a new run starts.
+        replaces the run in the folder, and keeps your own files there. A restart by `jaxdist launch` or SLURM
+        resumes instead. `"force"` continues the run with any change that keeps the shapes of its state.
+      say: the earlier name of `log`.
+      log: called with each message for the user, on the first process. By default they are printed.
+        Progress is shown by `Experiment.writers` instead.
+      verbose: False shows neither messages nor progress. A `jd.ResultWarning` is shown in any case.
+      options: the operational options of `jaxdist train`, which replace what the experiment has:
+        `{"save_every": 50, "accumulate": 4}`.
+
+    Returns:
+      An `Outcome`: the last step, whether the run is finished, and the newest record with an evaluation. A
+      notebook shows it as a plot of the run's metrics.
 
     Raises:
       Refused: the folder holds another experiment or is in use, or the first batch is not fit for training.
         Nothing was changed.
-      NotFinite: a loss, a gradient or a parameter is not finite; the message names step, worker and leaf.
-        Earlier checkpoints are kept.
-      NoRoom: the disk is full, or the folder was removed.
+      NotFinite: a loss, a gradient or a parameter is not finite. Earlier checkpoints are kept.
+
+    Example:
+      >>> import tempfile, jaxdist as jd, optax
+      >>> experiment = jd.Experiment(
+      ...     algorithm=jd.all_reduce(optax.sgd(0.1)), task=jd.tasks.digits(4), steps=2, workers=4
+      ... )
+      >>> with tempfile.TemporaryDirectory() as folder:
+      ...     outcome = jd.train(experiment, folder, verbose=False)
+      >>> outcome.step, outcome.finished
+      (2, True)
     """
-    config = fill_in_clip_norm(config)
-    warnings = RunWarnings(folder, config.warnings)
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(result_warnings.report_to(warnings.add))
-        assert_lock_held = stack.enter_context(folder_lock.locked(folder, log=log, now=watch.now))
-        context = RunContext(folder, log, watch, assert_lock_held)
-        if resume != "must" and overwrite.is_interrupted(folder):
-            resume = "overwrite"
-
-        privacy_hook = stack.enter_context(_open_privacy_hook(config, context, init_from, resume))
-        hooks: list[Hook] = [privacy_hook] if privacy_hook else []
-        site = None
-        joint = config.experiment.joint
-        if joint is not None:
-            from jaxdist.run.sites.hook import open_site_hook
-
-            site = stack.enter_context(
-                open_site_hook(
-                    joint,
-                    config,
-                    context,
-                    lambda: privacy_hook.budget if privacy_hook else None,
-                    overwrites=resume == "overwrite",
-                    check_limits=privacy_hook.check_limits if privacy_hook else None,
-                )
-            )
-            config = site.config
-            hooks.insert(0, site)
-
-        stop_requested = stack.enter_context(signals.stop_requested(log))
-        store_programs = stack.enter_context(compiled_programs.cached_in(folder))
-
-        run = prepare(
-            config,
-            context,
-            hooks,
-            resume=resume,
-            init_from=init_from,
-            after_removal=site.move_into_run_folder if site else None,
-            earlier_run=site.earlier_run if site else None,
-        )
-        stack.enter_context(warnings.recording())
-        if run.is_complete:
-            warnings.reissue_earlier()
-            hooks = []
-        elif run.experiment.callbacks:
-            hooks.append(CallbackHook(run))
-
-        def after_report_or_save() -> None:
-            store_programs()
-            warnings.store()
-
-        watch, read_phase_seconds = throughput.phase_seconds(watch)
-        context = context._replace(watch=watch, stop_requested=stop_requested)
-        with contextlib.ExitStack() as training:
-            training.enter_context(run_folder.marking_errors(folder, assert_lock_held))
-            evaluate_earlier_winners(run, context)
-            tracker = training.enter_context(
-                open_tracker(run, context, hooks, after_report_or_save=after_report_or_save)
-            )
-            open_batches = input_pipeline.batches_of_run
-            if privacy_hook:
-                open_batches = privacy_hook.batches_of_run
-            batches = training.enter_context(open_batches(run, loaded=watch.loaded))
-            for hook in hooks:
-                training.enter_context(hook.running(run))
-
-            loop = TrainingLoop(
-                run, context, run.trainer, tracker, batches, run.state, run.first_step, hooks
-            )
-            loop.train()
-
-        watch.enter("end", loop.step)
-        result = outcome.finish_run(run, context, loop.state, loop.step, finished=tracker.is_over())
-        store_programs()
-
-    if loop.step > run.first_step:
-        log(throughput.phase_summary(tracker.seconds(), read_phase_seconds()))
-    if result.finished and coordinator.is_first():
-        for line in describe_ending(run, context, result.step):
-            log(printable(line))
-    if privacy_hook:
-        for line in privacy_status.read_statement(folder).splitlines():
-            log(printable(line))
-    for line in warnings.format_lines():
-        log(line)
-    return result
-
-
-def _open_privacy_hook(
-    config: Config, context: RunContext, init_from: InitFrom, resume: Resume
-) -> "contextlib.AbstractContextManager[PrivacyHook | None]":
-    """The hook of a private run, or None."""
-    settings = config.experiment.privacy
-    if settings is not None:
-        from jaxdist.run.privacy.hook import open_privacy_hook
-
-        return open_privacy_hook(settings, config.experiment, context, init_from)
-    if resume != "overwrite" and paths.exists(context.folder / privacy_status.STATUS_FILE):
+    if not isinstance(experiment, Experiment):
         raise Refused(
-            f"{context.folder} holds a run with differential privacy, and this experiment has none: turn it "
-            f"on again, {suggest_new_run(config)}"
+            f"jd.train was given a {type(experiment).__name__}: expected a jd.Experiment; a config file "
+            "defines a function that returns one: write jd.train(experiment(), workdir)"
         )
-    return contextlib.nullcontext()
+
+    experiment = apply_options(experiment, options or {})
+    coordinator.check_connected("jd.train")
+    log = log_of(log, say, verbose=verbose)
+    if not coordinator.is_first():
+        log = _discard
+    signals.check_not_stopped(log)
+
+    home.check_current()
+    folder = _name_new_folder() if workdir is None else paths.folder(workdir)
+    resume = choose_resume(resume, log)
+    data_version = read_data_version(folder, resume) or data_versions.get_version()
+    # Restores the working directory: a function of the task that changes it must not move the run's folder.
+    with contextlib.chdir("."):
+        task = restore_task(experiment.task, data_version)
+        if task is not experiment.task:
+            experiment = dataclasses.replace(experiment, task=task, workers=task.stream.workers)
+        config = as_config(share_of_site(experiment))._replace(data_version=data_version)
+        handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
+
+    outcome = train_config(config, folder, resume=resume, log=log)
+    # The first process writes last, and the others may read `outcome.model` next.
+    barriers.wait_for_all("end", outcome.step, folder=folder)
+    if not outcome.finished:
+        call = "the same call"
+        if workdir is None or resume != "auto":
+            call = f"jd.train(experiment, {str(folder)!r})"
+        message = f"stopped after step {outcome.step} of {experiment.steps}: {call} resumes the run"
+        log(message)
+        if not verbose:
+            warn_in_first_process(f"{folder} was {message}")
+    return outcome
+
+
+def _discard(message: str) -> None:
+    """The log of every process but the first."""
+
+
+def _name_new_folder() -> Path:
+    name = f"{time.strftime('%Y-%m-%d_%H-%M-%S')}_{secrets.token_hex(3)}"
+    return Path("runs", coordinator.broadcast_json("new folder", name))

@@ -20,7 +20,7 @@ from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.run.early_stopping import stop_at
-from jaxdist.run.entry.train import train
+from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.record.compiled_programs import sharing_programs
 from jaxdist.run.reports.run_options import SEED, is_option_name
 from jaxdist.run.reports.seeds import remove_seed
@@ -233,7 +233,7 @@ def _train_incomplete(
     for place in sorted(left):
         log(f"run {place + 1} of {len(runs)}: {runs[place].name}")
         try:
-            if not train(configs[place], folder / runs[place].name, log=log).finished:
+            if not train_config(configs[place], folder / runs[place].name, log=log).finished:
                 return False
         except NotFinite as error:
             log(f"{runs[place].name} ended: {error}")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 import jaxdist as jd
 from jaxdist.run.checks.task import check_start
 from jaxdist.run.config import config_file
-from jaxdist.run.entry.train import train
+from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.identity import comparison
 from jaxdist.run.identity.decision import ACCEPT, ANSWERS, REJECT, WARN, Situation, decide
@@ -101,7 +101,7 @@ HARMFUL_FLAGS = ["--rate 0.2", "--rows 8", "--unseen 2", "--nested.shift 0.25"]
 def test_each_option_is_judged_alike_in_any_company(tmp_path):
     file = tmp_path / "study.py"
     file.write_text(CONFIG)
-    train(config_file.read(str(file)), tmp_path / "run")
+    train_config(config_file.read(str(file)), tmp_path / "run")
 
     def compare(flags):
         config = config_file.read(str(file), " ".join(flags).split())

@@ -23,7 +23,7 @@ from jaxdist.cli import verify as verify_command
 from jaxdist.cli.main import main
 from jaxdist.dp_sgd.ledger import Entry, Ledger
 from jaxdist.run.config import config_file
-from jaxdist.run.entry.train import train
+from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.identity import changed_settings
 from jaxdist.run.privacy import own_limits
 from jaxdist.sites import consortium
@@ -81,7 +81,7 @@ def begin_training():
 
 def train_without_file(site, flags=""):
     config = config_file.read(TABLE, f"{WITHOUT_FILE} --site {site} {flags}".split())
-    return partial(train, config, Path(f"run{site}"))
+    return partial(train_config, config, Path(f"run{site}"))
 
 
 @pytest.mark.usefixtures("_hospitals")
@@ -138,7 +138,7 @@ def test_a_site_with_another_file_writes_nothing(old, new, message):
     begin_training()
     files = set(Path("shared").rglob("*"))
     with pytest.raises(jd.Refused, match=message):
-        train(read(old=old, new=new), Path("run"))
+        train_config(read(old=old, new=new), Path("run"))
     assert set(Path("shared").rglob("*")) == files
     assert not Path("run/experiment.json").exists()
 
@@ -177,16 +177,16 @@ def test_neither_a_loop_nor_a_plain_file_of_members_escapes_the_limit():
 @pytest.mark.usefixtures("_hospitals")
 def test_a_stricter_site_does_not_resume_with_the_epsilon_of_the_file():
     with pytest.raises(jd.Refused, match="min_sites=2"):
-        train(read("--signing-key-file south --epsilon 1 --deadline-seconds 0"), Path("run"))
+        train_config(read("--signing-key-file south --epsilon 1 --deadline-seconds 0"), Path("run"))
     with pytest.raises(jd.Refused, match="write epsilon=1 again"):
-        train(read("--signing-key-file south --deadline-seconds 0"), Path("run"))
+        train_config(read("--signing-key-file south --deadline-seconds 0"), Path("run"))
     with pytest.raises(jd.Refused, match="epsilon=3 and total_epsilon=3"):
-        train(read("--signing-key-file south --deadline-seconds 0"), Path("other"))
+        train_config(read("--signing-key-file south --deadline-seconds 0"), Path("other"))
 
     advised = read("--signing-key-file south --epsilon 3 --total-epsilon 3")
     results = joint_jobs.together(
-        partial(train, advised, Path("run")),
-        partial(train, read("--signing-key-file north"), Path("partner")),
+        partial(train_config, advised, Path("run")),
+        partial(train_config, read("--signing-key-file north"), Path("partner")),
     )
     assert all(result.finished for result in results)
 

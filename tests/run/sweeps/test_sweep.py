@@ -26,7 +26,7 @@ def trained(monkeypatch):
             raise NotFinite("step 3: worker 0 has a loss that is not finite")
         return Outcome(2, finished=config.keywords["seed"] < 2, last={})
 
-    monkeypatch.setattr(sweep, "train", train)
+    monkeypatch.setattr(sweep, "train_config", train)
     return folders
 
 

@@ -15,7 +15,7 @@ import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.processes.context import RunContext
 from jaxdist.run.config import config_file
-from jaxdist.run.entry import train as loop
+from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.run.sites import input_encoding
 from jaxdist.sites.folder import presence, summaries
@@ -182,7 +182,7 @@ def test_the_config_of_tables_trains_one_model_that_is_evaluated_without_the_fol
         words = f"--file {file} --site {job} {options}"
         words += f" --folder {tmp_path / 'joint'} --key-file {tmp_path / 'key'}"
         config = config_file.read(str(path), words.split())
-        return lambda: loop.train(config, tmp_path / str(job), log=print)
+        return lambda: train_config(config, tmp_path / str(job), log=print)
 
     assert main(["key", str(tmp_path / "key")]) == 0
     joint_jobs.together(trained(0), trained(1))
