@@ -14,7 +14,7 @@ from jaxdist.run.identity import changed_computation, changed_data, fingerprint,
 from jaxdist.run.identity.batch_digests import replay_batches
 from jaxdist.run.identity.changed_options import Causes, read_variants
 from jaxdist.run.identity.changed_settings import Settings, compare_settings
-from jaxdist.run.identity.decision import REJECT, VERIFY, Situation, decide
+from jaxdist.run.identity.decision import REJECT, Situation, decide
 from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, Fingerprint
 from jaxdist.run.record import config_diff, provenance, run_folder
@@ -97,13 +97,19 @@ def read_start(
         return start
 
 
-def compare_with_run(start: Start, checked: Checked, is_finished: Callable[[], bool]) -> Comparison:
+def compare_with_run(
+    start: Start,
+    checked: Checked,
+    is_finished: Callable[[], bool],
+    source_differences: Sequence[Difference] = (),
+) -> Comparison:
     """Lists all differences, and rejects the start if they require it. All processes call this.
 
     Args:
       start: the result of `read_start`.
       checked: the traces of the experiment.
       is_finished: returns whether the run would take no further step with this experiment.
+      source_differences: the result of `compare_source`.
     """
     config = start.config
     settings = start.settings
@@ -135,11 +141,12 @@ def compare_with_run(start: Start, checked: Checked, is_finished: Callable[[], b
         differences = [causes.attribute_field(field) for field in fields]
         differences += _explain_parts(start, parts, causes, old=old, new=as_recorded)
         differences = [*causes.classify_options(differences), *differences]
+        if start.situation is Situation.SWEPT:
+            differences = [_classify_for_sweep(difference) for difference in differences]
         differences += _list_remarks(start, differences, situation, old=old, new=new)
+        differences += source_differences
 
-        answer = decide(differences, situation).answer
-        # A sweep does not restore a finished run, so it cannot evaluate it again.
-        if answer is REJECT or (answer is VERIFY and start.situation is Situation.SWEPT):
+        if decide(differences, situation).answer is REJECT:
             raise make_refusal(start, differences, situation)
 
     hyperparameters = {}
@@ -160,6 +167,13 @@ def make_refusal(
         edits=start.settings.edits,
         is_swept=start.situation is Situation.SWEPT,
     )
+
+
+def _classify_for_sweep(difference: Difference) -> Difference:
+    """A sweep does not restore a finished run, so it cannot verify that other batches give its metrics."""
+    if difference.kind is Kind.EVALUATION_BATCHES:
+        return difference._replace(kind=Kind.EVALUATION)
+    return difference
 
 
 def _has_nothing_to_lose(config: Config, stored: StoredRun) -> bool:

@@ -36,6 +36,7 @@ ANSWERS = {
     Kind.LENGTH:             (ACCEPT, ACCEPT,     ACCEPT, ACCEPT,      ACCEPT),
     Kind.UNCOMPARED:         (ACCEPT, ACCEPT,     ACCEPT, WARN,        WARN),
     Kind.LOSS_METRICS:       (WARN,   WARN,       WARN,   WARN,        WARN),
+    Kind.SOURCE:             (WARN,   WARN,       WARN,   REJECT,      REJECT),
     Kind.SCHEDULE:           (WARN,   WARN,       WARN,   REJECT,      REJECT),
     Kind.EVALUATION_BATCHES: (WARN,   WARN,       REJECT, WARN,        VERIFY),
     Kind.EVALUATION:         (WARN,   WARN,       REJECT, WARN,        REJECT),

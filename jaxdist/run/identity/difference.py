@@ -12,6 +12,7 @@ class Kind(enum.Enum):
     LENGTH = enum.auto()
     UNCOMPARED = enum.auto()  # Something that the comparison has not covered.
     LOSS_METRICS = enum.auto()  # What the loss reports beside its value.
+    SOURCE = enum.auto()  # An `--init-from` that comes too late to have an effect.
     SCHEDULE = enum.auto()  # Whatever has changed along with the length.
     EVALUATION_BATCHES = enum.auto()  # Evaluations that have another batch size.
     EVALUATION = enum.auto()
@@ -60,7 +61,7 @@ class Difference(NamedTuple):
     @property
     def changes_result(self) -> bool:
         """Whether the model or its evaluations are known to be affected."""
-        is_remark = self.kind in (Kind.UNCOMPARED, Kind.LOSS_METRICS)
+        is_remark = self.kind in (Kind.UNCOMPARED, Kind.LOSS_METRICS, Kind.SOURCE)
         return self.is_certain and not self.is_harmless and not is_remark
 
     @property

@@ -13,6 +13,8 @@ from jaxdist.utils.policies import policy_of
 
 # After a change of one of these, the checkpoint is unlikely to have the arrays of the new state.
 OF_ARRAYS = {"parameters", "algorithm", "workers", "initial_state"}
+# The warnings of these kinds say nothing about the result, so the run does not store them.
+OF_THIS_START = (Kind.UNCOMPARED, Kind.SOURCE)
 
 
 def describe(differences: Iterable[Difference]) -> str:
@@ -37,7 +39,7 @@ def describe_result(differences: Sequence[Difference]) -> str:
 
 def list_doubts(differences: Sequence[Difference]) -> list[str]:
     """The warnings of what may have changed, with a single one for all parts of the fingerprint."""
-    doubts = [x for x in differences if not x.is_certain and x.kind is not Kind.UNCOMPARED]
+    doubts = [x for x in differences if not x.is_certain and x.kind not in OF_THIS_START]
     parts = [x for x in doubts if policy_of("fingerprint", x.name).label]
     messages = [x.description for x in doubts if x not in parts]
     if parts:
@@ -73,6 +75,10 @@ def make_refusal(
 ) -> Refused:
     """The error for a rejected start, with the ways out that are open to this run."""
     changes = [x for x in differences if x.changes_result]
+    sources = [x for x in differences if x.kind is Kind.SOURCE]
+    if decide(sources, situation).answer is REJECT:
+        return Refused(describe(sources))
+
     changed = describe_result(differences)
     if edits and not any(x.name == "source" for x in changes):
         changed += f"; {edits[0]}"

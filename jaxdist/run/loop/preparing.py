@@ -33,6 +33,11 @@ from jaxdist.run.experiment import get_best_metric, trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import handshake, messages
 from jaxdist.run.identity.batch_digests import BatchDigests
+from jaxdist.run.identity.changed_source import (
+    SOURCE_CHECKPOINT,
+    compare_source,
+    identify_checkpoint,
+)
 from jaxdist.run.identity.comparison import (
     Comparison,
     Start,
@@ -134,6 +139,14 @@ def prepare(
     if init_from.folder and experiment.joint and experiment.joint.continue_at:
         raise Refused("--init-from and continue_at both say where to start: leave out --init-from")
 
+    has_begun = start.has_begun
+    source_checkpoint = None
+    source_differences = []
+    if init_from.folder and coordinator.is_first():
+        source_checkpoint = identify_checkpoint(init_from.folder, init_from.step)
+        if has_begun:
+            source_differences = compare_source(start.stored, init_from.folder, source_checkpoint)
+
     inherited_state = None
     origin = ""
     if earlier_run is not None:
@@ -146,14 +159,14 @@ def prepare(
                 config, trainer, source, context, named=init_from.config, step=init_from.step
             )
 
-    has_begun = start.has_begun
     is_restart = has_begun and not compiled and start.is_unchanged_restart
     # Only process 0 has the record.
     is_restart, is_new = coordinator.broadcast_json("restart", [is_restart, not has_begun])
     checked = check_start(
         task, trainer, seed=experiment.seed, needs_values=not is_restart, is_new=is_new
     )
-    comparison = compare_with_run(start, checked, partial(is_run_finished, experiment, folder))
+    is_finished = partial(is_run_finished, experiment, folder)
+    comparison = compare_with_run(start, checked, is_finished, source_differences)
 
     check_first_data(task.evaluations)
     overlapping = set()
@@ -193,8 +206,6 @@ def prepare(
     if answer is VERIFY and not _gives_recorded_metrics(run):
         raise make_refusal(start, comparison.differences, comparison.situation)
 
-    _check_source_is_used(run, start, init_from)
-
     # Warnings precede all writing, because a filter may turn them into errors.
     warn_of_settings(run)
     _warn_of_changes(run, comparison)
@@ -208,8 +219,8 @@ def prepare(
         start, comparison, step=run.first_step, is_complete=run.is_complete
     )
     renewed_fields |= renew_unused_steps(experiment, record)
-    if source and init_from.step is not None:
-        renewed_fields[warm_start.INIT_STEP] = init_from.step
+    if source and source_checkpoint:
+        renewed_fields[SOURCE_CHECKPOINT] = source_checkpoint
     _write_folder(run, context, source, record, renewed_fields)
     if coordinator.is_first():
         skips = any(hook.skips_steps for hook in hooks)
@@ -225,20 +236,6 @@ def prepare(
     return run
 
 
-def _check_source_is_used(run: PreparedRun, start: Start, init_from: InitFrom) -> None:
-    """Rejects a complete run that has started from another model, and warns of one that continues."""
-    if run.origin != "checkpoint":
-        return
-    with barriers.refusing_together("source"):
-        message = coordinator.is_first() and warm_start.describe_unused_source(
-            start.stored, init_from
-        )
-        if message and run.is_complete:
-            raise Refused(message)
-    if message:
-        warn_in_first_process(message)
-
-
 def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
     """Warns if the experiment is not, or may not be, the one with which the run began."""
     if UNTRACED in comparison.fingerprint:
@@ -252,10 +249,9 @@ def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
         warn_in_first_process(doubt)
 
     noted = [x for x in differences if judge(x, comparison.situation) is WARN]
-    # These concern only this start, so they are not stored with the warnings of the run.
     with result_warnings.report_to(lambda message: None):
         for difference in noted:
-            if difference.kind is Kind.UNCOMPARED:
+            if difference.kind in messages.OF_THIS_START:
                 warn_in_first_process(difference.description)
 
     if run.first_step and any(difference.changes_result for difference in noted):

@@ -73,7 +73,7 @@ class TrainingLoop:
                 Profiler(self.context.folder, self.run.experiment.profile)
             )
             first_step = self.step
-            batches = self.batches_from(first_step)
+            batches = iter(()) if tracker.is_over() else self.batches_from(first_step)
             previous_metrics = None
             while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
                 profiler.before_step(self.step, self.state)

@@ -1,7 +1,8 @@
 """Starts a run from the checkpoint of another: with other workers, more steps, or another algorithm."""
 
+import contextlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -16,12 +17,11 @@ from jaxdist.adapter.split_model import SplitModel, entries_of
 from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
-from jaxdist.checkpoint.reading import Restored
-from jaxdist.errors import Refused
+from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.trainer import Trainer
-from jaxdist.processes import coordinator
+from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.config.config_file import Config, read_recorded
@@ -41,7 +41,6 @@ from jaxdist.worker import AXIS
 
 # The config options that may differ if the new run is to continue at the step of the old one.
 MEMBERSHIP = {"workers", "steps"}
-INIT_STEP = "init_from_step"  # The field of a record.
 ONLY_PARAMETERS = "copied the parameters only, starting at step 0"
 
 
@@ -97,31 +96,6 @@ def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | No
     return init_from
 
 
-def describe_unused_source(stored: StoredRun, init_from: InitFrom) -> str:
-    """Says that a run has started from something else than `--init-from` names now; empty if it has not."""
-    if init_from.folder is None:
-        return ""
-    origin = "from scratch"
-    if stored.init_from:
-        recorded = paths.folder(stored.init_from)
-        step = stored.record.get(INIT_STEP)
-        if paths.exists(recorded):
-            is_same = recorded.resolve() == init_from.folder.resolve()
-        else:  # Both runs may have moved.
-            is_same = recorded.name == init_from.folder.name
-        if is_same and step == init_from.step:
-            return ""
-        origin = (
-            f"from the last step of {recorded}"
-            if step is None
-            else f"from step {step} of {recorded}"
-        )
-    return (
-        f"this --init-from has no effect, because the run in {stored.folder} has started {origin}: choose "
-        "another folder, write --resume overwrite, or leave --init-from out"
-    )
-
-
 def inherit_state(
     config: Config,
     trainer: Trainer,
@@ -156,25 +130,26 @@ def inherit_state(
             f"--init-from-step best would start from step {best.step}, the best of {folder}"
         )
     step = resolve_step(folder, step)
+    has_fallback = not named and paths.exists(folder / MODEL)
     try:
-        other = _read_other(config, stored, named, context.log)
-        old_options = get_own_options(other)
-        new_options = get_own_options(config)
-        differs = {x for x in old_options | new_options if old_options.get(x) != new_options.get(x)}
-        is_same = config_diff.same_source(other.source, config.source) and differs <= MEMBERSHIP
-        is_alike = is_same and "workers" not in differs
-        old, restored = _restore_other(
-            config if is_alike else other, trainer, folder, context, step=step, is_alike=is_alike
-        )
-    except Exception:  # The old config may be edited or gone, and so may its modules and its data.
-        if named or not paths.exists(folder / MODEL):
+        with barriers.refusing_together("other config"), _catch_config_errors(has_fallback):
+            other = _read_other(config, stored, named, context.log)
+            differs = _list_changed_options(other, config)
+            is_same = config_diff.same_source(other.source, config.source) and differs <= MEMBERSHIP
+            is_alike = is_same and "workers" not in differs
+            old, like = _describe_other_state(
+                config if is_alike else other, trainer, is_alike=is_alike
+            )
+        restored = role_migration.read(folder, old, like, step=step, heartbeat=context.heartbeat)
+        if restored is None:
+            raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
+    except Refused as error:
+        if not has_fallback:
             raise
-        model = stored_model(folder, step, None)
-        arrays = dict(zip(map(name_of, model.names), model.data, strict=True))
-        # A stored model has no types of variables, so its random streams are known by their names.
-        streams = {name for name in arrays if "rngs" in name}
-        state = _init_from_arrays(config, trainer, arrays, streams, ties=model.ties)
-        return state, f"from step {model.step} of {folder}: {ONLY_PARAMETERS}"
+        state, origin = _init_from_stored_model(config, trainer, folder, step)
+        if stored.source:
+            context.log(f"--init-from reads only the stored model of {folder} ({error})")
+        return state, origin
 
     where = f"from step {restored.step} of {folder}, {other.experiment.workers} workers"
     where = "; ".join([*restored.refused, where])
@@ -210,28 +185,46 @@ def inherit_state(
     return state, f"{where}, {config.experiment.workers} from now on: {summary}"
 
 
-def _restore_other(
-    other: Config,
-    trainer: Trainer,
-    folder: Path,
-    context: RunContext,
-    *,
-    step: int | None,
-    is_alike: bool,
-) -> tuple[Trainer, Restored]:
-    """Restores the state of the other run, of which each device reads its share."""
+@contextlib.contextmanager
+def _catch_config_errors(has_fallback: bool) -> Iterator[None]:
+    """The old config may be edited or gone, and so may its modules and its data."""
+    try:
+        yield
+    except Exception as error:
+        if not has_fallback or isinstance(error, Refused | NoRoom | MemoryError):
+            raise
+        raise Refused(f"its config fails with {error!r:.200}") from error
+
+
+def _list_changed_options(old: Config, new: Config) -> set[str]:
+    old_options = get_own_options(old)
+    new_options = get_own_options(new)
+    return {x for x in old_options | new_options if old_options.get(x) != new_options.get(x)}
+
+
+def _describe_other_state(
+    other: Config, trainer: Trainer, *, is_alike: bool
+) -> tuple[Trainer, State]:
+    """The trainer of the other run, and the shardings by which each device reads its share of the state."""
     experiment = other.experiment
     if is_alike:
-        like = trainer.abstract_state(initializer(experiment))
-    else:
-        axes = experiment.execution.model_axes
-        mesh = make_mesh_for(experiment.workers, trainer.mesh, model_axes=axes)
-        trainer = trainer_of(experiment, mesh=mesh)
-        like = split_further(trainer.abstract_state(initializer(experiment)), mesh)
-    restored = role_migration.read(folder, trainer, like, step=step, heartbeat=context.heartbeat)
-    if restored is None:
-        raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
-    return trainer, restored
+        return trainer, trainer.abstract_state(initializer(experiment))
+
+    axes = experiment.execution.model_axes
+    mesh = make_mesh_for(experiment.workers, trainer.mesh, model_axes=axes)
+    trainer = trainer_of(experiment, mesh=mesh)
+    return trainer, split_further(trainer.abstract_state(initializer(experiment)), mesh)
+
+
+def _init_from_stored_model(
+    config: Config, trainer: Trainer, folder: Path, step: int | None
+) -> tuple[State, str]:
+    model = stored_model(folder, step, None)
+    arrays = dict(zip(map(name_of, model.names), model.data, strict=True))
+    # A stored model has no types of variables, so its random streams are known by their names.
+    streams = {name for name in arrays if "rngs" in name}
+    state = _init_from_arrays(config, trainer, arrays, streams, ties=model.ties)
+    return state, f"from step {model.step} of {folder}: {ONLY_PARAMETERS}"
 
 
 def _warn_of_lost_state(config: Config, stored: StoredRun, options: set[str]) -> None:

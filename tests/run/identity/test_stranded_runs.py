@@ -183,3 +183,51 @@ def test_an_unseeded_loader_continues_and_says_so_once(name, is_same_object):
     assert outcome.history["step"].tolist() == [*range(1, 9)]
     assert len(warnings) == 1
     assert re.search("fresh|no seed", warnings[0])
+
+
+@pytest.mark.parametrize("name", ["epochs", "own stream"])
+def test_a_finished_run_says_only_that_unseeded_data_cannot_be_compared(name):
+    for expected in (0, 1):
+        with collect_warnings() as warnings:
+            jd.train(make_experiment(task=make_task()._replace(stream=UNSEEDED[name]())), "run")
+        assert len(warnings) == expected
+    assert "cannot be compared" in warnings[0]
+
+
+def test_a_source_is_known_by_its_checkpoint_and_not_by_its_name(capsys):
+    assert train("--workdir base") == 0
+    assert train("--init-from base") == 0
+    Path("base").rename("renamed")
+    assert train("--init-from renamed") == 0
+    assert train("--init-from base") == 0
+
+    assert train("--workdir base --rate 0.5") == 0
+    assert train("--init-from base") == 2
+    assert "trained again" in capsys.readouterr().err
+    with pytest.warns(jd.ResultWarning, match="has no effect"):
+        assert train("--init-from base --steps 6") == 0
+    assert jd.load_model("my run").params == 10
+    assert train("--init-from base --resume overwrite") == 0
+    assert jd.load_model("my run").params == 6
+
+
+def test_a_failed_restore_does_not_cost_a_new_run_the_state_of_its_source(monkeypatch):
+    def fail(*args, **kwargs):
+        raise RuntimeError("the connection was reset")
+
+    assert train("--workdir base") == 0
+    with monkeypatch.context() as patch:
+        patch.setattr("jaxdist.run.restore.role_migration.read", fail)
+        assert train("--init-from base --steps 6") == 1
+    assert train("--init-from base --steps 6") == 0
+    assert jd.load_model("my run").params == 6
+
+
+def test_a_new_run_says_why_it_reads_only_the_stored_model(capsys):
+    Path("data.txt").touch()
+    Path("old.py").write_text(f"{CONFIG}\nimport os; os.stat('data.txt')")
+    assert main.main(["train", "old.py", "--workdir", "base"]) == 0
+    Path("data.txt").unlink()
+    assert train("--init-from base") == 0
+    assert re.search("only the stored model.*(FileNotFound|data.txt)", capsys.readouterr().out)
+    assert jd.load_model("my run").params == 8

@@ -1,0 +1,63 @@
+"""Compares the checkpoint that `--init-from` names with the one from which a run has started."""
+
+import hashlib
+from pathlib import Path
+from typing import Any, Literal
+
+from jaxdist.errors import Refused
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.identity.difference import Difference, Kind
+from jaxdist.run.state.best_checkpoint import resolve_step
+from jaxdist.storage import manifest, paths
+from jaxdist.storage.run_files import CHECKPOINTS
+
+SOURCE_CHECKPOINT = "init_from_checkpoint"  # The field of a record.
+
+
+def identify_checkpoint(folder: Path, step: int | Literal["best"] | None) -> dict[str, Any] | None:
+    """The step and a digest of a checkpoint, which a move or a copy keeps; None if it does not exist."""
+    try:
+        number = resolve_step(folder, step)
+        if number is None:
+            number = StoredRun.observe(folder).saved_step
+        checksums = paths.read(folder / CHECKPOINTS / str(number) / manifest.MANIFEST)
+    except (Refused, FileNotFoundError, NotADirectoryError):
+        return None
+    return {"step": number, "digest": hashlib.sha256(checksums).hexdigest()[:16]}
+
+
+def compare_source(
+    stored: StoredRun, folder: Path, checkpoint: dict[str, Any] | None
+) -> list[Difference]:
+    """One difference if a run has not started from this checkpoint of that folder, and otherwise none."""
+    recorded = stored.record.get(SOURCE_CHECKPOINT)
+    if not stored.init_from:
+        origin = "from scratch"
+    elif recorded and checkpoint:
+        if recorded == checkpoint:
+            return []
+        origin = f"from step {recorded['step']} of {stored.init_from}"
+        if _is_same_folder(stored.init_from, folder) and recorded["step"] == checkpoint["step"]:
+            origin += ", which has been trained again since"
+    elif _is_same_folder(stored.init_from, folder):
+        # The source may have been removed, and release 0.5.0 recorded only its folder.
+        return []
+    else:
+        origin = f"from {stored.init_from}"
+
+    description = (
+        f"this --init-from has no effect, because the run in {stored.folder} has started {origin}: choose "
+        "another folder, write --resume overwrite, or leave --init-from out"
+    )
+    # Without a digest, a renamed source looks like another one.
+    may_be_renamed = False
+    if stored.init_from and not recorded:
+        may_be_renamed = not paths.exists(paths.folder(stored.init_from))
+    return [Difference("init_from", Kind.SOURCE, description, is_certain=not may_be_renamed)]
+
+
+def _is_same_folder(recorded_name: str, folder: Path) -> bool:
+    recorded = paths.folder(recorded_name)
+    if paths.exists(recorded):
+        return recorded.resolve() == folder.resolve()
+    return recorded.name == folder.name  # Both runs may have moved.
