@@ -26,6 +26,10 @@ def measure(w, x):
     return {"loss": (w["w"] - x) ** 2, "score": 2 - (w["w"] - x) ** 2}
 
 
+def measure_loss(w, x):
+    return {"loss": measure(w, x)["loss"]}
+
+
 def make_experiment(rate=0.05, seed=0, **fields):
     better = {"loss": "lower", "score": "higher"}
     test = jd.tasks.evaluation.mean(measure, np.full(2, 2, np.float32), better=better)
@@ -61,7 +65,7 @@ def test_every_reader_offers_the_best_step_with_its_test_metrics(fields, tmp_pat
     printed = capsys.readouterr()
     assert "has not improved for 2 evaluations\nbest step 6 by valid/" in printed.out
     assert "weight 0.1000, valid/" in printed.err
-    assert "consensus" not in printed.err
+    assert "consensus" not in printed.out + printed.err
 
     file = tmp_path / "best.safetensors"
     assert main.main(["export", str(outcome.folder), "--step", "best", "--to", str(file)]) == 0
@@ -70,7 +74,6 @@ def test_every_reader_offers_the_best_step_with_its_test_metrics(fields, tmp_pat
     printed = capsys.readouterr().out
     assert f"{(2 - weight) ** 2:.4f}" in printed
     assert "worst" not in printed
-    assert "consensus" not in printed
 
 
 def test_a_sweep_ranks_by_the_best_validation_metric_and_not_by_the_test(tmp_path):
@@ -140,6 +143,8 @@ def test_a_plateau_lowers_the_rate_of_all_workers_as_a_plain_loop_does(name, tmp
     assert outcome.model["w"] == pytest.approx(weight, rel=1e-5)
     if name not in ("diloco", "federated"):
         np.testing.assert_allclose(outcome.history["learning_rate"], rates, rtol=1e-6)
+    # Workers that exchanged nothing would have the same mean.
+    assert outcome.last["consensus_distance"] < 1e-6
     assert caplog.text.count("Compiling jit(step") == 1
 
 
@@ -213,7 +218,7 @@ def test_a_metric_that_is_named_too_late_gets_a_warning(tmp_path):
 def test_a_resumed_run_loses_no_checkpoint_that_it_has_kept_on_purpose(change, best_step, tmp_path):
     first = make_experiment(steps=12, save_every=2, keep=BEST._replace(every=8))
     jd.train(first, tmp_path)
-    valid = jd.tasks.evaluation.mean(measure, np.full(2, 0.25, np.float32), better="lower")
+    valid = jd.tasks.evaluation.mean(measure_loss, np.full(2, 0.25, np.float32), better="lower")
     fields = {
         "no flags": {"keep": jd.checkpoint.Keep()},
         "other data": {"task": first.task._replace(evaluations={"valid": valid})},
@@ -223,6 +228,7 @@ def test_a_resumed_run_loses_no_checkpoint_that_it_has_kept_on_purpose(change, b
     assert {6, 8} < set(jd.checkpoint.steps(tmp_path / "checkpoints"))
     assert outcome.best.step == best_step == jd.load_results(outcome)["best_step"][0]
     if change == "other data":
+        assert not {"valid/score", "test/loss"} & outcome.best.metrics.keys()
         assert outcome.best.metrics["valid/loss"] == pytest.approx((0.75 - 0.9**6) ** 2, rel=1e-5)
 
 

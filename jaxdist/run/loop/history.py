@@ -54,8 +54,9 @@ def read_evaluations(experiment: Experiment, folder: Path, step: int) -> History
 
 def _drop_outdated_scores(history: History, folder: Path, metric: str) -> History:
     """If other evaluations give the earlier best model another score, early stopping begins from that."""
-    changed_at = evaluations_changed_at(folder)
-    late_evaluations = StoredRun.read(folder).record.get(LATE_EVALUATION, {})
+    stored = StoredRun.read(folder)
+    changed_at = evaluations_changed_at(stored)
+    late_evaluations = stored.record.get(LATE_EVALUATION, {})
     renewed = []
     is_outdated = False
     for record in history:

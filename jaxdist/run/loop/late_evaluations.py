@@ -31,10 +31,13 @@ def evaluate_best_step(run: PreparedRun, context: RunContext, state: State, step
         return
 
     barriers.wait_for_all("evaluate", step, folder=context.folder)
-    best = read_best(StoredRun.read(context.folder)) if coordinator.is_first() else None
+    stored = StoredRun.read(context.folder) if coordinator.is_first() else None
+    best = read_best(stored) if stored else None
     missing = []
-    if best is not None:
+    if stored is not None and best is not None:
         evaluated = {name.partition("/")[0] for name in best.metrics}
+        if best.step in _list_outdated_winners(stored, best.metric):
+            evaluated = set()
         missing = [name for name in experiment.task.evaluations if name not in evaluated]
     best_step, missing = coordinator.broadcast_json("best step", [best and best.step, missing])
     if missing:
@@ -50,11 +53,7 @@ def evaluate_earlier_winners(run: PreparedRun, context: RunContext) -> None:
 
     steps = []
     if coordinator.is_first():
-        stored = StoredRun.read(context.folder)
-        winners = list_earlier_winners(stored, read_extras(context.folder), metric)
-        winners -= set(map(int, stored.record.get(LATE_EVALUATION, {})))
-        changed_at = evaluations_changed_at(context.folder)
-        steps = sorted(step for step in winners if step <= changed_at)
+        steps = _list_outdated_winners(StoredRun.read(context.folder), metric)
     for step in coordinator.broadcast_json("earlier winners", steps):
         context.watch.enter("evaluate", run.first_step)
         context.log(
@@ -63,6 +62,15 @@ def evaluate_earlier_winners(run: PreparedRun, context: RunContext) -> None:
         _evaluate_checkpoint(run, context, run.state, step, list(experiment.task.evaluations))
     if steps:
         run.history[:] = read_evaluations(experiment, context.folder, run.first_step)
+
+
+def _list_outdated_winners(stored: StoredRun, metric: str) -> list[int]:
+    changed_at = evaluations_changed_at(stored)
+    if not changed_at:
+        return []
+    winners = list_earlier_winners(stored, read_extras(stored.folder), metric)
+    winners -= set(map(int, stored.record.get(LATE_EVALUATION, {})))
+    return sorted(step for step in winners if step <= changed_at)
 
 
 def _evaluate_checkpoint(

@@ -31,7 +31,7 @@ from jaxdist.run.loop.unused_steps import checksum_model, describe_pending_gradi
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state
-from jaxdist.run.state.best_checkpoint import best_step, read_best
+from jaxdist.run.state.best_checkpoint import apply_late_evaluation, best_step
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.type_aliases import ModelT
@@ -123,11 +123,14 @@ class Outcome(NamedTuple, Generic[ModelT]):
         """The outcome at the step that `Keep(best=...)` has chosen, with its `metrics` and `model`."""
         folder = self._check_folder("best model")
         step = best_step(folder)
-        best = read_best(StoredRun.read(folder))
+        stored = StoredRun.read(folder)
         records = stream_metrics(folder, wanted=may_be_evaluated)
         record = next((x for x in records if x["step"] == step), {"step": step})
+        record |= stored.read_extra(step).get(saved_state.EVALUATION, {})
         module = self.module and replace(self.module, manifest=_read_manifest(folder, step))
-        return self._replace(step=step, last=record | (best.metrics if best else {}), module=module)
+        return self._replace(
+            step=step, last=apply_late_evaluation(stored, step, record), module=module
+        )
 
     @property
     def metrics(self) -> dict[str, Any]:

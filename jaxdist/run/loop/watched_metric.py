@@ -62,7 +62,7 @@ class WatchedMetric:
         stored = StoredRun.read(context.folder)
         scores = find_current_scores(stored, read_extras(context.folder), self._name or "")
         best_cost = min((self._sign * score for score in scores.values()), default=math.inf)
-        return [best_cost, evaluations_changed_at(context.folder)]
+        return [best_cost, evaluations_changed_at(stored)]
 
     def update(self, step: int, metrics: Mapping[str, float]) -> bool:
         """Takes the evaluations of a step, and returns whether none so far was better."""

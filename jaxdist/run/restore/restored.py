@@ -12,7 +12,7 @@ from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, initializer
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state import saved_state
-from jaxdist.run.state.best_checkpoint import LATE_EVALUATION
+from jaxdist.run.state.best_checkpoint import apply_late_evaluation
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.type_aliases import Log
 
@@ -69,7 +69,7 @@ def recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]
         return {}
     lines = stream_metrics(folder, wanted=may_be_evaluated)
     if step is not None:
-        late_metrics = stored.record.get(LATE_EVALUATION, {}).get(str(step), {})
-        return next((line | late_metrics for line in lines if line["step"] == step), {})
+        record = next((line for line in lines if line["step"] == step), {})
+        return record and apply_late_evaluation(stored, step, record)
     saved = step_folders.latest(folder / saved_state.CHECKPOINTS) or 0
     return max((x for x in lines if x["step"] <= saved), key=lambda x: x["step"], default={})

@@ -10,6 +10,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record
@@ -63,7 +64,9 @@ class SharedEvaluation:
         self._run = run
         self._experiment = run.experiment
         self._joint = joint
-        self._changed_at = evaluations_changed_at(context.folder) if coordinator.is_first() else 0
+        self._changed_at = 0
+        if coordinator.is_first():
+            self._changed_at = evaluations_changed_at(StoredRun.read(context.folder))
         self._poolings: dict[str, Pooling] = {}
         self._layouts: dict[str, dict[str, Any]] = {}  # The shapes of the sums of each evaluation.
         self._warnings: set[str] = set()

@@ -33,8 +33,19 @@ def read_best(stored: StoredRun) -> Best | None:
         step = best_step(stored.folder)
     except Refused:
         return None
+    metrics = stored.read_extra(step).get(EVALUATION, {})
+    return Best(step, ranking[0], apply_late_evaluation(stored, step, metrics))
+
+
+def apply_late_evaluation(
+    stored: StoredRun, step: int, metrics: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Adds later evaluations of a checkpoint to its metrics. They replace those of changed evaluations."""
     late_metrics = stored.record.get(LATE_EVALUATION, {}).get(str(step), {})
-    return Best(step, ranking[0], stored.read_extra(step).get(EVALUATION, {}) | late_metrics)
+    if late_metrics and step <= evaluations_changed_at(stored):
+        outdated = stored.read_extra(step).get(EVALUATION, {})
+        metrics = {name: x for name, x in metrics.items() if name not in outdated}
+    return {**metrics, **late_metrics}
 
 
 def resolve_step(folder: Path, step: int | Literal["best"] | None) -> int | None:
@@ -77,9 +88,9 @@ def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
     return max(scores, key=lambda step: (scores[step] * (1 if better == "higher" else -1), step))
 
 
-def evaluations_changed_at(folder: Path) -> int:
+def evaluations_changed_at(stored: StoredRun) -> int:
     """The step after which a run last resumed with other evaluations or data for them; 0 if it never has."""
-    return max(_list_evaluation_changes(StoredRun.read(folder)), default=0)
+    return max(_list_evaluation_changes(stored), default=0)
 
 
 def read_extras(folder: Path) -> dict[int, dict[str, Any]]:
@@ -98,7 +109,7 @@ def find_current_scores(
     stored: StoredRun, extras: Mapping[int, Any], metric: str
 ) -> dict[int, float]:
     """The metric of each checkpoint that the run's present evaluations have measured."""
-    changed_at = max(_list_evaluation_changes(stored), default=0)
+    changed_at = evaluations_changed_at(stored)
     scores = {step: x for step, x in _get_scores(extras, metric).items() if step > changed_at}
     for step, metrics in stored.record.get(LATE_EVALUATION, {}).items():
         if int(step) in extras and metric in metrics:
