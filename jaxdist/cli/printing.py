@@ -53,7 +53,7 @@ def rows(line: Mapping[str, float]) -> None:
         worst = as_text(line.get(worst_of(name), line[name]))
         if worst != as_text(line[name]):
             row("  of the worst worker", worst)
-    if line.get(DISTANCE):
+    if DISTANCE in line:
         row("consensus distance", f"{line[DISTANCE]:.3e}")
     if SENT in line:
         row("bytes sent per worker", f"{line[SENT]:,.0f}")
