@@ -146,10 +146,18 @@ class StoredRun:
     def state(self) -> RunState:
         """The state that all commands and reports show."""
         # A sweep holds the locks of its ended runs until the last of their group ends.
-        has_ended = self.ending.is_complete or self.ending is RunState.DIVERGED
-        if not has_ended and self.has_writer:
+        if not self._has_ended and self.has_writer:
             return RunState.RUNNING
         return self.ending
+
+    @cached_property
+    def _has_ended(self) -> bool:
+        """Whether the run is complete or has diverged."""
+        # This spares a watcher the listing of every checkpoint's files, whose number grows with the hosts.
+        steps = manifest.saved(self.folder / CHECKPOINTS)
+        if steps and not self.ends_at(steps[-1]) and run_files.DIVERGED not in self.record:
+            return False
+        return self.ending.is_complete or self.ending is RunState.DIVERGED
 
     @cached_property
     def ending(self) -> RunState:
