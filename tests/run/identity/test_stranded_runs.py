@@ -218,7 +218,7 @@ def test_a_failed_restore_does_not_cost_a_new_run_the_state_of_its_source(monkey
     assert train("--workdir base") == 0
     with monkeypatch.context() as patch:
         patch.setattr("jaxdist.run.restore.role_migration.read", fail)
-        assert train("--init-from base --steps 6") == 1
+        assert train("--init-from base --steps 6") == 70
     assert train("--init-from base --steps 6") == 0
     assert jd.load_model("my run").params == 6
 
