@@ -30,7 +30,7 @@ from jaxdist.run.config import command_line, config_module
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.reports.comparison import Run, final_values, spread
 from jaxdist.run.sweeps import sweep
-from jaxdist.storage.metric_records import better_of, metric_names, read_metrics
+from jaxdist.storage.metric_records import get_direction, metric_names, read_metrics
 
 CONFIGS = Path(__file__).resolve().parents[2] / "configs"
 PAGE = CONFIGS / "README.md"
@@ -180,7 +180,7 @@ def result(
         raise KeyboardInterrupt
     lines = [read_metrics(place) for place in folders]
     ends = {name: of.better for name, of in configs[0].experiment.task.evaluations.items()}
-    better = {name: better_of({"better": ends}, name) for name in metric_names(lines[0])}
+    better = {name: get_direction({"better": ends}, name) for name in metric_names(lines[0])}
     sample = folders[0] / "samples" / "text.txt"
     text = sample.read_text("utf-8") if sample.exists() else ""
     return Result(name, lines, better, text, tuning.options(name))

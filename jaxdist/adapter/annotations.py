@@ -13,7 +13,7 @@ from jaxdist.adapter.leaves import Leaf, is_instance
 from jaxdist.type_aliases import PyTree
 
 
-def spec_of(leaf: Leaf) -> PartitionSpec | None:
+def read_spec(leaf: Leaf) -> PartitionSpec | None:
     """The sharding annotation of an array, with logical axis rules applied; None if it has none."""
     if _is_partitioned(leaf.box):
         spec = _read_linen_spec(leaf.box)
@@ -61,15 +61,15 @@ def _read_nnx_spec(variable: Any) -> PartitionSpec | None:
     return specs[0]
 
 
-def axes_in(spec: Any) -> set[str]:
+def collect_axes(spec: Any) -> set[str]:
     """The mesh axes that a `PartitionSpec` names."""
     return {axis for part in spec for axis in _as_tuple(part) if isinstance(axis, str)}
 
 
-def restricted(spec: Any, axes: Collection[str]) -> PartitionSpec:
+def restrict_spec(spec: Any, axes: Collection[str]) -> PartitionSpec:
     """The same `PartitionSpec`, replicated along all axes but the given ones.
 
-    >>> tuple(restricted(PartitionSpec("tp", ("data", "fsdp")), ["fsdp"]))
+    >>> tuple(restrict_spec(PartitionSpec("tp", ("data", "fsdp")), ["fsdp"]))
     (None, 'fsdp')
     """
     dimensions = []
@@ -86,7 +86,7 @@ def _as_tuple(part: Any) -> tuple[Any, ...]:
     return (*part,) if isinstance(part, tuple | list) else (part,)
 
 
-def without_foreign_constraints(model: PyTree) -> PyTree:
+def drop_foreign_constraints(model: PyTree) -> PyTree:
     """Disables the constraints of Linen boxes that name an axis which is not an automatic axis of the mesh.
 
     Such a box keeps its names, which `nn.scan` and `nn.vmap` check.
@@ -99,7 +99,7 @@ def without_foreign_constraints(model: PyTree) -> PyTree:
         if not _is_partitioned(x):
             return False
         spec = _read_linen_spec(x) if isinstance(x, nn.LogicallyPartitioned) else x.names
-        return not axes_in(spec).issubset(get_abstract_mesh().auto_axes)
+        return not collect_axes(spec).issubset(get_abstract_mesh().auto_axes)
 
     def disable_if_foreign(x: PyTree) -> PyTree:
         if is_foreign(x):
@@ -114,7 +114,7 @@ def without_foreign_constraints(model: PyTree) -> PyTree:
     return jax.tree.map(disable_if_foreign, model, is_leaf=is_leaf)
 
 
-def rules_of_this_mesh() -> contextlib.AbstractContextManager[None]:
+def restrict_axis_rules() -> contextlib.AbstractContextManager[None]:
     """A context in which Flax's logical axis rules name only axes over which a worker is spread."""
     linen = sys.modules.get("flax.linen")
     if linen is None:
@@ -125,5 +125,5 @@ def rules_of_this_mesh() -> contextlib.AbstractContextManager[None]:
 
     mesh = get_abstract_mesh()
     worker_axes = {*mesh.auto_axes, *mesh.explicit_axes}
-    worker_rules = [(name, restricted([axes], worker_axes)[0]) for name, axes in rules]
+    worker_rules = [(name, restrict_spec([axes], worker_axes)[0]) for name, axes in rules]
     return linen.logical_axis_rules(worker_rules)

@@ -60,11 +60,11 @@ def _is_equinox(x: object) -> bool:
     return is_instance(x, "equinox", "Module") or is_equinox_state(x)
 
 
-def leaves_of(tree: PyTree, is_leaf: Callable[[Any], bool] = lambda x: False) -> list[Leaf]:
+def list_leaves(tree: PyTree, is_leaf: Callable[[Any], bool] = lambda x: False) -> list[Leaf]:
     """The leaves of a pytree, in the order of `jax.tree.leaves`.
 
     >>> from flax import linen as nn
-    >>> [leaf.path for leaf in leaves_of({"layers": [nn.Partitioned(1.0, names=())], "bias": 2.0})]
+    >>> [leaf.path for leaf in list_leaves({"layers": [nn.Partitioned(1.0, names=())], "bias": 2.0})]
     [('bias',), ('layers', 0)]
     """
 
@@ -73,10 +73,10 @@ def leaves_of(tree: PyTree, is_leaf: Callable[[Any], bool] = lambda x: False) ->
             return is_leaf(node) or is_box(node) or (owner is None and _is_equinox(node))
 
         for keys, node in jax.tree.leaves_with_path(tree, is_leaf=should_stop):
-            path = (*prefix, *path_of(keys))
+            path = (*prefix, *to_path(keys))
             if is_box(node) and not is_leaf(node):
                 for inner_keys, value in jax.tree.leaves_with_path(node, is_leaf=is_leaf):
-                    yield Leaf((*path, *path_of(inner_keys[1:])), value, node, owner)
+                    yield Leaf((*path, *to_path(inner_keys[1:])), value, node, owner)
             elif owner is None and _is_equinox(node):
                 yield from walk(node, path, node)
             else:
@@ -85,7 +85,7 @@ def leaves_of(tree: PyTree, is_leaf: Callable[[Any], bool] = lambda x: False) ->
     return [*walk(tree, (), None)]
 
 
-def path_of(keys: Sequence[object]) -> Path:
+def to_path(keys: Sequence[object]) -> Path:
     """A key path of JAX as plain keys, attribute names and positions."""
     return tuple(map(_unwrap_key, keys))
 
@@ -97,18 +97,18 @@ def _unwrap_key(key: object) -> object:
     return key
 
 
-def name_of(path: Sequence[object]) -> Name:
+def to_name(path: Sequence[object]) -> Name:
     """A path as strings."""
     return tuple(map(str, path))
 
 
-def text_of(path: Sequence[object]) -> str:
+def format_path(path: Sequence[object]) -> str:
     """A path as users write it.
 
-    >>> text_of(("layers", 0, "kernel"))
+    >>> format_path(("layers", 0, "kernel"))
     'layers/0/kernel'
     """
-    return "/".join(name_of(path))
+    return "/".join(to_name(path))
 
 
 def is_static(leaf: Leaf) -> bool:

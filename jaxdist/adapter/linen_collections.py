@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import jax
 
-from jaxdist.adapter.leaves import Path, is_module, path_of
+from jaxdist.adapter.leaves import Path, is_module, to_path
 
 WEIGHTS = "params"
 STATISTICS = "batch_stats"
@@ -14,11 +14,11 @@ PERTURBATIONS = "perturbations"
 SOWN = ("intermediates", "losses")
 
 
-def without_weights(model: object) -> set[Path]:
+def find_state_collections(model: object) -> set[Path]:
     """The paths of the statistics and the sown values in each dict of a model that has the key "params".
 
     >>> variables = {"params": 1.0, "batch_stats": 2.0, "losses": {"kl": (3.0,)}, "lora": 4.0}
-    >>> sorted(without_weights(variables))
+    >>> sorted(find_state_collections(variables))
     [('batch_stats',), ('losses',)]
     """
     nodes = jax.tree.leaves_with_path(model, lambda x: is_module(x) or _is_variables(x))
@@ -28,7 +28,7 @@ def without_weights(model: object) -> set[Path]:
             continue
         for name, collection in node.items():
             if _holds_no_weights(name, collection):
-                paths.add((*path_of(keys), name))
+                paths.add((*to_path(keys), name))
     return paths
 
 

@@ -7,7 +7,7 @@ import jax
 
 from jaxdist.adapter import selectors
 from jaxdist.adapter.abstract import abstract_model
-from jaxdist.adapter.leaves import Name, leaves_of, name_of, text_of
+from jaxdist.adapter.leaves import Name, format_path, list_leaves, to_name
 from jaxdist.adapter.selectors import PARAMS, Selector
 from jaxdist.adapter.structure import Flat, flatten
 from jaxdist.errors import Refused
@@ -70,7 +70,7 @@ def select(
     else:
         matches = _select_indices("selector", selector, flat)
         values = {i: i in matches for i in range(len(flat.entries))}
-    indices = {name_of(path): i for i, entry in enumerate(flat.entries) for path in entry.paths}
+    indices = {to_name(path): i for i, entry in enumerate(flat.entries) for path in entry.paths}
 
     # The names of these two functions are in the digest of a user's callback that refers to the result.
     def value_of(name: Name, array: object) -> str | bool:
@@ -79,19 +79,19 @@ def select(
             return next(iter(labels), False)
         if name not in indices:
             raise Refused(
-                f"the optimizer got the array {text_of(name)!r}, which the model of jd.select does not "
+                f"the optimizer got the array {format_path(name)!r}, which the model of jd.select does not "
                 "have; give jd.select the model that is trained"
             )
         if indices[name] not in values:
             raise Refused(
-                f"the array {text_of(name)!r} has no label; end the labels of jd.select with one for all "
+                f"the array {format_path(name)!r} has no label; end the labels of jd.select with one for all "
                 "other arrays: adam=..."
             )
         return values[indices[name]]
 
     def of(params: PyTree) -> PyTree:
-        leaves = leaves_of(params)
-        names = _to_model_names([name_of(leaf.path) for leaf in leaves], indices, flat)
+        leaves = list_leaves(params)
+        names = _to_model_names([to_name(leaf.path) for leaf in leaves], indices, flat)
         leaf_labels = [value_of(name, leaf.value) for name, leaf in zip(names, leaves, strict=True)]
         return jax.tree.structure(params).unflatten(leaf_labels)
 

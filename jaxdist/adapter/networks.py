@@ -14,7 +14,7 @@ from jax.core import Tracer
 
 from jaxdist.adapter.abstract import abstract_model, call_with_key_if_needed, is_function
 from jaxdist.adapter.leaves import is_instance, is_module
-from jaxdist.adapter.split_model import entries_of, merge, split, to_evaluate
+from jaxdist.adapter.split_model import list_entries, merge, split, to_evaluate
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
@@ -95,7 +95,7 @@ def copy_model(model: Params) -> Params:
 
 def get_weight_dtype(params: Params) -> jnp.dtype:
     """The dtype of the first weight, which in a loss is the `compute_dtype`."""
-    weights = [x for entry, x in entries_of(_get_weights(params)) if entry.role == Role.TRAINED]
+    weights = [x for entry, x in list_entries(_get_weights(params)) if entry.role == Role.TRAINED]
     return weights[0].dtype
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import jax
 from jax.core import Tracer
 
-from jaxdist.adapter.leaves import Leaf, Path, is_module, leaves_of
+from jaxdist.adapter.leaves import Leaf, Path, is_module, list_leaves
 from jaxdist.type_aliases import PyTree
 
 
@@ -33,12 +33,12 @@ def merge(graph: Any, state: PyTree) -> list[Any]:
     return nnx.merge(graph, state)
 
 
-def arrays_of(modules: Sequence[Any]) -> list[Leaf]:
+def list_arrays(modules: Sequence[Any]) -> list[Leaf]:
     """The arrays that modules have now."""
     from flax import nnx
 
     _, state = nnx.split(_mark_traced_arrays([*modules]))
-    return leaves_of(state)
+    return list_leaves(state)
 
 
 def is_kind(variable: type | None, name: str) -> bool:
@@ -69,10 +69,10 @@ def _mark_traced_arrays(modules: list[Any]) -> list[Any]:
     return modules
 
 
-def all_paths(path: Path, ties: Sequence[Sequence[Path]]) -> list[Path]:
+def list_tied_paths(path: Path, ties: Sequence[Sequence[Path]]) -> list[Path]:
     """Every path of an array, beginning with the given one.
 
-    >>> all_paths(("a", "w"), [[("a",), ("b",)], [("a", "w"), ("c", "w")]])
+    >>> list_tied_paths(("a", "w"), [[("a",), ("b",)], [("a", "w"), ("c", "w")]])
     [('a', 'w'), ('b', 'w'), ('c', 'w')]
     """
     paths = [path]

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 
 from jaxdist.adapter import selectors
-from jaxdist.adapter.leaves import name_of, text_of
+from jaxdist.adapter.leaves import format_path, to_name
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.structure import Entry, Flat, Role
 from jaxdist.errors import Refused
@@ -34,12 +34,12 @@ class Untrained(NamedTuple):
 NOTHING = Untrained()
 
 
-def paths_in(selection: tuple[Selector, ...]) -> frozenset[str]:
+def collect_paths(selection: tuple[Selector, ...]) -> frozenset[str]:
     """The paths and globs among some selectors."""
     return frozenset(selector for selector in selection if isinstance(selector, str))
 
 
-def checked(
+def make_untrained(
     mutable: Selector,
     frozen: Selector,
     *,
@@ -58,13 +58,13 @@ def checked(
         after_update=after_update,
     )
 
-    mutable_paths = paths_in(untrained.mutable)
-    frozen_paths = paths_in(untrained.frozen)
+    mutable_paths = collect_paths(untrained.mutable)
+    frozen_paths = collect_paths(untrained.frozen)
     conflicts = mutable_paths & frozen_paths
     if conflicts:
         raise Refused(f"{min(conflicts)!r} is mutable and frozen: expected one of them")
 
-    for personal_path in sorted(paths_in(untrained.personal)):
+    for personal_path in sorted(collect_paths(untrained.personal)):
         for path in sorted(mutable_paths | frozen_paths):
             if f"{personal_path}/".startswith(f"{path}/"):
                 raise Refused(
@@ -73,7 +73,7 @@ def checked(
     return untrained
 
 
-def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
+def assign_roles(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
     """Assigns a role to each array. Frozen takes precedence over mutable, and both over personal.
 
     Raises:
@@ -85,8 +85,8 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
         matches = selectors.select("mutable", selector, flat)
         if matches and matches <= frozen:
             warn(
-                f"mutable={selectors.shown(selector)} has no effect, because frozen= also selects all of its "
-                "arrays, which then never change; leave them out of one of the two",
+                f"mutable={selectors.format_selector(selector)} has no effect, because frozen= also selects "
+                f"all of its arrays, which then never change; leave them out of one of the two",
                 stacklevel=2,
             )
         mutable |= matches
@@ -104,14 +104,14 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
         are_local = all(flat.entries[i].is_optional and i not in frozen for i in matches)
         if matches and not trained and (untrained.average or not are_local):
             raise Refused(
-                f"{text_of(flat.entries[matches[0]].path)!r} is personal, but also "
+                f"{format_path(flat.entries[matches[0]].path)!r} is personal, but also "
                 f"{roles[matches[0]].value}: expected one of them"
             )
         for i in trained:
             roles[i] = Role.PERSONAL
 
     if Role.TRAINED not in roles and Role.PERSONAL not in roles:
-        names = sorted({text_of(entry.path[:1]) for entry in flat.entries})
+        names = sorted({format_path(entry.path[:1]) for entry in flat.entries})
         problem = f"nothing is left to train: all of {names} are mutable or frozen"
         raise Refused(problem + _suggest_param(flat, mutable | frozen))
 
@@ -134,7 +134,7 @@ def _suggest_param(flat: Flat, selected: set[int]) -> str:
         is_float = jnp.issubdtype(getattr(flat.leaves[i].value, "dtype", float), jnp.floating)
         if entry.module is not None and i not in selected and is_float:
             return (
-                f"; in an NNX module only an nnx.Param is trained, so to train {text_of(entry.path)!r}, "
+                f"; in an NNX module only an nnx.Param is trained, so to train {format_path(entry.path)!r}, "
                 "create it as nnx.Param(value)"
             )
     return ""
@@ -155,6 +155,6 @@ def _select_frozen(selector: Selector, flat: Flat) -> set[int]:
         if not isinstance(selector, str):
             return True
         parts = tuple(selector.split("/"))
-        return name_of(modules[entry.module])[: len(parts)] != parts
+        return to_name(modules[entry.module])[: len(parts)] != parts
 
     return {i for i in matches if not stays_mutable(flat.entries[i])} or matches

@@ -8,7 +8,16 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist.adapter.leaves import Leaf, Name, Path, is_box, leaves_of, name_of, path_of, text_of
+from jaxdist.adapter.leaves import (
+    Leaf,
+    Name,
+    Path,
+    format_path,
+    is_box,
+    list_leaves,
+    to_name,
+    to_path,
+)
 from jaxdist.adapter.structure import Flat
 from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
@@ -55,8 +64,8 @@ def as_tuple(argument: str, selection: Selector) -> tuple[Selector, ...]:
     ):
         return tuple(x for item in selection for x in as_tuple(argument, item))
     raise Refused(
-        f"{argument}={shown(selection)}: expected paths, globs, NNX filters, predicates or a tree of "
-        f"booleans; write {argument}=['params/encoder']"
+        f"{argument}={format_selector(selection)}: expected paths, globs, NNX filters, predicates or a tree "
+        f"of booleans; write {argument}=['params/encoder']"
     )
 
 
@@ -91,7 +100,7 @@ def select(argument: str, selector: Selector, flat: Flat) -> set[int]:
 
     if not indices:
         raise Refused(
-            f"{argument}={shown(selector)} matches no array of the model; its arrays are "
+            f"{argument}={format_selector(selector)} matches no array of the model; its arrays are "
             f"{_format_array_paths(flat)}"
         )
     return indices
@@ -149,7 +158,7 @@ def _select_by_path(argument: str, pattern: str, flat: Flat) -> set[int]:
 def _suggest_keys(pattern: str, flat: Flat) -> str:
     """Lists the keys below the longest prefix of a pattern that the model has."""
     parts = tuple(pattern.split("/"))
-    names = [name_of(path) for entry in flat.entries for path in entry.paths]
+    names = [to_name(path) for entry in flat.entries for path in entry.paths]
     prefix = parts[:-1]
     while prefix and not any(name[: len(prefix)] == prefix for name in names):
         prefix = prefix[:-1]
@@ -158,7 +167,7 @@ def _suggest_keys(pattern: str, flat: Flat) -> str:
     keys = {name[depth] for name in names if name[:depth] == prefix and len(name) > depth}
     suggestion = f"expected one of {sorted(keys)}"
     if prefix:
-        suggestion += f" below {text_of(prefix)!r}"
+        suggestion += f" below {format_path(prefix)!r}"
     if _find_matches(flat, _matches_glob, ("**", *parts)):
         suggestion += f"; to match at any depth write '**/{pattern}'"
     return suggestion
@@ -167,19 +176,19 @@ def _suggest_keys(pattern: str, flat: Flat) -> str:
 def _find_empty_subtrees(tree: Any) -> set[Name]:
     """The paths of the subtrees that have no leaves."""
     empty = jax.tree.leaves_with_path(tree, is_leaf=lambda x: not jax.tree.leaves(x))
-    return {name_of(path_of(keys)) for keys, x in empty if not jax.tree.leaves(x)}
+    return {to_name(to_path(keys)) for keys, x in empty if not jax.tree.leaves(x)}
 
 
 def _find_matches(flat: Flat, is_match: Callable[[Name, Name], bool], parts: Name) -> set[int]:
     entries = enumerate(flat.entries)
     return {
-        i for i, entry in entries if any(is_match(name_of(path), parts) for path in entry.paths)
+        i for i, entry in entries if any(is_match(to_name(path), parts) for path in entry.paths)
     }
 
 
 def _begins_with(name: Name, parts: Sequence[str]) -> bool:
     """Haiku keeps a submodule next to its parent, under a key such as "encoder/linear"."""
-    return text_of(name).split("/")[: len(parts)] == [*parts]
+    return format_path(name).split("/")[: len(parts)] == [*parts]
 
 
 def _matches_glob(name: Name, parts: Sequence[str]) -> bool:
@@ -192,7 +201,7 @@ def _matches_glob(name: Name, parts: Sequence[str]) -> bool:
     >>> _matches_glob(("mlp/~/linear_0", "w"), ["**", "linear_?", "w"])
     True
     """
-    suffixes = [text_of(name).split("/")]
+    suffixes = [format_path(name).split("/")]
     for part in parts:
         if part == "**":
             suffixes = [suffix[i:] for suffix in suffixes[:1] for i in range(len(suffix) + 1)]
@@ -208,21 +217,21 @@ def _matches_glob(name: Name, parts: Sequence[str]) -> bool:
 def _select_by_tree(argument: str, tree: Any, flat: Flat) -> set[int]:
     """The arrays at or below the leaves of a boolean tree that are true."""
     indices_below: dict[Name, set[int]] = {
-        name_of(slot.path): set() for slot in flat.structure.slots
+        to_name(slot.path): set() for slot in flat.structure.slots
     }
     for i, entry in enumerate(flat.entries):
-        for name in map(name_of, entry.paths):
+        for name in map(to_name, entry.paths):
             for n in range(len(name) + 1):
                 indices_below.setdefault(name[:n], set()).add(i)
 
     indices: set[int] = set()
-    for leaf in leaves_of(tree):
+    for leaf in list_leaves(tree):
         if not leaf.value:
             continue
-        name = name_of(leaf.path)
+        name = to_name(leaf.path)
         if name not in indices_below:
             raise Refused(
-                f"{argument} is true at {text_of(name)!r}, which the model does not have; its arrays are "
+                f"{argument} is true at {format_path(name)!r}, which the model does not have; its arrays are "
                 f"{_format_array_paths(flat)}"
             )
         indices |= indices_below[name]
@@ -245,7 +254,7 @@ def _make_predicate(selector: Selector) -> Callable[[Path, Leaf], bool]:
     return lambda path, leaf: selector(path, get_variable(leaf))
 
 
-def shown(selector: Selector) -> str:
+def format_selector(selector: Selector) -> str:
     """A selector, for messages."""
     if _is_boolean_tree(selector):
         return "<a tree of booleans>"
@@ -256,7 +265,7 @@ def shown(selector: Selector) -> str:
 
 
 def _format_array_paths(flat: Flat) -> str:
-    paths = [text_of(entry.path) for entry in flat.entries]
+    paths = [format_path(entry.path) for entry in flat.entries]
     text = ", ".join(paths[:_MAX_LISTED_PATHS])
     if len(paths) > _MAX_LISTED_PATHS:
         text += f" and {len(paths) - _MAX_LISTED_PATHS} more"

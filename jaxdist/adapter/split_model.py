@@ -8,7 +8,7 @@ from typing import Any
 import jax
 
 from jaxdist.adapter import nnx_modules, roles, views
-from jaxdist.adapter.leaves import is_module, text_of
+from jaxdist.adapter.leaves import format_path, is_module
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.selectors import PARAMS
 from jaxdist.adapter.structure import Entry, Flat, Role, Structure, flatten
@@ -32,7 +32,7 @@ class Layout:
       mutable: those that the loss updates.
       named: the paths that the user has given as mutable.
       is_whole: whether `trained` is the model itself, and only some of its arrays are personal.
-      has_gaps: whether `personal` and `common` have the structure of `trained`; see `views.with_gaps`.
+      has_gaps: whether `personal` and `common` have the structure of `trained`; see `views.select_with_gaps`.
     """
 
     structure: Structure
@@ -72,15 +72,15 @@ class Layout:
     def personal(self) -> View:
         """The arrays that each worker trains for itself."""
         if self.has_gaps:
-            return views.with_gaps(self.trained, self.indices(Role.PERSONAL))
-        return views.part(self.trained, self.indices(Role.PERSONAL))
+            return views.select_with_gaps(self.trained, self.indices(Role.PERSONAL))
+        return views.select_part(self.trained, self.indices(Role.PERSONAL))
 
     @functools.cached_property
     def common(self) -> View:
         """The arrays that the algorithm trains."""
         if self.has_gaps:
-            return views.with_gaps(self.trained, self.indices(Role.TRAINED))
-        return views.part(self.trained, self.indices(Role.TRAINED), empty=())
+            return views.select_with_gaps(self.trained, self.indices(Role.TRAINED))
+        return views.select_part(self.trained, self.indices(Role.TRAINED), empty=())
 
     @functools.cached_property
     def returned(self) -> frozenset[str]:
@@ -94,18 +94,18 @@ class Layout:
         paths = []
         for entry in self.entries:
             if entry.role == Role.MUTABLE and entry.module is None and not entry.is_optional:
-                paths.append(text_of(entry.path))
+                paths.append(format_path(entry.path))
         paths.extend(self.named)
         return frozenset(path.split("/")[0] for path in paths)
 
     def join(self, trained: PyTree, frozen: PyTree, mutable: PyTree) -> "SplitModel":
         """The model with these parts."""
         arrays = self.trained.arrays(trained) | self.frozen.arrays(frozen)
-        return self.of(arrays | self.mutable.arrays(mutable))
+        return self.build(arrays | self.mutable.arrays(mutable))
 
-    def of(self, arrays: Sequence[Any] | Mapping[int, Any]) -> "SplitModel":
+    def build(self, arrays: Sequence[Any] | Mapping[int, Any]) -> "SplitModel":
         """The model with these arrays."""
-        return SplitModel(self.whole.of(arrays), self)
+        return SplitModel(self.whole.build(arrays), self)
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -142,7 +142,11 @@ class SplitModel:
         """The trained, the frozen and the mutable arrays."""
         arrays = self.arrays
         layout = self.layout
-        return layout.trained.of(arrays), layout.frozen.of(arrays), layout.mutable.of(arrays)
+        return (
+            layout.trained.build(arrays),
+            layout.frozen.build(arrays),
+            layout.mutable.build(arrays),
+        )
 
 
 def split(model: Any, untrained: Untrained = NOTHING) -> Any:
@@ -165,7 +169,7 @@ def split(model: Any, untrained: Untrained = NOTHING) -> Any:
     if not flat.entries:
         return model
 
-    entries = roles.assigned(flat, untrained)
+    entries = roles.assign_roles(flat, untrained)
     is_whole = (
         not (untrained.mutable or untrained.frozen)
         and all(entry.role in _ROLES_WITH_GRADIENT for entry in entries)
@@ -180,20 +184,20 @@ def _make_split_model(
     flat: Flat, model: Any, untrained: Untrained, *, is_whole: bool
 ) -> SplitModel:
     structure, entries, leaves = flat
-    whole = views.whole(structure, entries, model)
+    whole = views.make_whole_view(structure, entries, model)
 
     def find_indices(*wanted_roles: Role) -> set[int]:
         return {i for i, entry in enumerate(entries) if entry.role in wanted_roles}
 
-    mutable_paths = roles.paths_in(untrained.mutable)
-    untrained_paths = mutable_paths | roles.paths_in(untrained.frozen)
-    trained = views.part(whole, find_indices(*_ROLES_WITH_GRADIENT), empty=untrained_paths)
-    frozen = views.part(whole, find_indices(Role.FROZEN))
-    mutable = views.part(whole, find_indices(Role.MUTABLE))
+    mutable_paths = roles.collect_paths(untrained.mutable)
+    untrained_paths = mutable_paths | roles.collect_paths(untrained.frozen)
+    trained = views.select_part(whole, find_indices(*_ROLES_WITH_GRADIENT), empty=untrained_paths)
+    frozen = views.select_part(whole, find_indices(Role.FROZEN))
+    mutable = views.select_part(whole, find_indices(Role.MUTABLE))
 
     # A `SplitModel` takes over the children of its tree, and a single array has none.
     if jax.tree_util.all_leaves([whole.numbered]):
-        whole = views.view_of({PARAMS: 0})
+        whole = views.make_view({PARAMS: 0})
 
     layout = Layout(
         structure=structure,
@@ -205,7 +209,7 @@ def _make_split_model(
         named=mutable_paths,
         is_whole=is_whole and not structure.is_module,
     )
-    return layout.of([leaf.value for leaf in leaves])
+    return layout.build([leaf.value for leaf in leaves])
 
 
 def merge(params: Any) -> Any:
@@ -236,7 +240,7 @@ def _set_inference_flags(structure: Structure) -> Structure:
     return structure._replace(slots=tuple(slots))
 
 
-def trained_part(params: Any) -> PyTree:
+def get_trained_part(params: Any) -> PyTree:
     """The arrays of a result of `split` that have a gradient."""
     if not isinstance(params, SplitModel):
         return params
@@ -244,16 +248,16 @@ def trained_part(params: Any) -> PyTree:
     return trained
 
 
-def common_part(params: Any) -> PyTree:
+def get_common_part(params: Any) -> PyTree:
     """The arrays of a result of `split` that the algorithm trains; the personal ones if it trains none."""
     if not isinstance(params, SplitModel):
         return params
     layout = params.layout
     view = layout.common if layout.common.indices else layout.trained
-    return view.of(params.arrays)
+    return view.build(params.arrays)
 
 
-def entries_of(params: Any) -> list[tuple[Entry, Any]]:
+def list_entries(params: Any) -> list[tuple[Entry, Any]]:
     """Each array of a model, split or not, with its `Entry`."""
     if isinstance(params, SplitModel):
         return [*zip(params.layout.entries, params.arrays, strict=True)]
@@ -261,7 +265,7 @@ def entries_of(params: Any) -> list[tuple[Entry, Any]]:
     return [(entry, leaf.value) for entry, leaf in zip(flat.entries, flat.leaves, strict=True)]
 
 
-def other_views(params: Any) -> Iterator[SplitModel]:
+def make_other_views(params: Any) -> Iterator[SplitModel]:
     """The same NNX module, with its trained arrays in the other pytrees for which users write masks."""
     if not isinstance(params, SplitModel):
         flat = flatten(params)
@@ -272,11 +276,11 @@ def other_views(params: Any) -> Iterator[SplitModel]:
 
     layout = params.layout
     if layout.structure.is_module:
-        for view in views.states_of_module(layout.structure, layout.trained.indices):
+        for view in views.make_state_views(layout.structure, layout.trained.indices):
             yield SplitModel(params.tree, dataclasses.replace(layout, trained=view))
 
 
-def views_with_gaps(params: Any) -> Iterator[SplitModel]:
+def make_views_with_gaps(params: Any) -> Iterator[SplitModel]:
     """The same model for masks and labels that also cover arrays which the optimizer does not get."""
     if not isinstance(params, SplitModel):
         return
@@ -286,8 +290,8 @@ def views_with_gaps(params: Any) -> Iterator[SplitModel]:
     mask_views = [layout.trained, layout.whole]
     if layout.structure.is_module:
         weights = {i for i, entry in enumerate(layout.entries) if entry.is_param}
-        mask_views += views.states_of_module(layout.structure, weights)
+        mask_views += views.make_state_views(layout.structure, weights)
 
     for view in mask_views:
-        trained = views.with_gaps(view, trained_indices)
+        trained = views.select_with_gaps(view, trained_indices)
         yield SplitModel(params.tree, dataclasses.replace(layout, trained=trained, has_gaps=True))

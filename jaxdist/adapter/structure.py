@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from jaxdist.adapter import linen_collections, nnx_modules
-from jaxdist.adapter.annotations import spec_of
+from jaxdist.adapter.annotations import read_spec
 from jaxdist.adapter.leaves import (
     Leaf,
     Path,
@@ -17,7 +17,7 @@ from jaxdist.adapter.leaves import (
     is_instance,
     is_module,
     is_static,
-    leaves_of,
+    list_leaves,
 )
 
 _NNX_STATE_TYPES = ("BatchStat", "Cache", "Intermediate")
@@ -162,18 +162,18 @@ def flatten(model: Any) -> Flat:
     >>> flat.structure.merge([3.0])["layers"]
     [3.0]
     """
-    outer_leaves = leaves_of(model, is_module)
+    outer_leaves = list_leaves(model, is_module)
     slots = tuple(map(_make_slot, outer_leaves))
     structure = Structure(jax.tree.structure(model, is_module), slots)
     leaves = [leaf for leaf, slot in zip(outer_leaves, slots, strict=True) if slot.kind == "array"]
-    collections = linen_collections.without_weights(model)
+    collections = linen_collections.find_state_collections(model)
     entries = [_make_outer_entry(leaf, collections) for leaf in leaves]
 
     modules = [leaf.value for leaf in outer_leaves if is_module(leaf.value)]
     if modules:
         graph, state, ties = nnx_modules.split(modules)
         module_paths = structure.modules
-        for leaf in leaves_of(state):
+        for leaf in list_leaves(state):
             entry = _make_module_entry(leaf, module_paths, ties)
             entries.append(entry)
             leaves.append(leaf._replace(path=entry.path))
@@ -196,7 +196,7 @@ def _make_module_entry(
 ) -> Entry:
     """An array of an NNX module. The path of the leaf begins with the index of that module."""
     paths = []
-    for module_index, *inner_path in nnx_modules.all_paths(leaf.path, ties):
+    for module_index, *inner_path in nnx_modules.list_tied_paths(leaf.path, ties):
         paths.append((*module_paths[module_index], *inner_path))
 
     variable = None if leaf.box is None else type(leaf.box)
@@ -204,7 +204,7 @@ def _make_module_entry(
     return Entry(
         paths=tuple(paths),
         role=Role.TRAINED if is_param else Role.MUTABLE,
-        spec=spec_of(leaf),
+        spec=read_spec(leaf),
         module=leaf.path[0],
         variable=variable,
         is_state=not is_param,
@@ -212,8 +212,8 @@ def _make_module_entry(
 
 
 def _make_outer_entry(leaf: Leaf, collections: set[Path]) -> Entry:
-    """An array outside of NNX modules, in the role that its library gives it; see `without_weights`."""
-    entry = Entry((leaf.path,), Role.TRAINED, spec_of(leaf))
+    """An array outside of NNX modules, in the role that its library gives it; see `linen_collections`."""
+    entry = Entry((leaf.path,), Role.TRAINED, read_spec(leaf))
     collection = next((x[-1] for x in collections if leaf.path[: len(x)] == x), None)
     if is_equinox_state(leaf.owner):
         return entry._replace(role=Role.MUTABLE, is_state=True)

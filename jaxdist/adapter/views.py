@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist.adapter.leaves import Name, is_module, leaves_of, name_of, text_of
+from jaxdist.adapter.leaves import Name, format_path, is_module, list_leaves, to_name
 from jaxdist.adapter.selectors import PARAMS, VARIABLES
 from jaxdist.adapter.structure import Entry, Role, Structure
 from jaxdist.type_aliases import PyTree
@@ -28,12 +28,12 @@ class View(NamedTuple):
     treedef: Any
     indices: tuple[int, ...]
 
-    def of(self, arrays: Sequence[Any] | Mapping[int, Any]) -> PyTree:
+    def build(self, arrays: Sequence[Any] | Mapping[int, Any]) -> PyTree:
         """The pytree with its arrays, from all those of the model."""
         return self.treedef.unflatten([arrays[i] for i in self.indices])
 
     def arrays(self, tree: PyTree) -> dict[int, Any]:
-        """The opposite of `of`: the arrays of such a pytree by their index in the model."""
+        """The opposite of `build`: the arrays of such a pytree by their index in the model."""
         return dict(zip(self.indices, self.treedef.flatten_up_to(tree), strict=True))
 
     @property
@@ -42,19 +42,19 @@ class View(NamedTuple):
         return self.treedef.unflatten(self.indices)
 
 
-def view_of(numbered: PyTree) -> View:
+def make_view(numbered: PyTree) -> View:
     """The view whose `numbered` is this pytree."""
     indices, treedef = jax.tree.flatten(numbered)
     return View(treedef, (*indices,))
 
 
-def whole(structure: Structure, entries: Sequence[Entry], model: Any) -> View:
+def make_whole_view(structure: Structure, entries: Sequence[Entry], model: Any) -> View:
     """All arrays: the model itself with None for static leaves and for the further paths of tied arrays.
 
     An NNX module becomes nested dicts instead, with its `Param`s under one key and the rest under another.
     """
     if structure.is_module:
-        return view_of(_index_module(entries))
+        return make_view(_index_module(entries))
 
     modules = enumerate(filter(is_module, jax.tree.leaves(model, is_module)))
     array_indices = iter(range(len(entries)))
@@ -67,7 +67,7 @@ def whole(structure: Structure, entries: Sequence[Entry], model: Any) -> View:
             leaves.append(next(array_indices))
         else:
             leaves.append(None)
-    return view_of(structure.outer.unflatten(leaves))
+    return make_view(structure.outer.unflatten(leaves))
 
 
 def is_pytree(structure: Structure, entries: Sequence[Entry], model: Any) -> bool:
@@ -76,8 +76,8 @@ def is_pytree(structure: Structure, entries: Sequence[Entry], model: Any) -> boo
         return False
     if structure.graph is None:
         return len(structure.slots) == len(entries)
-    names = Counter(name_of(leaf.path) for leaf in leaves_of(model))
-    return names == Counter(name_of(entry.path) for entry in entries)
+    names = Counter(to_name(leaf.path) for leaf in list_leaves(model))
+    return names == Counter(to_name(entry.path) for entry in entries)
 
 
 def _index_submodule(
@@ -87,9 +87,9 @@ def _index_submodule(
     module_path = structure.modules[module_index]
     depth = len(module_path)
     own_entries = {i: entry for i, entry in enumerate(entries) if entry.module == module_index}
-    indices = {name_of(entry.path[depth:]): i for i, entry in own_entries.items()}
+    indices = {to_name(entry.path[depth:]): i for i, entry in own_entries.items()}
     if structure.has_cycle:
-        return nested_dicts(indices)
+        return nest_by_path(indices)
 
     # A module that is frozen as a whole is stored with a copy at each path of a tied array.
     stored_indices = dict(indices)
@@ -97,11 +97,11 @@ def _index_submodule(
         for i, entry in own_entries.items():
             for path in entry.paths:
                 if path[:depth] == module_path:
-                    stored_indices[name_of(path[depth:])] = i
+                    stored_indices[to_name(path[depth:])] = i
 
-    leaf_indices = [stored_indices.get(name_of(leaf.path)) for leaf in leaves_of(module)]
+    leaf_indices = [stored_indices.get(to_name(leaf.path)) for leaf in list_leaves(module)]
     if set(leaf_indices) - {None} != set(indices.values()):
-        return nested_dicts(indices)
+        return nest_by_path(indices)
     return jax.tree.structure(module).unflatten(leaf_indices)
 
 
@@ -110,21 +110,21 @@ def _index_module(entries: Sequence[Entry]) -> dict[str, Any]:
     from flax.core import meta
 
     leaves = {}
-    for i, name in enumerate(module_names(entries)):
+    for i, name in enumerate(name_module_arrays(entries)):
         spec = entries[i].spec
         if entries[i].is_param and spec is not None and any(spec):
             leaves[name] = meta.Partitioned(i, names=(*spec,))
         else:
             leaves[name] = i
-    return nested_dicts(leaves)
+    return nest_by_path(leaves)
 
 
-def module_names(entries: Sequence[Entry]) -> list[Name]:
+def name_module_arrays(entries: Sequence[Entry]) -> list[Name]:
     """The paths of the arrays of an NNX module in its nested dicts.
 
     A plain array has the path of its module, if that has no other state.
     """
-    names = [(PARAMS if x.is_param else VARIABLES, *name_of(x.path)) for x in entries]
+    names = [(PARAMS if x.is_param else VARIABLES, *to_name(x.path)) for x in entries]
     arrays_below = Counter(name[:n] for name in names for n in range(len(name)))
     for i, entry in enumerate(entries):
         parent = names[i][:-1]
@@ -134,7 +134,7 @@ def module_names(entries: Sequence[Entry]) -> list[Name]:
     return names
 
 
-def nested_dicts(leaves: Mapping[Any, Any]) -> dict[Any, Any]:
+def nest_by_path(leaves: Mapping[Any, Any]) -> dict[Any, Any]:
     """The leaves in nested dicts, by their paths."""
     tree: dict[Any, Any] = {}
     for (*path, last_key), leaf in leaves.items():
@@ -145,7 +145,9 @@ def nested_dicts(leaves: Mapping[Any, Any]) -> dict[Any, Any]:
     return tree
 
 
-def part(view: View, indices: Collection[int], *, empty: Collection[str] | None = None) -> View:
+def select_part(
+    view: View, indices: Collection[int], *, empty: Collection[str] | None = None
+) -> View:
     """Some arrays of a view. A dict loses the keys of the others, and other nodes have None in their place.
 
     Args:
@@ -153,18 +155,18 @@ def part(view: View, indices: Collection[int], *, empty: Collection[str] | None 
       indices: the indices of the arrays.
       empty: if given, subtrees without any array are kept, except those at these paths.
 
-    >>> part(view_of({"a": [0, 1], "b": {"c": 2}}), {1}).numbered
+    >>> select_part(make_view({"a": [0, 1], "b": {"c": 2}}), {1}).numbered
     {'a': [None, 1]}
     """
 
     def prune(node: PyTree, path: tuple[Any, ...]) -> PyTree:
         is_selected = [i in indices for i in jax.tree.leaves(node)]
         if not is_selected:
-            return _ABSENT if empty is None or text_of(path) in empty else node
+            return _ABSENT if empty is None or format_path(path) in empty else node
         if not any(is_selected):
             return _ABSENT
 
-        prefix = text_of(("", *path, ""))
+        prefix = format_path(("", *path, ""))
         has_excluded_path = any(f"/{name}".startswith(prefix) for name in empty or ())
         if all(is_selected) and not (has_excluded_path and isinstance(node, Mapping)):
             return node
@@ -177,23 +179,23 @@ def part(view: View, indices: Collection[int], *, empty: Collection[str] | None 
         return treedef.unflatten([None if x is _ABSENT else x for x in new_children])
 
     tree = prune(view.numbered, ())
-    return view_of({} if tree is _ABSENT else tree)
+    return make_view({} if tree is _ABSENT else tree)
 
 
-def with_gaps(view: View, indices: Collection[int]) -> View:
+def select_with_gaps(view: View, indices: Collection[int]) -> View:
     """Some arrays of a view, with None in place of the others, so that an optax mask for all arrays fits.
 
-    >>> with_gaps(view_of({"a": 0, "b": {"c": 1}}), {0}).numbered
+    >>> select_with_gaps(make_view({"a": 0, "b": {"c": 1}}), {0}).numbered
     {'a': 0, 'b': {'c': None}}
     """
-    return view_of(view.treedef.unflatten([i if i in indices else None for i in view.indices]))
+    return make_view(view.treedef.unflatten([i if i in indices else None for i in view.indices]))
 
 
-def states_of_module(structure: Structure, indices: Collection[int]) -> Iterator[View]:
+def make_state_views(structure: Structure, indices: Collection[int]) -> Iterator[View]:
     """Some arrays of an NNX module as `nnx.state` and as `nnx.to_pure_dict` would return them."""
     from flax import nnx
 
     state = structure.state.unflatten(range(structure.state.num_leaves))[0]
     state = nnx.filter_state(state, lambda path, x: any(i in indices for i in jax.tree.leaves(x)))
-    yield view_of(state)
-    yield view_of(nnx.to_pure_dict(state))
+    yield make_view(state)
+    yield make_view(nnx.to_pure_dict(state))

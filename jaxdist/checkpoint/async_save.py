@@ -19,7 +19,7 @@ DEVICE_COPY_BYTES = 64 << 20
 
 
 class Saver:
-    """Saves checkpoints in a thread, one at a time; `saving` makes it."""
+    """Saves checkpoints in a thread, one at a time; `open_saver` makes it."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class Saver:
         self._method = method
         self._write_options = write_options
         # None means that the free memory of the host decides at each save.
-        self._asynchronously = host_copies.chosen_by_user() if asynchronously else False
+        self._asynchronously = host_copies.read_async_setting() if asynchronously else False
         self._pending_save: concurrent.futures.Future[None] | None = None
 
     def save(self, step: int, state: PyTree, extra: dict[str, Any] | None = None) -> None:
@@ -44,11 +44,11 @@ class Saver:
         A step that is already saved is skipped. An error in the thread is raised by the next call.
         """
         self.wait()
-        if step_folders.has_step(step_folders.root_of(self._directory), step):
+        if step_folders.has_step(step_folders.resolve_root(self._directory), step):
             return
 
         try:
-            prepared = checkpoint.ready(state, extra=extra, method=self._method)
+            prepared = checkpoint.prepare_state(state, extra=extra, method=self._method)
         except NotFinite as error:
             raise NotFinite(f"step {step}: {error}") from error
 
@@ -80,7 +80,7 @@ class Saver:
 
 
 @contextlib.contextmanager
-def saving(
+def open_saver(
     directory: str | os.PathLike[str],
     *,
     keep: step_folders.Retention = None,
@@ -103,7 +103,7 @@ def saving(
     Args:
       directory: see `checkpoint.save`.
       keep: see `checkpoint.write`.
-      method: see `checkpoint.ready`.
+      method: see `checkpoint.prepare_state`.
       asynchronously: if False, `save` returns when the step is on disk.
       assert_lock_held: see `checkpoint.write`.
       heartbeat: see `checkpoint.write`.
@@ -115,7 +115,7 @@ def saving(
     Example:
       >>> import tempfile, jax.numpy as jnp
       >>> with tempfile.TemporaryDirectory() as folder:
-      ...     with saving(folder) as saver:
+      ...     with open_saver(folder) as saver:
       ...         saver.save(1, {"w": jnp.ones(3)})
       ...     step_folders.steps(folder)
       [1]

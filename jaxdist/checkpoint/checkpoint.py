@@ -16,8 +16,8 @@ from typing import Any
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.reading import Restored as Restored
 from jaxdist.checkpoint.reading import read as read
-from jaxdist.checkpoint.writing import Ready as Ready
-from jaxdist.checkpoint.writing import ready as ready
+from jaxdist.checkpoint.writing import PreparedState as PreparedState
+from jaxdist.checkpoint.writing import prepare_state as prepare_state
 from jaxdist.checkpoint.writing import write as write
 from jaxdist.errors import NothingIntact as NothingIntact
 from jaxdist.processes import coordinator
@@ -70,7 +70,7 @@ def save(
     if keep is not None:
         keep = check_period("keep", keep)
     paths.check_for_checkpoints(paths.folder(directory))
-    write(directory, step, ready(state, extra=extra), keep=keep)
+    write(directory, step, prepare_state(state, extra=extra), keep=keep)
 
     if not coordinator.is_first():
         return

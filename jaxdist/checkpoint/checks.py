@@ -59,7 +59,7 @@ def _describe_first_worker(name: str, x: jax.Array) -> str:
     return f" of worker {np.flatnonzero(whole_array(rows))[0]}"
 
 
-def checked_extra(extra: dict[str, Any] | None) -> dict[str, Any]:
+def check_extra(extra: dict[str, Any] | None) -> dict[str, Any]:
     """The dict to store with a state; rejects values that JSON would change."""
     if extra is None:
         return {}
@@ -67,14 +67,14 @@ def checked_extra(extra: dict[str, Any] | None) -> dict[str, Any]:
         survives_json = json.loads(json.dumps(extra, allow_nan=False)) == extra
     except (TypeError, ValueError) as error:
         raise Refused(
-            f"extra cannot be written as JSON: {manifest.error_summary(error)}"
+            f"extra cannot be written as JSON: {manifest.summarize_error(error)}"
         ) from error
     if not survives_json or not isinstance(extra, dict):
         raise Refused("extra must be a dict that JSON does not change: str keys, no tuples")
     return extra
 
 
-def read_about(path: Path) -> dict[str, Any]:
+def read_metadata(path: Path) -> dict[str, Any]:
     """Reads the metadata of a step: its `extra`, and the signature of its leaves."""
     metadata = manifest.read_json(path / "about" / "metadata")
     leaves = metadata.get("leaves")

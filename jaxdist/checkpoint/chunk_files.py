@@ -10,10 +10,10 @@ import jax
 import tensorstore as ts
 
 from jaxdist.checkpoint.chunk_shapes import divide_rounding_up
-from jaxdist.checkpoint.orbax_folders import files_in
+from jaxdist.checkpoint.orbax_folders import make_store_spec
 
 
-def stored(state_folder: Path) -> dict[str, str]:
+def locate_chunks(state_folder: Path) -> dict[str, str]:
     """Maps each stored chunk to the relative path of its file, or to "" if the index holds it inline.
 
     Args:
@@ -22,24 +22,24 @@ def stored(state_folder: Path) -> dict[str, str]:
     Raises:
       ValueError: raised by TensorStore if a part of the index is missing.
     """
-    base = ts.KvStore.open(files_in(state_folder)).result()
+    base = ts.KvStore.open(make_store_spec(state_folder)).result()
     root = ts.ocdbt.dump(base).result()["versions"][-1]["root"]
     if "location" not in root:
         return {}
     return dict(_walk_index(base, root["location"], prefix=b""))
 
 
-def needed(state_folder: Path, targets: Mapping[str, jax.ShapeDtypeStruct]) -> set[str]:
+def find_needed_chunks(state_folder: Path, targets: Mapping[str, jax.ShapeDtypeStruct]) -> set[str]:
     """The chunks that overlap the shards of this process.
 
     Args:
-      state_folder: see `stored`.
+      state_folder: see `locate_chunks`.
       targets: shape and sharding of each array, by its name in the index.
 
     Raises:
-      ValueError: see `stored`.
+      ValueError: see `locate_chunks`.
     """
-    store = ts.KvStore.open({"driver": "ocdbt", "base": files_in(state_folder)}).result()
+    store = ts.KvStore.open({"driver": "ocdbt", "base": make_store_spec(state_folder)}).result()
     names: set[str] = set()
     for name, target in targets.items():
         chunk_shape = json.loads(store.read(f"{name}/.zarray").result().value)["chunks"]

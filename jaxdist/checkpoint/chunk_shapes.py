@@ -15,7 +15,7 @@ MAX_SHRINKAGE = 32  # Chunks that are this many times smaller than the target si
 
 
 @contextlib.contextmanager
-def of_any_length() -> Iterator[None]:
+def allow_uneven_chunks() -> Iterator[None]:
     """In this context Orbax gives large arrays few chunks, whatever their shape."""
     subchunking = compat.subchunking()
     if subchunking is None:
@@ -46,17 +46,19 @@ def _choose_chunk_shape(
     chunk_bytes = math.prod(shape) * dtype.itemsize
     if chunk_bytes * MAX_SHRINKAGE >= target_byte_size:
         return shape
-    return cut(global_shape, write_shape, max(1, target_byte_size // dtype.itemsize))
+    return limit_chunk_shape(global_shape, write_shape, max(1, target_byte_size // dtype.itemsize))
 
 
-def cut(global_shape: Sequence[int], write_shape: Sequence[int], max_elements: int) -> Shape:
+def limit_chunk_shape(
+    global_shape: Sequence[int], write_shape: Sequence[int], max_elements: int
+) -> Shape:
     """A chunk shape with a bounded number of elements, cut along the first axes that are not sharded.
 
     A chunk that two processes write would lose the elements of one, so sharded axes stay as they are.
 
-    >>> cut([30011, 256], [30011, 256], 1_000_000)
+    >>> limit_chunk_shape([30011, 256], [30011, 256], 1_000_000)
     (3752, 256)
-    >>> cut([8, 30011], [1, 30011], 1000)
+    >>> limit_chunk_shape([8, 30011], [1, 30011], 1000)
     (1, 969)
     """
     chunk_shape = list(write_shape)

@@ -25,7 +25,7 @@ TINY_BYTES = 16_384
 MAX_FREE_MEMORY_FRACTION = 0.7
 
 
-def chosen_by_user() -> bool | None:
+def read_async_setting() -> bool | None:
     """Whether `JAXDIST_ASYNC_SAVES` asks for asynchronous saves; None if it is not set.
 
     Raises:
@@ -79,7 +79,7 @@ class PiecewiseHandler(ocp.type_handlers.ArrayHandler):
         sizes = [shard_bytes(x) * len(x.sharding.addressable_devices) for x in values]
         min_alias_bytes = TINY_BYTES if math.isinf(self.piece_bytes) else 0
         futures: Sequence[Any] = []
-        for piece in pieces(sizes, self.piece_bytes):
+        for piece in group_by_size(sizes, self.piece_bytes):
             for future in futures:
                 future.result()
             arrays = [x if x.nbytes < min_alias_bytes else alias(x) for x in values[piece]]
@@ -87,10 +87,10 @@ class PiecewiseHandler(ocp.type_handlers.ArrayHandler):
         return futures
 
 
-def pieces(sizes: Sequence[int], max_bytes: float) -> Iterator[slice]:
+def group_by_size(sizes: Sequence[int], max_bytes: float) -> Iterator[slice]:
     """Groups consecutive arrays up to a total size. A larger array is a group by itself.
 
-    >>> [[1, 2, 9, 3, 1][piece] for piece in pieces([1, 2, 9, 3, 1], 4)]
+    >>> [[1, 2, 9, 3, 1][piece] for piece in group_by_size([1, 2, 9, 3, 1], 4)]
     [[1, 2], [9], [3, 1]]
     """
     start = 0

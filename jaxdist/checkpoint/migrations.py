@@ -6,7 +6,7 @@ released algorithm gets another name, shape or dtype, or a new leaf is added:
 1. Increase `manifest.FORMAT`.
 2. Add migrations to `MIGRATIONS` under the number of the format before.
 
-A new leaf that can be made for any checkpoint that lacks it needs no new format: see `added`.
+A new leaf that can be made for any checkpoint that lacks it needs no new format: see `find_added_origin`.
 
 `tests/releases/stored/` has the leaves of all algorithms in all releases, and its test fails if a leaf cannot
 be migrated. No released format is dropped. Stored steps are not changed.
@@ -133,7 +133,7 @@ _LAYOUTS: Mapping[str, Sequence[Any]] = {
 }
 
 
-def origins(
+def trace_origins(
     saved: Sequence[str],
     expected: Sequence[str],
     *,
@@ -149,7 +149,7 @@ def origins(
       wanted_format: the format of the state. None means the newest.
 
     Example:
-      >>> origins(["step", "local[0]"], ["step", "local.params"], stored_format=1)
+      >>> trace_origins(["step", "local[0]"], ["step", "local.params"], stored_format=1)
       [Origin(sources=('step',), compute=None), Origin(sources=('local[0]',), compute=None)]
     """
     if [*saved] == [*expected]:
@@ -181,10 +181,10 @@ def collect_sources(leaf_origins: Sequence[Origin]) -> set[str]:
     return {name for origin in leaf_origins for name in origin.sources}
 
 
-def added(name: str, stored: Collection[str]) -> Origin | None:
+def find_added_origin(name: str, stored: Collection[str]) -> Origin | None:
     """The origin of a loss scale, or of a leaf that release 0.2.0 did not store; None for any other leaf.
 
-    >>> added("local.key_changes['key']", []), added("local.params", [])
+    >>> find_added_origin("local.key_changes['key']", []), find_added_origin("local.params", [])
     (Origin(sources=(), compute=None), None)
     """
     inner_name = _strip_wrappers(name)

@@ -40,7 +40,7 @@ def leaves_with_paths(tree: PyTree) -> list[tuple[str, Any]]:
     return [(jax.tree_util.keystr(path).lstrip("."), leaf) for path, leaf in flat]
 
 
-def data_of(x: Any) -> jax.Array:
+def to_stored_data(x: Any) -> jax.Array:
     """Converts a leaf for storage: random keys become key data, and the dtypes in `WIDER` are widened."""
     if is_key(x):
         return jax.random.key_data(x)
@@ -54,7 +54,7 @@ def _format_dtype(dtype: Any) -> str:
     return str(dtype)
 
 
-def signature(leaves: list[tuple[str, Any]]) -> list[Any]:
+def describe_leaves(leaves: list[tuple[str, Any]]) -> list[Any]:
     """Path, shape and dtype of every leaf, as JSON; rejects leaves that are not arrays."""
     for name, x in leaves:
         if not (hasattr(x, "shape") and hasattr(x, "dtype")):
@@ -62,18 +62,18 @@ def signature(leaves: list[tuple[str, Any]]) -> list[Any]:
     return [[name, list(x.shape), _format_dtype(x.dtype)] for name, x in leaves]
 
 
-def arrays_of(leaves: list[tuple[str, Any]]) -> dict[str, jax.Array]:
+def collect_arrays(leaves: list[tuple[str, Any]]) -> dict[str, jax.Array]:
     """The data of every leaf that is not empty, by its position."""
-    return {str(i): data_of(x) for i, (_, x) in enumerate(leaves) if x.size}
+    return {str(i): to_stored_data(x) for i, (_, x) in enumerate(leaves) if x.size}
 
 
-def targets_of(leaves: Mapping[int, Any]) -> dict[str, jax.ShapeDtypeStruct]:
+def make_targets(leaves: Mapping[int, Any]) -> dict[str, jax.ShapeDtypeStruct]:
     """Shape, dtype and sharding of the stored data of leaves, by position; empty leaves are not stored."""
     targets: dict[str, jax.ShapeDtypeStruct] = {}
     for i, x in leaves.items():
         if x.size:
-            data = jax.eval_shape(data_of, jax.ShapeDtypeStruct(x.shape, x.dtype))
-            targets[str(i)] = jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=sharding_of(x))
+            data = jax.eval_shape(to_stored_data, jax.ShapeDtypeStruct(x.shape, x.dtype))
+            targets[str(i)] = jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=get_sharding(x))
     return targets
 
 
@@ -87,7 +87,7 @@ def write(
 
     Args:
       state_folder: a folder, which several processes may share; created if missing.
-      arrays: the result of `arrays_of`.
+      arrays: the result of `collect_arrays`.
       copied: called when all these shards are on the host, so that the arrays may be donated. None means
         that the host holds only a few arrays at a time.
     """
@@ -128,9 +128,9 @@ def write(
     save_args = ocp.args.PyTreeSave(arrays, ocdbt_target_data_file_size=buffer_bytes)
     state_folder.mkdir(parents=True, exist_ok=True)
     with (
-        orbax_folders.without_patterns(state_folder) as folder,
+        orbax_folders.avoid_glob_characters(state_folder) as folder,
         _SAVE_LOCK,
-        chunk_shapes.of_any_length(),
+        chunk_shapes.allow_uneven_chunks(),
     ):
         if copied is None:
             handler.save(epath.Path(folder), args=save_args)
@@ -155,11 +155,11 @@ def read(root: Path, step: int, targets: dict[str, jax.ShapeDtypeStruct]) -> dic
     Args:
       root: the directory of all steps.
       step: the step number.
-      targets: the result of `targets_of`.
+      targets: the result of `make_targets`.
     """
     with (
-        orbax_folders.merged(root, step) as view,
-        orbax_folders.without_patterns(view) as folder,
+        orbax_folders.open_merged_view(root, step) as view,
+        orbax_folders.avoid_glob_characters(view) as folder,
         root_logger.leave_unconfigured(),
     ):
         state_folder = epath.Path(folder / str(step) / "state")
@@ -175,7 +175,9 @@ def read(root: Path, step: int, targets: dict[str, jax.ShapeDtypeStruct]) -> dic
         return handler.restore(state_folder, args=restore_args)
 
 
-def leaves_of(data: Mapping[str, jax.Array], leaves: Mapping[int, Any]) -> dict[int, jax.Array]:
+def convert_to_leaves(
+    data: Mapping[str, jax.Array], leaves: Mapping[int, Any]
+) -> dict[int, jax.Array]:
     """Converts the data that `read` returned to leaves, by position.
 
     All processes call this function.
@@ -209,7 +211,7 @@ def _check_stored(state_folder: epath.Path, targets: dict[str, jax.ShapeDtypeStr
     return largest_bytes
 
 
-def sharding_of(x: object) -> jax.sharding.Sharding:
+def get_sharding(x: object) -> jax.sharding.Sharding:
     """The sharding of a leaf; without one it goes to the first device."""
     return getattr(x, "sharding", None) or make_single_device_sharding(jax.local_devices()[0])
 
@@ -219,7 +221,7 @@ def _convert_to_leaf(data: jax.Array | None, like: Any) -> jax.Array:
     if is_key(like):
         return _wrap_key_data(data, like)
     if data is None:
-        return jax.device_put(jnp.zeros(like.shape, like.dtype), sharding_of(like))
+        return jax.device_put(jnp.zeros(like.shape, like.dtype), get_sharding(like))
     if str(like.dtype) in WIDER:
         return data.astype(like.dtype)
     return data
@@ -231,10 +233,10 @@ def _wrap_key_data(data: jax.Array | None, like: jax.Array | jax.ShapeDtypeStruc
 
     def inspect_key(key: jax.Array) -> jax.Array:
         implementations.append(jax.random.key_impl(key))
-        return data_of(key)
+        return to_stored_data(key)
 
     data_type = jax.eval_shape(inspect_key, jax.ShapeDtypeStruct(like.shape, like.dtype))
     if data is None:
         data = jnp.zeros(data_type.shape, data_type.dtype)
     key = jax.random.wrap_key_data(data, impl=implementations[0])
-    return jax.device_put(key, sharding_of(like))
+    return jax.device_put(key, get_sharding(like))

@@ -22,7 +22,7 @@ CONFIG = {"max_inline_value_bytes": 1024, "max_decoded_node_bytes": 100_000}
 
 
 @contextlib.contextmanager
-def without_patterns(folder: Path) -> Iterator[Path]:
+def avoid_glob_characters(folder: Path) -> Iterator[Path]:
     """Yields a path to a folder without `glob` characters, using an alias if its own path has any.
 
     Orbax looks for the parts of all processes with `glob`, and finds none below a folder like `seeds[1]`.
@@ -31,7 +31,7 @@ def without_patterns(folder: Path) -> Iterator[Path]:
       folder: an existing local folder.
 
     Example:
-      >>> with without_patterns(Path("/tmp")) as path:
+      >>> with avoid_glob_characters(Path("/tmp")) as path:
       ...     path
       PosixPath('/tmp')
     """
@@ -43,7 +43,7 @@ def without_patterns(folder: Path) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def merged(root: Path, step: int) -> Iterator[Path]:
+def open_merged_view(root: Path, step: int) -> Iterator[Path]:
     """Yields the folder of all steps, or a temporary view with a rebuilt index if this step needs one.
 
     Earlier releases saved steps without the merged index if their path had a character of `glob`, and with
@@ -56,7 +56,7 @@ def merged(root: Path, step: int) -> Iterator[Path]:
         yield root
         return
 
-    with scratch.folder() as folder, without_patterns(folder) as view:
+    with scratch.create_folder() as folder, avoid_glob_characters(folder) as view:
         _link_entries(root / str(step), folder / str(step), exclude=[state_folder.name])
         state_view = folder / str(step) / state_folder.name
         _link_entries(state_folder, state_view, exclude=[INDEX, NODES])
@@ -73,7 +73,7 @@ def _has_large_nodes(state_folder: Path) -> bool:
     max_node_bytes = CONFIG["max_decoded_node_bytes"]
     if sum(file.stat().st_size for file in (state_folder / NODES).glob("*")) < max_node_bytes:
         return False
-    store = ts.KvStore.open(files_in(state_folder)).result()
+    store = ts.KvStore.open(make_store_spec(state_folder)).result()
     stored_config = ts.ocdbt.dump(store).result()["config"]
     return stored_config["max_decoded_node_bytes"] > max_node_bytes
 
@@ -86,7 +86,7 @@ def _link_entries(source: Path, folder: Path, *, exclude: Collection[str] = ()) 
             (folder / entry.name).symlink_to(entry.resolve())
 
 
-def files_of(state_folder: Path, process: int) -> list[str]:
+def list_process_files(state_folder: Path, process: int) -> list[str]:
     """The files of the parts that a process has written, as relative paths."""
     folders = (f"{PARTS}{process}", f"{PARTS}replica_{process}")
     files = [
@@ -98,7 +98,8 @@ def files_of(state_folder: Path, process: int) -> list[str]:
 def merge_parts(state_folder: Path) -> None:
     """Writes the index of all parts in a folder; the arrays stay where they are, and are not read."""
     _merge_stores(
-        state_folder, [{"base": files_in(part)} for part in sorted(state_folder.glob(f"{PARTS}*"))]
+        state_folder,
+        [{"base": make_store_spec(part)} for part in sorted(state_folder.glob(f"{PARTS}*"))],
     )
 
 
@@ -109,17 +110,19 @@ def merge_indexes(state_folder: Path, other_indexes: Iterable[bytes]) -> None:
       state_folder: the folder, with the files in NODES of all processes.
       other_indexes: the content of INDEX of the other processes.
     """
-    with scratch.folder() as folder:
+    with scratch.create_folder() as folder:
         stores = []
         for number, content in enumerate(other_indexes):
             file = Path(folder, str(number), INDEX)
             file.parent.mkdir()
             file.write_bytes(content)
-            stores.append({"base": files_in(state_folder), "manifest": files_in(file.parent)})
+            stores.append(
+                {"base": make_store_spec(state_folder), "manifest": make_store_spec(file.parent)}
+            )
         _merge_stores(state_folder, stores)
 
 
-def files_in(folder: Path) -> dict[str, str]:
+def make_store_spec(folder: Path) -> dict[str, str]:
     """The files of a folder as a key-value store of TensorStore."""
     return {"driver": "file", "path": f"{folder}/"}
 
@@ -132,7 +135,7 @@ def _merge_stores(state_folder: Path, stores: Sequence[Mapping[str, Any]]) -> No
     def open_store(spec: Mapping[str, Any]) -> ts.KvStore:
         return ts.KvStore.open({"driver": "ocdbt", **spec}, context=context).result()
 
-    merged_store = open_store({"base": files_in(state_folder), "config": CONFIG})
+    merged_store = open_store({"base": make_store_spec(state_folder), "config": CONFIG})
     merged_store = merged_store.with_transaction(transaction)
     for spec in stores:
         open_store(spec).experimental_copy_range_to(merged_store).result()

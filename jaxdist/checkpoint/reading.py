@@ -17,7 +17,7 @@ from jaxdist.type_aliases import PyTree
 
 # A running training may replace its checkpoints faster than they are read. A reader gives up after this many
 # have vanished.
-MOST_REMOVED = 10
+MAX_REMOVED_STEPS = 10
 Reader = Callable[[Path, int, dict[str, jax.ShapeDtypeStruct]], dict[str, Any]]
 
 
@@ -80,7 +80,7 @@ def read_arrays(
         not read. None means that the leaves are a whole state in the newest format.
       reader: reads the verified files in place of `orbax_arrays.read`.
     """
-    root = step_folders.root_of(directory)
+    root = step_folders.resolve_root(directory)
     exchange = keepalive.exchange("restore", heartbeat)
     is_first = coordinator.is_first()
     candidates = exchange.announce(_list_candidates(root, step) if is_first else None)
@@ -96,7 +96,7 @@ def read_arrays(
     removed_count = 0
     while candidates:
         candidate = candidates.pop()
-        with step_folders.local_folder(root) as local_root:
+        with step_folders.open_local_root(root) as local_root:
             result = _try_restore_step(
                 root, local_root, candidate, leaves, exchange, partial=partial, reader=reader
             )
@@ -105,7 +105,7 @@ def read_arrays(
         if manifest.NEWER in result:
             raise Refused(f"step {candidate} in {root} cannot be read: {result}")
 
-        if step is None and removed_count < MOST_REMOVED:
+        if step is None and removed_count < MAX_REMOVED_STEPS:
             current_steps = exchange.announce(step_folders.steps(root) if is_first else None)
             if current_steps and candidate not in current_steps:
                 # The step was not damaged: a running training has replaced it with a newer one.
@@ -141,14 +141,14 @@ def _try_restore_step(
     """Restores the arrays of a step, or returns a description of the fault that any process found."""
     step_folder = root / str(step)
     local_folder = local_root / str(step)
-    metadata, listing, fault = verified_files.read_about(step_folder, local_folder)
+    metadata, listing, fault = verified_files.fetch_metadata(step_folder, local_folder)
     fault = _agree_on_fault(exchange, fault)
     if fault:
         return fault
 
-    plan = stored_leaves.plan(step, metadata, leaves, partial=partial)
-    targets = orbax_arrays.targets_of(plan.needed)
-    fault = verified_files.read_arrays(
+    plan = stored_leaves.plan_restore(step, metadata, leaves, partial=partial)
+    targets = orbax_arrays.make_targets(plan.needed)
+    fault = verified_files.fetch_arrays(
         step_folder, local_folder, listing, targets, heartbeat=exchange.tell
     )
     fault = _agree_on_fault(exchange, fault)
@@ -163,7 +163,7 @@ def _try_restore_step(
     try:
         data = reader(local_root, step, targets)
     except Exception:
-        fault = verified_files.change(step_folder, local_folder, listing)
+        fault = verified_files.describe_change(step_folder, local_folder, listing)
         if not fault:
             raise
 
@@ -172,15 +172,15 @@ def _try_restore_step(
     if faults:
         fault = _find_first_fault(faults)
         if not fault:
-            fault = verified_files.change(step_folder, local_folder, listing)
+            fault = verified_files.describe_change(step_folder, local_folder, listing)
     fault = exchange.announce(fault)
     if fault:
         return fault
 
-    arrays = stored_leaves.made_from(data, plan, leaves)
+    arrays = stored_leaves.build_leaves(data, plan, leaves)
     restored_leaves = [(name, array) for (name, _), array in zip(leaves, arrays, strict=True)]
     checks.check_fits(
-        step, orbax_arrays.signature(restored_leaves), orbax_arrays.signature([*leaves])
+        step, orbax_arrays.describe_leaves(restored_leaves), orbax_arrays.describe_leaves([*leaves])
     )
     return Restored(arrays, step, metadata["extra"], ())
 

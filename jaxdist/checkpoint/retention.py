@@ -41,7 +41,7 @@ def check_keep(keep: object) -> Keep:
     return Keep(newest, every, keep.best)
 
 
-def kept(
+def select_steps(
     keep: Keep,
     steps: Sequence[int],
     *,
@@ -59,9 +59,9 @@ def kept(
     Example:
       >>> scores = {10: 0.5, 20: 0.9, 30: 0.7, 40: 0.6}
       >>> keep = Keep(newest=1, best="test/auc")
-      >>> sorted(kept(keep, [10, 20, 30, 40], scores=scores, better="higher"))
+      >>> sorted(select_steps(keep, [10, 20, 30, 40], scores=scores, better="higher"))
       [20, 40]
-      >>> sorted(kept(Keep(newest=1, every=20), [10, 20, 30, 40], scores={}))
+      >>> sorted(select_steps(Keep(newest=1, every=20), [10, 20, 30, 40], scores={}))
       [20, 40]
     """
     retained_steps = {*steps[-keep.newest :]}

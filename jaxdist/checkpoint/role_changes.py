@@ -38,11 +38,11 @@ class Leaf(NamedTuple):
         return self.array is not None and len(self.field) == 2 and self.field[1] in ROLES
 
 
-def parsed(signature: Sequence[Any], arrays: Mapping[Name, str]) -> list[Leaf]:
+def parse_leaves(signature: Sequence[Any], arrays: Mapping[Name, str]) -> list[Leaf]:
     """The leaves of a signature; `arrays` maps each spelling of the path of a model's array to one text.
 
     >>> signature = [["shared.algorithm.inner[0].mu['a'].w.value", [], "float32"]]
-    >>> parsed(signature, {("a", "w"): "a/w"})[0][3:]
+    >>> parse_leaves(signature, {("a", "w"): "a/w"})[0][3:]
     (('shared', 'inner', '0', 'mu'), 'a/w')
     """
 
@@ -59,7 +59,7 @@ def parsed(signature: Sequence[Any], arrays: Mapping[Name, str]) -> list[Leaf]:
     return [Leaf(name, shape, dtype, *split_path(name)) for name, shape, dtype in signature]
 
 
-def roles_in(leaves: Sequence[Leaf]) -> dict[str, str]:
+def find_roles(leaves: Sequence[Leaf]) -> dict[str, str]:
     """The role of each array in a state."""
     roles = {leaf.array: "trained" for leaf in leaves if leaf.array}
     return roles | {
@@ -67,13 +67,13 @@ def roles_in(leaves: Sequence[Leaf]) -> dict[str, str]:
     }
 
 
-def sources(stored: Sequence[Leaf], wanted: Sequence[Leaf]) -> list[Leaf | None] | None:
+def match_sources(stored: Sequence[Leaf], wanted: Sequence[Leaf]) -> list[Leaf | None] | None:
     """For each wanted leaf the stored one that it continues, or None if it starts from scratch.
 
     The result is None if no role has changed, or if the states also differ in another way.
     """
-    old_roles = roles_in(stored)
-    new_roles = roles_in(wanted)
+    old_roles = find_roles(stored)
+    new_roles = find_roles(wanted)
     unchanged_arrays = {array for array, role in old_roles.items() if new_roles.get(array) == role}
     stored_leaves = {(leaf.field, leaf.array): leaf for leaf in stored}
 

@@ -35,8 +35,8 @@ def steps(directory: str | os.PathLike[str]) -> list[int]:
       [10, 20]
       >>> folder.cleanup()
     """
-    root = root_of(directory)
-    interrupted_save = cut_short(root)
+    root = resolve_root(directory)
+    interrupted_save = find_interrupted_save(root)
     committed_steps = []
     for path, is_folder in paths.entries(root).items():
         if _is_number(path.name) and path != interrupted_save and is_folder():
@@ -49,7 +49,7 @@ def has_step(root: Path, step: int) -> bool:
     path = root / str(step)
     # This is one request to an object store if there is no such step.
     is_folder = paths.entries(root).get(path)
-    if not (is_folder and is_folder()) or path == cut_short(root):
+    if not (is_folder and is_folder()) or path == find_interrupted_save(root):
         return False
     return not paths.is_remote(root) or bool(paths.files_below(path))
 
@@ -82,7 +82,7 @@ def latest(directory: str | os.PathLike[str]) -> int | None:
     """
     root = paths.folder(directory)
     for step in reversed(steps(root)):
-        if not manifest.fault(root / str(step)):
+        if not manifest.find_fault(root / str(step)):
             return step
     return None
 
@@ -100,20 +100,20 @@ def set_aside(directory: str | os.PathLike[str], *, after: int) -> list[str]:
     Returns:
       A message for the user for each renamed step, on the first process.
     """
-    root = root_of(directory)
+    root = resolve_root(directory)
     if not coordinator.is_first():
         return []
 
     messages = []
     for step in steps(root):
         if step > after:
-            new_path = unused_name(root / str(step))
+            new_path = find_unused_name(root / str(step))
             paths.move(root / str(step), new_path)
             messages.append(f"step {step} is set aside as {new_path.name}")
     return messages
 
 
-def root_of(directory: str | os.PathLike[str]) -> Path:
+def resolve_root(directory: str | os.PathLike[str]) -> Path:
     """The folder of all steps; absolute and without `..`, as Orbax and TensorStore require."""
     root = paths.folder(directory)
     if paths.is_remote(root):
@@ -122,16 +122,16 @@ def root_of(directory: str | os.PathLike[str]) -> Path:
 
 
 @contextlib.contextmanager
-def local_folder(root: Path) -> Iterator[Path]:
+def open_local_root(root: Path) -> Iterator[Path]:
     """The folder of all steps for Orbax: `root` itself, or a temporary local folder if `root` is a URL."""
     if not paths.is_remote(root):
         yield root
         return
-    with scratch.folder() as folder:
+    with scratch.create_folder() as folder:
         yield folder
 
 
-def begin(root: Path, step: int, *, assert_lock_held: Callable[[], None]) -> None:
+def begin_save(root: Path, step: int, *, assert_lock_held: Callable[[], None]) -> None:
     """Prepares the folder of all steps for a new one; see `checkpoint.write`.
 
     Raises:
@@ -140,27 +140,27 @@ def begin(root: Path, step: int, *, assert_lock_held: Callable[[], None]) -> Non
     """
     path = root / str(step)
     entries = paths.children(root)
-    exists = path in entries and path != cut_short(root)
-    if exists and not manifest.fault(path):
+    exists = path in entries and path != find_interrupted_save(root)
+    if exists and not manifest.find_fault(path):
         raise Refused(f"{root} already holds an intact step {step}, which is not overwritten")
 
     assert_lock_held()
     paths.make(root)
     clean(root, entries)
     if exists:
-        paths.move(path, unused_name(path))
+        paths.move(path, find_unused_name(path))
     if paths.is_remote(root):
         paths.write(root / SAVING, str(step))
     else:
-        (root / unfinished(step)).mkdir()
+        (root / name_unfinished_folder(step)).mkdir()
 
 
-def unfinished(step: int) -> str:
+def name_unfinished_folder(step: int) -> str:
     """The name of the local folder of a step until it is committed."""
     return f"{step}{UNFINISHED}"
 
 
-def cut_short(root: Path) -> Path | None:
+def find_interrupted_save(root: Path) -> Path | None:
     """The folder of an interrupted save that Orbax had committed, but that has no manifest."""
     try:
         name = paths.read(root / SAVING).decode("utf-8", "replace")
@@ -177,7 +177,7 @@ def cut_short(root: Path) -> Path | None:
 
 def clean(root: Path, entries: list[Path] | None = None) -> None:
     """Removes the remains of interrupted saves; `entries` are those of the folder, if they are known."""
-    interrupted_save = cut_short(root)
+    interrupted_save = find_interrupted_save(root)
     if interrupted_save is not None:
         discard(interrupted_save)
 
@@ -226,7 +226,7 @@ def discard(path: Path) -> None:
     paths.unlink(path.parent / SAVING, missing_ok=True)
 
 
-def unused_name(path: Path) -> Path:
+def find_unused_name(path: Path) -> Path:
     """The first free name `<step>.refused-<n>`."""
     number = 1
     while True:

@@ -19,7 +19,9 @@ from jaxdist.storage import atomic, manifest, paths, transfers
 STATE = "state"
 
 
-def deliver(folder: Path, destination: Path, *, heartbeat: Callable[[], None]) -> dict[str, Any]:
+def publish_part(
+    folder: Path, destination: Path, *, heartbeat: Callable[[], None]
+) -> dict[str, Any]:
     """Checksums the checkpoint files of this process, and uploads them if the folder is remote.
 
     Args:
@@ -34,7 +36,7 @@ def deliver(folder: Path, destination: Path, *, heartbeat: Callable[[], None]) -
     state_folder = folder / STATE
     heartbeat()
     if not paths.is_remote(destination):
-        names = orbax_folders.files_of(state_folder, jax.process_index())
+        names = orbax_folders.list_process_files(state_folder, jax.process_index())
         return {"files": _checksum_state_files(folder, names, heartbeat)}
 
     orbax_folders.merge_parts(state_folder)
@@ -43,7 +45,7 @@ def deliver(folder: Path, destination: Path, *, heartbeat: Callable[[], None]) -
         f"{orbax_folders.NODES}/{x.name}"
         for x in paths.children(state_folder / orbax_folders.NODES)
     }
-    data_files = set(chunk_files.stored(state_folder).values()) - {""}
+    data_files = set(chunk_files.locate_chunks(state_folder).values()) - {""}
     files = _checksum_state_files(folder, data_files | nodes, heartbeat)
     transfers.upload(folder, destination, files, heartbeat=heartbeat)
     index = (state_folder / orbax_folders.INDEX).read_bytes()
@@ -53,7 +55,7 @@ def deliver(folder: Path, destination: Path, *, heartbeat: Callable[[], None]) -
 def _checksum_state_files(
     folder: Path, names: Iterable[str], heartbeat: Callable[[], None]
 ) -> manifest.Listing:
-    return manifest.listing(
+    return manifest.checksum_files(
         folder, [f"{STATE}/{name}" for name in sorted(names)], heartbeat=heartbeat
     )
 
@@ -70,12 +72,12 @@ def commit(
     """Completes a step on process 0, when all processes have written their parts.
 
     Args:
-      folder: see `deliver`.
-      destination: see `deliver`.
-      parts: the results of `deliver`, ordered by process.
+      folder: see `publish_part`.
+      destination: see `publish_part`.
+      parts: the results of `publish_part`, ordered by process.
       metadata: the metadata of the step.
       assert_lock_held: called before the step is committed; see `checkpoint.write`.
-      heartbeat: see `deliver`.
+      heartbeat: see `publish_part`.
     """
     is_remote = paths.is_remote(destination)
     part_files = {name: entry for part in parts for name, entry in part["files"].items()}
@@ -87,11 +89,11 @@ def commit(
 
     (folder / "about").mkdir()
     paths.write(folder / "about" / "metadata", json.dumps(metadata))
-    common_names = manifest.files(folder).keys() - part_files.keys()
+    common_names = manifest.list_files(folder).keys() - part_files.keys()
     if is_remote:
         parts_prefix = f"{STATE}/{orbax_folders.PARTS}"
         common_names = {name for name in common_names if not name.startswith(parts_prefix)}
-    common_files = manifest.listing(folder, sorted(common_names), heartbeat=heartbeat)
+    common_files = manifest.checksum_files(folder, sorted(common_names), heartbeat=heartbeat)
 
     # The manifest commits a step in object storage, and the rename commits it on a disk.
     if is_remote:

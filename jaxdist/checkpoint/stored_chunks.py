@@ -13,17 +13,17 @@ from jaxdist.checkpoint import orbax_arrays, orbax_folders
 from jaxdist.processes import coordinator, host_memory
 
 
-def opened(root: Path, step: int, names: Iterable[str]) -> Iterator[tuple[str, Any]]:
+def open_arrays(root: Path, step: int, names: Iterable[str]) -> Iterator[tuple[str, Any]]:
     """Yields each name with its array in TensorStore, which can be read until the iteration ends."""
-    with orbax_folders.merged(root, step) as view:
-        files = orbax_folders.files_in(view / str(step) / "state")
+    with orbax_folders.open_merged_view(root, step) as view:
+        files = orbax_folders.make_store_spec(view / str(step) / "state")
         for name in names:
             store = {"driver": "ocdbt", "base": files, "path": name}
             yield name, ts.open({"driver": "zarr", "kvstore": store}, read=True).result()
             host_memory.release()
 
 
-def boxes(stored: Any) -> Iterator[tuple[slice, ...]]:
+def list_chunk_slices(stored: Any) -> Iterator[tuple[slice, ...]]:
     """Indices that cut a stored array into parts with the shape of its chunks."""
     sizes = zip(stored.shape, stored.chunk_layout.read_chunk.shape or (), strict=True)
     parts = [[slice(i, min(i + n, size)) for i in range(0, size, n)] for size, n in sizes]
@@ -46,7 +46,7 @@ def read_unless_held(
     try:
         equal_names = [
             name
-            for name, stored in opened(root, step, candidates)
+            for name, stored in open_arrays(root, step, candidates)
             if _has_equal_shards(live_arrays[name], stored)
         ]
     finally:  # The other processes must not wait for one that has failed to read.
@@ -73,7 +73,7 @@ def _has_equal_shards(array: jax.Array, stored: Any) -> bool:
         stored_shard = stored[shard.index][ts.d[:].translate_to[0]]
         # On a CPU this is a view. From an accelerator only one box at a time is fetched.
         data = np.asarray(shard.data) if shard.device.platform == "cpu" else shard.data
-        for box in boxes(stored_shard):
+        for box in list_chunk_slices(stored_shard):
             stored_chunk = stored_shard[box].read().result()
             if not np.array_equal(_view_bits(data[box]), _view_bits(stored_chunk)):
                 return False

@@ -31,7 +31,7 @@ class Plan(NamedTuple):
     source_positions: list[list[int]]
 
 
-def plan(
+def plan_restore(
     step: int, metadata: Mapping[str, Any], leaves: Leaves, *, partial: int | None = None
 ) -> Plan:
     """Finds out which stored leaves a state needs, and where its devices need them.
@@ -47,8 +47,8 @@ def plan(
       Refused: the step has another tree, or other shapes or dtypes.
     """
     saved = metadata["leaves"]
-    expected = orbax_arrays.signature([*leaves])
-    origins = migrations.origins(
+    expected = orbax_arrays.describe_leaves([*leaves])
+    origins = migrations.trace_origins(
         [name for name, *_ in saved],
         [name for name, *_ in expected],
         stored_format=metadata["format"],
@@ -61,7 +61,7 @@ def plan(
         name = leaf[0]
         origin = origins[i]
         if name not in stored:
-            origin = migrations.added(name, stored) or origin
+            origin = migrations.find_added_origin(name, stored) or origin
         origin = _upcast_lora(origin, stored, leaf)
         origins[i] = _reshard_flat_state(origin, stored, leaf, shapes)
     _check_origins(step, saved, expected, origins, partial=partial is not None)
@@ -88,15 +88,15 @@ def _locate_sources(origins: list[Origin], saved_names: Sequence[str]) -> list[l
     return [[positions[name] for name in origin.sources] for origin in origins]
 
 
-def made_from(data: Mapping[str, jax.Array], plan: Plan, leaves: Leaves) -> list[jax.Array]:
+def build_leaves(data: Mapping[str, jax.Array], plan: Plan, leaves: Leaves) -> list[jax.Array]:
     """Makes the leaves of a state from the stored arrays; all processes call this function.
 
     Args:
       data: what `orbax_arrays.read` has returned for `plan.needed`.
-      plan: the result of `plan` for these leaves.
-      leaves: see `plan`.
+      plan: the result of `plan_restore` for these leaves.
+      leaves: see `plan_restore`.
     """
-    arrays = orbax_arrays.leaves_of(data, plan.needed)
+    arrays = orbax_arrays.convert_to_leaves(data, plan.needed)
     return [
         _build_leaf(origin, [arrays[position] for position in positions], like)
         for (_, like), origin, positions in zip(
@@ -183,7 +183,7 @@ def _check_origins(
 
 def _describe_source(shape: Sequence[int], dtype: str, like: Any) -> jax.ShapeDtypeStruct:
     """Describes a stored source of `like`, with the sharding of `like` on all axes of equal size."""
-    sharding = orbax_arrays.sharding_of(like)
+    sharding = orbax_arrays.get_sharding(like)
     if isinstance(sharding, NamedSharding):
         axes = zip(shape, like.shape, [*sharding.spec, *[None] * len(like.shape)], strict=False)
         spec = PartitionSpec(*(axis if size == other else None for size, other, axis in axes))
@@ -195,4 +195,4 @@ def _build_leaf(origin: Origin, arrays: Sequence[jax.Array], like: Any) -> jax.A
     if arrays and origin.compute is None:
         return arrays[0]
     compute = origin.compute or (lambda: jnp.zeros(like.shape, like.dtype))
-    return jax.jit(compute, out_shardings=orbax_arrays.sharding_of(like))(*arrays)
+    return jax.jit(compute, out_shardings=orbax_arrays.get_sharding(like))(*arrays)

@@ -19,7 +19,7 @@ STATE = "state"
 PARTS = f"{STATE}/{orbax_folders.PARTS}"
 
 
-def read_about(
+def fetch_metadata(
     step_folder: Path, local_folder: Path
 ) -> tuple[dict[str, Any], manifest.Listing, str]:
     """Returns the metadata of a step, the files in its manifest, and a fault, which is empty if all is well.
@@ -31,7 +31,7 @@ def read_about(
     try:
         # One process lists the files of the step for all.
         if coordinator.is_first():
-            fault = manifest.fault(step_folder, sums=False)
+            fault = manifest.find_fault(step_folder, checksums=False)
             if fault:
                 return {}, {}, fault
 
@@ -45,15 +45,15 @@ def read_about(
         if step_folder != local_folder:
             names = [name for name in listing if not name.startswith(PARTS)]
             transfers.download(step_folder, local_folder, names)
-        fault = manifest.damage(local_folder, listing, names)
+        fault = manifest.find_damage(local_folder, listing, names)
         if fault:
             return {}, {}, fault
-        return checks.read_about(local_folder), listing, ""
+        return checks.read_metadata(local_folder), listing, ""
     except (OSError, ValueError, KeyError) as error:
-        return {}, {}, manifest.error_summary(error)
+        return {}, {}, manifest.summarize_error(error)
 
 
-def read_arrays(
+def fetch_arrays(
     step_folder: Path,
     local_folder: Path,
     listing: manifest.Listing,
@@ -64,54 +64,54 @@ def read_arrays(
     """Verifies the remaining files of a step, and returns the fault, or an empty string.
 
     Args:
-      step_folder: see `read_about`.
-      local_folder: see `read_about`; for a URL it gets the arrays that the devices of this process need.
-      listing: the files that `read_about` has returned.
-      targets: see `chunk_files.needed`.
+      step_folder: see `fetch_metadata`.
+      local_folder: see `fetch_metadata`; for a URL it gets the arrays that the devices of this process need.
+      listing: the files that `fetch_metadata` has returned.
+      targets: see `chunk_files.find_needed_chunks`.
       heartbeat: called whenever the work makes progress.
     """
     rank, process_count = coordinator.rank_and_size()
     try:
         if step_folder == local_folder:
-            return manifest.damage(
+            return manifest.find_damage(
                 local_folder, listing, sorted(listing)[rank::process_count], heartbeat=heartbeat
             )
 
         part_files = {name for name in listing if name.startswith(PARTS)}
         try:
-            files = chunk_files.stored(local_folder / STATE)
-            chunks = chunk_files.needed(local_folder / STATE, targets)
+            files = chunk_files.locate_chunks(local_folder / STATE)
+            chunks = chunk_files.find_needed_chunks(local_folder / STATE, targets)
             # Small arrays may be beside the index, which is here already.
             array_files = part_files & {f"{STATE}/{file}" for file in files.values()}
             needed_files = part_files & {f"{STATE}/{files.get(chunk, '')}" for chunk in chunks}
         except ValueError:
-            # This is a copy of a step whose parts were never merged; see `orbax_folders.merged`.
+            # This is a copy of a step whose parts were never merged; see `orbax_folders.open_merged_view`.
             needed_files = part_files
             array_files = part_files
 
         names = [*needed_files, *sorted(part_files - array_files)[rank::process_count]]
         transfers.download(step_folder, local_folder, names, heartbeat=heartbeat)
-        return manifest.damage(local_folder, listing, names, heartbeat=heartbeat)
+        return manifest.find_damage(local_folder, listing, names, heartbeat=heartbeat)
     except (OSError, ValueError, KeyError) as error:
-        return manifest.error_summary(error)
+        return manifest.summarize_error(error)
 
 
-def change(step_folder: Path, local_folder: Path, listing: manifest.Listing) -> str:
+def describe_change(step_folder: Path, local_folder: Path, listing: manifest.Listing) -> str:
     """How the files of a step have changed since they were verified; empty if they are the same.
 
     Args:
-      step_folder: see `read_about`.
-      local_folder: see `read_about`. Nobody else changes the copy of a step in object storage.
-      listing: the files that `read_about` has returned.
+      step_folder: see `fetch_metadata`.
+      local_folder: see `fetch_metadata`. Nobody else changes the copy of a step in object storage.
+      listing: the files that `fetch_metadata` has returned.
     """
     if step_folder != local_folder:
         return ""
     try:
         if manifest.read(step_folder) != listing:
             return "it was replaced while it was read"
-        fault = manifest.fault(step_folder, sums=False)
+        fault = manifest.find_fault(step_folder, checksums=False)
     except (OSError, Refused) as error:
-        fault = manifest.error_summary(error)
+        fault = manifest.summarize_error(error)
     if not fault:
         return ""
     return f"it was removed or changed while it was read: {fault}"

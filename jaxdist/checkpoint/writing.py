@@ -17,7 +17,7 @@ from jaxdist.storage import manifest, paths
 from jaxdist.type_aliases import PyTree
 
 
-class Ready(NamedTuple):
+class PreparedState(NamedTuple):
     """A state that has been checked and is ready to be written.
 
     Attributes:
@@ -30,7 +30,9 @@ class Ready(NamedTuple):
     arrays: dict[str, Any]
 
 
-def ready(state: PyTree, *, extra: dict[str, Any] | None = None, method: str = "") -> Ready:
+def prepare_state(
+    state: PyTree, *, extra: dict[str, Any] | None = None, method: str = ""
+) -> PreparedState:
     """Checks a state before it is saved. The result holds the arrays of the state, not copies.
 
     Args:
@@ -48,15 +50,15 @@ def ready(state: PyTree, *, extra: dict[str, Any] | None = None, method: str = "
         "format": manifest.FORMAT,
         "jaxdist": _read_version(),
         "method": method,
-        "extra": checks.checked_extra(extra),
-        "leaves": orbax_arrays.signature(leaves),
+        "extra": checks.check_extra(extra),
+        "leaves": orbax_arrays.describe_leaves(leaves),
     }
 
     if len(json.dumps(about)) > manifest.JSON_BYTES:
         raise Refused(
             f"extra and the names of all leaves exceed {manifest.JSON_BYTES} bytes of JSON"
         )
-    return Ready(about, orbax_arrays.arrays_of(leaves))
+    return PreparedState(about, orbax_arrays.collect_arrays(leaves))
 
 
 @cache
@@ -68,7 +70,7 @@ def _read_version() -> str:
 def write(
     directory: str | os.PathLike[str],
     step: int,
-    prepared: Ready,
+    prepared: PreparedState,
     *,
     keep: step_folders.Retention = None,
     assert_lock_held: Callable[[], None] = lambda: None,
@@ -76,7 +78,7 @@ def write(
     name: str = "save",
     copied: Callable[[], None] | None = None,
 ) -> None:
-    """Writes a state that `ready` has checked.
+    """Writes a state that `prepare_state` has checked.
 
     A thread may call this function while the training loop runs, because it starts no program that several
     processes share.
@@ -84,7 +86,7 @@ def write(
     Args:
       directory: see `checkpoint.save`.
       step: see `checkpoint.save`.
-      prepared: the result of `ready`.
+      prepared: the result of `prepare_state`.
       keep: see `checkpoint.save`; or a function `keep(steps)` that returns the steps to keep. The new step is
         always kept.
       assert_lock_held: called before the first change and before the step is committed; raises an
@@ -98,13 +100,13 @@ def write(
       Refused: see `checkpoint.save`.
       NoRoom: see `checkpoint.save`.
     """
-    root = step_folders.root_of(directory)
+    root = step_folders.resolve_root(directory)
     destination = root / str(step)
     exchange = keepalive.exchange(name, heartbeat)
 
     def begin() -> None:
         with _clean_up_on_failure(root, step, prepared.arrays, assert_lock_held):
-            step_folders.begin(root, step, assert_lock_held=assert_lock_held)
+            step_folders.begin_save(root, step, assert_lock_held=assert_lock_held)
 
     def commit(folder: Path, parts: list[dict[str, Any]]) -> None:
         with _clean_up_on_failure(root, step, prepared.arrays, assert_lock_held):
@@ -120,8 +122,8 @@ def write(
                 heartbeat=exchange.tell,
             )
 
-    with step_folders.local_folder(root) as local_root:
-        folder = local_root / step_folders.unfinished(step)
+    with step_folders.open_local_root(root) as local_root:
+        folder = local_root / step_folders.name_unfinished_folder(step)
         write_arrays = partial(
             orbax_arrays.write, folder / step_parts.STATE, prepared.arrays, copied=copied
         )
@@ -134,7 +136,9 @@ def write(
             fault = _catch_fault(write_arrays)
 
         # A process that has failed reports its fault in place of its part, so that no other waits for it.
-        deliver_part = partial(step_parts.deliver, folder, destination, heartbeat=exchange.tell)
+        deliver_part = partial(
+            step_parts.publish_part, folder, destination, heartbeat=exchange.tell
+        )
         parts = exchange.collect(fault or _catch_fault(deliver_part))
         _run_on_first_process(exchange, partial(commit, folder, parts))
 
@@ -151,7 +155,7 @@ def _catch_fault(work: Callable[[], object]) -> object:
     except (OSError, ValueError, RuntimeError) as error:
         if isinstance(error, RuntimeError) and exits.runtime_failed(error):
             raise  # Another process has died, so the disk is not the cause.
-        return {"fault": manifest.error_summary(error)}
+        return {"fault": manifest.summarize_error(error)}
 
 
 def _run_on_first_process(exchange: keepalive.Exchange, work: Callable[[], None]) -> None:
@@ -184,15 +188,16 @@ def _clean_up_on_failure(
         if isinstance(error, RuntimeError) and exits.runtime_failed(error):
             raise
 
-        reason = str(error) if isinstance(error, NoRoom) else manifest.error_summary(error)
+        reason = str(error) if isinstance(error, NoRoom) else manifest.summarize_error(error)
         message = f"step {step} was not saved in {root}: {reason.rstrip('.')}"
         if not paths.is_remote(root):
             free_space = paths.free_bytes(root)
             free_text = "no" if free_space is None else f"{free_space:,}"
             state_bytes = sum(array.nbytes for array in arrays.values())
             message += (
-                f". It needs {state_bytes:,} bytes and there are {free_text} free; {paths.remedy(root)}, "
-                f"and run again with --resume auto; the saved steps are {step_folders.steps(root)}"
+                f". It needs {state_bytes:,} bytes and there are {free_text} free; "
+                f"{paths.suggest_fix(root)}, and run again with --resume auto; the saved steps are "
+                f"{step_folders.steps(root)}"
             )
 
         # This frees the disk now. The next save removes what remains.

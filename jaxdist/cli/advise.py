@@ -111,7 +111,7 @@ def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple
     import jax
 
     from jaxdist.adapter.abstract import build_model
-    from jaxdist.adapter.split_model import trained_part
+    from jaxdist.adapter.split_model import get_trained_part
     from jaxdist.execution.checks.arguments import as_params
     from jaxdist.execution.loss.model_calls import make_trained_loss
     from jaxdist.plan import gradient_time
@@ -120,7 +120,7 @@ def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple
 
     made = config_file.read(config, arguments).experiment
     if not measure:
-        return trained_part(model_shapes(made)), 0.0, made.workers
+        return get_trained_part(model_shapes(made)), 0.0, made.workers
     params = jax.jit(lambda: as_params(build_model(initializer(made)), made.task.untrained))()
     examples = jax.tree.map(lambda x: x[0], made.task.stream.batch(0))
     loss_fn, trained, given = make_trained_loss(made.task.loss_fn, params, examples, axes_of(made))

@@ -70,7 +70,7 @@ def run(
         network=network,
         step_seconds=step_seconds,
         output=output,
-        to=[*map(home.expanded, to)],
+        to=[*map(home.expand_home, to)],
         metric=metric,
         against=against,
         name=name,

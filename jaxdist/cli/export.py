@@ -17,7 +17,7 @@ from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.errors import Refused
 from jaxdist.storage import loaded_models, paths, privacy_statement, privacy_status
-from jaxdist.storage.metric_records import as_text
+from jaxdist.storage.metric_records import format_metric
 from jaxdist.utils.result_warnings import warn
 
 if TYPE_CHECKING:
@@ -275,7 +275,7 @@ def _export_by_config(
         )
     _report(model, to, size, steps=made.steps)
     for name, (exact, rounded) in _metrics_with_int8(saved).items():
-        printing.row(name, f"{as_text(exact)}, and {as_text(rounded)} as int8")
+        printing.row(name, f"{format_metric(exact)}, and {format_metric(rounded)} as int8")
 
 
 def _export(model: "Model", to: Path, serving: Serving, *, steps: int) -> None:
@@ -416,7 +416,7 @@ def write_weights(to: Path, leaves: "Mapping[str, np.ndarray]", about: Mapping[s
     """Writes arrays with their dtypes as a safetensors file, deterministically, and returns its size."""
     from jaxdist.storage import tensor_writing, transfers
 
-    tensors = {name: tensor_writing.of_array(leaves[name]) for name in sorted(leaves)}
+    tensors = {name: tensor_writing.wrap_array(leaves[name]) for name in sorted(leaves)}
     with paths.explain_os_errors(to.parent, to.name):
         paths.make(to.parent)
         with transfers.replacing(to) as file:

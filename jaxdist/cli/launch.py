@@ -166,7 +166,7 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
             printing.refuse(
                 "--http needs train CONFIG, because a script writes no status; leave it out"
             )
-        with scratch.folder() as folder:
+        with scratch.create_folder() as folder:
             return launch.launch(command, folder, **{**schedulers.OF_SCRIPTS, **written})
     arguments = _arguments(command)
     folder = train.folder_of(config := arguments["config"], arguments["workdir"])

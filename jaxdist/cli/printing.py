@@ -11,7 +11,13 @@ from typing import NoReturn
 
 from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused
 from jaxdist.processes.lifecycle import exits, protocol, tracebacks
-from jaxdist.storage.metric_records import DISTANCE, SENT, as_text, metric_names, worst_of
+from jaxdist.storage.metric_records import (
+    DISTANCE,
+    SENT,
+    add_worst_prefix,
+    format_metric,
+    metric_names,
+)
 from jaxdist.utils import error_texts, terminal
 
 
@@ -47,11 +53,11 @@ def rows(line: Mapping[str, float]) -> None:
     """Prints the metrics of evaluations, each with that of a worse worker, or else the loss."""
     names = metric_names([line])
     if not names and "loss" in line:
-        row("last training loss", as_text(line["loss"]))
+        row("last training loss", format_metric(line["loss"]))
     for name in names:
-        row(in_words(name, names), as_text(line[name]))
-        worst = as_text(line.get(worst_of(name), line[name]))
-        if worst != as_text(line[name]):
+        row(in_words(name, names), format_metric(line[name]))
+        worst = format_metric(line.get(add_worst_prefix(name), line[name]))
+        if worst != format_metric(line[name]):
             row("  of the worst worker", worst)
     if DISTANCE in line:
         row("consensus distance", f"{line[DISTANCE]:.3e}")

@@ -108,7 +108,7 @@ def _read_by(
     )
 
 
-FILE = _read_by(home.expanded, "PATH")
+FILE = _read_by(home.expand_home, "PATH")
 FOLDER_OR_URL = _read_by(paths.folder, "FOLDER")
 # The whole list is one argument, because for the items of a tuple tyro would hide why one is rejected.
 FOLDERS_OR_URLS = PrimitiveConstructorSpec(

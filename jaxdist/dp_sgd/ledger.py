@@ -122,7 +122,7 @@ class LedgerFile:
 def lock_ledger(path: Path) -> Iterator[LedgerFile]:
     """Opens a ledger, which no other training can use during the block."""
     with contextlib.ExitStack() as stack:
-        lock = file_lock.held(Path(f"{path}.lock"), of=path, used="is in use by")
+        lock = file_lock.hold_lock(Path(f"{path}.lock"), folder=path, activity="is in use by")
         try:
             assert_lock_held = stack.enter_context(lock)
         except Refused as error:

@@ -9,7 +9,7 @@ import jax
 from jax.sharding import Mesh
 
 from jaxdist import worker
-from jaxdist.adapter.roles import NOTHING, Untrained, checked
+from jaxdist.adapter.roles import NOTHING, Untrained, make_untrained
 from jaxdist.adapter.selectors import Selector, as_tuple
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.features.compose import compose
@@ -188,7 +188,7 @@ def execute(
             spread_examples=spread_examples,
             compiler_options=compiler_options,
         ),
-        untrained=checked(
+        untrained=make_untrained(
             mutable, frozen, average=average_mutable, personal=personal, after_update=after_update
         ),
     )

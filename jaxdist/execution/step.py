@@ -306,7 +306,7 @@ def _fold_worker_into_keys(
     key_masks = legacy_keys.masks(spec.traced, *_loss_argument_shapes(spec, weights, inputs))
     view = inputs.layout.mutable
     arrays = legacy_keys.flip_bits(view.arrays(inputs.mutable), key_masks)
-    return inputs._replace(mutable=view.of(arrays)), key_masks
+    return inputs._replace(mutable=view.build(arrays)), key_masks
 
 
 def _make_objective(

@@ -54,9 +54,9 @@ def _make_lock(
     folder: Path, log: Log, now: Callable[[], tuple[str, int]], is_shared: bool
 ) -> contextlib.AbstractContextManager[Callable[[], None]]:
     if paths.is_remote(folder):
-        return lease.held(folder, log=log, now=now)
-    return file_lock.held(
-        folder / LOCK, of=folder, keeps=(folder / RECORD).exists, is_shared=is_shared
+        return lease.hold_lease(folder, log=log, get_progress=now)
+    return file_lock.hold_lock(
+        folder / LOCK, folder=folder, should_keep=(folder / RECORD).exists, is_shared=is_shared
     )
 
 

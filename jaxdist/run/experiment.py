@@ -190,7 +190,7 @@ def _check_watched(experiment: Experiment) -> None:
 
     def find_direction(metric: str) -> str:
         direction = better_of(experiment, metric)
-        of_readout = metric_records.best_of(metric)
+        of_readout = metric_records.strip_worst_prefix(metric)
         if direction and of_readout and not experiment.evaluate_workers:
             raise Refused(
                 f"{metric!r} is not recorded with evaluate_workers=False; write {of_readout!r}, or "
@@ -258,7 +258,7 @@ def get_best_metric(experiment: Experiment) -> str | None:
 def better_of(experiment: Experiment, metric: str) -> Literal["higher", "lower", ""]:
     """Whether higher or lower values of `NAME/METRIC` are better; empty if unknown."""
     ends = directions(experiment.task.evaluations)
-    return metric_records.better_of({"better": ends}, metric)
+    return metric_records.get_direction({"better": ends}, metric)
 
 
 def trainer_of(

@@ -89,7 +89,7 @@ def read_signer(
         )
     for name, file in (KEY_VARIABLE, key_file), (MEMBERS_VARIABLE, members_file):
         check_path(name, file)
-        path = home.expanded(os.fspath(file)).resolve()
+        path = home.expand_home(os.fspath(file)).resolve()
         if not paths.is_remote(root) and path.is_relative_to(root.resolve()):
             raise Refused(
                 f"{file} is in the shared folder, which others can read and change: keep it at the site"
@@ -155,7 +155,7 @@ def read_members(file: File) -> list[SiteIdentity]:
 
 
 def _read_public_text(file: File) -> str:
-    text = sealing.read_text(home.expanded(os.fspath(file)), advice=MEMBERS_ADVICE)
+    text = sealing.read_text(home.expand_home(os.fspath(file)), advice=MEMBERS_ADVICE)
     if "PRIVATE KEY" in text:
         raise Refused(
             f"{file} holds a private key, which must be replaced if it has left its site: expected the "
@@ -219,7 +219,7 @@ def _read_private_key(file: File, flag: str) -> "Ed25519PrivateKey":
     from cryptography.exceptions import UnsupportedAlgorithm
 
     advice = f"name the file that jaxdist key FILE {flag} has written"
-    text = sealing.read_text(home.expanded(os.fspath(file)), advice=advice)
+    text = sealing.read_text(home.expand_home(os.fspath(file)), advice=advice)
     try:
         key: Any = serialization.load_ssh_private_key(text.encode(), password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm):

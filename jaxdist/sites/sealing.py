@@ -32,7 +32,7 @@ def read_key(file: str | os.PathLike[str] | None) -> bytes | None:
     """
     if file is not None:
         check_name(file)
-        path = home.expanded(os.fspath(file))
+        path = home.expand_home(os.fspath(file))
         advice = (
             f"copy the key of the other sites there, or run jaxdist key {path} for a new training"
         )

@@ -24,7 +24,7 @@ RECORD = "arrays.json"
 BLOCK_BYTES = 1 << 20
 
 
-def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
+def load_or_create(folder: Path, make: Callable[[], Arrays]) -> Arrays:
     """The arrays in a folder; if there are none, or a file is damaged, they are made and written first.
 
     Of several processes that share the folder, one makes them, and the others wait.
@@ -39,15 +39,15 @@ def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
     Example:
       >>> import tempfile
       >>> with tempfile.TemporaryDirectory() as folder:
-      ...     first = cached(Path(folder, "a"), lambda: {"x": np.arange(3)})
-      ...     cached(Path(folder, "a"), dict)["x"].tolist()
+      ...     first = load_or_create(Path(folder, "a"), lambda: {"x": np.arange(3)})
+      ...     load_or_create(Path(folder, "a"), dict)["x"].tolist()
       [0, 1, 2]
     """
     arrays = read(folder)
     if arrays:
         return arrays
 
-    with exclusive(folder):
+    with lock_folder(folder):
         arrays = read(folder)  # Another process may have made them meanwhile.
         if arrays:
             return arrays
@@ -130,14 +130,14 @@ def _compute_crc(file: Path, start: int) -> int:
 
 
 @contextlib.contextmanager
-def exclusive(folder: Path) -> Iterator[None]:
+def lock_folder(folder: Path) -> Iterator[None]:
     """Excludes other processes from this block. Does nothing where files cannot be locked."""
     with _lock(folder, fcntl.LOCK_EX):
         yield
 
 
-def try_exclusive(folder: Path) -> contextlib.AbstractContextManager[bool]:
-    """Like `exclusive`, but yields False instead of waiting for another process."""
+def try_lock_folder(folder: Path) -> contextlib.AbstractContextManager[bool]:
+    """Like `lock_folder`, but yields False instead of waiting for another process."""
     return _lock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 

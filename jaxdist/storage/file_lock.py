@@ -33,21 +33,22 @@ os.register_at_fork(after_in_child=lambda: globals().update(TOKEN=secrets.token_
 
 
 @contextlib.contextmanager
-def held(
+def hold_lock(
     file: Path,
     *,
-    of: Path,
-    used: str = "is being written to by",
-    keeps: Callable[[], bool] = lambda: False,
+    folder: Path,
+    activity: str = "is being written to by",
+    should_keep: Callable[[], bool] = lambda: False,
     is_shared: bool = False,
 ) -> Iterator[Callable[[], None]]:
     """Holds a lock file during the `with` block.
 
     Args:
       file: the lock file; created with its parent folders if missing. Symbolic links are not followed.
-      of: the locked folder, for messages.
-      used: what another holder does with the folder, for the error message.
-      keeps: returns whether to keep the lock file if the block raises `Refused`. If not, the lock file and
+      folder: the locked folder, for messages.
+      activity: what another holder does with the folder, for the error message.
+      should_keep: returns whether to keep the lock file if the block raises `Refused`. If not, the lock file
+        and
         the folders created for it are removed.
       is_shared: whether the file gets the permissions of its folder, so that other users can call `is_free`.
         Otherwise it is private, because whoever can read it can also lock it.
@@ -59,15 +60,15 @@ def held(
       Refused: another process holds the lock, the file cannot be created, or the file system has no locks.
     """
     new_folders = [parent for parent in file.parents if not parent.exists()]
-    lock = _FileLock(file, of)
+    lock = _FileLock(file, folder)
     try:
         try:
-            lock.acquire(used, is_shared=is_shared)
+            lock.acquire(activity, is_shared=is_shared)
         except OSError as error:
-            raise Refused(f"--workdir {of}: {_explain_error(error)}; choose another") from None
+            raise Refused(f"--workdir {folder}: {_explain_error(error)}; choose another") from None
         yield lock.assert_held
     except Refused:
-        if lock.is_removable() and not keeps():
+        if lock.is_removable() and not should_keep():
             with contextlib.suppress(OSError):
                 file.unlink()
         for new_folder in new_folders:
@@ -167,7 +168,7 @@ def is_held(file: Path) -> bool:
     return file.exists() and not is_free(file)
 
 
-def holder(file: Path) -> str:
+def read_owner_token(file: Path) -> str:
     """The `TOKEN` of the process that has locked a file last; empty if there is none."""
     lines = _read_content(file).splitlines()
     return lines[1] if len(lines) > 1 else ""

@@ -7,7 +7,7 @@ from pathlib import Path
 from jaxdist.errors import Refused
 
 
-def expanded(text: str) -> Path:
+def expand_home(text: str) -> Path:
     """Expands `~` to the home folder, which a shell does not do in `--workdir=~/runs`.
 
     A folder that is really named `~` is found, too.
@@ -15,7 +15,7 @@ def expanded(text: str) -> Path:
     Raises:
       Refused: this user has no home folder.
 
-    >>> expanded("~/runs") == Path.home() / "runs", expanded("runs/~a")
+    >>> expand_home("~/runs") == Path.home() / "runs", expand_home("runs/~a")
     (True, PosixPath('runs/~a'))
     """
     path = text if os.path.exists(text) else os.path.expanduser(text)

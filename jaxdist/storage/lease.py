@@ -54,18 +54,18 @@ _RENEWALS: dict[str, _Renewal] = {}
 
 
 @contextlib.contextmanager
-def held(
+def hold_lease(
     folder: Path,
     *,
     log: Log = print,
-    now: Callable[[], tuple[str, int]] = lambda: ("", 0),
+    get_progress: Callable[[], tuple[str, int]] = lambda: ("", 0),
 ) -> Iterator[Callable[[], None]]:
     """Holds the lock of a folder during the `with` block.
 
     Args:
       folder: a folder in object storage, created if missing.
       log: called with a message for the user before a wait.
-      now: `now()` returns the phase and the step, stored in the lock for `jaxdist status`.
+      get_progress: returns the phase and the step, stored in the lock for `jaxdist status`.
 
     Yields:
       `assert_lock_held()`: raises an OSError if another process has taken the lock over.
@@ -73,7 +73,7 @@ def held(
     Raises:
       Refused: another process holds the lock, or the store is not writable.
     """
-    lease = _Lease(folder, now)
+    lease = _Lease(folder, get_progress)
     try:
         paths.make(folder)
         paths.check_store(folder)
@@ -185,7 +185,7 @@ class _Lease:
         return json.dumps(self._owner | progress)
 
 
-def punctual_seconds() -> float:
+def measure_healthy_seconds() -> float:
     """For how long this process has renewed its locks on time, which shows that the store has worked."""
     renewals = list(_RENEWALS.values())  # Other threads change the dict.
     late_at = max((renewal.find_last_delay() for renewal in renewals), default=-math.inf)

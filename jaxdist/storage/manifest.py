@@ -24,7 +24,7 @@ JSON_BYTES = 16 * 2**20
 SUMMARY_END_LENGTH = 100
 
 
-def files(path: Path) -> dict[str, Path]:
+def list_files(path: Path) -> dict[str, Path]:
     """All files of a step by relative path, without the manifest."""
     return {name: path.joinpath(*name.split("/")) for name in _list_sizes(path)}
 
@@ -35,7 +35,7 @@ def _list_sizes(path: Path) -> dict[str, int]:
     return {name: size for name, size in sizes.items() if not name.startswith(MANIFEST)}
 
 
-def saved(directory: Path) -> list[int]:
+def list_saved_steps(directory: Path) -> list[int]:
     """The steps in a directory that have a manifest: completely saved, perhaps damaged since."""
     steps = [path for path in paths.children(directory) if path.name.isdecimal()]
     return sorted(int(path.name) for path in steps if paths.exists(path / MANIFEST))
@@ -50,7 +50,7 @@ def _hash_listing(entries: Listing) -> str:
     return hashlib.sha256(json.dumps(entries, sort_keys=True).encode()).hexdigest()
 
 
-def listing(
+def checksum_files(
     path: Path, names: Iterable[str], *, heartbeat: Callable[[], None] = lambda: None
 ) -> Listing:
     """Size and checksum of local files of a step, by relative path; calls `heartbeat` after each file."""
@@ -69,7 +69,7 @@ def write(path: Path, entries: Listing | None = None) -> None:
       entries: size and checksum of every file; None reads all files, which must be local.
     """
     if entries is None:
-        entries = listing(path, files(path))
+        entries = checksum_files(path, list_files(path))
     content = {"format": FORMAT, "files": entries, "sha256": _hash_listing(entries)}
     paths.write(path / MANIFEST, json.dumps(content, indent=1))
     if not paths.is_remote(path):
@@ -84,7 +84,7 @@ def read_json(path: Path) -> dict[str, Any]:
     try:
         content = json.loads(paths.read(path))
     except (ValueError, RecursionError) as error:
-        raise Refused(f"{path.name} is not valid JSON: {error_summary(error)}") from error
+        raise Refused(f"{path.name} is not valid JSON: {summarize_error(error)}") from error
 
     version = content.get("format") if isinstance(content, dict) else None
     if type(version) is not int or not 1 <= version <= FORMAT:
@@ -131,12 +131,12 @@ def read_listed(path: Path, name: str) -> bytes:
     return data
 
 
-def fault(path: Path, *, sums: bool = True) -> str:
+def find_fault(path: Path, *, checksums: bool = True) -> str:
     """What is wrong with a step, in one line; empty if it is intact.
 
     Args:
       path: the step's directory.
-      sums: whether to verify checksums; False compares names and sizes only.
+      checksums: whether to verify checksums; False compares names and sizes only.
     """
     if not paths.exists(path / MANIFEST):
         return f"it has no {MANIFEST}, its save was interrupted"
@@ -153,16 +153,16 @@ def fault(path: Path, *, sums: bool = True) -> str:
         for name, (expected_size, _) in entries.items():
             if sizes[name] != expected_size:
                 return f"{name} has {sizes[name]} bytes, not {expected_size}"
-        if not sums:
+        if not checksums:
             return ""
-        return damage(path, entries, entries.keys())
+        return find_damage(path, entries, entries.keys())
     except Refused as error:
         return str(error)
     except (OSError, ValueError, TypeError) as error:
-        return error_summary(error)
+        return summarize_error(error)
 
 
-def damage(
+def find_damage(
     path: Path,
     entries: Listing,
     names: Iterable[str],
@@ -181,10 +181,10 @@ def damage(
     return ""
 
 
-def error_summary(error: BaseException) -> str:
+def summarize_error(error: BaseException) -> str:
     """An error in one line; a long message is cut in the middle, since the cause is often at its end.
 
-    >>> error_summary(ValueError("Error writing a file [os_error_code='28']"))[-25:]
+    >>> summarize_error(ValueError("Error writing a file [os_error_code='28']"))[-25:]
     '(No space left on device)'
     """
     text = " ".join(str(error).split())

@@ -15,7 +15,7 @@ from jaxdist.utils import linux
 COPIED_BYTES = 1 << 22
 
 
-def temporary(folder: Path | None, shape: Sequence[int], dtype: DTypeLike) -> np.ndarray:
+def make_temporary(folder: Path | None, shape: Sequence[int], dtype: DTypeLike) -> np.ndarray:
     """An array in a file without a name, which disappears with the array or the process.
 
     Raises:

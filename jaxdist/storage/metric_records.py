@@ -18,7 +18,7 @@ SENT = "bytes_sent"  # Every record has this field, unless its value is unknown.
 REQUIRED = frozenset(ALWAYS)
 NUMBER_TYPES = frozenset((int, float))
 DECODER = json.JSONDecoder()
-BEGIN = b'{"step": '  # How every line of the file begins.
+LINE_PREFIX = b'{"step": '  # How every line of the file begins.
 BLOCK_BYTES = 1 << 20
 # Measurements of the machine's speed: they differ between two equal runs.
 MEASURED = (
@@ -40,7 +40,7 @@ FIRST_NAMES = {
     "worst_accuracy": "test/worst_accuracy",
     "consensus_distance": "consensus_distance",
 }
-NAMED = 5  # A message lists at most so many damaged lines or missing spans.
+MAX_LISTED_SPANS = 5  # A message lists at most so many damaged lines or missing spans.
 
 
 class Sums(NamedTuple):
@@ -113,14 +113,14 @@ def stream_metrics(
     for line_number, text in enumerate(read_texts(folder), 1):
         if not wanted(text):
             continue
-        record = parsed(text)
+        record = parse_record(text)
         if record is None:
             damaged_numbers.append(line_number)
         else:
             yield record
 
     if damaged_numbers:
-        log(damaged_lines(folder, damaged_numbers, line_number))
+        log(describe_damaged_lines(folder, damaged_numbers, line_number))
 
 
 def read_metrics(folder: Path, *, log: Log = lambda line: None) -> list[dict[str, Any]]:
@@ -135,7 +135,7 @@ def metric_names(records: Iterable[Mapping[str, Any]]) -> list[str]:
     ['test/auc']
     """
     names = dict.fromkeys(name for record in records for name in record if "/" in name)
-    return [name for name in names if best_of(name) not in names]
+    return [name for name in names if strip_worst_prefix(name) not in names]
 
 
 def is_evaluated(record: Mapping[str, Any]) -> bool:
@@ -152,12 +152,12 @@ def may_be_evaluated(text: bytes) -> bool:
     return EVALUATED in text
 
 
-def best_of(name: str) -> str:
-    """The inverse of `worst_of`; empty if the name is not a worst-worker metric.
+def strip_worst_prefix(name: str) -> str:
+    """The inverse of `add_worst_prefix`; empty if the name is not a worst-worker metric.
 
-    >>> best_of("test/worst_auc"), best_of("test/auc")
+    >>> strip_worst_prefix("test/worst_auc"), strip_worst_prefix("test/auc")
     ('test/auc', '')
-    >>> worst_of("test/auc")
+    >>> add_worst_prefix("test/auc")
     'test/worst_auc'
     """
     evaluation, _, metric = name.partition("/")
@@ -166,7 +166,7 @@ def best_of(name: str) -> str:
     return f"{evaluation}/{metric.removeprefix(WORST)}"
 
 
-def worst_of(name: str) -> str:
+def add_worst_prefix(name: str) -> str:
     """The name under which a metric of the worst worker is recorded."""
     evaluation, _, metric = name.partition("/")
     return f"{evaluation}/{WORST}{metric}"
@@ -224,14 +224,14 @@ def read_target(option: str, text: str, *, example: str = "test/accuracy") -> Ta
     return Target(metric, value)
 
 
-def better_of(record: Mapping[str, Any], name: str) -> Literal["higher", "lower", ""]:
+def get_direction(record: Mapping[str, Any], name: str) -> Literal["higher", "lower", ""]:
     """Whether higher or lower values of a metric are better, from a run's record; empty if not recorded.
 
     >>> record = {"better": {"test": {"auc": "higher"}, "text": "lower"}}
-    >>> [better_of(record, name) for name in ("test/auc", "test/f1", "text/worst_loss", "loss")]
+    >>> [get_direction(record, name) for name in ("test/auc", "test/f1", "text/worst_loss", "loss")]
     ['higher', '', 'lower', '']
     """
-    evaluation, _, metric = (best_of(name) or name).partition("/")
+    evaluation, _, metric = (strip_worst_prefix(name) or name).partition("/")
     directions = record.get("better")
     direction = directions.get(evaluation) if isinstance(directions, Mapping) else None
     if isinstance(direction, Mapping):
@@ -239,17 +239,17 @@ def better_of(record: Mapping[str, Any], name: str) -> Literal["higher", "lower"
     return direction if direction in ("higher", "lower") else ""
 
 
-def as_text(value: float) -> str:
+def format_metric(value: float) -> str:
     """Formats a metric: four decimals, or scientific notation if it is very small or large.
 
-    >>> [as_text(x) for x in (0.97784, -3.5, 0.0, 1.5e-5, 1234567.0)]
+    >>> [format_metric(x) for x in (0.97784, -3.5, 0.0, 1.5e-5, 1234567.0)]
     ['0.9778', '-3.5000', '0.0000', '1.500e-05', '1.235e+06']
     """
     is_moderate = value == 0 or 1e-3 <= abs(value) < 1e5
     return format(value, ".4f" if is_moderate else ".3e")
 
 
-def sums(extra: dict[str, Any], folder: Path, step: int) -> Sums:
+def read_sums(extra: dict[str, Any], folder: Path, step: int) -> Sums:
     """The totals stored in a checkpoint.
 
     Args:
@@ -275,10 +275,10 @@ def sums(extra: dict[str, Any], folder: Path, step: int) -> Sums:
     return Sums(first_step - 1, last_record.get(SENT), last_record["seconds"])
 
 
-def spans(numbers: Iterable[int]) -> str:
+def format_spans(numbers: Iterable[int]) -> str:
     """Formats ascending numbers as ranges.
 
-    >>> spans([1, 2, 3, 7, 9, 10])
+    >>> format_spans([1, 2, 3, 7, 9, 10])
     '1 to 3, 7, 9 to 10'
     """
     ranges: list[list[int]] = []
@@ -288,13 +288,16 @@ def spans(numbers: Iterable[int]) -> str:
         else:
             ranges.append([number, number])
 
-    texts = [f"{first} to {last}" if first < last else str(first) for first, last in ranges[:NAMED]]
-    if len(ranges) > NAMED:
+    texts = [
+        f"{first} to {last}" if first < last else str(first)
+        for first, last in ranges[:MAX_LISTED_SPANS]
+    ]
+    if len(ranges) > MAX_LISTED_SPANS:
         texts.append("...")
     return ", ".join(texts)
 
 
-def parsed(text: bytes) -> dict[str, Any] | None:
+def parse_record(text: bytes) -> dict[str, Any] | None:
     """Parses a line; None if it is damaged."""
     # This takes half as long as json.loads.
     try:
@@ -318,9 +321,9 @@ def _rename_old_metrics(record: dict[str, Any]) -> dict[str, Any]:
     return {FIRST_NAMES.get(name, name): value for name, value in record.items()}
 
 
-def damaged_lines(folder: Path, damaged: Sequence[int], count: int) -> str:
+def describe_damaged_lines(folder: Path, damaged: Sequence[int], count: int) -> str:
     """A message for the user: the numbers of the damaged lines of a file, and how many lines it has."""
     return (
         f"{folder / METRICS}: {len(damaged)} of {count} lines {'is' if len(damaged) == 1 else 'are'} "
-        f"damaged and skipped (line {spans(damaged)})"
+        f"damaged and skipped (line {format_spans(damaged)})"
     )

@@ -40,7 +40,7 @@ def parse_local_path(text: str) -> Path:
             raise Refused(
                 f"{text!r} is not a valid path: {error.strerror}; write runs/NAME"
             ) from None
-    return home.expanded(text)
+    return home.expand_home(text)
 
 
 def _check_encoding(path: str) -> None:

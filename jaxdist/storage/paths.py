@@ -94,9 +94,9 @@ def check_for_checkpoints(folder: Path) -> None:
             raise Refused(f"{path} has {problem}: choose a folder without it, such as runs/first")
 
 
-def is_remote(path: Path) -> Any:
+def is_remote(path: Path) -> bool:
     """Whether a path is a URL."""
-    return get_file_system(path)
+    return not isinstance(path, Path)
 
 
 def get_file_system(path: Path) -> Any:
@@ -111,17 +111,17 @@ def _strip_scheme(url: Path) -> str:
 
 def _may_fail(path: Path) -> bool:
     """Whether a path is in an object store, whose errors may be transient, unlike a disk's."""
-    return bool(is_remote(path)) and not _is_local_disk(get_file_system(path))
+    return is_remote(path) and not _is_local_disk(get_file_system(path))
 
 
-def retried(
+def retry_requests(
     function: Callable[Concatenate[Path, Rest], Result],
 ) -> Callable[Concatenate[Path, Rest], Result]:
-    """Decorates a function whose first argument is a path; see `retries.retried`."""
-    return retries.retried(_may_fail, function)
+    """Decorates a function whose first argument is a path; see `retries.add_retries`."""
+    return retries.add_retries(_may_fail, function)
 
 
-@retried
+@retry_requests
 def make(folder: Path) -> None:
     """Creates a folder with its parents; does nothing in an object store.
 
@@ -137,7 +137,7 @@ def children(folder: Path) -> list[Path]:
     return [*entries(folder)]
 
 
-@retried
+@retry_requests
 def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
     """Maps each entry of a folder to a function that tells, without a request, whether it is a folder."""
     fs = get_file_system(folder)
@@ -168,7 +168,7 @@ def files_below(folder: Path) -> list[Path]:
     return [folder.joinpath(*name.split("/")) for name in sizes_below(folder)]
 
 
-@retried
+@retry_requests
 def sizes_below(folder: Path) -> dict[str, int]:
     """The size of each file below a folder, recursively, sorted by its relative path with slashes.
 
@@ -186,7 +186,7 @@ def sizes_below(folder: Path) -> dict[str, int]:
     return {name: sizes[name] for name in sorted(sizes) if name}
 
 
-@retried
+@retry_requests
 def exists(path: Path) -> bool:
     """Whether there is a file or a folder. In an object store an empty folder does not exist."""
     if is_remote(path):
@@ -194,7 +194,7 @@ def exists(path: Path) -> bool:
     return path.exists()
 
 
-@retried
+@retry_requests
 def is_folder(path: Path) -> bool:
     """Whether there is a folder; see `exists`."""
     if is_remote(path):
@@ -213,13 +213,13 @@ def _read_remote_type(path: Path) -> str:
         return ""
 
 
-@retried
+@retry_requests
 def size(file: Path) -> int:
     """The bytes of a file."""
     return file.stat().st_size
 
 
-@retried
+@retry_requests
 def unlink(file: Path, *, missing_ok: bool = False) -> None:
     """Removes a file.
 
@@ -235,7 +235,7 @@ def unlink(file: Path, *, missing_ok: bool = False) -> None:
         raise FileNotFoundError(str(file))
 
 
-@retried
+@retry_requests
 def read(file: Path, *, start: int = 0, end: int | None = None) -> bytes:
     """Reads a file, or the bytes between two offsets.
 
@@ -253,7 +253,7 @@ def read(file: Path, *, start: int = 0, end: int | None = None) -> bytes:
         return handle.read(-1 if end is None else end - start)
 
 
-@retried
+@retry_requests
 def write(file: Path, data: str | bytes) -> None:
     """Writes a file atomically.
 
@@ -290,7 +290,7 @@ def _get_schemes(fs: Any) -> set[str]:
     return {fs.protocol} if isinstance(fs.protocol, str) else {*fs.protocol}
 
 
-@retried
+@retry_requests
 def create(file: Path, data: str | bytes) -> bool:
     """Creates a file; returns False if it exists.
 
@@ -322,7 +322,7 @@ def is_in_s3(path: Path) -> bool:
     return fs is not None and "s3" in _get_schemes(fs)
 
 
-@retried
+@retry_requests
 def write_if_unchanged(file: Path, text: str, *, old_text: str) -> bool:
     """Replaces a small object in S3 if it still has its old content; returns False if the store declines.
 
@@ -339,7 +339,7 @@ def write_if_unchanged(file: Path, text: str, *, old_text: str) -> bool:
     return True
 
 
-@retried
+@retry_requests
 def read_md5(file: Path) -> str:
     """The MD5 hash that an object store has computed of a file; another text if it tells none.
 
@@ -366,7 +366,7 @@ def _get_http_status(error: BaseException) -> int | None:
     return metadata.get("HTTPStatusCode") if isinstance(metadata, dict) else None
 
 
-@retried
+@retry_requests
 def remove(folder: Path) -> None:
     """Removes a folder with its content."""
     fs = get_file_system(folder)
@@ -404,7 +404,7 @@ def _remove_from_s3(fs: Any, path: str) -> None:
     fs.invalidate_cache()
 
 
-@retried
+@retry_requests
 def move(folder: Path, destination: Path) -> None:
     """Renames a folder; in an object store each file is copied and deleted."""
     fs = get_file_system(folder)
@@ -436,7 +436,7 @@ def explain_os_errors(folder: Path, what: str) -> Iterator[None]:
         space_note = "" if free_space is None else f"; there are {free_space:,} bytes free"
         raise NoRoom(
             f"{what} was not written in {folder}: {error.strerror or error}{space_note}; "
-            f"{remedy(folder)}, and run the same command again"
+            f"{suggest_fix(folder)}, and run the same command again"
         ) from error
 
 
@@ -447,10 +447,10 @@ def check_writable(folder: Path) -> None:
     except OSError as error:
         raise Refused(f"{folder}: {error.strerror}; choose another folder") from None
     if not os.access(folder, os.W_OK | os.X_OK):
-        raise Refused(f"{folder}: {remedy(folder)}")
+        raise Refused(f"{folder}: {suggest_fix(folder)}")
 
 
-def remedy(folder: Path) -> str:
+def suggest_fix(folder: Path) -> str:
     """What to do if a folder cannot be written to."""
     if is_remote(folder):
         return "check that the object storage responds and that you may write there"

@@ -56,7 +56,7 @@ def _check_clock(error: Exception) -> None:
         ) from None
 
 
-def retried(
+def add_retries(
     may_fail: Callable[[Path], bool], function: Callable[Concatenate[Path, Rest], Result]
 ) -> Callable[Concatenate[Path, Rest], Result]:
     """Wraps an idempotent function so that it is retried with exponential backoff after an error.
@@ -74,7 +74,7 @@ def retried(
       ...     if isinstance(answer := next(answers), OSError):
       ...         raise answer
       ...     return answer
-      >>> retried(lambda path: True, read)(Path("bucket/file"))
+      >>> add_retries(lambda path: True, read)(Path("bucket/file"))
       b'data'
     """
 

@@ -16,7 +16,7 @@ REMOVER_PROGRAM = (
 
 
 @contextlib.contextmanager
-def folder() -> Iterator[Path]:
+def create_folder() -> Iterator[Path]:
     """Creates a temporary folder for the `with` block.
 
     A child process removes the folder. It has its own session, so that a signal to this process or its
@@ -26,7 +26,7 @@ def folder() -> Iterator[Path]:
       Refused: this process may write to no temporary folder, as in a container whose disk is read-only.
 
     Example:
-      >>> with folder() as path:
+      >>> with create_folder() as path:
       ...     path.is_dir()
       True
       >>> path.exists()

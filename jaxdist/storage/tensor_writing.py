@@ -49,7 +49,7 @@ class Tensor(NamedTuple):
         return math.prod(self.shape) * self.dtype.itemsize
 
 
-def of_array(array: Any) -> Tensor:
+def wrap_array(array: Any) -> Tensor:
     """The tensor of an array that exists already."""
     return Tensor(array.shape, np.dtype(array.dtype), lambda: array)
 

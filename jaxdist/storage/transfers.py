@@ -44,7 +44,7 @@ def upload(
         _upload_file(target, source / name, progress)
         heartbeat()
 
-    each(copy, names)
+    for_each(copy, names)
 
 
 @contextlib.contextmanager
@@ -56,7 +56,7 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
         with atomic.replacing(local_file) as handle:
             yield handle
         return
-    with scratch.folder() as folder:
+    with scratch.create_folder() as folder:
         with (folder / file.name).open("wb") as handle:
             yield handle
         upload(folder, file.parent, [file.name])
@@ -78,7 +78,7 @@ def download(
         _download_file(source.joinpath(*name.split("/")), target, progress)
         heartbeat()
 
-    each(copy, names)
+    for_each(copy, names)
 
 
 def download_listed(file: Path, copy: Path, *, size_bytes: int) -> None:
@@ -109,10 +109,10 @@ def explain_read_errors(file: Path) -> Iterator[None]:
         ) from error
 
 
-def together(*functions: Callable[[], Any]) -> list[Any]:
+def call_concurrently(*functions: Callable[[], Any]) -> list[Any]:
     """Calls functions concurrently, so that their requests overlap, and returns their results.
 
-    >>> together(lambda: 1, lambda: "b")
+    >>> call_concurrently(lambda: 1, lambda: "b")
     [1, 'b']
     """
     results: list[Any] = [None] * len(functions)
@@ -120,11 +120,11 @@ def together(*functions: Callable[[], Any]) -> list[Any]:
     def store_result(index: int) -> None:
         results[index] = functions[index]()
 
-    each(store_result, range(len(functions)))
+    for_each(store_result, range(len(functions)))
     return results
 
 
-def each(
+def for_each(
     function: Callable[[Item], object], items: Iterable[Item], *, at_once: int = FILES_AT_ONCE
 ) -> None:
     """Calls a function on all items, several at a time.
@@ -169,7 +169,7 @@ def _wait_for_outcome(outcomes: "SimpleQueue[BaseException | None]") -> BaseExce
             return outcomes.get(timeout=1)
 
 
-@paths.retried
+@paths.retry_requests
 def _upload_file(copy: Path, file: Path, progress: object) -> None:
     remote = cast(Any, copy)
     time_limit = time_limits.options_for_upload(remote.fs, file.stat().st_size)
@@ -177,7 +177,7 @@ def _upload_file(copy: Path, file: Path, progress: object) -> None:
     remote.fs.put_file(str(file), remote.path, callback=progress, **parts, **time_limit)
 
 
-@paths.retried
+@paths.retry_requests
 def _download_file(file: Path, copy: Path, progress: object) -> None:
     remote = cast(Any, file)
     remote.fs.get_file(

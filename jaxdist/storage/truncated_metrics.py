@@ -7,13 +7,13 @@ from pathlib import Path
 
 from jaxdist.storage import appended_files, atomic, paths
 from jaxdist.storage.metric_records import (
-    BEGIN,
+    LINE_PREFIX,
     METRICS,
-    damaged_lines,
-    parsed,
+    describe_damaged_lines,
+    format_spans,
+    parse_record,
     read_blocks,
     read_texts,
-    spans,
 )
 from jaxdist.type_aliases import Log
 
@@ -50,7 +50,7 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
     for text in read_texts(folder, intact_bytes):
         line_number += 1
         scanned_bytes += len(text) + 1
-        record = parsed(text)
+        record = parse_record(text)
         if record is None:
             damaged_numbers.append(line_number)
         elif record["step"] > step:
@@ -60,7 +60,7 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
 
     if damaged_numbers:
         backup = _back_up_file(file)
-        description = damaged_lines(folder, damaged_numbers, line_number)
+        description = describe_damaged_lines(folder, damaged_numbers, line_number)
         log(f"{description}; the file as it was is kept as {backup.name}")
     if repeated_steps:
         log(_describe_repeated_steps(sorted(repeated_steps), skips=skips))
@@ -68,7 +68,7 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
     if missing_count and not skips:
         missing_steps = (i for i, flag in enumerate(is_recorded, checked_step + 1) if not flag)
         log(
-            f"{file} lacks {missing_count} of the steps up to {step}: {spans(missing_steps)}; "
+            f"{file} lacks {missing_count} of the steps up to {step}: {format_spans(missing_steps)}; "
             "they are not repeated, and the totals of bytes and seconds include them"
         )
 
@@ -89,7 +89,7 @@ def _describe_repeated_steps(steps: list[int], *, skips: bool) -> str:
     caveat = ", unless the other sites are ahead" if skips else ""
     if len(steps) == 1:
         return f"step {steps[0]} was recorded but not saved: it is repeated{caveat}"
-    return f"steps {spans(steps)} were recorded but not saved: they are repeated{caveat}"
+    return f"steps {format_spans(steps)} were recorded but not saved: they are repeated{caveat}"
 
 
 def _measure_intact_prefix(folder: Path, step: int, began: int) -> int:
@@ -109,7 +109,7 @@ def _measure_intact_prefix(folder: Path, step: int, began: int) -> int:
             block = b"\n".join([*lines, b""])
 
         line_count = block.count(b"\n")
-        intact_starts = int(block.startswith(BEGIN)) + block.count(b"\n" + BEGIN)
+        intact_starts = int(block.startswith(LINE_PREFIX)) + block.count(b"\n" + LINE_PREFIX)
         intact_ends = block.count(b"}\n")
         if not block.isascii() or intact_starts != line_count or intact_ends != line_count:
             return 0
@@ -117,7 +117,7 @@ def _measure_intact_prefix(folder: Path, step: int, began: int) -> int:
         remaining_lines -= line_count
         size += len(block)
         if not remaining_lines:
-            last_record = parsed(block[:-1].rpartition(b"\n")[2])
+            last_record = parse_record(block[:-1].rpartition(b"\n")[2])
             return size if last_record and last_record["step"] == step else 0
     return 0
 
@@ -143,7 +143,7 @@ def _truncate(file: Path, size: int) -> None:
 
 def _keep_lines(folder: Path, step: int) -> None:
     """Keeps the intact lines up to a step. Only for object storage are they all held in memory."""
-    lines = ((text, parsed(text)) for text in read_texts(folder))
+    lines = ((text, parse_record(text)) for text in read_texts(folder))
     intact_lines = (text + b"\n" for text, record in lines if record and record["step"] <= step)
     if paths.is_remote(folder):
         paths.write(folder / METRICS, b"".join(intact_lines))

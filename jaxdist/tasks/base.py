@@ -6,7 +6,7 @@ from typing import Any, Generic, Literal, NamedTuple, Protocol
 
 import jax
 
-from jaxdist.adapter.roles import Untrained, checked
+from jaxdist.adapter.roles import Untrained, make_untrained
 from jaxdist.adapter.selectors import Selector
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution.gradient import Loss
@@ -261,7 +261,7 @@ class Task(NamedTuple, Generic[ModelT]):
     @property
     def untrained(self) -> Untrained:
         """The selectors of the arrays that are mutable, frozen or personal."""
-        return checked(
+        return make_untrained(
             self.mutable,
             self.frozen,
             average=self.average_mutable,

@@ -8,7 +8,7 @@ from flax import nnx
 
 import jaxdist as jd
 from jaxdist.adapter.abstract import abstract_model
-from jaxdist.adapter.filling import filled, ties_of
+from jaxdist.adapter.filling import fill_model, list_ties
 from jaxdist.adapter.split_model import split
 
 
@@ -27,7 +27,7 @@ STORED = {
 
 @pytest.mark.parametrize("make", [Net, lambda: nnx.eval_shape(Net)], ids=["arrays", "shapes"])
 def test_a_module_gets_its_arrays_and_keeps_its_ties(make):
-    model = filled(make(), STORED)
+    model = fill_model(make(), STORED)
     assert (model.scale[...].tolist(), model.table.tolist()) == ([1, 2], [3, 4])
     assert model.tied is model.scale
     assert jax.random.key_data(model.rngs.default.key[...]).shape == (2,)
@@ -44,17 +44,17 @@ def test_a_module_gets_its_arrays_and_keeps_its_ties(make):
 )
 def test_a_mismatch_names_the_path(like, message):
     with pytest.raises(jd.Refused, match=message):
-        filled(like, {("a",): np.ones(2, "f"), ("b",): np.ones(1, "f")})
+        fill_model(like, {("a",): np.ones(2, "f"), ("b",): np.ones(1, "f")})
 
 
 def test_arrays_that_were_trained_apart_are_not_tied():
     rest = {name[1:]: x for name, x in STORED.items()}
     with pytest.raises(jd.Refused, match="ties 'scale' to 'tied', which differ"):
-        filled(Net(), rest | {("tied",): np.float32([0, 0])})
+        fill_model(Net(), rest | {("tied",): np.float32([0, 0])})
 
 
 def test_a_model_without_the_ties_gets_the_array_at_each_path():
-    model = filled(jax.tree.map(lambda x: x, Net()), STORED, ties=ties_of(split(Net())))
+    model = fill_model(jax.tree.map(lambda x: x, Net()), STORED, ties=list_ties(split(Net())))
     assert model.tied is not model.scale
     assert model.tied[...].tolist() == model.scale[...].tolist() == [1, 2]
 
@@ -65,5 +65,5 @@ def test_shapes_are_placed_on_the_mesh_that_is_set_as_they_are_annotated():
             self.w = nnx.Param(jnp.zeros(size), out_sharding=("tp",))
 
     with jax.set_mesh(jax.make_mesh((2,), ("tp",))):
-        model = filled(abstract_model(Annotated), {("w",): np.float32([1, 2])})
+        model = fill_model(abstract_model(Annotated), {("w",): np.float32([1, 2])})
     assert [shard.data.tolist() for shard in model.w[...].addressable_shards] == [[1], [2]]

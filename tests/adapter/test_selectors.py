@@ -9,9 +9,9 @@ from cases import one_in
 from flax import nnx
 
 import jaxdist as jd
-from jaxdist.adapter.leaves import text_of
-from jaxdist.adapter.roles import checked
-from jaxdist.adapter.split_model import entries_of, split
+from jaxdist.adapter.leaves import format_path
+from jaxdist.adapter.roles import make_untrained
+from jaxdist.adapter.split_model import list_entries, split
 from jaxdist.execution.checks.masks import warn_of_missed_names
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -32,8 +32,8 @@ class Net(nnx.Module):
 def having(role, model, **selectors):
     """The first paths of the arrays that have a role."""
     given = {"mutable": (), "frozen": (), "average": False} | selectors
-    entries = entries_of(split(model, checked(**given)))
-    return sorted(text_of(entry.path) for entry, _ in entries if entry.role.value == role)
+    entries = list_entries(split(model, make_untrained(**given)))
+    return sorted(format_path(entry.path) for entry, _ in entries if entry.role.value == role)
 
 
 KERNELS = ["layers/0/kernel", "out/kernel"]
@@ -108,7 +108,7 @@ def decayed(optimizer, model, algorithm=jd.all_reduce, **options):
     trainer = jd.execute(algorithm(optimizer), lambda *_: (jnp.zeros(()), {}), workers=2, **options)
     state, _ = trainer.step(trainer.init(model), np.zeros((2, 1), np.float32))
     weights = nnx.to_flat_state(nnx.state(trainer.readout(state), nnx.Param))
-    return sorted(text_of(path) for path, x in weights if (x[...] != 1).any())
+    return sorted(format_path(path) for path, x in weights if (x[...] != 1).any())
 
 
 def decay(mask):
@@ -246,6 +246,6 @@ def test_a_module_without_params_is_told_which_array_to_make_one():
             self.scale = nnx.Variable(jnp.ones(2))
 
     with pytest.raises(jd.Refused, match=r"to train 'scale', create it as nnx.Param\(value\)"):
-        split(Plain(), checked((), "mask", average=False))
+        split(Plain(), make_untrained((), "mask", average=False))
     with pytest.raises(jd.Refused, match="are mutable or frozen$"):
-        split(Plain(), checked("scale", "mask", average=False))
+        split(Plain(), make_untrained("scale", "mask", average=False))

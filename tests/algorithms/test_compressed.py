@@ -23,7 +23,7 @@ from support.compressed_methods import (
 
 import jaxdist as jd
 from jaxdist import checkpoint, worker
-from jaxdist.checkpoint.async_save import saving
+from jaxdist.checkpoint.async_save import open_saver
 from jaxdist.compress import CATALOGUE
 
 C = jd.compress
@@ -425,7 +425,7 @@ def test_compression_state_is_in_checkpoints(tmp_path, name):
     """A run that goes on from the disk goes on bit for bit; without its memory it would not."""
     trainer = jd.execute(REMEMBERING[name](W), matrix_loss, workers=W, mesh=mesh_of(2))
     state = matrix_steps(trainer, None, 7)
-    with saving(tmp_path) as saver:
+    with open_saver(tmp_path) as saver:
         saver.save(7, state)
     start = trainer.init({"w": jnp.ones((6, 4)), "b": jnp.ones(13)})
     restored = checkpoint.restore(tmp_path, start, step=7).state

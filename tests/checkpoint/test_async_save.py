@@ -17,7 +17,7 @@ from orbax.checkpoint._src.serialization import serialization
 
 import jaxdist as jd
 from jaxdist.checkpoint import async_save, checkpoint, step_folders
-from jaxdist.checkpoint.async_save import saving
+from jaxdist.checkpoint.async_save import open_saver
 from jaxdist.run.metrics import recorder as recorders
 from jaxdist.run.writers import Run
 from jaxdist.storage import manifest
@@ -57,7 +57,7 @@ def test_a_save_holds_the_state_at_the_call_although_the_loop_continues(
         await real(*given, **named)
 
     monkeypatch.setattr(serialization, "async_serialize_from_host", slow)
-    with saving(tmp_path, keep=2) as saver:
+    with open_saver(tmp_path, keep=2) as saver:
         for step in range(1, 10):
             state, _ = trainer.step(state, batch)
             if step % 3 == 0:
@@ -80,7 +80,7 @@ def test_a_small_state_may_be_deleted_before_its_save_begins(tmp_path, monkeypat
 
     monkeypatch.setattr(checkpoint, "write", held)
     state = {"w": jnp.arange(3.0)}
-    with saving(tmp_path) as saver:
+    with open_saver(tmp_path) as saver:
         saver.save(1, state)
         state["w"].delete()
         goes_on.set()
@@ -98,7 +98,7 @@ def test_the_loop_waits_only_for_the_save_before(tmp_path, monkeypatch):
 
     monkeypatch.setattr(checkpoint, "write", held)
     state = {"w": jnp.ones(3)}
-    with saving(tmp_path) as saver:
+    with open_saver(tmp_path) as saver:
         saver.save(1, state)  # returns, although nothing is written yet
         threading.Timer(0.2, goes_on.set).start()
         saver.save(2, state)
@@ -107,7 +107,7 @@ def test_the_loop_waits_only_for_the_save_before(tmp_path, monkeypatch):
         assert began == [1, 2]
     goes_on.clear()
     threading.Timer(0.2, goes_on.set).start()
-    with saving(tmp_path, asynchronously=False) as saver:
+    with open_saver(tmp_path, asynchronously=False) as saver:
         saver.save(3, state)
         assert goes_on.is_set()
 
@@ -116,7 +116,7 @@ def test_an_existing_step_is_kept_and_a_save_error_is_raised_by_the_next_call(
     tmp_path, monkeypatch
 ):
     good, bad = {"w": jnp.ones(3)}, {"w": jnp.full(3, np.nan)}
-    with saving(tmp_path) as saver:
+    with open_saver(tmp_path) as saver:
         saver.save(1, good)
         saver.save(1, bad)
         with pytest.raises(FloatingPointError, match="contains NaN and is not saved"):
@@ -127,11 +127,11 @@ def test_an_existing_step_is_kept_and_a_save_error_is_raised_by_the_next_call(
         raise OSError("the disk")
 
     def to_the_end():
-        with saving(tmp_path) as saver:
+        with open_saver(tmp_path) as saver:
             saver.save(2, good)
 
     monkeypatch.setattr(checkpoint, "write", broken)
-    with saving(tmp_path) as saver:
+    with open_saver(tmp_path) as saver:
         saver.save(2, good)
         with pytest.raises(OSError, match="the disk"):
             saver.save(3, good)
@@ -159,7 +159,7 @@ def test_a_full_disk_is_reported_with_numbers_and_corrupts_nothing(tmp_path):
     assert "the limit of 65,536 bytes for a file (ulimit -f)" in str(raised.value)
     assert "the saved steps are [1]" in str(raised.value)
     assert checkpoint.restore(tmp_path, state).step == 1
-    with saving(tmp_path) as saver, largest_file(2**16):
+    with open_saver(tmp_path) as saver, largest_file(2**16):
         saver.save(2, state)
         with pytest.raises(OSError, match="step 2 was not saved"):
             saver.wait()
@@ -186,13 +186,16 @@ def test_every_bit_that_is_flipped_in_any_file_is_detected(tmp_path):
     checkpoint.save(tmp_path, 1, {"w": jnp.arange(3.0), "n": jnp.int32(1)})
     step, draw, seen = tmp_path / "1", np.random.default_rng(0), 0
     listing = manifest.read_json(step / manifest.MANIFEST)
-    for name, file in {**manifest.files(step), manifest.MANIFEST: step / manifest.MANIFEST}.items():
+    for name, file in {
+        **manifest.list_files(step),
+        manifest.MANIFEST: step / manifest.MANIFEST,
+    }.items():
         whole = file.read_bytes()
         for place in range(len(whole)):
             data = bytearray(whole)
             data[place] ^= 1 << int(draw.integers(8))
             file.write_bytes(data)
-            fault = manifest.fault(step)
+            fault = manifest.find_fault(step)
             if not fault:
                 # Of the manifest alone: white space, which changes nothing of what it says, and the number
                 # of the format, which is read from a file that is checked.
@@ -201,7 +204,7 @@ def test_every_bit_that_is_flipped_in_any_file_is_detected(tmp_path):
             seen += 1
         file.write_bytes(whole)
     assert seen > 1000
-    assert not manifest.fault(step)
+    assert not manifest.find_fault(step)
 
 
 def test_a_step_of_a_newer_jaxdist_is_no_damage_and_no_older_step_takes_its_place(tmp_path):

@@ -170,7 +170,7 @@ def test_any_damage_to_any_file_is_detected_and_the_older_step_is_taken(two_step
             continue
         whole = (root / name).read_bytes()
         damage(root / name, kind)
-        fault = manifest.fault(root / "2")
+        fault = manifest.find_fault(root / "2")
         assert name.name in fault, (name, fault)
         assert "\n" not in fault
         restored = checkpoint.restore(root, state)
@@ -194,13 +194,13 @@ def test_every_bit_of_the_manifest_is_guarded(two_steps, tmp_path):
             harmless = json.loads(data) == listing
         except ValueError:
             harmless = False
-        assert harmless or manifest.fault(tmp_path / "2")
+        assert harmless or manifest.find_fault(tmp_path / "2")
 
 
 def test_a_file_outside_the_manifest_is_rejected(two_steps, tmp_path):
     shutil.copytree(two_steps[0] / "1", tmp_path / "1")
     (tmp_path / "1" / "state" / "d" / "more").write_bytes(b"x")
-    assert "more is not in manifest.json" in manifest.fault(tmp_path / "1")
+    assert "more is not in manifest.json" in manifest.find_fault(tmp_path / "1")
 
 
 def test_only_corrupt_steps_give_an_error_that_lists_them(two_steps, tmp_path):
@@ -351,7 +351,7 @@ def test_json_that_is_too_large_is_not_read(two_steps, tmp_path):
     shutil.copytree(two_steps[0] / "1", tmp_path / "1")
     with (tmp_path / "1" / "manifest.json").open("r+b") as file:
         file.truncate(2**40)
-    assert "at most" in manifest.fault(tmp_path / "1")
+    assert "at most" in manifest.find_fault(tmp_path / "1")
     shutil.copytree(two_steps[0] / "1", tmp_path / "2")
     with (tmp_path / "2" / "state" / "_METADATA").open("r+b") as file:
         file.truncate(2**25)

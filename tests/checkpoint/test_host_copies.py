@@ -10,7 +10,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.checkpoint import async_save, checkpoint, host_copies, orbax_arrays, step_folders
-from jaxdist.checkpoint.async_save import saving
+from jaxdist.checkpoint.async_save import open_saver
 from jaxdist.processes import host_memory
 
 
@@ -33,7 +33,7 @@ def test_an_asynchronous_save_of_a_large_state_makes_no_array_on_the_devices(tmp
 
     monkeypatch.setattr(orbax_arrays, "write", write)
     before = buffers()
-    with saving(tmp_path) as saver:
+    with open_saver(tmp_path) as saver:
         saver.save(1, arrays)
     assert during[0] <= before
     np.testing.assert_array_equal(checkpoint.restore(tmp_path, arrays).state, arrays)
@@ -51,7 +51,7 @@ def test_a_save_is_synchronous_if_the_host_is_full_or_the_user_asks_for_it(
     monkeypatch.setattr(host_copies, "SMALL_BYTES", 0)
     monkeypatch.setattr(host_memory, "available_bytes", lambda: free)
     monkeypatch.setattr(checkpoint, "write", lambda *_, **__: threads.append(threading.get_ident()))
-    with saving(tmp_path) as saver:
+    with open_saver(tmp_path) as saver:
         saver.save(1, state())  # 24,000 bytes
     assert (threads == [threading.get_ident()]) == waits
 
@@ -59,7 +59,7 @@ def test_a_save_is_synchronous_if_the_host_is_full_or_the_user_asks_for_it(
 def test_another_value_of_the_switch_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setenv("JAXDIST_ASYNC_SAVES", "no")
     with pytest.raises(jd.Refused, match="JAXDIST_ASYNC_SAVES='no': expected 0 or 1"):
-        saving(tmp_path).__enter__()
+        open_saver(tmp_path).__enter__()
 
 
 def test_a_synchronous_save_drops_each_piece_before_it_copies_the_one_after_next(

@@ -52,8 +52,8 @@ def test_a_step_whose_parts_were_never_merged_is_restored_and_not_changed(
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "[tmp]"))
     assert_restored(folder)
     assert {file: file.stat() for file in folder.rglob("*")}.keys() == before.keys()
-    assert not manifest.fault(folder / "1")
-    with orbax_folders.merged(folder, 1) as view:
+    assert not manifest.find_fault(folder / "1")
+    with orbax_folders.open_merged_view(folder, 1) as view:
         written = [p for p in (view / "1").rglob("*") if p.is_file() and not p.is_symlink()]
         # The arrays are referred to, not copied.
         assert sum(p.stat().st_size for p in written) < STATE["a"].nbytes / 4
@@ -64,7 +64,7 @@ def test_a_table_whose_number_of_rows_is_a_prime_gets_few_chunks(tmp_path, monke
     monkeypatch.setattr(orbax_arrays, "LEAST_BYTES", 100_000)
     table = {"table": jnp.arange(1009 * 64.0).reshape(1009, 64)}
     checkpoint.save(tmp_path, 1, table)
-    chunks = [name for name in chunk_files.stored(tmp_path / "1/state") if ".z" not in name]
+    chunks = [name for name in chunk_files.locate_chunks(tmp_path / "1/state") if ".z" not in name]
     assert len(chunks) == 3
     restored = checkpoint.restore(tmp_path, jax.tree.map(jnp.zeros_like, table))
     np.testing.assert_array_equal(restored.state["table"], table["table"])
@@ -77,11 +77,11 @@ def test_an_index_of_large_nodes_is_rewritten_next_to_the_step(tmp_path, monkeyp
         before.setattr(orbax_folders, "CONFIG", orbax_folders.CONFIG | LARGE)
         checkpoint.save(tmp_path, 1, state)
     monkeypatch.setitem(orbax_folders.CONFIG, "max_decoded_node_bytes", 100)
-    with orbax_folders.merged(tmp_path, 1) as view:
+    with orbax_folders.open_merged_view(tmp_path, 1) as view:
         assert view != tmp_path
     assert_restored(tmp_path)
     checkpoint.save(tmp_path, 2, state)
-    with orbax_folders.merged(tmp_path, 2) as view:
+    with orbax_folders.open_merged_view(tmp_path, 2) as view:
         assert view == tmp_path
 
 

@@ -55,7 +55,7 @@ def replace(step):
 
 
 MOMENTS = {
-    "checksums": (verified_files, "read_arrays"),
+    "checksums": (verified_files, "fetch_arrays"),
     "shapes": (ocp.StandardCheckpointHandler, "metadata"),
     "arrays": (ocp.PyTreeCheckpointHandler, "restore"),
 }
@@ -110,7 +110,7 @@ def test_a_reader_that_is_always_too_slow_gives_up(tmp_path, monkeypatch):
         jd.checkpoint.save(tmp_path, max(jd.checkpoint.steps(tmp_path)) + 1, state_of(1), keep=1)
 
     jd.checkpoint.save(tmp_path, 1, state_of(1))
-    monkeypatch.setattr(reading, "MOST_REMOVED", 1)
+    monkeypatch.setattr(reading, "MAX_REMOVED_STEPS", 1)
     before(monkeypatch, *MOMENTS["checksums"], save, times=5)
     with pytest.raises(jd.Refused, match="step 2 refused"):
         jd.checkpoint.restore(tmp_path, state_of(0))

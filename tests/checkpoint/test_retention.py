@@ -28,7 +28,7 @@ STATE = {"w": jnp.ones(3)}
 )
 def test_only_the_newest_periodic_and_best_steps_are_kept(steps, newest, every, scores, better):
     keep = Keep(newest=newest, every=every, best="test/x")
-    stay = retention.kept(keep, steps, scores=scores, better=better)
+    stay = retention.select_steps(keep, steps, scores=scores, better=better)
     known = [scores[s] for s in steps if s in scores]
     top = {"higher": max, "lower": min}[better](known, default=None)
     best = [s for s in steps if s in scores and scores[s] == top][-1:]
@@ -44,11 +44,11 @@ def test_a_step_is_deleted_only_when_a_newer_one_is_verified(tmp_path, monkeypat
     def keep(steps):
         # Whoever asks has the newest one with its manifest.
         asked.append(steps)
-        assert not manifest.fault(folder / str(steps[-1]))
+        assert not manifest.find_fault(folder / str(steps[-1]))
         return {steps[-1], 2}
 
     for step in (1, 2, 3):
-        checkpoint.write(folder, step, checkpoint.ready(STATE), keep=keep)
+        checkpoint.write(folder, step, checkpoint.prepare_state(STATE), keep=keep)
     assert step_folders.steps(folder) == [2, 3]
     assert asked == [[1], [1, 2], [2, 3]]
 
@@ -57,13 +57,13 @@ def test_a_step_is_deleted_only_when_a_newer_one_is_verified(tmp_path, monkeypat
 
     monkeypatch.setattr(manifest, "write", full)
     with pytest.raises(NoRoom):
-        checkpoint.write(folder, 4, checkpoint.ready(STATE), keep=keep)
+        checkpoint.write(folder, 4, checkpoint.prepare_state(STATE), keep=keep)
     assert step_folders.steps(folder) == [2, 3]
     assert len(asked) == 3
 
 
 def test_the_step_that_is_saved_is_always_kept(tmp_path):
-    checkpoint.write(tmp_path, 1, checkpoint.ready(STATE), keep=lambda steps: [])
+    checkpoint.write(tmp_path, 1, checkpoint.prepare_state(STATE), keep=lambda steps: [])
     assert step_folders.steps(tmp_path) == [1]
 
 
@@ -71,7 +71,7 @@ def test_the_step_that_is_saved_is_always_kept(tmp_path):
 def test_of_steps_with_equal_scores_the_newest_is_kept_as_the_best(better, best):
     scores = {10: 0.9, 20: 0.1, 30: 0.9, 40: 0.1, 50: 0.5}
     keep = Keep(newest=1, best="test/x")
-    assert retention.kept(keep, [*scores], scores=scores, better=better) == {best, 50}
+    assert retention.select_steps(keep, [*scores], scores=scores, better=better) == {best, 50}
 
 
 @pytest.fixture(scope="module")

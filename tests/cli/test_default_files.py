@@ -69,7 +69,7 @@ def test_the_export_of_a_language_model_keeps_an_unrelated_config(tmp_path, monk
 
 def test_an_export_that_was_killed_can_be_repeated(tmp_path):
     with (tmp_path / "params.safetensors").open("wb") as file:
-        tensor_writing.write(file, {"0": tensor_writing.of_array(np.zeros(2))})
+        tensor_writing.write(file, {"0": tensor_writing.wrap_array(np.zeros(2))})
     (tmp_path / "predict.stablehlo").touch()
     model_folder.check_folder(tmp_path)
 

@@ -53,7 +53,7 @@ def test_the_exit_code_does_not_depend_on_where_an_error_was_raised():
     with pytest.raises(errors.Refused, match="clients=0") as refused:
         cohort(0, 1)
     with pytest.raises(TypeError) as mistaken:
-        metric_records.spans([None, 1])  # in a file of jaxdist
+        metric_records.format_spans([None, 1])  # in a file of jaxdist
     assert printing.exit_code(refused.value) == 2
     assert printing.exit_code(mistaken.value) == 0
 

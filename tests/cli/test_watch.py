@@ -49,7 +49,7 @@ def test_without_a_terminal_all_runs_below_a_folder_are_printed_once(tmp_path, c
     write(tmp_path / "sweep" / "rate=1", *range(1, 51))
     (tmp_path / ".hidden").mkdir()
     write(tmp_path / ".hidden" / "b", 1)
-    with file_lock.held(tmp_path / "sweep" / "rate=1" / "lock", of=tmp_path):
+    with file_lock.hold_lock(tmp_path / "sweep" / "rate=1" / "lock", folder=tmp_path):
         assert main.main(["watch", str(tmp_path)]) == 0
     shown = table(capsys.readouterr().out)
     assert [*shown] == ["a", "sweep/rate=1"]
@@ -93,7 +93,7 @@ def test_the_phase_and_the_stragglers_of_a_run_are_shown(tmp_path, capsys, monke
             "restarts": 0,
         }  # fmt: skip
         (tmp_path / "status" / f"{number}.json").write_text(json.dumps(status))
-    with file_lock.held(tmp_path / "lock", of=tmp_path):
+    with file_lock.hold_lock(tmp_path / "lock", folder=tmp_path):
         assert main.main(["watch", str(tmp_path)]) == 0
     rows, note = capsys.readouterr().out.rstrip().rsplit("\n", 1)
     assert note == f"{tmp_path}: process 1: silent for 60 s"
@@ -138,7 +138,7 @@ def test_on_a_terminal_it_draws_until_the_runs_have_ended(tmp_path, monkeypatch,
     monkeypatch.setattr(watch, "LEAST_SECONDS", 0.01)
     with os.fdopen(follower, "w") as screen, monkeypatch.context() as patch:
         patch.setattr("sys.stdout", screen)
-        with file_lock.held(tmp_path / "sweep.lock", of=tmp_path):
+        with file_lock.hold_lock(tmp_path / "sweep.lock", folder=tmp_path):
             thread = threading.Thread(target=watch.run, args=[(tmp_path,)])
             thread.start()
             thread.join(0.2)

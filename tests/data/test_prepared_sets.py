@@ -188,12 +188,12 @@ def test_a_folder_that_was_copied_is_used_and_one_that_cannot_be_written_does_no
         made.append(1)
         return {"x": np.arange(4)}
 
-    array_cache.cached(tmp_path / "a", make)
+    array_cache.load_or_create(tmp_path / "a", make)
     shutil.copytree(tmp_path / "a", tmp_path / "b", copy_function=shutil.copyfile)
-    assert array_cache.cached(tmp_path / "b", make)["x"].tolist() == [0, 1, 2, 3]
+    assert array_cache.load_or_create(tmp_path / "b", make)["x"].tolist() == [0, 1, 2, 3]
     assert made == [1]
     (tmp_path / "file").touch()
-    kept = array_cache.cached(tmp_path / "file" / "c", make)["x"]
+    kept = array_cache.load_or_create(tmp_path / "file" / "c", make)["x"]
     assert not kept.flags.writeable
 
 

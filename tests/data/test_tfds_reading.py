@@ -173,7 +173,7 @@ def test_by_default_what_a_stream_cannot_batch_is_left_out_and_named(wines):
 
 
 def test_a_split_that_a_release_has_cached_keeps_its_features(wines):
-    array_cache.cached(wines / "jaxdist_arrays/train", lambda: {"number": np.arange(30)})
+    array_cache.load_or_create(wines / "jaxdist_arrays/train", lambda: {"number": np.arange(30)})
     with pytest.warns(jd.ResultWarning, match="measures/acid"):
         assert list(jd.data.tfds.load(NAME, "train")) == ["number"]
     assert list(jd.data.tfds.load(NAME, "train", features=["measures/acid"])["measures"]) == [

@@ -18,7 +18,7 @@ from jax.experimental import multihost_utils
 
 import jaxdist as jd
 from jaxdist.checkpoint import checkpoint, orbax_arrays
-from jaxdist.checkpoint.async_save import saving
+from jaxdist.checkpoint.async_save import open_saver
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import whole_array
 
@@ -27,7 +27,7 @@ WORKERS, BATCH, EPOCH = 12, 2, 8
 
 def digest(state):
     """A few digits of all bits of a state."""
-    arrays = orbax_arrays.arrays_of(orbax_arrays.leaves_with_paths(state))
+    arrays = orbax_arrays.collect_arrays(orbax_arrays.leaves_with_paths(state))
     whole = [whole_array(x).tobytes() for x in arrays.values()]
     return hashlib.sha256(b"".join(whole)).hexdigest()[:16]
 
@@ -62,7 +62,7 @@ def main(save, steps, first, *folders):
         log(restored=folder, step=restored.step, digest=digest(restored.state))
         state = restored.state
     last = int(first) + int(steps)
-    with saving(f"{save}/disk", keep=2) as saver:
+    with open_saver(f"{save}/disk", keep=2) as saver:
         for step in range(int(first), last):
             batch = trainer.put_batch(stream.batch(step))
             shards = [np.asarray(shard.data).ravel() for shard in batch["id"].addressable_shards]

@@ -16,7 +16,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist import checkpoint
-from jaxdist.checkpoint.async_save import saving
+from jaxdist.checkpoint.async_save import open_saver
 from jaxdist.processes import coordinator
 
 
@@ -33,7 +33,7 @@ def main(url, size, step=""):
     state["step"] = placed(np.int32(7))
     waited = 0.0
     if step:
-        with saving(url) as saver:
+        with open_saver(url) as saver:
             began = time.monotonic()
             saver.save(int(step), state)
             waited = time.monotonic() - began

@@ -31,13 +31,13 @@ def killed_while_they_upload(config, url, environment):
     job = runs.launch(config, url, "--slow", "0.2", **environment)
     try:
         for process in (1, 0):
-            saved = manifest.saved(checkpoints)
+            saved = manifest.list_saved_steps(checkpoints)
             # Objects of a step without a manifest.
-            runs.until(lambda: step_folders.cut_short(checkpoints), job=job)
+            runs.until(lambda: step_folders.find_interrupted_save(checkpoints), job=job)
             status = runs.status_rows(folder)
             assert status["processes"] == "2 of 2"
             os.kill(int(status[f"process {process}"].split()[-1]), 9)
-            runs.until(lambda saved=saved: manifest.saved(checkpoints) > saved, job=job)
+            runs.until(lambda saved=saved: manifest.list_saved_steps(checkpoints) > saved, job=job)
     finally:
         code, _, err = runs.ended(job)
     assert code == 0, err
@@ -118,4 +118,4 @@ def test_a_slow_object_store_and_one_that_fails_for_a_while_hold_up_no_step():
         assert max(x["waited"] for x in saved) < OUTAGE
         traffic.fault = lambda environ: False
         assert steps(url) == [1]
-        assert not manifest.fault(paths.folder(url) / "1")
+        assert not manifest.find_fault(paths.folder(url) / "1")

@@ -13,7 +13,7 @@ from jaxdist.storage import file_lock, scratch
 
 lock = Path(sys.argv[1], "lock")
 child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[20], daemon=True)
-with file_lock.held(lock, of=lock.parent), scratch.folder(), signals.stop_requested(print):
+with file_lock.hold_lock(lock, folder=lock.parent), scratch.create_folder(), signals.stop_requested(print):
     child.start()
 child.join(0.2)
 print(child.is_alive(), file_lock.is_free(lock))

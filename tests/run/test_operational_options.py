@@ -92,4 +92,4 @@ def test_scripts_and_sweeps_take_the_options(tmp_path, entry):
     else:
         options = {"steps": 8, "save_every": 2}
         jd.sweep(experiment, folder.parent, values={"keep_newest": [3]}, options=options)
-    assert sorted(manifest.saved(folder / "checkpoints")) == [4, 6, 8]
+    assert sorted(manifest.list_saved_steps(folder / "checkpoints")) == [4, 6, 8]

@@ -107,7 +107,7 @@ def test_more_patience_reopens_a_run_before_its_next_checkpoint(tmp_path):
         train(5)
     stored = StoredRun.read(tmp_path)
     assert (stored.state, stored.saved_step, stored.logged_step) == ("interrupted", 8, 12)
-    with file_lock.held(tmp_path / "lock", of=tmp_path):
+    with file_lock.hold_lock(tmp_path / "lock", folder=tmp_path):
         assert StoredRun.read(tmp_path).state == "running"
 
 

@@ -74,7 +74,7 @@ def test_a_lock_that_is_not_ours_any_more_is_detected_before_a_commit(tmp_path, 
                 lock.symlink_to(tmp_path / "was")
         with pytest.raises(OSError, match="this run stops, and commits nothing"):
             check()
-        state = checkpoint.ready({"w": runs_array()})
+        state = checkpoint.prepare_state({"w": runs_array()})
         with pytest.raises(OSError, match="commits nothing"):
             checkpoint.write(tmp_path / "checkpoints", 1, state, assert_lock_held=check)
         assert not (tmp_path / "checkpoints").exists()
@@ -101,7 +101,7 @@ def test_a_lock_that_is_lost_during_a_save_commits_no_step(tmp_path, monkeypatch
             return write(*given, **named)
 
         monkeypatch.setattr(orbax_arrays, "write", slow)
-        state = checkpoint.ready({"w": runs_array()})
+        state = checkpoint.prepare_state({"w": runs_array()})
         with pytest.raises(OSError, match="commits nothing"):
             checkpoint.write(tmp_path / "checkpoints", 1, state, assert_lock_held=check)
     assert not list((tmp_path / "checkpoints").glob("*/manifest.json"))
@@ -163,7 +163,7 @@ def test_a_lock_that_was_removed_by_a_rejection_has_one_owner_after_it(tmp_path)
 
     def contend():
         for _ in range(50):
-            with contextlib.suppress(Refused), file_lock.held(file, of=tmp_path):
+            with contextlib.suppress(Refused), file_lock.hold_lock(file, folder=tmp_path):
                 inside.append(1)
                 most.append(len(inside))
                 inside.pop()
@@ -192,7 +192,7 @@ def test_a_file_of_the_user_is_not_taken_for_the_lock(tmp_path):
     (file := tmp_path / "lock").write_text("mine")
     with (
         pytest.raises(ValueError, match="not written by jaxdist"),
-        file_lock.held(file, of=tmp_path),
+        file_lock.hold_lock(file, folder=tmp_path),
     ):
         pass
     assert file.read_text() == "mine"
@@ -209,11 +209,14 @@ def test_the_creator_of_a_lock_file_leaves_it_to_a_process_that_locks_it_first(
 
         def lose_race(descriptor, operation):
             monkeypatch.setattr(fcntl, "flock", flock)
-            checks.append(winner.enter_context(file_lock.held(file, of=tmp_path)))
+            checks.append(winner.enter_context(file_lock.hold_lock(file, folder=tmp_path)))
             flock(descriptor, operation)
 
         monkeypatch.setattr(fcntl, "flock", lose_race)
-        with pytest.raises(Refused, match="wait for it"), file_lock.held(file, of=tmp_path):
+        with (
+            pytest.raises(Refused, match="wait for it"),
+            file_lock.hold_lock(file, folder=tmp_path),
+        ):
             pass
         (assert_winner_holds_lock,) = checks
         assert_winner_holds_lock()

@@ -79,7 +79,7 @@ def test_a_host_without_a_temporary_folder_is_named(monkeypatch):
     monkeypatch.setattr(tempfile, "gettempdir", missing)
     with (
         pytest.raises(jd.Refused, match="usable temporary directory .*: set TMPDIR"),
-        scratch.folder(),
+        scratch.create_folder(),
     ):
         pass
 

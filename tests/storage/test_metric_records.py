@@ -158,9 +158,9 @@ def test_a_killed_and_resumed_run_has_the_same_sums(stopped, tmp_path, capsys):
 
 def test_a_checkpoint_that_remembers_no_sums_takes_those_of_the_records(tmp_path):
     written(tmp_path, *range(3, 20))
-    assert metric_records.sums({}, tmp_path, 15) == Sums(began=2, bytes_sent=120, seconds=0.1)
-    assert metric_records.sums({}, tmp_path, 2) == Sums(began=2)
-    assert metric_records.sums(Sums(1, 2, 3.0).as_extra(), tmp_path, 15) == Sums(1, 2, 3.0)
+    assert metric_records.read_sums({}, tmp_path, 15) == Sums(began=2, bytes_sent=120, seconds=0.1)
+    assert metric_records.read_sums({}, tmp_path, 2) == Sums(began=2)
+    assert metric_records.read_sums(Sums(1, 2, 3.0).as_extra(), tmp_path, 15) == Sums(1, 2, 3.0)
 
 
 def test_a_whole_file_is_left_as_it_is(tmp_path):

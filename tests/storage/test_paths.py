@@ -18,7 +18,7 @@ import runs
 from stand_ins import object_stores
 
 from jaxdist.checkpoint import checkpoint, step_folders
-from jaxdist.checkpoint.async_save import saving
+from jaxdist.checkpoint.async_save import open_saver
 from jaxdist.cli import main
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import protocol
@@ -61,7 +61,7 @@ def bits(state):
 
 
 def files_of(url, step):
-    return manifest.files(paths.folder(url) / str(step))
+    return manifest.list_files(paths.folder(url) / str(step))
 
 
 def names(url):
@@ -145,12 +145,16 @@ def test_a_run_with_only_corrupt_steps_is_rejected_and_a_broken_step_is_set_asid
 
 def test_a_copy_reports_progress_inside_a_file(url, monkeypatch):
     moved = []
-    checkpoint.write(url, 1, checkpoint.ready(state_of(1)), heartbeat=lambda: moved.append(1))
+    checkpoint.write(
+        url, 1, checkpoint.prepare_state(state_of(1)), heartbeat=lambda: moved.append(1)
+    )
     files = len(files_of(url, 1)) + 1
     assert len(moved) >= files
     monkeypatch.setattr(type(paths.get_file_system(paths.folder(url))), "blocksize", 16)
     before = len(moved)
-    checkpoint.write(url, 2, checkpoint.ready(state_of(2)), heartbeat=lambda: moved.append(1))
+    checkpoint.write(
+        url, 2, checkpoint.prepare_state(state_of(2)), heartbeat=lambda: moved.append(1)
+    )
     # The local disk behind file:// copies a file in one call.
     assert url.startswith("file") or len(moved) - before > 2 * files
 
@@ -293,7 +297,7 @@ def quick(monkeypatch):
 
 
 def locks(url, messages):
-    return lease.held(paths.folder(url), log=messages.append)
+    return lease.hold_lease(paths.folder(url), log=messages.append)
 
 
 def test_a_second_writer_is_rejected_and_told_who_the_first_is(url, quick, monkeypatch):
@@ -343,7 +347,7 @@ def test_a_writer_whose_lock_was_taken_over_commits_nothing(url, monkeypatch):
     # The owner is silent, as it is before any real takeover.
     monkeypatch.setattr(lease, "RENEW_SECONDS", 3600)
     state, folder = state_of(1), paths.folder(url)
-    with locks(url, []) as check, saving(url, keep=2, assert_lock_held=check) as saver:
+    with locks(url, []) as check, open_saver(url, keep=2, assert_lock_held=check) as saver:
         saver.save(1, state)
         saver.wait()
         paths.write(folder / "lock", json.dumps({"who": "the other", "token": "x"}))
@@ -372,7 +376,7 @@ def test_a_delayed_renewal_does_not_overwrite_the_lock_of_a_new_owner(url, quick
             taken_over.set()
         return "step", 0
 
-    with lease.held(folder, now=take_over_between_read_and_write):
+    with lease.hold_lease(folder, get_progress=take_over_between_read_and_write):
         assert taken_over.wait(60)
     assert lease.read_lease(folder).get("token") == "x"
 
@@ -396,7 +400,7 @@ def test_a_lock_is_renewed_with_or_without_conditional_writes(
             renewals.put("IfMatch" in options)
 
     monkeypatch.setattr(fs, "pipe_file", upload)
-    with lease.held(folder):
+    with lease.hold_lease(folder):
         assert [renewals.get(timeout=60) for _ in range(2)] == [has_conditional_writes] * 2
 
 

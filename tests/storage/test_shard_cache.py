@@ -63,13 +63,13 @@ def test_users_that_read_at_once_share_the_limit_and_get_their_shards(store):
             fetcher.begin_batch([shard], upcoming=range(shard, shard + 4))
             assert fetcher.get([shard])[shard].read_bytes() == bytes([shard]) * SIZE
 
-    transfers.each(read, [0, 0, 50])
+    transfers.for_each(read, [0, 0, 50])
     assert store.most_shards <= 4
 
 
 def test_a_shard_that_two_users_need_is_downloaded_once(store):
     fetchers = [store.make_fetcher(), store.make_fetcher()]
-    transfers.each(lambda fetcher: fetcher.get(range(4)), fetchers)
+    transfers.for_each(lambda fetcher: fetcher.get(range(4)), fetchers)
     assert store.downloads == Counter(range(4))
 
 

@@ -43,7 +43,7 @@ def test_a_bucket_that_forbids_deleting_or_all_is_rejected_before_anything_is_wr
     folder, bucket.denied = paths.folder(object_stores.fresh("s3")), ["DELETE"]
     with (
         pytest.raises(jd.Refused, match="you may not delete .* s3:DeleteObject"),
-        lease.held(folder),
+        lease.hold_lease(folder),
     ):
         pass
     assert not paths.children(folder)
@@ -72,7 +72,7 @@ def test_a_permission_error_is_not_retried(monkeypatch):
 
     monkeypatch.setattr(retries.time, "sleep", lambda seconds: pytest.fail("it was tried again"))
     with pytest.raises(PermissionError, match="storage.objects.create"):
-        retries.retried(lambda path: True, forbidden)("gs://bucket/run")
+        retries.add_retries(lambda path: True, forbidden)("gs://bucket/run")
 
 
 def test_a_zonal_bucket_is_rejected():

@@ -10,10 +10,10 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.adapter.split_model import (
     Layout,
-    entries_of,
+    list_entries,
 )
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.loss_scale import get_loss_scale, with_loss_scale
@@ -71,7 +71,7 @@ def select_trained_arrays(params: Params, state: State) -> Params:
     layout = get_model_layout(state)
     if layout is None:
         return params
-    return layout.trained.of([x for _, x in entries_of(params)])
+    return layout.trained.build([x for _, x in list_entries(params)])
 
 
 def with_inner_state(state: State, new: State) -> State:
@@ -107,7 +107,7 @@ def read_mutable_tree(state: State) -> PyTree:
         return {}
     arrays = get_mutable_arrays(state)
     keys = [i for i, x in arrays.items() if is_key(x)]
-    return state.shared.layout.mutable.of(arrays | derive_current_keys(state, only=keys))
+    return state.shared.layout.mutable.build(arrays | derive_current_keys(state, only=keys))
 
 
 def get_mutable_arrays(state: State) -> dict[int, jax.Array]:
@@ -124,7 +124,7 @@ def float_names(layout: Layout, mutable: PyTree) -> dict[int, str]:
     """The names of the floating-point arrays in the shared or the local mutable arrays, by their index."""
     arrays = layout.mutable.arrays(mutable).items()
     floats = (i for i, x in arrays if x is not None and jnp.issubdtype(x.dtype, jnp.floating))
-    return {i: text_of(layout.entries[i].path) for i in floats}
+    return {i: format_path(layout.entries[i].path) for i in floats}
 
 
 def named_floats(layout: Layout, mutable: PyTree) -> dict[str, jax.Array]:
@@ -138,13 +138,13 @@ def assemble_model(state: State, trained: Params, mutable: Mapping[int, Any]) ->
     layout = get_model_layout(state)
     if layout is None:
         return trained
-    return layout.join(trained, get_frozen_arrays(state), layout.mutable.of(mutable))
+    return layout.join(trained, get_frozen_arrays(state), layout.mutable.build(mutable))
 
 
 def find_carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
     """The names of the random keys that the loss returns, by their index in the model."""
     keys = [i for i, x in arrays.items() if x is not None and is_key(x)]
-    return {i: text_of(layout.entries[i].path) for i in keys if not layout.entries[i].is_stream}
+    return {i: format_path(layout.entries[i].path) for i in keys if not layout.entries[i].is_stream}
 
 
 def derive_initial_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:

@@ -13,10 +13,10 @@ from jaxdist import worker
 from jaxdist.adapter.roles import Untrained
 from jaxdist.adapter.split_model import (
     SplitModel,
-    other_views,
+    get_trained_part,
+    make_other_views,
+    make_views_with_gaps,
     split,
-    trained_part,
-    views_with_gaps,
 )
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, BytesOfModel, OuterStep, State
@@ -48,7 +48,7 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
 
     def select_params(model: Params) -> Params:
         """`with_personal` needs to know which of the trained arrays are personal."""
-        return model if untrained.personal else trained_part(model)
+        return model if untrained.personal else get_trained_part(model)
 
     def start(model: Params) -> State:
         state = algorithm.init(select_params(model))
@@ -131,7 +131,7 @@ def _init_with_fitting_view(
     except Refused:
         raise
     except (ValueError, TypeError, AttributeError, LookupError) as error:
-        for view in itertools.chain(other_views(model), views_with_gaps(model)):
+        for view in itertools.chain(make_other_views(model), make_views_with_gaps(model)):
             with contextlib.suppress(ValueError, TypeError, AttributeError, LookupError):
                 return start(view)
 
@@ -278,7 +278,7 @@ def _replace_statistics(state: State, statistics: list[Any]) -> State:
         names = float_names(layout, part.mutable)
         arrays = layout.mutable.arrays(part.mutable)
         new_arrays = {i: take(values, arrays[i]) for i in names}
-        mutable = layout.mutable.of(arrays | new_arrays)
+        mutable = layout.mutable.build(arrays | new_arrays)
         if not part.lags:
             return part._replace(mutable=mutable)
         new_lags = {name: take(ema_lags, part.lags[name]) for name in names.values()}

@@ -15,7 +15,7 @@ from jax.tree_util import Partial
 
 from jaxdist import worker
 from jaxdist.adapter.selectors import Selector
-from jaxdist.adapter.split_model import Layout, SplitModel, trained_part
+from jaxdist.adapter.split_model import Layout, SplitModel, get_trained_part
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, State, apply, local_init
 from jaxdist.algorithms.features import aggregates, lags, skips, sparsity
@@ -97,7 +97,7 @@ def with_personal(algorithm: Algorithm, names: Sequence[Selector]) -> Algorithm:
 
     def bytes_per_step(model: SplitModel, step: int) -> int:
         assert algorithm.bytes_per_step is not None
-        _, common = _split_personal(model.layout, trained_part(model))
+        _, common = _split_personal(model.layout, get_trained_part(model))
         return algorithm.bytes_per_step(common, step)
 
     lifted = lift_algorithm(algorithm, unwrap, after_step=_with_inner, after_resize=resize_clients)
@@ -179,7 +179,7 @@ def aggregate(algorithm: Algorithm, state: State, is_deployed: bool) -> Params:
 
 def _init(algorithm: Algorithm, model: SplitModel) -> State:
     assert algorithm.inner is not None
-    personal, common = _split_personal(model.layout, trained_part(model))
+    personal, common = _split_personal(model.layout, get_trained_part(model))
     state = algorithm.init(common)
     pool = algorithm.bank
 
@@ -201,14 +201,14 @@ def _split_personal(layout: Layout, trained: Params) -> tuple[Params, Params]:
     """The personal and the other arrays. If all are personal, the algorithm gets an empty array to train."""
     arrays = layout.trained.arrays(trained)
     if not layout.common.indices:
-        return layout.personal.of(arrays), jnp.zeros(0, jax.tree.leaves(trained)[0].dtype)
-    return layout.personal.of(arrays), layout.common.of(arrays)
+        return layout.personal.build(arrays), jnp.zeros(0, jax.tree.leaves(trained)[0].dtype)
+    return layout.personal.build(arrays), layout.common.build(arrays)
 
 
 def _merge_personal(layout: Layout, personal: Params, common: Params) -> Params:
     """The opposite of `_split_personal`."""
     common_arrays = layout.common.arrays(common) if layout.common.indices else {}
-    return layout.trained.of(layout.personal.arrays(personal) | common_arrays)
+    return layout.trained.build(layout.personal.arrays(personal) | common_arrays)
 
 
 def _with_inner(state: State, new: State) -> State:

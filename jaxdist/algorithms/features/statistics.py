@@ -86,7 +86,7 @@ def with_updated(
         key_changes = jax.tree.map(partial(jnp.where, active), key_changes, state.local.key_changes)
 
     def store(part: PyTree, arrays: Arrays) -> PyTree:
-        new = part._replace(mutable=layout.mutable.of(arrays))
+        new = part._replace(mutable=layout.mutable.build(arrays))
         if features.decay is None:
             return new
         before = named_floats(layout, part.mutable)
@@ -184,7 +184,7 @@ def _substitute_ema(state: State) -> State:
         averages = lags.read_averages(named_floats(layout, part.mutable), finite_lags)
         floats = {i: averages[name] for i, name in float_names(layout, part.mutable).items()}
         return part._replace(
-            mutable=layout.mutable.of(layout.mutable.arrays(part.mutable) | floats)
+            mutable=layout.mutable.build(layout.mutable.arrays(part.mutable) | floats)
         )
 
     return State(state.step, substitute(state.shared), substitute(state.local))

@@ -50,7 +50,7 @@ def find_files(
     """
     matches: list[Match] = []
     for argument in paths:
-        path = home.expanded(os.fspath(argument))
+        path = home.expand_home(os.fspath(argument))
         if os.path.isdir(path):
             names = select(path, list(walk_folder(path)))
             matches += [Match(os.path.join(path, name), name) for name in names]

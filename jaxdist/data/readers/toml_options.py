@@ -18,7 +18,7 @@ def read_options(file: str | os.PathLike[str]) -> dict[str, Any]:
     if "://" in str(file):
         raise Refused(f"{file}: expected a local file of options; download it, and read it first")
     try:
-        text = as_text(limits.file_bytes(home.expanded(os.fspath(file))), str(file))
+        text = as_text(limits.file_bytes(home.expand_home(os.fspath(file))), str(file))
         entries = tomllib.loads(text.replace("\r\n", "\n").replace("\r", "\n"))
     except OSError as error:
         raise Refused(f"the options in {file} cannot be read: {error.strerror}") from None

@@ -44,14 +44,14 @@ def load_dense(folder: Folder, split: Any, names: Sequence[str]) -> DenseFeature
     """Loads the named features, or all; they are decoded once, by one of several processes."""
     cache = folder.cache / "arrays" / make_key(split, names, "colors")
     with data_versions.use_version(data_versions.NEWEST):
-        arrays = array_cache.cached(cache, partial(_decode, folder, split, names))
+        arrays = array_cache.load_or_create(cache, partial(_decode, folder, split, names))
     summary = json.loads(arrays.pop(SUMMARY).tobytes())
 
     is_corrected = summary.pop("is_corrected", False)
     if is_corrected and data_versions.keeps_fault(PIXEL_FAULT, corrected_in=3):
         cache = folder.cache / "arrays" / make_key(split, names)  # as in release 0.5.0
         with ignore_warnings():  # Every image would repeat the warning.
-            arrays = array_cache.cached(cache, partial(_decode, folder, split, names))
+            arrays = array_cache.load_or_create(cache, partial(_decode, folder, split, names))
         summary = json.loads(arrays.pop(SUMMARY).tobytes())
     return DenseFeatures(arrays, **summary)
 
@@ -75,7 +75,9 @@ def load_class_names(folder: Folder, feature: str) -> list[str]:
         connector = next(leaf.connector for leaf in leaves if leaf.name == feature)
         return {"names": np.array(list_class_names(connector), str)}
 
-    return array_cache.cached(folder.cache / "classes" / make_key(feature), read)["names"].tolist()
+    return array_cache.load_or_create(folder.cache / "classes" / make_key(feature), read)[
+        "names"
+    ].tolist()
 
 
 def list_class_names(connector: Any) -> list[str]:

@@ -58,7 +58,7 @@ class Folder:
             return entry
 
         copy = self.cache / "files" / name
-        with array_cache.exclusive(copy):
+        with array_cache.lock_folder(copy):
             if not copy.exists():
                 unfinished = self.cache / "unfinished" / name
                 with paths.explain_os_errors(self.cache, name):
@@ -85,7 +85,7 @@ class Folder:
             self.fetch_file(name)
             progress.advance()
 
-        transfers.each(fetch, sizes, at_once=DOWNLOADS_AT_ONCE)
+        transfers.for_each(fetch, sizes, at_once=DOWNLOADS_AT_ONCE)
 
     def fetch_metadata(self) -> Path:
         """Returns a local folder with the files that describe the data set."""
@@ -117,11 +117,11 @@ def make_key(*values: Any) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-@paths.retried
+@paths.retry_requests
 def _list_file_versions(path: Path) -> dict[str, list[Any]]:
     """Maps the name of each file in a folder to values that change when the file does."""
     versions = {}
-    store = paths.is_remote(path)
+    store = paths.get_file_system(path)
     if store:
         for entry in store.ls(str(path), detail=True):
             if entry["type"] == "file":

@@ -19,7 +19,7 @@ from jaxdist.data.tfds_reading.selection import (
 )
 from jaxdist.errors import Refused
 from jaxdist.storage import atomic, paths
-from jaxdist.storage.array_cache import Arrays, cached
+from jaxdist.storage.array_cache import Arrays, load_or_create
 
 
 class Shard(NamedTuple):
@@ -103,9 +103,9 @@ def _open_shard(file: Path, instruction: Any, folder: Folder, *, file_format: st
         spans = None
     elif file_format == "parquet":
         records_file = folder.cache / "records" / file.name
-        spans = cached(index_folder, partial(_unpack_parquet, file, records_file))["spans"]
+        spans = load_or_create(index_folder, partial(_unpack_parquet, file, records_file))["spans"]
     else:
-        spans = cached(index_folder, partial(_index_tfrecord, file))["spans"]
+        spans = load_or_create(index_folder, partial(_index_tfrecord, file))["spans"]
     return select_records(records_file, spans, instruction, folder, file_format=file_format)
 
 

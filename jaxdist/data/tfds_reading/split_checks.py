@@ -10,7 +10,7 @@ import numpy as np
 from jaxdist.data.tfds_reading.arrays import HIDDEN_LABEL
 from jaxdist.data.tfds_reading.folder import Folder, make_key
 from jaxdist.errors import Refused
-from jaxdist.storage.array_cache import Arrays, cached
+from jaxdist.storage.array_cache import Arrays, load_or_create
 from jaxdist.utils import result_warnings
 
 SAMPLED_EXAMPLES = 256
@@ -23,7 +23,7 @@ USE_LABELED_SPLIT = 'use a split with labels, such as "validation" or a part of 
 def warn_of_overlap(folder: Folder, train: Any, test: Any) -> None:
     """Warns if two splits select some of the same records."""
     cache = folder.cache / "overlaps" / make_key(train, test)
-    shared, total = cached(cache, partial(_count_overlap, folder, train, test))["counts"]
+    shared, total = load_or_create(cache, partial(_count_overlap, folder, train, test))["counts"]
     if shared:
         result_warnings.warn(
             f"{shared:,} of the {total:,} examples in the test split {test!r} of {folder.name} are also in "

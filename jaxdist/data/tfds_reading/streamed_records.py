@@ -49,7 +49,7 @@ class StreamedRecords:
             folder.name,
             [folder.locate_shard(name) for name in names].__getitem__,
             self._open_shard,
-            is_remote=bool(paths.is_remote(folder.path)),
+            is_remote=paths.is_remote(folder.path),
         )
 
     def __len__(self) -> int:

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist.adapter.leaves import is_module
-from jaxdist.adapter.split_model import SplitModel, other_views, trained_part
+from jaxdist.adapter.split_model import SplitModel, get_trained_part, make_other_views
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.result_warnings import warn
 
@@ -78,8 +78,8 @@ def _list_accepted_views(
     optimizer: optax.GradientTransformation, shapes: PyTree
 ) -> Iterator[tuple[PyTree, bool]]:
     """Each spelling of the trained arrays that the optimizer accepts, and whether its paths matter there."""
-    for view in (shapes, *other_views(shapes)):
-        tree = trained_part(view)
+    for view in (shapes, *make_other_views(shapes)):
+        tree = get_trained_part(view)
         depends_on_paths = _depends_on_paths(optimizer, tree)
         if depends_on_paths is not None:
             yield tree, depends_on_paths

@@ -11,7 +11,7 @@ import optax
 
 from jaxdist import worker
 from jaxdist.adapter import manual_axes
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.adapter.split_model import Layout, SplitModel, merge
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
@@ -116,7 +116,7 @@ def check(
         is_named = entry.is_optional and not entry.is_state
         if is_named and _name_subtree(layout, i) not in changing:
             warn(
-                f"{text_of(entry.path)!r} is mutable, but neither the loss nor after_update changes it; "
+                f"{format_path(entry.path)!r} is mutable, but neither the loss nor after_update changes it; "
                 "return its update in aux under that path, or name it in frozen=",
                 stacklevel=2,
             )
@@ -125,7 +125,7 @@ def check(
 
 def _name_subtree(layout: Layout, index: int) -> str:
     """The path in `mutable=` that has selected an array, or else the first part of its own path."""
-    path = text_of(layout.entries[index].path)
+    path = format_path(layout.entries[index].path)
     names = [name for name in layout.named if f"{path}/".startswith(f"{name}/")]
     return max(names, key=len, default=path.partition("/")[0])
 
@@ -143,8 +143,8 @@ def _collect_changes(
     if result is None:  # The function has changed a module in place.
         result = model
 
-    arrays = {text_of(leaf.path): leaf.value for leaf in flatten(result).leaves}
-    other = arrays.keys() ^ {text_of(entry.path) for entry in entries}
+    arrays = {format_path(leaf.path): leaf.value for leaf in flatten(result).leaves}
+    other = arrays.keys() ^ {format_path(entry.path) for entry in entries}
     if other:
         raise Refused(
             f"the result of after_update and the model differ at {min(other)!r}: expected the whole model; "
@@ -162,7 +162,7 @@ def _collect_changes(
 
     changed = {}
     for i, (entry, old) in enumerate(zip(entries, params.arrays, strict=True)):
-        path = text_of(entry.path)
+        path = format_path(entry.path)
         if arrays[path] is old or entry.is_stream:
             continue
         if entry.role != Role.MUTABLE:

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.editing import run_equation
@@ -64,7 +64,7 @@ def call(loss: Callable[..., Any], stored: Weights, cast: Weights, inputs: Input
     arguments = [Value(x, is_constant=is_index(x)) for x in jax.tree.leaves((cast, inputs, key))]
     for position in tables:
         i = rounded[position]
-        arguments[position] = Value(exact[i], text_of(layout.entries[i].path))
+        arguments[position] = Value(exact[i], format_path(layout.entries[i].path))
     results = map(_round, _evaluate(program, arguments), program.jaxpr.outvars)
     return jax.tree.structure(result).unflatten(results)
 

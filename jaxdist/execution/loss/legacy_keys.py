@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.table import name_of
@@ -85,7 +85,7 @@ def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
     """Warns of the `legacy_keys` that the step leaves the same for all workers."""
     left = [i for i, is_certain in legacy_keys(program, weights, inputs).items() if not is_certain]
     if left and inputs.layout:
-        path = text_of(inputs.layout.entries[left[0]].path)
+        path = format_path(inputs.layout.entries[left[0]].path)
         warn(
             f"the loss draws from {path!r}, a key of uint32 as from jax.random.PRNGKey, so all workers "
             "draw the same numbers; begin with jax.random.key(seed), which each worker folds with its "
@@ -110,7 +110,7 @@ def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -
 
     drawn = _find_drawn_sources(program, arguments)
     if drawn:
-        path = text_of(layout.entries[min(drawn)].path)
+        path = format_path(layout.entries[min(drawn)].path)
         warn(
             f"the loss draws from {path!r}, so with accumulate all microbatches of a step draw the same "
             f"numbers; draw from the key that the loss is given; {FIXED.format(path)}",

@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.leaves import is_instance, is_module, leaves_of, name_of, text_of
+from jaxdist.adapter.leaves import format_path, is_instance, is_module, list_leaves, to_name
 from jaxdist.adapter.linen_collections import STATISTICS, WEIGHTS
 from jaxdist.adapter.split_model import Layout
 from jaxdist.adapter.structure import Flat, Role, flatten
@@ -73,7 +73,7 @@ def _find_sources(function: Callable[..., Any], flat: Flat, args: Any) -> set[st
     except Exception:  # A loss may fail in any way for a module that it has changed.
         return None
     _, is_needed = pruned(program)
-    paths = [text_of(entry.path) for entry in flat.entries] + [""] * len(jax.tree.leaves(args))
+    paths = [format_path(entry.path) for entry in flat.entries] + [""] * len(jax.tree.leaves(args))
     return set(compress(paths, is_needed))
 
 
@@ -86,11 +86,11 @@ def _watch_nnx_writes() -> Iterator[set[int]]:
         written.add(id(variable))
 
     def record_update(node: Any, *states: Any) -> None:
-        names = {name_of(leaf.path) for state in states for leaf in leaves_of(state)}
+        names = {to_name(leaf.path) for state in states for leaf in list_leaves(state)}
         written.update(
             id(x.box)
             for x in flatten(node).leaves
-            if x.box is not None and name_of(x.path) in names
+            if x.box is not None and to_name(x.path) in names
         )
 
     with contextlib.ExitStack() as stack:
@@ -129,7 +129,7 @@ def _describe_arrays(
     }
 
     for entry, leaf in zip(flat.entries, flat.leaves, strict=True):
-        path = text_of(entry.path)
+        path = format_path(entry.path)
         is_plain = entry.module is None and leaf.box is None and leaf.owner is None
         is_sown = is_plain and entry.is_state and STATISTICS not in entry.path
         if is_sown and entry.role == Role.FROZEN and not collections:
@@ -170,7 +170,7 @@ def _describe_returned_weights(
 
     returned = by_path(aux)
     for entry, leaf in zip(flat.entries, flat.leaves, strict=True):
-        path = text_of(entry.path)
+        path = format_path(entry.path)
         new = returned.get(path, leaf.value)
         if new is leaf.value or entry.role in (Role.MUTABLE, Role.FROZEN) or entry.is_state:
             continue
@@ -197,7 +197,7 @@ def _describe_returned_module_state(
     for entry, leaf in zip(before.entries, before.leaves, strict=True):
         if entry.module is None or entry.role != Role.MUTABLE or entry.is_optional:
             continue
-        path = text_of(entry.path)
+        path = format_path(entry.path)
         new = metrics.get(path, leaf.value)
         if new is leaf.value or getattr(new, "shape", None) != leaf.value.shape:
             continue
@@ -211,7 +211,7 @@ def _describe_returned_module_state(
     for leaf in candidates:
         if after.get(leaf.path) is leaf.value:
             yield (
-                f"the loss returns a value for {text_of(leaf.path)!r}, which is in an NNX module and so "
+                f"the loss returns a value for {format_path(leaf.path)!r}, which is in an NNX module and so "
                 f"becomes a metric, {UNSEEN}; update the module in place, as in "
                 "nnx.update(model.target, nnx.state(source)) or model.count[...] = value"
             )
@@ -219,7 +219,9 @@ def _describe_returned_module_state(
 
 def find_modules(model: Any) -> dict[str, Any]:
     """The NNX modules of a model by path."""
-    return {text_of(x.path): x.value for x in leaves_of(model, is_module) if is_module(x.value)}
+    return {
+        format_path(x.path): x.value for x in list_leaves(model, is_module) if is_module(x.value)
+    }
 
 
 def list_attributes(modules: dict[str, Any]) -> dict[str, Any]:
@@ -232,14 +234,14 @@ def list_attributes(modules: dict[str, Any]) -> dict[str, Any]:
     for path, x in nnx.iter_graph(modules):
         is_record = isinstance(x, nnx.Intermediate | nnx.Perturbation | nnx.RngState)
         if isinstance(x, nnx.Variable | jax.Array) and not is_record:
-            attributes[text_of(path)] = None
+            attributes[format_path(path)] = None
         if not is_module(x):
             continue
         for name, value in vars(x).items():
             if type(value) in (int, float):
-                attributes[text_of((*path, name))] = repr(value)
+                attributes[format_path((*path, name))] = repr(value)
             elif isinstance(value, jax.Array):
-                attributes[text_of((*path, name))] = None
+                attributes[format_path((*path, name))] = None
     return {path.lstrip("/"): x for path, x in attributes.items()}
 
 
@@ -257,7 +259,7 @@ def _describe_attributes(
         flat = flatten(model)
         sources = _find_sources(loss_fn, flat, args)
         if sources is not None:
-            added -= {text_of(leaf.path) for leaf in flat.leaves if leaf.box is None} - sources
+            added -= {format_path(leaf.path) for leaf in flat.leaves if leaf.box is None} - sources
 
     for path in sorted(changed | added):
         yield (

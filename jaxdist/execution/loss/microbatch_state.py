@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import Literal
@@ -98,7 +98,7 @@ def warn_of_averaged_state(
         of_whole_batch = classify(whole_trace, microbatches * rows)
         updates = {i: min(x, of_whole_batch.get(i, x)) for i, x in updates.items()}
     spoiled = [
-        repr(text_of(layout.entries[i].path)) for i, x in updates.items() if x > Dependence.MEAN
+        repr(format_path(layout.entries[i].path)) for i, x in updates.items() if x > Dependence.MEAN
     ]
     if spoiled:
         warn(
@@ -109,7 +109,7 @@ def warn_of_averaged_state(
         )
 
     variances = [
-        repr(text_of(layout.entries[i].path))
+        repr(format_path(layout.entries[i].path))
         for i, dependence in updates.items()
         if dependence == Dependence.MEAN and "var" in str(layout.entries[i].path[-1]).lower()
     ]

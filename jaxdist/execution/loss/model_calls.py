@@ -84,7 +84,7 @@ def cast_weights(
     if layout is not None and teachers:
         arrays = layout.mutable.arrays(inputs.mutable)
         arrays |= {i: cast(arrays[i]) for i in teachers if id(arrays[i]) not in exempt_ids}
-        inputs = inputs._replace(mutable=layout.mutable.of(arrays))
+        inputs = inputs._replace(mutable=layout.mutable.build(arrays))
     return jax.tree.map(lambda x: x if id(x) in exempt_ids else cast(x), weights), inputs
 
 
@@ -240,8 +240,8 @@ def on_split_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> 
 
 
 def _call(function: Callable[..., Any], model: Any, *args: Any) -> Any:
-    with annotations.rules_of_this_mesh(), manual_axes.patch_libraries():
-        return function(annotations.without_foreign_constraints(model), *args)
+    with annotations.restrict_axis_rules(), manual_axes.patch_libraries():
+        return function(annotations.drop_foreign_constraints(model), *args)
 
 
 def _reseed_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list[Any]:

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.adapter.split_model import Layout
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED
@@ -31,7 +31,7 @@ def warn_of_rounded_decay(
     uncast_trace = trace_uncast() if spoiled else None
     if uncast_trace is not None:  # A number that is 1 without the cast too has not been rounded.
         spoiled -= _find_updates(uncast_trace, _EXACT)
-    paths = [text_of(layout.entries[i].path) for i in sorted(spoiled)]
+    paths = [format_path(layout.entries[i].path) for i in sorted(spoiled)]
     if paths:
         warn(
             f"the update of {paths[0]!r} uses a decay that is rounded to 1 in the half precision of "

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.adapter import nnx_modules
-from jaxdist.adapter.leaves import Leaf, is_instance, is_module, leaves_of, text_of
+from jaxdist.adapter.leaves import Leaf, format_path, is_instance, is_module, list_leaves
 from jaxdist.adapter.split_model import Layout
 from jaxdist.errors import Refused
 from jaxdist.utils.keys import is_key
@@ -16,14 +16,16 @@ from jaxdist.utils.result_warnings import warn
 
 def by_path(aux: Mapping[Any, Any]) -> dict[str, Any]:
     """The leaves of aux by their paths."""
-    return {text_of((key, *leaf.path)): leaf.value for key in aux for leaf in leaves_of(aux[key])}
+    return {
+        format_path((key, *leaf.path)): leaf.value for key in aux for leaf in list_leaves(aux[key])
+    }
 
 
 def is_update(layout: Layout, key: Any, value: Any) -> bool:
     """Whether an item of aux holds mutable arrays rather than a metric."""
     if str(key).split("/")[0] in layout.returned:
         return True
-    optional = {text_of(x.path) for x in layout.entries if x.is_optional and x.module is None}
+    optional = {format_path(x.path) for x in layout.entries if x.is_optional and x.module is None}
     return bool(optional and optional & by_path({key: value}).keys())
 
 
@@ -33,16 +35,16 @@ def find_nnx_holders(model: Any) -> list[Leaf]:
     def is_holder(x: Any) -> bool:
         return is_module(x) or is_instance(x, "flax.nnx", "Variable")
 
-    return [leaf for leaf in leaves_of(model, is_holder) if is_holder(leaf.value)]
+    return [leaf for leaf in list_leaves(model, is_holder) if is_holder(leaf.value)]
 
 
 def _read_holders(layout: Layout, holders: list[Leaf]) -> dict[str, Any]:
     """The arrays that the NNX holders of a model have now, by path."""
-    in_place = by_path({text_of(x.path): x.value for x in holders if not is_module(x.value)})
+    in_place = by_path({format_path(x.path): x.value for x in holders if not is_module(x.value)})
     if any(layout.entries[i].module is not None for i in layout.mutable.indices):
         places = layout.structure.modules
-        for leaf in nnx_modules.arrays_of([x.value for x in holders if is_module(x.value)]):
-            in_place[text_of((*places[leaf.path[0]], *leaf.path[1:]))] = leaf.value
+        for leaf in nnx_modules.list_arrays([x.value for x in holders if is_module(x.value)]):
+            in_place[format_path((*places[leaf.path[0]], *leaf.path[1:]))] = leaf.value
     return in_place
 
 
@@ -60,8 +62,8 @@ def collect_updates(
     returned = by_path(updates)
     in_place = _read_holders(layout, holders)
 
-    model_paths = {text_of(path) for entry in layout.entries for path in entry.paths}
-    model_paths |= {text_of(slot.path) for slot in layout.structure.slots}
+    model_paths = {format_path(path) for entry in layout.entries for path in entry.paths}
+    model_paths |= {format_path(slot.path) for slot in layout.structure.slots}
     unknown = sorted(returned.keys() - model_paths)
     if unknown:
         raise Refused(
@@ -73,7 +75,7 @@ def collect_updates(
     for i in layout.mutable.indices:
         entry = layout.entries[i]
         old = arrays[i]
-        paths = [text_of(path) for path in entry.paths]
+        paths = [format_path(path) for path in entry.paths]
         in_module = entry.module is not None
 
         new = [returned[x] for x in paths if x in returned]
@@ -125,11 +127,11 @@ def _describe_missing(
 ) -> str:
     if in_module:
         return (
-            f"{loss} removes the variable {text_of(path)!r} of its module: expected those that it was "
+            f"{loss} removes the variable {format_path(path)!r} of its module: expected those that it was "
             "given; keep the variable"
         )
     first = str(path[0])
-    name = text_of(path) if first in map(str, updates) else first
+    name = format_path(path) if first in map(str, updates) else first
     return (
         f"{loss} does not return {name!r}, which is mutable: its updates would be lost; write "
         f"return loss, {{{first!r}: updates[{first!r}]}}, with the updates that the model returns"

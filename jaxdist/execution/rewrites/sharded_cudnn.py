@@ -11,7 +11,7 @@ from typing import Any
 import jax
 from jax.sharding import PartitionSpec
 
-from jaxdist.adapter.annotations import axes_in
+from jaxdist.adapter.annotations import collect_axes
 from jaxdist.jaxprs import Primitive
 from jaxdist.utils import compat
 from jaxdist.worker import layout
@@ -36,7 +36,7 @@ def _backward(kernel: Primitive, options: dict[str, Any], *operands: Any) -> Cal
     specs[10:13] = of_statistics, specs[0], specs[0]  # the statistics, the result and its cotangent
     _, has_bias_gradient = options["variadic_args"]
     # Devices that share a bias each have a term of its gradient.
-    sharing_axes = [x for x in jax.tree.leaves([*specs[0]]) if x not in axes_in(specs[3])]
+    sharing_axes = [x for x in jax.tree.leaves([*specs[0]]) if x not in collect_axes(specs[3])]
     of_terms = PartitionSpec(tuple(sharing_axes), *specs[3])
 
     def of_shards(*shards: jax.Array) -> Any:

@@ -7,10 +7,10 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.annotations import axes_in, restricted
-from jaxdist.adapter.leaves import Name, leaves_of, name_of, text_of
+from jaxdist.adapter.annotations import collect_axes, restrict_spec
+from jaxdist.adapter.leaves import Name, format_path, list_leaves, to_name
 from jaxdist.adapter.selectors import PARAMS
-from jaxdist.adapter.split_model import entries_of
+from jaxdist.adapter.split_model import list_entries
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
@@ -54,25 +54,25 @@ def annotations(params: PyTree, user_specs: PyTree | None, axes: Collection[str]
     mesh_axes = {*axes, AXIS}
     annotated = {}
     canonical = {}  # A tied array has several names, and is annotated under one of them.
-    for entry, x in entries_of(params):
-        name = name_of(entry.path)
+    for entry, x in list_entries(params):
+        name = to_name(entry.path)
         spec = _spec_of_array(x) if entry.spec is None else entry.spec
-        canonical |= dict.fromkeys(map(name_of, entry.paths), name)
+        canonical |= dict.fromkeys(map(to_name, entry.paths), name)
         annotated[name] = Annotation(name, np.shape(x), None)
         if user_specs is None and spec is not None:
             is_type = entry.spec is not None or bool(x.sharding.mesh.explicit_axes)
-            lacking = frozenset(axes_in(spec) - mesh_axes)
-            spec = restricted(spec, mesh_axes)
+            lacking = frozenset(collect_axes(spec) - mesh_axes)
+            spec = restrict_spec(spec, mesh_axes)
             annotated[name] = Annotation(name, np.shape(x), spec, lacking, is_type)
 
-    for leaf in leaves_of(user_specs, lambda x: isinstance(x, PartitionSpec)):
-        name = name_of(leaf.path)
+    for leaf in list_leaves(user_specs, lambda x: isinstance(x, PartitionSpec)):
+        name = to_name(leaf.path)
         if name not in canonical and name[:1] == (PARAMS,) and name[1:] in canonical:
             name = name[1:]  # as the optimizer sees an NNX module
         if name not in canonical:
             raise Refused(
-                f"sharding names the parameter {text_of(name)!r}, which is not among "
-                f"{sorted(map(text_of, annotated))}; give a pytree of PartitionSpec like the parameters"
+                f"sharding names the parameter {format_path(name)!r}, which is not among "
+                f"{sorted(map(format_path, annotated))}; give a pytree of PartitionSpec like the parameters"
             )
         annotated[canonical[name]] = annotated[canonical[name]]._replace(spec=leaf.value)
     return tuple(sorted(annotated.values(), key=lambda annotation: -len(annotation.path)))
@@ -92,7 +92,7 @@ def replicated_note(annotated: Annotations) -> str:
 def check_axes(name: str, spec: PartitionSpec, mesh: Mesh) -> None:
     """Rejects a leaf that is split over an axis that the mesh does not have."""
     axes = [axis for axis in mesh.axis_names if axis != AXIS]
-    unknown = sorted(axes_in(spec) - set(axes))
+    unknown = sorted(collect_axes(spec) - set(axes))
     if unknown:
         raise Refused(
             f"the parameter {name} is to be split over {unknown}, but the mesh spreads a worker over {axes}; "
@@ -106,7 +106,7 @@ def _spec_of_array(x: Any) -> PartitionSpec | None:
     if not isinstance(sharding, NamedSharding):
         return None
     spec = PartitionSpec(*map(_without_spare, sharding.spec))
-    return spec if axes_in(spec) - {AXIS} else None
+    return spec if collect_axes(spec) - {AXIS} else None
 
 
 def _without_spare(part: Any) -> Any:

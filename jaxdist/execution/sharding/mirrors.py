@@ -15,9 +15,9 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.annotations import axes_in
-from jaxdist.adapter.leaves import Name, leaves_of, name_of
-from jaxdist.adapter.split_model import SplitModel, entries_of
+from jaxdist.adapter.annotations import collect_axes
+from jaxdist.adapter.leaves import Name, list_leaves, to_name
+from jaxdist.adapter.split_model import SplitModel, list_entries
 from jaxdist.execution.sharding.annotations import Annotation, Annotations
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS, layout
@@ -32,8 +32,8 @@ def list_layouts(params: PyTree, where: PyTree) -> Annotations:
     """The layout of every array of a split model that has these shardings."""
     shardings = where.arrays if isinstance(where, SplitModel) else jax.tree.leaves(where)
     return tuple(
-        Annotation(name_of(entry.path), np.shape(x), sharding.spec)
-        for (entry, x), sharding in zip(entries_of(params), shardings, strict=True)
+        Annotation(to_name(entry.path), np.shape(x), sharding.spec)
+        for (entry, x), sharding in zip(list_entries(params), shardings, strict=True)
     )
 
 
@@ -59,7 +59,7 @@ def find_mirrored_params(
 ) -> list[Annotation | None]:
     """The parameter that each leaf mirrors, if any; leaves of `State.local` have a leading worker axis."""
     by_path = {x.path: x for x in layouts}
-    leaves = leaves_of(tree)
+    leaves = list_leaves(tree)
     worker_axes = 1 if local else 0
 
     @functools.cache
@@ -80,7 +80,7 @@ def find_mirrored_params(
 
     def find_param(i: int) -> Annotation | None:
         shape = np.shape(leaves[i].value)[worker_axes:]
-        matches = _rank_by_shape(shape, find_by_path(name_of(leaves[i].path), by_path))
+        matches = _rank_by_shape(shape, find_by_path(to_name(leaves[i].path), by_path))
         # A position in a list of some leaves need not be that in a list of parameters.
         if matches and not "".join(matches[0].path).isdigit():
             return matches[0]
@@ -123,10 +123,10 @@ def make_probe_shapes(params: PyTree, layouts: Annotations) -> tuple[PyTree, Ann
         return x._replace(shape=(*x.shape[:-1], x.shape[-1] + extension))
 
     others = tuple(map(lengthen, layouts))
-    pairs = zip(others, entries_of(params), strict=True)
+    pairs = zip(others, list_entries(params), strict=True)
     shapes = [jax.ShapeDtypeStruct(other.shape, x.dtype) for other, (_, x) in pairs]
     if isinstance(params, SplitModel):
-        return params.layout.of(shapes), others
+        return params.layout.build(shapes), others
     return jax.tree.structure(params).unflatten(shapes), others
 
 
@@ -145,7 +145,7 @@ def spec_like(param: Annotation, shape: Shape, sizes: Mapping[str, int]) -> Part
     names = [*[()] * first, *layout.axes_by_dimension(param.spec, len(param.shape))]
     if shape[first] % math.prod(sizes[axis] for axis in names[first]):
         names[first] = ()
-    used = {axis: size for axis, size in sizes.items() if axis in axes_in(param.spec)}
+    used = {axis: size for axis, size in sizes.items() if axis in collect_axes(param.spec)}
     return layout.complete_spec(shape, names, used)
 
 
@@ -167,10 +167,10 @@ def constrain_like_params(
     def constrain(path: Name, x: Any) -> Any:
         shape = np.shape(x)[1:] if local else np.shape(x)
         param = find_namesake(path, shape, by_path)
-        if param is None or param.spec is None or not axes_in(param.spec):
+        if param is None or param.spec is None or not collect_axes(param.spec):
             return x
         spec = PartitionSpec(AXIS, *param.spec) if local else param.spec
         return lax.with_sharding_constraint(x, spec if mesh is None else NamedSharding(mesh, spec))
 
-    leaves = [constrain(name_of(leaf.path), leaf.value) for leaf in leaves_of(tree)]
+    leaves = [constrain(to_name(leaf.path), leaf.value) for leaf in list_leaves(tree)]
     return jax.tree.structure(tree).unflatten(leaves)

@@ -10,8 +10,8 @@ import jax.numpy as jnp
 from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.annotations import restricted
-from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
+from jaxdist.adapter.annotations import restrict_spec
+from jaxdist.adapter.leaves import Leaf, list_leaves, to_name
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.execution.program import state_shardings
@@ -104,13 +104,13 @@ def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
 
     def annotate(leaf: Leaf) -> Any:
         x = leaf.value
-        param = mirrors.find_namesake(name_of(leaf.path), x.shape, chosen)
+        param = mirrors.find_namesake(to_name(leaf.path), x.shape, chosen)
         if param is None:
             return x
-        sharding = NamedSharding(mesh, restricted(param.spec, mesh.axis_names))
+        sharding = NamedSharding(mesh, restrict_spec(param.spec, mesh.axis_names))
         return x.update(sharding=sharding) if divides(sharding.spec, x.shape, mesh) else x
 
-    return jax.tree.structure(params).unflatten(map(annotate, leaves_of(params)))
+    return jax.tree.structure(params).unflatten(map(annotate, list_leaves(params)))
 
 
 class _WithParams(NamedTuple):

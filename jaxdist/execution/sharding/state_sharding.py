@@ -11,8 +11,8 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.annotations import axes_in
-from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
+from jaxdist.adapter.annotations import collect_axes
+from jaxdist.adapter.leaves import Leaf, list_leaves, to_name
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding import mirrors
@@ -282,7 +282,7 @@ def shardings(
 
     def choose_spec(name: str, leaf: Leaf, param: Annotation | None) -> PartitionSpec:
         shape = np.shape(leaf.value)[1:] if local else np.shape(leaf.value)
-        annotation = mirrors.find_namesake(name_of(leaf.path), shape, by_path)
+        annotation = mirrors.find_namesake(to_name(leaf.path), shape, by_path)
         if not layouts:  # The leaf is a parameter.
             if annotation is not None and annotation.spec is not None:
                 return annotation.spec
@@ -291,15 +291,15 @@ def shardings(
         if param is not None:  # The leaf mirrors that parameter.
             if annotation is not None and annotation.path == param.path and annotation.spec is None:
                 spec = rule(name, shape)
-                if axes_in(spec):
+                if collect_axes(spec):
                     return spec
             spec = mirrors.spec_like(param, shape, mesh.shape)
-            if axes_in(spec) or shape == param.shape:
+            if collect_axes(spec) or shape == param.shape:
                 return spec
 
         spec = rule(name, shape)
         check_axes(name, spec, mesh)
-        is_split_enough = math.prod(shape) < layout.SMALL_SIZE or axes_in(spec) >= set(axes)
+        is_split_enough = math.prod(shape) < layout.SMALL_SIZE or collect_axes(spec) >= set(axes)
         if is_split_enough and divides(spec, shape, mesh):
             return spec
         return layout.infer_spec_from(shape, by_shape, axes)
@@ -316,7 +316,7 @@ def shardings(
         if layouts
         else repeat(None)
     )
-    return structure.unflatten(map(place, names, leaves_of(tree), params))
+    return structure.unflatten(map(place, names, list_leaves(tree), params))
 
 
 def divides(spec: PartitionSpec, shape: tuple[int, ...], mesh: Mesh) -> bool:
@@ -347,8 +347,8 @@ def _describe_replicated(state: State, mesh: Mesh, axes: set[str]) -> str:
     advice = {}  # The keys serve as an ordered set.
     for keys, x in jax.tree.leaves_with_path(state):
         size = math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize
-        if size >= layout.LARGE_BYTES and not axes & axes_in(x.sharding.spec):
-            shape = x.shape[1:] if AXIS in axes_in(x.sharding.spec) else x.shape
+        if size >= layout.LARGE_BYTES and not axes & collect_axes(x.sharding.spec):
+            shape = x.shape[1:] if AXIS in collect_axes(x.sharding.spec) else x.shape
             whole.append((size, f"state{jax.tree_util.keystr(keys)} {shape}"))
             is_uneven = all(n % devices for n in shape)
             advice[UNEVEN if is_uneven else UNSPLIT] = None

@@ -19,7 +19,7 @@ from jax.sharding import (
     get_abstract_mesh,
 )
 
-from jaxdist.adapter.leaves import Name, leaves_of, name_of
+from jaxdist.adapter.leaves import Name, list_leaves, to_name
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.annotations import Annotations
@@ -146,11 +146,11 @@ class WorkerAxes:
 
     def _look_up_specs(self, params: PyTree) -> PyTree:
         def spec(path: Any) -> PartitionSpec:
-            return self.specs.get(name_of(path), PartitionSpec())
+            return self.specs.get(to_name(path), PartitionSpec())
 
         if isinstance(params, SplitModel):
-            return params.layout.of([spec(entry.path) for entry in params.layout.entries])
-        return jax.tree.structure(params).unflatten([spec(x.path) for x in leaves_of(params)])
+            return params.layout.build([spec(entry.path) for entry in params.layout.entries])
+        return jax.tree.structure(params).unflatten([spec(x.path) for x in list_leaves(params)])
 
 
 NO_AXES = WorkerAxes()

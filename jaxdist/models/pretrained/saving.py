@@ -38,7 +38,7 @@ from jaxdist.models.pretrained.tensor_files import checked_dtype
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
 from jaxdist.storage import paths, privacy_statement
-from jaxdist.storage.tensor_writing import Tensor, of_array
+from jaxdist.storage.tensor_writing import Tensor, wrap_array
 from jaxdist.type_aliases import Params
 from jaxdist.utils.result_warnings import warn
 
@@ -185,7 +185,7 @@ def save_adapter(
             "the parameters have no LoRA matrices: write save_pretrained for a whole model"
         )
     config, arrays = peft.stored_form(model, params["lora"], base_model and str(base_model))
-    tensors = {name: of_array(x)._replace(dtype=dtype) for name, x in arrays.items()}
+    tensors = {name: wrap_array(x)._replace(dtype=dtype) for name, x in arrays.items()}
     texts = {**_tokenizer_files(model, tokenizer), peft.CONFIG: as_text(config)}
     # An adapter has no config.json that could name the tokens at which the tuned model stops.
     if isinstance(model, GPT | Llama) and (
@@ -220,7 +220,7 @@ def _stored_form(
     wide = jax.tree.map(lambda x: np.asarray(x, np.float32), {"base": base, "lora": matrices})
     flat = flatten_dict(lora.merge(wide))
     return family.config_of(model, flat), {
-        name: of_array(x)._replace(dtype=dtype if x.dtype.kind == "f" else x.dtype)
+        name: wrap_array(x)._replace(dtype=dtype if x.dtype.kind == "f" else x.dtype)
         for name, x in family.tensors_of(flat, model).items()
     }
 

@@ -12,7 +12,7 @@ from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.processes.lifecycle import heartbeats, protocol
 from jaxdist.storage import file_lock, lease, manifest, paths, redact_paths, run_files
-from jaxdist.storage.metric_records import parsed, read_blocks
+from jaxdist.storage.metric_records import parse_record, read_blocks
 from jaxdist.storage.run_files import CHECKPOINTS, RECORD
 
 
@@ -114,8 +114,8 @@ class StoredRun:
     def saved_step(self) -> int | None:
         """The newest checkpoint that has all its files. Their checksums are left to whoever restores it."""
         checkpoints = self.folder / CHECKPOINTS
-        for step in reversed(manifest.saved(checkpoints)):
-            if not manifest.fault(checkpoints / str(step), sums=False):
+        for step in reversed(manifest.list_saved_steps(checkpoints)):
+            if not manifest.find_fault(checkpoints / str(step), checksums=False):
                 return step
         return None
 
@@ -124,7 +124,7 @@ class StoredRun:
         """The step of the newest metrics record, which may be past `saved_step`; 0 if there is none."""
         step = 0
         for block in read_blocks(self.folder):
-            records = filter(None, map(parsed, reversed(block.splitlines())))
+            records = filter(None, map(parse_record, reversed(block.splitlines())))
             step = next(records, {"step": step})["step"]
         return step
 
@@ -154,7 +154,7 @@ class StoredRun:
     def _has_ended(self) -> bool:
         """Whether the run is complete or has diverged."""
         # This spares a watcher the listing of every checkpoint's files, whose number grows with the hosts.
-        steps = manifest.saved(self.folder / CHECKPOINTS)
+        steps = manifest.list_saved_steps(self.folder / CHECKPOINTS)
         if steps and not self.ends_at(steps[-1]) and run_files.DIVERGED not in self.record:
             return False
         return self.ending.is_complete or self.ending is RunState.DIVERGED
@@ -170,7 +170,7 @@ class StoredRun:
             return RunState.FAILED
 
         step = self.saved_step
-        if step is None and not manifest.saved(self.folder / CHECKPOINTS):
+        if step is None and not manifest.list_saved_steps(self.folder / CHECKPOINTS):
             step = self._find_removed_end()
         if step is not None and self.ends_at(step):
             is_early = self.steps is not None and step < self.steps

@@ -130,7 +130,7 @@ class _Supervisor:
     def _run_attempt(self) -> AttemptEnd:
         """Starts all processes, waits for all of them or the first failure, and then kills the rest."""
         remove_error_file(self.folder)
-        with scratch.folder() as errors_folder, children.reserve_port() as port:
+        with scratch.create_folder() as errors_folder, children.reserve_port() as port:
             server = self.ensure_server()
             if not self._wait_for_import(server):
                 return diagnosis.diagnose_interrupt(
@@ -249,15 +249,15 @@ def describe_restart(restarts: int, step: int | None, pause: float) -> str:
 
 def find_newest_checkpoint(folder: Path) -> int:
     """The step of the newest complete checkpoint, or -1 if there is none."""
-    return max(manifest.saved(folder / "checkpoints"), default=-1)
+    return max(manifest.list_saved_steps(folder / "checkpoints"), default=-1)
 
 
 @contextlib.contextmanager
 def _supervisor_lock(folder: Path) -> Iterator[Callable[..., None]]:
     """Locks the folder for this supervisor; yields a function that logs its events in the folder."""
     status_folder = heartbeats.status_folder(folder)
-    with file_lock.held(
-        status_folder / protocol.SUPERVISOR_LOCK, of=folder, used="has a supervisor:"
+    with file_lock.hold_lock(
+        status_folder / protocol.SUPERVISOR_LOCK, folder=folder, activity="has a supervisor:"
     ):
         goodput.forget(folder)
         yield make_event_logger(folder)

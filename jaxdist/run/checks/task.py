@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist.adapter.split_model import trained_part
+from jaxdist.adapter.split_model import get_trained_part
 from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.data.checks import check_batch, check_examples
 from jaxdist.data.example_axes import (
@@ -126,7 +126,7 @@ def check_start(
         if task.predict is not None and task.example is not None:
             jax.eval_shape(on_split_model(task.predict, axes), params, task.example)
     rows = held == trainer.workers, 0 in trainer.local_workers
-    return Checked(params, trained_part(params), loaded, batch, initial, traced, *rows, trainer)
+    return Checked(params, get_trained_part(params), loaded, batch, initial, traced, *rows, trainer)
 
 
 def _check_batch_axes(stream: Any, batch_axes: PyTree, batch: PyTree) -> None:

@@ -121,7 +121,7 @@ def read(
         named ...learning_rate is not positive, one named ...momentum is outside [0, 1), or the config itself
         raises `Refused`.
     """
-    file = home.expanded(path)
+    file = home.expand_home(path)
     if not file.is_file():
         near = sorted(str(p) for p in file.parent.glob("*.py")) if file.parent.is_dir() else []
         cure = (

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.split_model import common_part
+from jaxdist.adapter.split_model import get_common_part
 from jaxdist.type_aliases import Params, PyTree
 
 
@@ -13,7 +13,7 @@ def distance(points_of: Callable[[PyTree], Params], state: PyTree, readout: Para
     """The root mean square over the workers of |x_i - readout|, where x_i are `points_of(state)`."""
 
     def apart(state: PyTree, readout: Params) -> list[jax.Array]:
-        common = (jax.tree.leaves(common_part(x)) for x in (points_of(state), readout))
+        common = (jax.tree.leaves(get_common_part(x)) for x in (points_of(state), readout))
         return [(x - mean[None]).astype(jnp.float32) for x, mean in zip(*common, strict=True)]
 
     # Scaled by the largest difference, since squares of 1e-30 and 1e30 are 0 and infinity in float32.

@@ -16,7 +16,7 @@ from jaxdist.run.evaluation.merged_results import MergedResults, merge_workers
 from jaxdist.run.evaluation.metric_checks import checked_metrics, direction
 from jaxdist.run.evaluation.passes import EachWorkerPass, OneModelPass, Pass
 from jaxdist.run.evaluation.process_shares import check_same_data
-from jaxdist.storage.metric_records import worst_of
+from jaxdist.storage.metric_records import add_worst_prefix
 from jaxdist.tasks.base import Evaluation
 from jaxdist.type_aliases import Params, PyTree
 
@@ -134,7 +134,7 @@ class EvaluationRunner:
                 # np.min and np.max propagate NaN, which counts as the worst value.
                 worst = np.min if better == "higher" else np.max
                 values = [of_worker[metric] for of_worker in of_workers]
-                record[worst_of(f"{self._name}/{metric}")] = float(worst(values))
+                record[add_worst_prefix(f"{self._name}/{metric}")] = float(worst(values))
         return record
 
     def _select_passes(

@@ -30,9 +30,9 @@ from safetensors import deserialize
 
 from jaxdist import limits
 from jaxdist.adapter.abstract import abstract_model
-from jaxdist.adapter.filling import filled, with_frozen_key_data
-from jaxdist.adapter.leaves import name_of, path_of
-from jaxdist.adapter.views import nested_dicts
+from jaxdist.adapter.filling import fill_model, unwrap_frozen_keys
+from jaxdist.adapter.leaves import to_name, to_path
+from jaxdist.adapter.views import nest_by_path
 from jaxdist.checkpoint.reading import Reader, read_arrays
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import NoRoom, Refused
@@ -310,8 +310,8 @@ def load_model(
         warn_if_unfinished(paths.folder(folder), model.step)
     if like is None:
         return model
-    stored = dict(zip(map(name_of, model.names), model.data, strict=True))
-    return replace(model, merged=filled(abstract_model(like), stored, ties=model.ties))
+    stored = dict(zip(map(to_name, model.names), model.data, strict=True))
+    return replace(model, merged=fill_model(abstract_model(like), stored, ties=model.ties))
 
 
 @under_any_mesh
@@ -586,13 +586,13 @@ def shape_of(x: Any) -> jax.ShapeDtypeStruct:
 
 def without_keys(params: PyTree) -> list[tuple[Any, Any]]:
     """The parameters with their paths, with the data of frozen keys, and without other random keys."""
-    flat = jax.tree_util.tree_leaves_with_path(with_frozen_key_data(params))
+    flat = jax.tree_util.tree_leaves_with_path(unwrap_frozen_keys(params))
     return [(path, x) for path, x in flat if not (hasattr(x, "dtype") and is_key(x))]
 
 
 def names_of(flat: Sequence[tuple[Any, Any]]) -> list[Name]:
     """Converts each pytree path to a list of keys, omitting the `.value` of Flax boxes like `nnx.Param`."""
-    names = [path_of(path) for path, _ in flat]
+    names = [to_path(path) for path, _ in flat]
     below = Counter(name[:n] for name in names for n in range(len(name)))
     # A field "value" that has siblings is not a Flax box.
     boxed = [path[-1:] == (GetAttrKey("value"),) for path, _ in flat]
@@ -612,4 +612,4 @@ def tree_of(names: Sequence[Name], leaves: Sequence[Any]) -> PyTree:
     """
     if [*names] == [[]]:
         return leaves[0]
-    return nested_dicts(dict(zip(map(tuple, names), leaves, strict=True)))
+    return nest_by_path(dict(zip(map(tuple, names), leaves, strict=True)))

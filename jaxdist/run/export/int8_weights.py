@@ -52,7 +52,7 @@ def to_int8(params: PyTree) -> PyTree:
         x.role != Role.MUTABLE if x.module is None else x.is_param for x in params.layout.entries
     ]
     pairs = zip(params.arrays, is_weight, strict=True)
-    return params.layout.of([leaf(x) if weight else x for x, weight in pairs])
+    return params.layout.build([leaf(x) if weight else x for x, weight in pairs])
 
 
 def from_int8(params: PyTree) -> PyTree:

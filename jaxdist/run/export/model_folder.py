@@ -5,7 +5,7 @@ import json
 import re
 from pathlib import Path
 
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.errors import Refused
 from jaxdist.run.export.exported_model import (
     ABOUT,
@@ -65,7 +65,7 @@ def write_model(folder: Path, model: Model, *, is_served: bool = False) -> int:
         about["privacy"] = model.privacy
     text = json.dumps(about | ({"served": True, "prefix": prefix} if is_served else {}))
     params, predict = prefix + (SERVED_PARAMS if is_served else PARAMS), prefix + PREDICT
-    tensors = {str(i): tensor_writing.of_array(x) for i, x in enumerate(model.data)}
+    tensors = {str(i): tensor_writing.wrap_array(x) for i, x in enumerate(model.data)}
     with (
         paths.explain_os_errors(folder.parent, folder.name),
         privacy_statement.replace_statement(folder / privacy_statement.FILE, model.privacy),
@@ -103,6 +103,6 @@ def check_dtypes(model: Model) -> None:
     for name, x in zip(model.names, model.data, strict=True):
         if str(x.dtype) not in tensor_writing.TYPES.values():
             raise Refused(
-                f"the parameter {text_of(name)} is {x.dtype}, which safetensors cannot store; use the model "
-                "with jd.load_model(RUN), or export a program: --to model.stablehlo"
+                f"the parameter {format_path(name)} is {x.dtype}, which safetensors cannot store; use the "
+                f"model with jd.load_model(RUN), or export a program: --to model.stablehlo"
             )

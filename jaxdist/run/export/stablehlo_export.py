@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh
 
-from jaxdist.adapter.filling import new_key, ties_of, with_frozen_key_data
+from jaxdist.adapter.filling import list_ties, make_key, unwrap_frozen_keys
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.personal import with_one_client
 from jaxdist.checkpoint import orbax_arrays
@@ -85,7 +85,7 @@ def write_programs(
         "metadata": dict(task.metadata),
         "read": [*task.read],
         "parameters": names_of(without_keys(params)),
-        "ties": ties_of(params),
+        "ties": list_ties(params),
         "arrays": arrays,
         "format": manifest.FORMAT,
         "readout": None if isinstance(readout, bytes) else readout,
@@ -180,7 +180,7 @@ def _from_state(
     given = [jax.ShapeDtypeStruct((), jnp.int32)] * indices
     closed = jax.make_jaxpr(model)(data, *given)
     closed, used = pruned(closed)
-    signature = orbax_arrays.signature(orbax_arrays.leaves_with_paths(state))
+    signature = orbax_arrays.describe_leaves(orbax_arrays.leaves_with_paths(state))
     made = readout_ir.to_operations(closed)
     if made is None:
         made = portable(jaxpr_as_fun(closed), *compress(data + given, used))
@@ -204,7 +204,7 @@ def model_of(
         names,
         data,
         _predict(task, params, axes),
-        ties=ties_of(params),
+        ties=list_ties(params),
     )
 
 
@@ -216,13 +216,13 @@ def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
     if task.predict is None or task.example is None:
         return b""
     leaves, structure = jax.tree.flatten(params)
-    stored = jax.tree.leaves(with_frozen_key_data(params))
+    stored = jax.tree.leaves(unwrap_frozen_keys(params))
     predict = on_split_model(task.predict, WorkerAxes(axes))
 
     def model(data: list[jax.Array], inputs: PyTree) -> PyTree:
         given = iter(data)
         whole = [
-            new_key(x, 0) if is_key(y) else wrapped_like(x, next(given))
+            make_key(x, 0) if is_key(y) else wrapped_like(x, next(given))
             for x, y in zip(leaves, stored, strict=True)
         ]
         return predict(jax.tree.unflatten(structure, whole), inputs)

@@ -58,15 +58,15 @@ def _unpack(
 ) -> dict[str, np.ndarray]:
     """Reads arrays of a verified checkpoint one chunk at a time."""
     arrays = {}
-    for name, stored in stored_chunks.opened(root, step, targets):
+    for name, stored in stored_chunks.open_arrays(root, step, targets):
         target = targets[name]
         if (stored.shape, stored.dtype.name) != (target.shape, target.dtype.name):
             raise Refused(
                 f"array {name} is stored as {stored.dtype.name}{[*stored.shape]}: expected "
                 f"{target.dtype}{[*target.shape]}"
             )
-        arrays[name] = mapped_arrays.temporary(scratch, target.shape, target.dtype)
-        for box in stored_chunks.boxes(stored):
+        arrays[name] = mapped_arrays.make_temporary(scratch, target.shape, target.dtype)
+        for box in stored_chunks.list_chunk_slices(stored):
             mapped_arrays.copy(stored[box].read().result(), arrays[name][*box, ...])
     return arrays
 
@@ -88,6 +88,6 @@ def _computed(
     value = np.asarray(select(jax.device_put(jax.tree.map(np.asarray, arrays), host_device())))
     for array in arrays.values():
         mapped_arrays.release(array)
-    result = mapped_arrays.temporary(scratch, value.shape, value.dtype)
+    result = mapped_arrays.make_temporary(scratch, value.shape, value.dtype)
     mapped_arrays.copy(value, result)
     return result

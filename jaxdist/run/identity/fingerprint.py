@@ -18,7 +18,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh
 
-from jaxdist.adapter.split_model import entries_of, split
+from jaxdist.adapter.split_model import list_entries, split
 from jaxdist.adapter.structure import Role
 from jaxdist.algorithms.optax_tools.hyperparameters import compute_initial_values
 from jaxdist.data import ProcessLocal, Stream
@@ -208,7 +208,7 @@ def explain_microbatch_effect(checked: Checked) -> str:
     loss = worker_traces.loss_trace(trainer.spec, trainer.mesh, checked.params, rows)
     if "random_bits" in map(name_of, equations(loss.program)):
         return "the loss draws other random numbers in each microbatch"
-    if any(entry.role is Role.MUTABLE for entry, _ in entries_of(checked.params)):
+    if any(entry.role is Role.MUTABLE for entry, _ in list_entries(checked.params)):
         return "the statistics of the model are computed for each microbatch"
     if _divides_by_total(loss.program):
         return "the loss divides by a total of each microbatch, such as the sum of its weights"

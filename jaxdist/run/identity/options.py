@@ -5,7 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.split_model import SplitModel, merge, other_views
+from jaxdist.adapter.split_model import SplitModel, make_other_views, merge
 from jaxdist.jaxprs.digests import shapes_text
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, model_shapes
@@ -67,7 +67,7 @@ def upgrade_signature(then: dict[str, Any], config: Config) -> dict[str, Any]:
 def _other_descriptions(experiment: Experiment) -> list[str]:
     """Describes the shapes of a model as they were recorded if its arrays had other roles."""
     params = model_shapes(experiment)
-    forms: list[Any] = [*other_views(params)]
+    forms: list[Any] = [*make_other_views(params)]
     if isinstance(params, SplitModel) and not params.layout.structure.has_cycle:
         # Release 0.2.0 trained the Python floats of Equinox modules, and each path of a tied array.
         numbers = jax.tree.map(
@@ -82,7 +82,7 @@ def _without_plain_arrays(params: Any) -> list[str]:
     if not isinstance(params, SplitModel) or not any(x.is_plain for x in params.layout.entries):
         return []
     pairs = zip(params.layout.entries, params.arrays, strict=True)
-    rest = params.layout.of([None if entry.is_plain else x for entry, x in pairs])
+    rest = params.layout.build([None if entry.is_plain else x for entry, x in pairs])
     return [
         shapes_text(rest),
         *([] if params.layout.structure.has_cycle else [shapes_text(merge(rest))]),

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdist import data
-from jaxdist.adapter.split_model import trained_part
+from jaxdist.adapter.split_model import get_trained_part
 from jaxdist.audit import jaxpr_flops
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs.questions import Answer, has_unbounded_time
@@ -76,7 +76,9 @@ def default_steps_per_call(
 def _is_step_long(trainer: Trainer, params: PyTree, batch: PyTree) -> bool:
     """Whether a step may take so long that the cost of a call does not matter."""
     platform = trainer.mesh.devices.flat[0].platform
-    parameter_count = sum(x.size for x in jax.tree.leaves(trained_part(params))) * trainer.workers
+    parameter_count = (
+        sum(x.size for x in jax.tree.leaves(get_trained_part(params))) * trainer.workers
+    )
     if parameter_count > MANY_PARAMETERS.get(platform, MANY_PARAMETERS_ELSEWHERE):
         return True
 

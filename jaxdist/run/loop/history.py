@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.checkpoint import step_folders
-from jaxdist.checkpoint.retention import kept
+from jaxdist.checkpoint.retention import select_steps
 from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.early_stopping import get_settings
@@ -150,7 +150,7 @@ def make_retention_policy(
 
     def select_checkpoints(steps: list[int]) -> Collection[int]:
         if keep.best is None:
-            return kept(keep, steps, scores={})
+            return select_steps(keep, steps, scores={})
 
         try:
             for step in steps:
@@ -164,7 +164,7 @@ def make_retention_policy(
 
         best_step = extras[steps[-1]].get(BEST_STEP)
         if best_step:
-            return {best_step, *kept(keep, steps, scores={})}
-        return kept(keep, steps, scores=scores, better=better)
+            return {best_step, *select_steps(keep, steps, scores={})}
+        return select_steps(keep, steps, scores=scores, better=better)
 
     return lambda steps: {*select_checkpoints(steps), *protected}

@@ -7,7 +7,7 @@ from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.early_stopping import get_settings
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.state.best_checkpoint import read_best
-from jaxdist.storage.metric_records import as_text, metric_names
+from jaxdist.storage.metric_records import format_metric, metric_names
 
 MOST_METRICS = 6
 
@@ -30,6 +30,8 @@ def describe_ending(run: PreparedRun, context: RunContext, step: int) -> Iterato
     best = read_best(StoredRun.observe(context.folder))
     if best is not None:
         names = sorted(metric_names([best.metrics]), key=lambda name: name != best.metric)
-        values = ", ".join(f"{name} {as_text(best.metrics[name])}" for name in names[:MOST_METRICS])
+        values = ", ".join(
+            f"{name} {format_metric(best.metrics[name])}" for name in names[:MOST_METRICS]
+        )
         way = "--step best exports it" if run.config.source else "outcome.best has its model"
         yield f"best step {best.step:,} by {best.metric} ({way}): {values}"

@@ -132,7 +132,7 @@ def _remove_matches(folder: Path, pattern: str) -> None:
 
 def _warn_of_uncounted_epsilon(folder: Path) -> None:
     """Warns if the checkpoints are the only record of what a private run has spent."""
-    saved_steps = manifest.saved(folder / CHECKPOINTS)
+    saved_steps = manifest.list_saved_steps(folder / CHECKPOINTS)
     if not saved_steps:
         return
 

@@ -101,7 +101,7 @@ def restore_or_init(
 
     for message in restored.refused:
         context.log(message)
-    sums = metric_records.sums(restored.extra, folder, restored.step)
+    sums = metric_records.read_sums(restored.extra, folder, restored.step)
     return InitialState(restored.state, restored.step, sums, "checkpoint", restored.extra)
 
 

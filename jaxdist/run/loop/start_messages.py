@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.split_model import entries_of
+from jaxdist.adapter.split_model import list_entries
 from jaxdist.adapter.structure import Role
 from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.sharding import state_sharding
@@ -183,7 +183,7 @@ def parameter_counts(params: Any, padding: int = 0) -> str:
     'parameters: 70 trained, 1,200 frozen, 40 of model state'
     """
     counts: Counter[Role] = Counter()
-    for entry, x in entries_of(params):
+    for entry, x in list_entries(params):
         counts[entry.role] += x.size
 
     personal = counts[Role.PERSONAL]

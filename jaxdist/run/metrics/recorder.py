@@ -126,9 +126,7 @@ def disabled_on_error(open_: Open, run: Run) -> Iterator[Writer]:
     name = f"{open_.__module__.rpartition('.')[2]}.{open_.__qualname__.partition('.')[0]}"
 
     def disable(when: str, error: Exception) -> None:
-        line = (
-            f"jaxdist: writer {name} failed {when} and is disabled: {manifest.error_summary(error)}"
-        )
+        line = f"jaxdist: writer {name} failed {when} and is disabled: {manifest.summarize_error(error)}"
         terminal.print_line(tracebacks.redacted(line), sys.stderr)
         tracebacks.keep(run.folder, tracebacks.format_redacted(error), process=0)
         if writers:

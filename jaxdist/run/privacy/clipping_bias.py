@@ -14,7 +14,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from jaxdist.adapter.leaves import leaves_of, text_of
+from jaxdist.adapter.leaves import format_path, list_leaves
 from jaxdist.algorithms.base import State
 from jaxdist.dp_sgd import sampling
 from jaxdist.execution.loss.model_calls import loss_arguments, wrap_loss
@@ -48,7 +48,7 @@ def check_intercept(trained: Params, path: str) -> bool:
 
 
 def _name_arrays(trained: Params) -> dict[str, jax.Array]:
-    return {text_of(leaf.path): leaf.value for leaf in leaves_of(trained)}
+    return {format_path(leaf.path): leaf.value for leaf in list_leaves(trained)}
 
 
 def warn_of_bias(experiment: Experiment, trainer: Trainer, state: State) -> None:

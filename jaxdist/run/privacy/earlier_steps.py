@@ -24,7 +24,7 @@ from jaxdist.storage.privacy_status import PRIVACY
 def find_ledger_path(settings: DPSGD, joint: Joint | None, folder: Path | None) -> Path | None:
     """The file of the ledger; None for a run that counts only in its checkpoints."""
     if settings.ledger is not None:
-        path = home.expanded(os.fspath(settings.ledger)).resolve()
+        path = home.expand_home(os.fspath(settings.ledger)).resolve()
     elif joint is not None and (state := home.state_folder()):
         root = joint.root if paths.is_remote(joint.root) else joint.root.resolve()
         name = hashlib.sha256(os.fsencode(str(root))).hexdigest()[:16]
@@ -51,7 +51,7 @@ def _find_inherited_ledger(joint: Joint, folder: Path | None) -> str | None:
     if joint.continue_at is None:
         return None
     for run in filter(None, [find_earlier_folder(joint), folder]):
-        for step in reversed(manifest.saved(run / CHECKPOINTS)):
+        for step in reversed(manifest.list_saved_steps(run / CHECKPOINTS)):
             budget = manifest.read_extra(run / CHECKPOINTS / str(step)).get(PRIVACY)
             if budget and budget["file"]:
                 return Path(budget["file"]).name

@@ -77,7 +77,7 @@ def _read_start(folder: Path | None, joint: Joint | None) -> tuple[int, dict[str
 
 
 def _read_newest(folder: Path | None) -> tuple[int, dict[str, Any]]:
-    steps = manifest.saved(folder / CHECKPOINTS) if folder else []
+    steps = manifest.list_saved_steps(folder / CHECKPOINTS) if folder else []
     if folder is None or not steps:
         return 0, {}
     return max(steps), manifest.read_extra(folder / CHECKPOINTS / str(max(steps)))

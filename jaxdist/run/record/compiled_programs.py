@@ -59,7 +59,7 @@ def sharing_programs() -> Iterator[None]:
     if options[CACHE] or not getattr(jax.config, ENABLED) or jax.process_count() > 1:
         yield
         return
-    with scratch.folder() as cache:
+    with scratch.create_folder() as cache:
         token = _SHARED_CACHE.set(cache)
         _switch({**OPTIONS, CACHE: str(cache)})
         try:
@@ -101,7 +101,7 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
     programs = _open_host_cache(folder) if paths.is_remote(folder) else folder / FOLDER
     mine = programs and programs / subfolder
     with (
-        scratch.folder() if shared is None else contextlib.nullcontext(shared) as cache,
+        scratch.create_folder() if shared is None else contextlib.nullcontext(shared) as cache,
         _writing_in_every_process() if apart else contextlib.nullcontext(),
     ):
         if mine:

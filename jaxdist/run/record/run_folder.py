@@ -90,7 +90,7 @@ def check_disk_space(folder: Path, state: Any, *, kept: int = 2) -> None:
         needed = sum(_local_bytes(x) for x in jax.tree.leaves(state))
         target, more, cure = Path(tempfile.gettempdir()), 1, "set TMPDIR"
     else:
-        saved = min(len(manifest.saved(folder / "checkpoints")), kept)
+        saved = min(len(manifest.list_saved_steps(folder / "checkpoints")), kept)
         target, more, cure = folder, kept + 1 - saved, "choose another folder"
     with barriers.refusing_together("room"):
         if (free := paths.free_bytes(target)) is not None and free < more * needed:

@@ -91,7 +91,7 @@ class Comparison:
 
     def save(self, file: str | os.PathLike[str]) -> None:
         """Writes `figure` (.pdf, .svg, .png), with your changes, or a table (.tex, .csv, .md)."""
-        path = home.expanded(os.fspath(file))
+        path = home.expand_home(os.fspath(file))
         with naming_keywords():
             paper.check_suffix(path)
         if path.suffix.lower() in paper.FIGURES:

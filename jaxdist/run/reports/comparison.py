@@ -10,7 +10,13 @@ import numpy as np
 from jaxdist.processes.lifecycle.goodput import Goodput, read_goodput
 from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.run.state.best_checkpoint import Best, read_best
-from jaxdist.storage.metric_records import as_text, better_of, is_evaluated, metric_names, worst_of
+from jaxdist.storage.metric_records import (
+    add_worst_prefix,
+    format_metric,
+    get_direction,
+    is_evaluated,
+    metric_names,
+)
 from jaxdist.storage.run_files import DIVERGED
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
@@ -105,7 +111,7 @@ def list_evaluated(lasts: Sequence[Mapping[str, float]]) -> list[str]:
     >>> list_evaluated([{"loss": 2.0, "test/worst_auc": 0.4, "test/auc": 0.5, "test/f1": 0.5}])
     ['test/auc', 'test/worst_auc', 'test/f1']
     """
-    names = [name for metric in metric_names(lasts) for name in (metric, worst_of(metric))]
+    names = [name for metric in metric_names(lasts) for name in (metric, add_worst_prefix(metric))]
     return [name for name in names if any(name in last for last in lasts)]
 
 
@@ -120,7 +126,7 @@ def deviation(values: Sequence[float]) -> float:
     return 0.0 if not is_exact and spread < 1e-6 * abs(values[0]) else spread
 
 
-def spread(values: Sequence[float], *, form: Callable[[float], str] = as_text) -> str:
+def spread(values: Sequence[float], *, form: Callable[[float], str] = format_metric) -> str:
     """The mean and the standard deviation. Without another `form` for the mean, see `rounded`.
 
     >>> spread([0.5]), spread([0.5, 0.7]), spread([1000, 3000], form="{:,.0f}".format)
@@ -130,7 +136,7 @@ def spread(values: Sequence[float], *, form: Callable[[float], str] = as_text) -
     if len(values) < 2:
         return mean
     size = deviation(values)
-    if form is as_text and (both := rounded(float(np.mean(values)), size)):
+    if form is format_metric and (both := rounded(float(np.mean(values)), size)):
         return " ± ".join(both)
     text = format(size, ",.0f" if size >= 99.5 else ".2g")
     # The deviation is far below the last digit of the mean.
@@ -141,7 +147,8 @@ def rounded(mean: float, size: float) -> tuple[str, str] | None:
     """A mean and its standard deviation `size`, both up to the last digit that the deviation supports.
 
     A few seeds determine only one digit of a deviation; it gets a second if the first is 1 or 2. The mean
-    never has more digits than `as_text` gives it. None means that the deviation vanishes at that precision,
+    never has more digits than `format_metric` gives it. None means that the deviation vanishes at that
+    precision,
     or is not finite.
 
     >>> rounded(41.1446, 0.4), rounded(3.4992, 0.29), rounded(0.9992, 6.8e-5), rounded(0.5, 1e-5)
@@ -149,7 +156,7 @@ def rounded(mean: float, size: float) -> tuple[str, str] | None:
     """
     if not (math.isfinite(mean) and 0 < size < math.inf):
         return None
-    digits, _, power = as_text(max(abs(mean), size)).partition("e")
+    digits, _, power = format_metric(max(abs(mean), size)).partition("e")
     scale = 10.0 ** int(power or 0)
     first, _, place = format(size / scale, ".1e").partition("e")
     decimals = min(max((float(first) < 3) - int(place), 0), len(digits.partition(".")[2]))
@@ -181,15 +188,16 @@ def table(runs: Mapping[str, Run]) -> str:
     metrics = metric_names(lasts.values())
     columns: dict[str, tuple[str, Callable[[float], str]]] = {
         "step": ("step", "{:,.0f}".format),
-        "loss": ("loss", as_text),
+        "loss": ("loss", format_metric),
         BEST_STEP: ("best step", "{:,.0f}".format),
     }
     for name in metrics:
-        columns[name] = (name, as_text)
+        columns[name] = (name, format_metric)
         if any(
-            last.get(worst_of(name), last.get(name)) != last.get(name) for last in lasts.values()
+            last.get(add_worst_prefix(name), last.get(name)) != last.get(name)
+            for last in lasts.values()
         ):
-            columns[worst_of(name)] = (worst_of(name), as_text)
+            columns[add_worst_prefix(name)] = (add_worst_prefix(name), format_metric)
     columns |= {
         "bytes_sent": ("bytes per worker", "{:,.0f}".format),
         "simulated_seconds": ("simulated s", "{:,.1f}".format),
@@ -218,7 +226,7 @@ def direction(metric: str, runs: Iterable[Run]) -> str:
     if metric == "loss":
         return "lower"
     having = (run for run in runs if any(metric in line for line in reversed(run.lines)))
-    ends = {better_of(run.record, metric) for run in having}
+    ends = {get_direction(run.record, metric) for run in having}
     return ends.pop() if len(ends) == 1 else ""
 
 

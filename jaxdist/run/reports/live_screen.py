@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from jaxdist.run.reports.progress import Progress
-from jaxdist.storage.metric_records import as_text, metric_names
+from jaxdist.storage.metric_records import format_metric, metric_names
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
 
@@ -35,7 +35,7 @@ def cells(run: Progress) -> dict[str, str]:
         "step": f"{run.step:,}/{run.steps:,}" if run.steps else f"{run.step:,}",
         PHASE: run.phase,
         "left": "" if left is None else clock(left),
-        **{name: as_text(newest[name]) for name in names if name in newest},
+        **{name: format_metric(newest[name]) for name in names if name in newest},
         "distance": f"{newest['consensus_distance']:.1e}"
         if newest.get("consensus_distance")
         else "",

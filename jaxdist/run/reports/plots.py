@@ -10,7 +10,7 @@ from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
 
 from jaxdist.storage import paths
-from jaxdist.storage.metric_records import better_of, metric_names, worst_of
+from jaxdist.storage.metric_records import add_worst_prefix, get_direction, metric_names
 from jaxdist.topology import Round, Topology
 from jaxdist.utils.terminal import printable
 
@@ -48,7 +48,7 @@ def draw_run(
         of_metric = [name for name in names if name.split("/", 1)[1] == metric]
         for name in of_metric:
             _draw_metric(axes, lines, name)
-        ends = {better_of(record, name) for name in of_metric}
+        ends = {get_direction(record, name) for name in of_metric}
         label = label_of(metric, ends.pop() if len(ends) == 1 else "")
         axes.set(xlabel="step", ylabel=literal(label))
         axes.set_xlim(first.get_xlim())
@@ -87,7 +87,7 @@ def _draw_metric(axes: Any, lines: Sequence[Mapping[str, Any]], name: str) -> No
     evaluation, color = name.split("/", 1)[0], None
     for key, label, style in (
         (name, evaluation, "-"),
-        (worst_of(name), f"{evaluation}, worst worker", "--"),
+        (add_worst_prefix(name), f"{evaluation}, worst worker", "--"),
     ):
         seen = [line for line in lines if key in line]
         if seen:

@@ -23,7 +23,13 @@ from jaxdist.run.reports.comparison import (
     spread,
 )
 from jaxdist.run.reports.seeds import Group
-from jaxdist.storage.metric_records import Target, as_text, best_of, metric_names, read_target
+from jaxdist.storage.metric_records import (
+    Target,
+    format_metric,
+    metric_names,
+    read_target,
+    strip_worst_prefix,
+)
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
 
@@ -137,7 +143,7 @@ def ranked(
         heads = {name: name for name in metrics}
         sign = {"higher": -1, "lower": 1, "": 0}[direction(metrics[0], runs_of(groups))]
         keys = [(0.0, sign * mean(values)) for values in _values(lasts, metrics[0])]
-    finals = {head: (as_text, _values(lasts, name)) for head, name in heads.items()}
+    finals = {head: (format_metric, _values(lasts, name)) for head, name in heads.items()}
     finals["best step"] = ("{:,.0f}".format, _values(lasts, BEST_STEP))
     columns = {head: ("{:.0f}".format, cells) for head, cells in counts.items()}
     columns |= {**spent, **finals} if goal else {**finals, **spent}
@@ -229,7 +235,9 @@ def as_plain_text(table: Table, names: Sequence[str]) -> str:
     rows = [[*map(printable, row)] for row in (["run", *table.heads], *rows)]
     cells = {head: column for head, *column in zip(*rows, strict=True)}
     # The worst worker is left out if it has the readout's value in every row.
-    shown = [i for i, head in enumerate(rows[0]) if cells[head] != cells.get(best_of(head))]
+    shown = [
+        i for i, head in enumerate(rows[0]) if cells[head] != cells.get(strip_worst_prefix(head))
+    ]
     text = aligned([[row[i] for i in shown] for row in rows], numbers=range(1, len(shown)))
     return f"{text}\n{table.caption}".rstrip()
 

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.storage.metric_records import (
-    BEGIN,
+    LINE_PREFIX,
     Target,
     is_evaluated,
     may_be_evaluated,
-    parsed,
+    parse_record,
     stream_metrics,
 )
 from jaxdist.type_aliases import Log, MetricsRecord
@@ -47,7 +47,7 @@ class Sample:
 
     def wants(self, text: bytes) -> bool:
         """Whether `add` needs the next record. Parsing the others would take most of the time."""
-        number = text[len(BEGIN) : text.find(b",")]
+        number = text[len(LINE_PREFIX) : text.find(b",")]
         wanted = (
             self._needs_all
             or not number.isdigit()
@@ -92,7 +92,7 @@ class Sample:
     @property
     def lines(self) -> list[MetricsRecord]:
         """The kept records, in order."""
-        if self._skipped and (line := parsed(self._skipped)):
+        if self._skipped and (line := parse_record(self._skipped)):
             self.add(line)
         parts = (*self._regular.values(), self._first.values(), self._newest.values())
         lines = {id(line): line for part in parts for line in part}

@@ -73,7 +73,7 @@ def follow(folder: Path) -> Callable[[], Lines]:
         for block in metric_records.read_blocks(folder, size):
             size += len(block)
             for last in block.splitlines(keepends=True):
-                if sample.wants(last) and (line := metric_records.parsed(last)):
+                if sample.wants(last) and (line := metric_records.parse_record(last)):
                     sample.add(line)
         if (sample, size) != before:
             lines = sample.lines

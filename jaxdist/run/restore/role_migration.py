@@ -14,15 +14,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.adapter.filling import new_key
-from jaxdist.adapter.leaves import Name, name_of, text_of
+from jaxdist.adapter.filling import make_key
+from jaxdist.adapter.leaves import Name, format_path, to_name
 from jaxdist.adapter.split_model import merge
 from jaxdist.adapter.structure import Flat, flatten
-from jaxdist.adapter.views import module_names
+from jaxdist.adapter.views import name_module_arrays
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import orbax_arrays, role_changes, step_folders
 from jaxdist.checkpoint.reading import Restored, read_arrays
-from jaxdist.checkpoint.role_changes import Leaf, roles_in
+from jaxdist.checkpoint.role_changes import Leaf, find_roles
 from jaxdist.errors import NothingIntact, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
@@ -72,9 +72,9 @@ def _migrated(
     leaves, names = orbax_arrays.leaves_with_paths(like), _spellings(flat)
     stored, wanted = (
         _stored_leaves(folder, step, names),
-        role_changes.parsed(orbax_arrays.signature(leaves), names),
+        role_changes.parse_leaves(orbax_arrays.describe_leaves(leaves), names),
     )
-    if (sources := role_changes.sources(stored, wanted)) is None:
+    if (sources := role_changes.match_sources(stored, wanted)) is None:
         return None
     state = jax.tree.leaves(trainer.init(_model(folder, step, flat, stored)))
     shapes = [x for _, x in leaves]
@@ -116,10 +116,10 @@ def _spellings(flat: Flat) -> dict[Name, str]:
     """The paths under which a state may have the arrays of a model, or its numbers that are static now."""
     paths = [path for entry in flat.entries for path in entry.paths]
     paths += [slot.path for slot in flat.structure.slots if isinstance(slot.value, float)]
-    names = {name_of(path): text_of(path) for path in paths}
+    names = {to_name(path): format_path(path) for path in paths}
     if flat.structure.is_module:
-        pairs = zip(module_names(flat.entries), flat.entries, strict=True)
-        names |= {name: text_of(entry.path) for name, entry in pairs}
+        pairs = zip(name_module_arrays(flat.entries), flat.entries, strict=True)
+        names |= {name: format_path(entry.path) for name, entry in pairs}
     return names
 
 
@@ -129,12 +129,12 @@ def _stored_leaves(folder: Path, step: int, names: Mapping[Name, str]) -> list[L
     def signature(path: Path) -> list[Any]:
         return json.loads(manifest.read_listed(path, "about/metadata"))["leaves"]
 
-    stored = role_changes.parsed(signature(folder / CHECKPOINTS / str(step)), names)
+    stored = role_changes.parse_leaves(signature(folder / CHECKPOINTS / str(step)), names)
     if (at := saved_state.frozen_step(folder, step)) is None:
         return stored
     frozen = [[f"{ONCE}.{name}", *kind] for name, *kind in signature(folder / FROZEN / str(at))]
-    changing = roles_in(stored)
-    return stored + [x for x in role_changes.parsed(frozen, names) if x.array not in changing]
+    changing = find_roles(stored)
+    return stored + [x for x in role_changes.parse_leaves(frozen, names) if x.array not in changing]
 
 
 def _on_host(folder: Path, step: int, leaves: Sequence[Leaf]) -> list[np.ndarray]:
@@ -147,8 +147,8 @@ def _on_host(folder: Path, step: int, leaves: Sequence[Leaf]) -> list[np.ndarray
 
 def _model(folder: Path, step: int, flat: Flat, stored: Sequence[Leaf]) -> Any:
     """The stored model: the arrays that all workers share, and the readout of the others."""
-    shapes = {text_of(leaf.path): leaf.value for leaf in flat.leaves}
-    values = {path: new_key(x, 0) for path, x in shapes.items() if is_key(x)}  # restored later
+    shapes = {format_path(leaf.path): leaf.value for leaf in flat.leaves}
+    values = {path: make_key(x, 0) for path, x in shapes.items() if is_key(x)}  # restored later
     shared = [x for x in stored if x.is_value and x.field[0] == "shared" and x.array not in values]
     known: dict[Any, Any] = dict(
         zip((x.array for x in shared), _on_host(folder, step, shared), strict=True)
@@ -157,7 +157,7 @@ def _model(folder: Path, step: int, flat: Flat, stored: Sequence[Leaf]) -> Any:
     if shapes.keys() - known.keys():
         readout, names = stored_model(folder, step, None), _spellings(flat)
         pairs = zip(readout.names, readout.data, strict=True)
-        known = {names.get(name_of(name)): np.asarray(x) for name, x in pairs} | known
+        known = {names.get(to_name(name)): np.asarray(x) for name, x in pairs} | known
     for path, x in shapes.items():
         if path not in known or (known[path].shape, known[path].dtype) != (x.shape, x.dtype):
             raise Refused(
@@ -172,18 +172,18 @@ def _summary(
 ) -> str:
     """Says which roles have changed, and what starts from scratch."""
     after = {
-        text_of(x.path): f"the constant {x.value!r}"
+        format_path(x.path): f"the constant {x.value!r}"
         for x in flat.structure.slots
         if isinstance(x.value, float)
     }
     after |= {
-        text_of(path): "tied, with the value at the first path"
+        format_path(path): "tied, with the value at the first path"
         for x in flat.entries
         for path in x.paths[1:]
     }
-    after |= roles_in(wanted)
+    after |= find_roles(wanted)
     changes = defaultdict(list)
-    for array, role in roles_in(stored).items():
+    for array, role in find_roles(stored).items():
         if after[array] != role:
             changes[f"from {role} to {after[array]}"].append(array)
     # Packed copies of the parameters were made from the stored weights.

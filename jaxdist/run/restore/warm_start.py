@@ -10,10 +10,10 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.filling import arrays_for, new_key
-from jaxdist.adapter.leaves import Name, name_of
+from jaxdist.adapter.filling import make_key, match_arrays
+from jaxdist.adapter.leaves import Name, to_name
 from jaxdist.adapter.nnx_modules import is_kind
-from jaxdist.adapter.split_model import SplitModel, entries_of
+from jaxdist.adapter.split_model import SplitModel, list_entries
 from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
@@ -168,10 +168,10 @@ def inherit_state(
             message += f"; with more than {restored.step} steps, a new run takes the whole state"
         params = old.programs.readout(restored.state)
         del restored  # A large model has no room for both states.
-        entries = entries_of(params)
-        arrays = {name_of(entry.path): x for entry, x in entries}
+        entries = list_entries(params)
+        arrays = {to_name(entry.path): x for entry, x in entries}
         streams = {
-            name_of(entry.path) for entry, _ in entries if is_kind(entry.variable, "RngState")
+            to_name(entry.path) for entry, _ in entries if is_kind(entry.variable, "RngState")
         }
         return _init_from_arrays(config, trainer, arrays, streams), message
     if old is trainer:
@@ -220,7 +220,7 @@ def _init_from_stored_model(
     config: Config, trainer: Trainer, folder: Path, step: int | None
 ) -> tuple[State, str]:
     model = stored_model(folder, step, None)
-    arrays = dict(zip(map(name_of, model.names), model.data, strict=True))
+    arrays = dict(zip(map(to_name, model.names), model.data, strict=True))
     # A stored model has no types of variables, so its random streams are known by their names.
     streams = {name for name in arrays if "rngs" in name}
     state = _init_from_arrays(config, trainer, arrays, streams, ties=model.ties)
@@ -263,8 +263,8 @@ def _init_from_arrays(
     """Fills the new run's model, which has its own settings and frozen parts, with the other run's arrays."""
     new = model_shapes(config.experiment)
     try:
-        arrays = arrays_for(
-            new, _with_streams_of(new, stored, streams), ties=ties, called=str(config.path)
+        arrays = match_arrays(
+            new, _with_streams_of(new, stored, streams), ties=ties, model_name=str(config.path)
         )
     except Refused as error:
         raise Refused(f"--init-from: the parameters do not fit: {error}") from None
@@ -272,7 +272,7 @@ def _init_from_arrays(
     # This tells the trainer the types of the parameters on explicit mesh axes.
     trainer.abstract_state(initializer(config.experiment))
     if isinstance(new, SplitModel):
-        return trainer.init(new.layout.of(arrays))
+        return trainer.init(new.layout.build(arrays))
     return trainer.init(flatten(new).structure.merge(arrays))
 
 
@@ -285,8 +285,8 @@ def _with_streams_of(
     need not depend on the run's seed, because every step folds its own key into it.
     """
     streams = {
-        name_of(entry.path): new_key(x, i) if entry.is_stream else np.zeros(x.shape, x.dtype)
-        for i, (entry, x) in enumerate(entries_of(new))
+        to_name(entry.path): make_key(x, i) if entry.is_stream else np.zeros(x.shape, x.dtype)
+        for i, (entry, x) in enumerate(list_entries(new))
         if is_kind(entry.variable, "RngState")
     }
     lost = old_streams - streams.keys()

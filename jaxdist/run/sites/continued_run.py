@@ -52,7 +52,7 @@ def choose_checkpoint(joint: Joint, protocol: ProtocolConfig, earlier: Path) -> 
     A checkpoint in the middle of a round still has the outer state with which that round began.
     """
     by_outer_step: dict[int, int] = {}
-    for step in manifest.saved(earlier / CHECKPOINTS):
+    for step in manifest.list_saved_steps(earlier / CHECKPOINTS):
         extra = manifest.read_extra(earlier / CHECKPOINTS / str(step))
         _, start = extra.get(OUTER_ROUND) or (0, 0)
         next_round = protocol.applied_at(protocol.rounds_until(start) + 1)
@@ -64,7 +64,11 @@ def choose_checkpoint(joint: Joint, protocol: ProtocolConfig, earlier: Path) -> 
     if protocol.first_step in by_outer_step:
         return by_outer_step[protocol.first_step]
 
-    older = [step for step in manifest.saved(earlier / CHECKPOINTS) if step <= protocol.first_step]
+    older = [
+        step
+        for step in manifest.list_saved_steps(earlier / CHECKPOINTS)
+        if step <= protocol.first_step
+    ]
     if not older:
         raise Refused(
             f"{earlier} has no checkpoint up to step {protocol.first_step:,}: leave out continue_from, so "

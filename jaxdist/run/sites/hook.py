@@ -70,7 +70,7 @@ def open_site_hook(
         folder = context.folder
         if overwrites:
             first_process.on_first_process(context.heartbeat, partial(_check_new_training, joint))
-            folder = stack.enter_context(scratch.folder())
+            folder = stack.enter_context(scratch.create_folder())
         config, summaries = input_encoding.agree(joint, config, context._replace(folder=folder))
 
         hook = SiteHook(joint, config, locked, budget, folder, summaries)
@@ -92,7 +92,7 @@ def describe_start(experiment: Experiment, folder: Path | None) -> str:
     joint = experiment.joint
     if joint is None or joint.continue_from is None:
         return ""
-    with scratch.folder() as empty:
+    with scratch.create_folder() as empty:
         protocol = protocol_setup.make_protocol_config(experiment, joint)
         step = _choose_earlier_step(joint, protocol, folder or empty, overwrites=False)
     return f"from step {step:,} of {joint.continue_from}" if step else ""
@@ -109,7 +109,7 @@ def _choose_earlier_step(
     if earlier is None:
         return 0
     is_continued = joint.continue_at is not None and folder.resolve() != earlier.resolve()
-    if is_continued and not overwrites and manifest.saved(folder / CHECKPOINTS):
+    if is_continued and not overwrites and manifest.list_saved_steps(folder / CHECKPOINTS):
         return 0
     earlier_training.check_folders(joint, earlier, folder)
     return continued_run.choose_checkpoint(joint, protocol, earlier)

@@ -2,7 +2,7 @@
 
 import jax
 
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.algorithms.features.partition import get_model_layout
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.microbatch_state import find_counts
@@ -23,7 +23,7 @@ def warn_of_local_counts(run: PreparedRun) -> None:
     rows = worker_traces.without_axes(run.batch, 1)
     trace = worker_traces.loss_trace(trainer.spec, trainer.mesh, params, rows)
     counts = find_counts(trace, *loss_arguments(params, rows))
-    paths = [text_of(layout.entries[i].path) for i in counts]
+    paths = [format_path(layout.entries[i].path) for i in counts]
     if paths:
         warn_in_first_process(
             f"the mutable integers {paths[:5]} depend on the data, but sites exchange only floating-point "

@@ -43,7 +43,7 @@ def read_status(folder: Path, key_file: Path | None = None) -> dict[str, Any] | 
 
 def _describe_error(error: Exception) -> str:
     if not isinstance(error, Refused):
-        return manifest.error_summary(error)
+        return manifest.summarize_error(error)
     return str(error).replace("key_file=FILE", "--key-file FILE")
 
 

@@ -40,7 +40,7 @@ def saving(
     asynchronously: bool = True,
 ) -> AbstractContextManager[async_save.Saver]:
     """Opens a folder of checkpoints in a run. Every checkpoint of a run is written through this function."""
-    return async_save.saving(
+    return async_save.open_saver(
         context.folder / subfolder,
         keep=keep,
         method=algorithm,
@@ -59,7 +59,7 @@ def write_frozen(context: RunContext, state: State) -> None:
     if coordinator.is_first() and not step_folders.steps(folder / CHECKPOINTS):
         # A start that has saved no step may have had other frozen arrays.
         for stale in step_folders.steps(folder / FROZEN):
-            step_folders.discard(step_folders.root_of(folder / FROZEN) / str(stale))
+            step_folders.discard(step_folders.resolve_root(folder / FROZEN) / str(stale))
     if coordinator.is_first() and (migrated := [x for x in migrations(folder) if x <= step]):
         first = migrated[-1] + 1
         step_folders.set_aside(folder / FROZEN, after=step)  # They may be for other roles.

@@ -200,7 +200,7 @@ def _check_type(name: str, value: Any, expected: Any, example: str) -> Any:
 def _make_local_path(name: str, path: Any) -> Path:
     if not isinstance(path, str | os.PathLike) or "://" in str(path):
         raise Refused(f"{name}={path!r:.80}: expected a local path")
-    return home.expanded(os.fspath(path))
+    return home.expand_home(os.fspath(path))
 
 
 def _list_values(values: Any) -> list[Any]:

@@ -26,7 +26,7 @@ from jaxdist.run.sweeps import results_table, sweep
 from jaxdist.run.sweeps.existing_runs import check_folders
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_records import (
-    as_text,
+    format_metric,
     is_evaluated,
     may_be_evaluated,
     metric_names,
@@ -285,7 +285,8 @@ def _ends(
         if math.isnan(value):
             reason = f"no finite {metric}"
         elif left:
-            reason = f"{metric} {as_text(value)}, the better half has {limit} {as_text(ranked[left[-1]])}"
+            cutoff = format_metric(ranked[left[-1]])
+            reason = f"{metric} {format_metric(value)}, the better half has {limit} {cutoff}"
         elif step == settings[name][0].config.experiment.steps:
             reason = "all steps"
         else:

@@ -268,7 +268,7 @@ def sweep_lock(folder: Path) -> Iterator[None]:
     paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as held:
         with contextlib.suppress(Refused):
-            held.enter_context(file_lock.held(folder / protocol.SWEEP_LOCK, of=folder))
+            held.enter_context(file_lock.hold_lock(folder / protocol.SWEEP_LOCK, folder=folder))
         yield
 
 

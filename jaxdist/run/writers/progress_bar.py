@@ -13,7 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from jaxdist.processes.lifecycle.rates import Rates
 from jaxdist.run.writers.base import Run
 from jaxdist.run.writers.notebook_bar import NotebookBar
-from jaxdist.storage.metric_records import DISTANCE, as_text, is_evaluated, metric_names
+from jaxdist.storage.metric_records import DISTANCE, format_metric, is_evaluated, metric_names
 from jaxdist.type_aliases import Log, MetricsRecord
 from jaxdist.utils import notebooks, terminal
 from jaxdist.utils.arguments import log_nothing
@@ -137,7 +137,9 @@ class ProgressLines:
     def _format_metrics(self) -> str:
         names = sorted(self._newest, key=lambda name: name != self._best_metric)
         values = self._training | {name: self._newest[name] for name in names[:SHOWN]}
-        return ", ".join(f"{terminal.printable(name)} {as_text(x)}" for name, x in values.items())
+        return ", ".join(
+            f"{terminal.printable(name)} {format_metric(x)}" for name, x in values.items()
+        )
 
     def _tell(self, step: int, more: str = "") -> None:
         rate = f"{self._per_second:.2f} steps a second" if self._per_second else ""
@@ -152,5 +154,5 @@ def of_workers(line: MetricsRecord) -> str:
     ('8.0 MB sent, consensus distance 0.5000', '')
     """
     sent = f"{decimal(int(line['bytes_sent']))} sent" if "bytes_sent" in line else ""
-    apart = f"consensus distance {as_text(line[DISTANCE])}" if line.get(DISTANCE) else ""
+    apart = f"consensus distance {format_metric(line[DISTANCE])}" if line.get(DISTANCE) else ""
     return ", ".join(filter(None, (sent, apart)))

@@ -107,7 +107,7 @@ class SiteArrays:
 
         if not (config.repeats_steps and coordinator.is_first()):
             return 0
-        return max(manifest.saved(self._context.folder / CHECKPOINTS), default=0)
+        return max(manifest.list_saved_steps(self._context.folder / CHECKPOINTS), default=0)
 
     def sum(self, number: int, updates: Sequence[Any], step: int, is_replay: bool) -> Summed:
         """Adds up messages one at a time and in their order, so that all sites get the same bits."""

@@ -7,7 +7,7 @@ sketch of a few numbers, which is compared with a tolerance.
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.leaves import format_path
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import SharedEntries
 from jaxdist.processes.global_arrays import whole_array
@@ -30,7 +30,7 @@ def sketch_untrained(state: State, *, is_initial: bool) -> dict[str, list[float]
                 if x is not None and layout.entries[i].is_plain:
                     arrays[i] = (x, has_workers)
     return {
-        text_of(layout.entries[i].path): sketch_array(x, has_workers=has_workers)
+        format_path(layout.entries[i].path): sketch_array(x, has_workers=has_workers)
         for i, (x, has_workers) in arrays.items()
         if x is not None and x.size and not is_key(x)
     }

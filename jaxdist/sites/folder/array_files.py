@@ -127,7 +127,7 @@ def write(
             locations.append((prefix, file))
             size_bytes += sum(part.nbytes for part in share.files[file])
 
-    transfers.each(write_file, locations)
+    transfers.for_each(write_file, locations)
     if size_bytes > SMALL_BYTES:
         host_memory.release()
     return hashes
@@ -183,7 +183,7 @@ def read(
             ]
         heartbeat()
 
-    transfers.each(read_file, list(copies))
+    transfers.for_each(read_file, list(copies))
     return arrays
 
 

@@ -45,14 +45,16 @@ def _find_device_boxes(like: jax.ShapeDtypeStruct) -> dict[Any, Box]:
 def flatten_shapes(tree: PyTree) -> dict[str, jax.ShapeDtypeStruct]:
     """The field `like` of the `HostArrays` of a pytree of arrays or shapes."""
     named = orbax_arrays.leaves_with_paths(tree)
-    targets = orbax_arrays.targets_of(dict(enumerate(x for _, x in named)))
+    targets = orbax_arrays.make_targets(dict(enumerate(x for _, x in named)))
     return {named[int(i)][0]: like for i, like in targets.items()}
 
 
 def from_tree(tree: PyTree) -> HostArrays:
     """The blocks of a pytree of arrays. It starts no program that needs other devices."""
     named = orbax_arrays.leaves_with_paths(tree)
-    return {name: _take_blocks(orbax_arrays.data_of(leaf)) for name, leaf in named if leaf.size}
+    return {
+        name: _take_blocks(orbax_arrays.to_stored_data(leaf)) for name, leaf in named if leaf.size
+    }
 
 
 def _take_blocks(x: jax.Array) -> HostArray:
@@ -69,7 +71,7 @@ def put_on_devices(arrays: HostArrays, like: PyTree) -> PyTree:
     """The inverse of `from_tree`. It empties `arrays`, so that the host does not hold all of them twice."""
     named = orbax_arrays.leaves_with_paths(like)
     data = {str(i): _put_array(arrays.pop(name)) for i, (name, x) in enumerate(named) if x.size}
-    leaves = orbax_arrays.leaves_of(data, dict(enumerate(x for _, x in named)))
+    leaves = orbax_arrays.convert_to_leaves(data, dict(enumerate(x for _, x in named)))
     return jax.tree.unflatten(jax.tree.structure(like), leaves.values())
 
 

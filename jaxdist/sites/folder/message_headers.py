@@ -46,7 +46,7 @@ def snapshot_folder(site: int) -> str:
 
 def list_rounds(shared: Shared, folder: str) -> list[int]:
     """The rounds for which a folder has a header, valid or not, oldest first."""
-    old = manifest.saved(shared.path(folder)) if shared.has_checkpoints else []
+    old = manifest.list_saved_steps(shared.path(folder)) if shared.has_checkpoints else []
     return sorted({*shared.list_numbers(folder, HEAD), *old})
 
 

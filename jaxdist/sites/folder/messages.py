@@ -105,7 +105,7 @@ def write(
       NoRoom: a file was not written; in all processes.
     """
     processes = keepalive.exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
-    is_remote = bool(paths.is_remote(shared.root))
+    is_remote = paths.is_remote(shared.root)
     header, share, slices, file_bytes = message
     sliced = next((x.leaves for x in slices.values()), ())
     head = HeadFile(header, share.leaves, array_files.ZSTD if is_remote else "", sliced, file_bytes)
@@ -115,11 +115,9 @@ def write(
         try:
             work()
         except OSError as error:
-            reason = str(error) if isinstance(error, NoRoom) else manifest.error_summary(error)
+            reason = str(error) if isinstance(error, NoRoom) else manifest.summarize_error(error)
             path = shared.path(folder)
-            return (
-                f"round {number} was not written in {path}: {reason}; {paths.remedy(shared.root)}"
-            )
+            return f"round {number} was not written in {path}: {reason}; {paths.suggest_fix(shared.root)}"
         return ""
 
     def write_arrays() -> None:
@@ -165,7 +163,7 @@ def is_confirmed(
     if coordinator.is_first():
         checks.append(partial(message_headers.read_header, shared, folder, number))
     processes = keepalive.exchange(f"confirm message{CHANNEL.get()}", heartbeat)
-    answers = processes.collect(all(transfers.together(*checks)))
+    answers = processes.collect(all(transfers.call_concurrently(*checks)))
     return processes.announce(all(answers))
 
 
@@ -227,7 +225,7 @@ def fetch(
     """
     processes = keepalive.exchange(f"read message{CHANNEL.get()}", heartbeat)
     read_share = partial(_read_share, shared, host_arrays.flatten_shapes(like), processes.tell)
-    results = transfers.together(*(partial(read_share, source) for source in sources))
+    results = transfers.call_concurrently(*(partial(read_share, source) for source in sources))
     reports = processes.collect([(header.token, fault) for _, header, fault in results])
     count, fault = processes.announce(_find_first_fault(reports))
     return [(arrays, header) for arrays, header, _ in results[:count]], fault

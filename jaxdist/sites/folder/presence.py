@@ -62,7 +62,7 @@ class Presence:
             lock = lease.read_lease(folder)
             sighting = Sighting(lock, now, now + time.monotonic() - began)
             sighting = _merge_sightings(self._sightings.get(site, sighting), sighting)
-            if min(now - sighting.renewed_by, lease.punctual_seconds()) >= SILENT_SECONDS:
+            if min(now - sighting.renewed_by, lease.measure_healthy_seconds()) >= SILENT_SECONDS:
                 sighting = sighting._replace(is_abandoned=True)
             self._sightings[site] = sighting
         return bool(lock) and not sighting.is_abandoned

@@ -81,7 +81,7 @@ class Transport:
         shared = self._shared
         match request:
             case list():
-                return transfers.together(*(partial(self.answer, x) for x in request))
+                return transfers.call_concurrently(*(partial(self.answer, x) for x in request))
             case requests.Now():
                 return time.monotonic()
             case requests.NewName():
@@ -152,7 +152,7 @@ class Transport:
 
         numbers = [number for number in shared.list_numbers(folder) if number < before]
         if folder == ROUNDS and shared.signer is not None:
-            transfers.each(partial(round_history.preserve_record, shared), numbers)
+            transfers.for_each(partial(round_history.preserve_record, shared), numbers)
         for number in numbers:
             if folder == SLICES:
                 with contextlib.suppress(OSError):  # Another site may be removing or writing there.

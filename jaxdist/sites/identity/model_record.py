@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.adapter.leaves import path_of, text_of
+from jaxdist.adapter.leaves import format_path, to_path
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features import partition
 from jaxdist.execution.loss.worker_traces import without_axes
@@ -58,7 +58,7 @@ def describe_initial_params(workers: SiteWorkers, state: State) -> dict[str, Any
     def numbers(state: State) -> tuple[jax.Array, ...]:
         params = workers.read_params(state)
         leaves = jax.tree.leaves_with_path(params)
-        names[:] = [text_of(path_of(path)) or "the only array" for path, _ in leaves]
+        names[:] = [format_path(to_path(path)) or "the only array" for path, _ in leaves]
         stacked = [sketches.sketch_trained(x) for _, x in leaves]
         mean = [jax.vmap(sketches.sketch_trained)(x).mean(0) for _, x in leaves]
         return optax.tree.norm(params), jnp.stack(stacked), jnp.stack(mean)

@@ -102,7 +102,7 @@ def join(
     joint: Joint, folder: Path, position: Position, *, facts: Mapping[str, Any], keys: Keys
 ) -> None:
     """Notes in the private folder of a site to which training it belongs, whose record has these facts."""
-    key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
+    key_file = home.expand_home(os.fspath(joint.key_file)) if joint.key_file else None
     agreement.join(
         joint.root,
         folder,

@@ -9,10 +9,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.adapter.leaves import is_instance, text_of
+from jaxdist.adapter.leaves import format_path, is_instance
 from jaxdist.adapter.nnx_modules import is_kind
 from jaxdist.adapter.roles import Untrained
-from jaxdist.adapter.split_model import entries_of, split
+from jaxdist.adapter.split_model import list_entries, split
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
@@ -156,9 +156,9 @@ def warn_of_half_precision(params: Params) -> None:
 def report_roles(model: Any, untrained: Untrained, log: Log) -> None:
     """Says which arrays are taken for weights, and warns of those that are named like statistics."""
     names: dict[Role, list[str]] = defaultdict(list)
-    for entry, array in entries_of(split(model, untrained)):
+    for entry, array in list_entries(split(model, untrained)):
         if jnp.issubdtype(jnp.result_type(array), jnp.inexact):
-            names[entry.role].append(text_of(entry.path) or "the model")
+            names[entry.role].append(format_path(entry.path) or "the model")
     weights = names[Role.TRAINED]
     log(
         f"the outer optimizer takes these arrays for weights: {_summarize(weights)}; statistics: "
@@ -177,8 +177,8 @@ def report_roles(model: Any, untrained: Untrained, log: Log) -> None:
 def warn_of_counters(model: Any, untrained: Untrained) -> None:
     """Names the mutable integers, other than those of random streams, when a loop has skipped steps."""
     counters = [
-        text_of(entry.path)
-        for entry, array in entries_of(split(model, untrained))
+        format_path(entry.path)
+        for entry, array in list_entries(split(model, untrained))
         if entry.role == Role.MUTABLE
         and jnp.issubdtype(jnp.result_type(array), jnp.integer)
         and not is_kind(entry.variable, "RngState")
@@ -200,8 +200,8 @@ def _summarize(names: list[str]) -> str:
 def sketch_frozen(model: Any, untrained: Untrained) -> dict[str, list[float]]:
     """Sketches the frozen floating-point arrays of a model, by their paths."""
     return {
-        text_of(entry.path): sketches.sketch_array(x)
-        for entry, x in entries_of(split(model, untrained))
+        format_path(entry.path): sketches.sketch_array(x)
+        for entry, x in list_entries(split(model, untrained))
         if entry.role == Role.FROZEN and x.size and jnp.issubdtype(x.dtype, jnp.inexact)
     }
 

@@ -9,10 +9,10 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jaxdist.adapter.leaves import is_module, name_of, text_of
+from jaxdist.adapter.leaves import format_path, is_module, to_name
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.adapter.structure import Flat, Role, flatten
-from jaxdist.adapter.views import view_of
+from jaxdist.adapter.views import make_view
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features import partition
 from jaxdist.errors import Refused
@@ -30,7 +30,7 @@ def flatten_model(model: Any) -> Flat:
     """Takes a model apart, and rejects one whose arrays cannot be read."""
     flat = flatten(model)
     for leaf in flat.leaves:
-        name = text_of(leaf.path) or "the model"
+        name = format_path(leaf.path) or "the model"
         if isinstance(leaf.value, Tracer | jax.ShapeDtypeStruct):
             raise Refused(
                 f"{name} is traced or abstract: expected an array; call jd.Site between the steps, outside "
@@ -52,11 +52,11 @@ class ModelAdapter:
     def __init__(self, workers: SiteWorkers, flat: Flat, state: State) -> None:
         self._workers = workers
         self._layout = partition.get_model_layout(state)
-        self._names = [name_of(entry.path) for entry in flat.entries]
+        self._names = [to_name(entry.path) for entry in flat.entries]
         if self._layout:
             self._trained = self._layout.trained
         else:
-            self._trained = view_of(flat.structure.merge(range(len(flat.entries))))
+            self._trained = make_view(flat.structure.merge(range(len(flat.entries))))
 
         rows = self._get_rows(state)
         self._shapes = {
@@ -97,7 +97,7 @@ class ModelAdapter:
 
     def locate_arrays(self, flat: Flat) -> dict[int, int]:
         """Where these arrays are in a model, which may have gained others, such as sown intermediates."""
-        positions = {name_of(entry.path): i for i, entry in enumerate(flat.entries)}
+        positions = {to_name(entry.path): i for i, entry in enumerate(flat.entries)}
         actual_types = {name: _describe_type(flat.leaves[i].value) for name, i in positions.items()}
         expected_types = {self._names[i]: _describe_type(x) for i, x in self._shapes.items()}
         for name in sorted(positions.keys() - set(self._names)):
@@ -108,7 +108,7 @@ class ModelAdapter:
             actual = actual_types.get(name, "missing")
             if actual != expected:
                 raise Refused(
-                    f"{text_of(name) or 'the model'} is {actual}, and was {expected} in site.join: "
+                    f"{format_path(name) or 'the model'} is {actual}, and was {expected} in site.join: "
                     "expected the same arrays; give site.sync the same part of the training state"
                 )
         return {i: positions[self._names[i]] for i in self._shapes}
@@ -138,9 +138,9 @@ class ModelAdapter:
     def restart(self, arrays: Arrays, params: Params) -> State:
         """The first state of a split model, with these arrays in place of its own."""
         if isinstance(params, SplitModel):
-            params = params.layout.of(dict(enumerate(params.arrays)) | arrays)
+            params = params.layout.build(dict(enumerate(params.arrays)) | arrays)
         else:
-            params = self._trained.of(arrays)
+            params = self._trained.build(arrays)
         return partition.with_frozen(placement.init_state(self._workers, params), {})
 
     def write(self, arrays: Arrays, model: Any) -> Any:
@@ -175,12 +175,12 @@ class ModelAdapter:
 
     def _replace_rows(self, state: State, rows: Mapping[int, Any]) -> State:
         inner = partition.inner_state(state)
-        inner = inner._replace(local=inner.local._replace(params=self._trained.of(rows)))
+        inner = inner._replace(local=inner.local._replace(params=self._trained.build(rows)))
         state = partition.with_inner_state(state, inner)
         if self._layout is None:
             return state
         view = self._layout.mutable
-        mutable = view.of({**view.arrays(state.local.mutable), **rows})
+        mutable = view.build({**view.arrays(state.local.mutable), **rows})
         return state._replace(local=state.local._replace(mutable=mutable))
 
 

@@ -8,7 +8,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import worker
-from jaxdist.adapter.leaves import name_of
+from jaxdist.adapter.leaves import to_name
 from jaxdist.adapter.roles import Untrained
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.adapter.structure import Flat, Role
@@ -97,7 +97,7 @@ def _translate_specs(
     root: dict[str, Any] = {}
     for entry, leaf in zip(entries, flat.leaves, strict=True):
         # The extra level holds a model that is a single array, whose path is empty.
-        *parents, name = ("model", *name_of(entry.path))
+        *parents, name = ("model", *to_name(entry.path))
         node = root
         for parent in parents:
             node = node.setdefault(parent, {})

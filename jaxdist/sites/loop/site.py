@@ -11,7 +11,12 @@ import jax
 
 from jaxdist.adapter import roles
 from jaxdist.adapter.selectors import Selector
-from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
+from jaxdist.adapter.split_model import (
+    get_trained_part,
+    make_other_views,
+    make_views_with_gaps,
+    split,
+)
 from jaxdist.adapter.structure import Flat
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
@@ -148,7 +153,7 @@ class Site:
         every = check_count("snapshot_periods", snapshot_periods) * outer.period
         config = protocol_config.make_config(joint, outer, steps=steps, save_every=every)
         self._config = config._replace(saves_outer=False)
-        self._untrained = roles.checked(mutable, frozen, average=False)
+        self._untrained = roles.make_untrained(mutable, frozen, average=False)
         self._workdir = None if workdir is None else paths.folder(workdir)
         self._keep_outer_states = check_period("keep_outer_states", keep_outer_states, least=0)
 
@@ -464,7 +469,7 @@ class Site:
         recorded = on_first_process(
             context.heartbeat, lambda: agreement.read_facts(joint.root, read_keys(joint))
         )
-        shapes = trained_part(param_shapes(split(model, self._untrained)))
+        shapes = get_trained_part(param_shapes(split(model, self._untrained)))
         params = self._split(model, recorded)
         workers = placement.make_single_worker(
             self._algorithm, flat, params, self._untrained, joint.site
@@ -560,8 +565,10 @@ class Site:
     def _split(self, model: Any, recorded: Mapping[str, Any]) -> Params:
         """Splits a model so that its arrays have the names that a masked optimizer gave them elsewhere."""
         params = split(model, self._untrained)
-        for view in itertools.chain([params], other_views(params), views_with_gaps(params)):
-            if model_record.has_names(recorded, trained_part(view)):
+        for view in itertools.chain(
+            [params], make_other_views(params), make_views_with_gaps(params)
+        ):
+            if model_record.has_names(recorded, get_trained_part(view)):
                 return view
         return params
 

@@ -71,7 +71,7 @@ def load(
       Refused: there is no such folder, it has fewer than two classes, or there are test images of a class
         that has none for training.
     """
-    root = home.expanded(os.fspath(folder))
+    root = home.expand_home(os.fspath(folder))
     if not root.is_dir():
         raise Refused(
             f"{root} is not a folder; pass the folder that has a subfolder for each class"
@@ -111,7 +111,7 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     """
     from jaxdist.tasks.image_classification import decoding
 
-    root = home.expanded(os.fspath(folder))
+    root = home.expand_home(os.fspath(folder))
     if not root.is_dir():
         raise Refused(f"{root} is not a folder; pass the folder of your images")
     if not any(decoding.is_image(entry.path) for entry in list_folder(root)):

@@ -72,7 +72,7 @@ def _chosen(choice: str, tokenizer: Any, first: str) -> Any:
         )
     if choice in ours:
         return first + ours[choice]
-    if os.path.isdir(path := home.expanded(choice)):
+    if os.path.isdir(path := home.expand_home(choice)):
         source = tokenizer_settings.templates(tokenizer_settings.in_folder(path))
     elif os.path.isfile(path) and path.suffix != ".json":
         source = as_text(limits.file_bytes(path, limits.SMALL_FILE_BYTES), choice)

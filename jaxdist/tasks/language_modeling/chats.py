@@ -99,7 +99,9 @@ def load(
         sides = _choose_sides(chats["digests"], holds_out, trained)
         return _arrange(chats, sides, context + 1, packs=packs)
 
-    layout = array_cache.cached(folder / token_cache.make_key(folder.name, packs, split), arrange)
+    layout = array_cache.load_or_create(
+        folder / token_cache.make_key(folder.name, packs, split), arrange
+    )
     totals = reader.counts["totals"] + Counter(json.loads(layout["totals"].tobytes()))
     if totals["marked_bad"]:
         data_versions.keeps_fault("it learns answers that are marked as bad")

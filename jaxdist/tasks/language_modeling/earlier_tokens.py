@@ -83,7 +83,7 @@ def _list_versions(folder: Path) -> list[Version]:
 @contextlib.contextmanager
 def _try_to_own(folder: Path, versions: list[Version]) -> Iterator[bool]:
     """Locks a cache, and yields whether no other process extends it, or has since its files were listed."""
-    with array_cache.try_exclusive(folder) as is_free:
+    with array_cache.try_lock_folder(folder) as is_free:
         yield is_free and _list_versions(folder) == versions
 
 

@@ -104,7 +104,7 @@ def _match(pattern: Path) -> list[RemoteFile]:
     return files
 
 
-@paths.retried
+@paths.retry_requests
 def _list_matches(pattern: Path) -> dict[str, Any]:
     remote = cast(Any, pattern)
     return remote.fs.glob(remote.path, detail=True)

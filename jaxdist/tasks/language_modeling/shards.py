@@ -104,7 +104,7 @@ def _open_remote(files: Sequence[RemoteFile], vocabulary: int) -> list[Shard]:
     checked = [files[i] for i in np.linspace(0, len(files) - 1, CHECKED_REMOTE_FILES, dtype=int)]
     common, *others = {read_layout(file) for file in checked}
     if others:
-        transfers.each(read_layout, files, at_once=REQUESTS_AT_ONCE)
+        transfers.for_each(read_layout, files, at_once=REQUESTS_AT_ONCE)
 
     shards = []
     for file in files:
@@ -199,7 +199,7 @@ class Windows:
                 continued_at = number, place.stop - 1
 
         if self._is_remote:
-            transfers.each(self._read_run, runs, at_once=REQUESTS_AT_ONCE)
+            transfers.for_each(self._read_run, runs, at_once=REQUESTS_AT_ONCE)
         else:
             for run in runs:
                 self._read_run(run)

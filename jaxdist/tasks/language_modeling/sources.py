@@ -70,7 +70,7 @@ def find(given: Any, *, option: str = "file", is_trained: bool = True) -> Source
             'more paths, or for texts a sequence of dicts, such as dataset["train"]'
         )
     remarks: list[str] = []
-    chosen_files = {home.expanded(os.fspath(path)) for path in named}
+    chosen_files = {home.expand_home(os.fspath(path)) for path in named}
 
     def select(folder: Path, names: list[str]) -> list[str]:
         selected = _select_split(folder, sorted(names), option)

@@ -97,7 +97,7 @@ def load(
 
     arrays = array_cache.read(folder)
     if not arrays:
-        with array_cache.exclusive(folder):
+        with array_cache.lock_folder(folder):
             arrays = array_cache.read(folder)  # Another process may have made them meanwhile.
             if not arrays and os.access(folder if folder.exists() else family, os.W_OK):
                 key = _make_released_key(reader, rows, released_key)
@@ -312,7 +312,7 @@ def _make_released_key(reader: Reader, rows: _Rows, about: Sequence[Any]) -> str
 
 def _find_root(cache: StrPath | None) -> Path:
     if cache is not None:
-        return home.expanded(os.fspath(cache))
+        return home.expand_home(os.fspath(cache))
     return (home.cache_folder() or Path(tempfile.gettempdir(), "jaxdist")) / "tokens"
 
 

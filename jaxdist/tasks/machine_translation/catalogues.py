@@ -45,7 +45,7 @@ def find(path: str | os.PathLike[str]) -> Iterator[Catalogue]:
     Raises:
       Refused: there is no such file.
     """
-    root = home.expanded(os.fspath(path))
+    root = home.expand_home(os.fspath(path))
     if not root.exists():
         raise Refused(f"{root}: no such file")
     if root.is_file() and root.suffix in KINDS:

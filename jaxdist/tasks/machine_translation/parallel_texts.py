@@ -101,7 +101,7 @@ def load(
 def _detect_kind(paths: Sequence[str], source: str) -> Literal["aligned", "catalogs", "tables"]:
     """Tells from the suffixes of the files how they hold their translations."""
     catalog_suffixes = {*catalogues.KINDS, *catalogues.ARCHIVES}
-    first = home.expanded(paths[0])
+    first = home.expand_home(paths[0])
     if first.is_dir():
         names = list(walk_folder(first))
         suffixes = {strip_compression(name).suffix for name in names}

@@ -130,7 +130,7 @@ def load(
       Refused: a file or folder cannot be read or has another format, none of its images is in the folder, or
         none of its boxes is in an image.
     """
-    root, file = (home.expanded(os.fspath(path)) for path in (folder, annotations))
+    root, file = (home.expand_home(os.fspath(path)) for path in (folder, annotations))
     content = _content(file)
     categories = sorted(content["categories"], key=lambda x: (isinstance(x["id"], str), x["id"]))
     names = [str(category.get("name", category["id"])) for category in categories]

@@ -43,7 +43,11 @@ def predict_file(
             f"file is a {type(file).__name__}: expected a path; for a data frame or rows write "
             "jd.data.tables.predictions(model, rows), and for texts jd.tasks.rate_texts(model, texts)"
         )
-    known, path, given = model.metadata, home.expanded(str(Path(file))), of_rows.Options(**options)
+    known, path, given = (
+        model.metadata,
+        home.expand_home(str(Path(file))),
+        of_rows.Options(**options),
+    )
     if "columns" in known:
         return of_rows.of_table(model, path, given, head_of=head_of, judged=judged)
     if "inputs" in known or "subwords" in known:

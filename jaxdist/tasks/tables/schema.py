@@ -93,7 +93,7 @@ def _as_json_value(value: Any, text: str) -> Any:
 
 def _read(name: str | os.PathLike[str]) -> Any:
     try:
-        text = as_text(limits.file_bytes(home.expanded(os.fspath(name))), str(name))
+        text = as_text(limits.file_bytes(home.expand_home(os.fspath(name))), str(name))
         text = text.replace("\r\n", "\n").replace("\r", "\n")
         entries = json.loads(text) if text.lstrip().startswith("{") else tomllib.loads(text)
     except OSError as error:

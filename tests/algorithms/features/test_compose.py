@@ -386,7 +386,7 @@ def test_a_checkpoint_without_lags_resumes_with_an_ema_of_its_current_statistics
 
 def test_the_ema_that_each_worker_kept_of_a_shared_readout_becomes_their_mean():
     stored = ["local.algorithm.algorithm.params['w']", "local.algorithm.average['w']"]
-    origin = migrations.added("shared.average['w']", stored)
+    origin = migrations.find_added_origin("shared.average['w']", stored)
     assert origin.sources == (stored[1],)
     assert origin.compute(TARGETS) == 5
 

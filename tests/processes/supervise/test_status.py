@@ -187,7 +187,7 @@ def test_a_process_whose_lock_is_free_and_that_is_gone_is_dead(tmp_path):
     gone = subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
     written(tmp_path, {"pid": gone.pid, "host": socket.gethostname()})
-    with file_lock.held(tmp_path / "lock", of=tmp_path):
+    with file_lock.hold_lock(tmp_path / "lock", folder=tmp_path):
         assert runs.status_rows(tmp_path)["phase"] == "step"
     shown = runs.status_rows(tmp_path)
     assert shown["phase"] == "dead"
@@ -202,7 +202,7 @@ def test_a_run_that_was_rejected_under_a_supervisor_waits_for_no_restart(tmp_pat
     gone.wait()
     events = [{"event": "start"}, {"event": "failed", "cause": "refused: no room"}]
     written(tmp_path, {"pid": gone.pid, "host": socket.gethostname()}, events=events)
-    with file_lock.held(tmp_path / "status" / protocol.SUPERVISOR_LOCK, of=tmp_path):
+    with file_lock.hold_lock(tmp_path / "status" / protocol.SUPERVISOR_LOCK, folder=tmp_path):
         assert runs.status_rows(tmp_path)["phase"] == "waiting for the restart"
     shown = runs.status_rows(tmp_path)
     assert (shown["phase"], shown["processes"]) == ("dead", "0 of 1")
@@ -215,7 +215,7 @@ def test_the_death_of_one_process_is_reported_while_the_others_wait_for_it(tmp_p
     written(
         tmp_path, {**host, "pid": os.getpid()}, {**host, "pid": gone.pid, "time": time.time() - 3}
     )
-    with file_lock.held(tmp_path / "lock", of=tmp_path):
+    with file_lock.hold_lock(tmp_path / "lock", folder=tmp_path):
         shown = runs.status_rows(tmp_path)
     assert (shown["phase"], shown["stragglers"]) == ("step", "process 1: dead")
 

@@ -24,7 +24,7 @@ def complaints(saved, wanted, *, stored_format):
     """What is wrong with the leaves that are made from stored ones."""
     stored = {name: (shape, dtype) for name, shape, dtype in saved}
     names = [name for name, *_ in wanted]
-    origins = migrations.origins([*stored], names, stored_format=stored_format)
+    origins = migrations.trace_origins([*stored], names, stored_format=stored_format)
     used = {name for origin in origins for name in origin.sources}
     if used != stored.keys():
         return [f"missing: {sorted(used - stored.keys())}, lost: {sorted(stored.keys() - used)}"]

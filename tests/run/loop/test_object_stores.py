@@ -33,7 +33,7 @@ def test_a_folder_of_an_object_store_is_empty_until_there_is_an_object_in_it(fol
     paths.make(folder)
     assert not folder.exists()
     assert paths.children(folder) == []
-    assert manifest.saved(folder) == []
+    assert manifest.list_saved_steps(folder) == []
     paths.remove(folder)
     paths.write(folder / "a" / "b", "x")
     assert [p.name for p in paths.children(folder)] == ["a"]
@@ -86,10 +86,10 @@ def test_an_object_store_that_creates_over_what_is_there_has_one_writer_all_the_
         return True
 
     monkeypatch.setattr(paths, "create", create)
-    with lease.held(folder, log=print) as check:
+    with lease.hold_lease(folder, log=print) as check:
         with (
             pytest.raises(ValueError, match=f"written to by process {os.getpid()} on"),
-            lease.held(folder, log=print),
+            lease.hold_lease(folder, log=print),
         ):
             pass
         check()
@@ -97,7 +97,7 @@ def test_an_object_store_that_creates_over_what_is_there_has_one_writer_all_the_
 
 def test_a_temporary_folder_is_gone_after_its_process_was_killed(tmp_path):
     code = (
-        "import os\nfrom jaxdist.storage import scratch\nwith scratch.folder() as made:\n"
+        "import os\nfrom jaxdist.storage import scratch\nwith scratch.create_folder() as made:\n"
         "    (made / 'x').write_text('x')\n    os.killpg(0, 9)\n"
     )
     killed = subprocess.run(
@@ -108,7 +108,7 @@ def test_a_temporary_folder_is_gone_after_its_process_was_killed(tmp_path):
     )
     assert killed.returncode == -9
     runs.until(lambda: not list(tmp_path.iterdir()), seconds=20)
-    with scratch.folder() as made:
+    with scratch.create_folder() as made:
         (made / "x").write_text("x")
     assert not made.exists()
 
@@ -126,7 +126,11 @@ def test_a_run_is_killed_resumes_and_is_inspected(tmp_path, capsys):
         hang = {"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "hang:0@data=30"}
         first = runs.start(*arguments, **more, **hang)
         try:
-            runs.until(lambda: manifest.saved(folder / "checkpoints") or first.poll() is not None)
+            runs.until(
+                lambda: (
+                    manifest.list_saved_steps(folder / "checkpoints") or first.poll() is not None
+                )
+            )
             assert main.main(["status", url]) == 0
             output = capsys.readouterr().out
             assert f"process {first.pid} on" in output
@@ -137,7 +141,7 @@ def test_a_run_is_killed_resumes_and_is_inspected(tmp_path, capsys):
             first.kill()
             first.communicate()
         runs.until(lambda: not list(temporary.iterdir()), seconds=20)
-        saved = manifest.saved(folder / "checkpoints")[-1]
+        saved = manifest.list_saved_steps(folder / "checkpoints")[-1]
         code, out, err = runs.ended(runs.start(*arguments, **more))
         assert code == 0, err
         assert f"resuming: step {saved} of 40" in out
@@ -178,7 +182,7 @@ def test_the_runs_of_a_bucket_are_watched_and_compared(s3, scheme, tmp_path, cap
         for seed, steps in enumerate((10, 4, 5)):
             write_run(sweep / f"seed={seed}", steps, seed=seed)
         paths.write(sweep / "seed=2" / "lock", json.dumps({"who": "killed", "time": 1.0}))
-        with lease.held(sweep / "seed=1"):
+        with lease.hold_lease(sweep / "seed=1"):
             assert main.main(["watch", url]) == 0
         rows = [row.split()[:3] for row in capsys.readouterr().out.splitlines()[1:]]
         assert rows == [

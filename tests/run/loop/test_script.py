@@ -235,7 +235,7 @@ def test_the_status_of_a_script_is_read_from_its_lock_and_metrics(begun, capsys)
     assert main.main(["status", str(folder)]) == 0
     out = " ".join(capsys.readouterr().out.split())
     assert f"phase done step {STEPS} of {STEPS} last checkpoint step {STEPS}," in out
-    with file_lock.held(folder / "lock", of=folder):
+    with file_lock.hold_lock(folder / "lock", folder=folder):
         assert main.main(["status", str(folder), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["phase"] == "training"
 

@@ -41,7 +41,7 @@ def test_no_site_is_taken_for_dead_because_the_store_was_down(tmp_path, monkeypa
     write(presence.lock_folder(root, 1) / lease.LOCK, '{"beat": 0}')
     assert watch.is_running(1, 0)
     monkeypatch.setattr(lease, "RENEW_SECONDS", 0.02)
-    with lease.held(presence.lock_folder(root, 0)):
+    with lease.hold_lease(presence.lock_folder(root, 0)):
         monkeypatch.setattr(paths, "write", lambda *_: (tmp_path / "missing").read_bytes())
         time.sleep(0.1)
         monkeypatch.setattr(paths, "write", lambda *given: (write(*given), recovered.release()))

@@ -78,7 +78,7 @@ def test_a_wrong_clock_is_named_in_the_error_of_s3(tmp_path):
         raise translate_boto_error(ClientError(answer, "GetObject"))
 
     with pytest.raises(NoRoom, match="clock within 15 minutes"):
-        retries.retried(lambda path: True, read)(tmp_path)
+        retries.add_retries(lambda path: True, read)(tmp_path)
 
 
 def test_a_damaged_list_of_members_is_rejected(root):
@@ -92,7 +92,7 @@ def test_a_damaged_list_of_members_is_rejected(root):
 def test_sites_is_member_a_training_at_the_same_time(tmp_path):
     for steps in range(1, 20):
         extend = functools.partial(fact_checks.record, tmp_path, {"steps": steps}, is_member=True)
-        assert [x["steps"] for x in transfers.together(*[extend] * 4)] == [steps] * 4
+        assert [x["steps"] for x in transfers.call_concurrently(*[extend] * 4)] == [steps] * 4
 
 
 def test_job_and_jobs_are_other_names_of_site_and_sites():

@@ -134,7 +134,9 @@ def _try_to_lead(
     folder = local_member.folder
     with contextlib.ExitStack() as stack:
         try:
-            lock = file_lock.held(_locate_leader_lock(folder), of=folder, used=LOCKED_MESSAGE)
+            lock = file_lock.hold_lock(
+                _locate_leader_lock(folder), folder=folder, activity=LOCKED_MESSAGE
+            )
             assert_lock_held = stack.enter_context(lock)
         except Refused:
             _check_leader(folder, local_member.record.options, local_member.record.identity)
@@ -188,9 +190,9 @@ def _check_leader(folder: Path, options: str, job_identity: str) -> None:
     lock = _locate_leader_lock(folder)
     if _is_free(lock):
         return
-    leader = launchers.read(folder, file_lock.holder(lock))
+    leader = launchers.read(folder, file_lock.read_owner_token(lock))
     if leader is None:
-        with file_lock.held(lock, of=folder, used=LOCKED_MESSAGE):
+        with file_lock.hold_lock(lock, folder=folder, activity=LOCKED_MESSAGE):
             return  # The supervisor has ended in the meantime.
     _check_same_job(folder, leader, options, job_identity)
 

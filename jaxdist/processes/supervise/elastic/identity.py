@@ -28,7 +28,7 @@ def compute_identity(command: Sequence[str], config: str) -> str:
 
     facts = {name: value or "given" for name, value in options.items() if name not in HOST_OPTIONS}
     with contextlib.suppress(OSError):  # The processes will report what is wrong with the config.
-        text = home.expanded(config).read_bytes().replace(b"\r\n", b"\n")
+        text = home.expand_home(config).read_bytes().replace(b"\r\n", b"\n")
         facts["the checksum of the config"] = hashlib.sha256(text).hexdigest()[:8]
     return json.dumps({**facts, **versions()})
 

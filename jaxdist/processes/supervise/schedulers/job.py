@@ -157,7 +157,7 @@ def find_workdir(command: Sequence[str]) -> str:
     config = next((word for word in command[1:] if word.endswith(".py")), "")
     workdir = option(command, "--workdir") or f"runs/{PurePath(config).stem}"
     if workdir.startswith("~"):  # A shell does not expand ~ inside the quotes of a script.
-        return str(home.expanded(workdir))
+        return str(home.expand_home(workdir))
     return workdir
 
 

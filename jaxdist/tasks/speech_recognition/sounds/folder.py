@@ -74,7 +74,7 @@ def load(
       Refused: there are no audio files or no transcripts, or a column does not exist.
     """
     name = os.fspath(folder)
-    root = unpacked(name, part) if name.startswith(tfds.PREFIX) else home.expanded(name)
+    root = unpacked(name, part) if name.startswith(tfds.PREFIX) else home.expand_home(name)
     if not root.is_dir():
         raise Refused(f"{root} is not a folder; pass the folder that has the audio files")
     files: list[Path] = []
