@@ -55,7 +55,7 @@ from benchmarks.cross_site.site_tuning import (
 from benchmarks.harness.provenance import load_or_run
 from benchmarks.harness.site_network import ROOT, Network, isolated
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.goodput import KINDS, Goodput, read_goodput
+from jaxdist.processes.lifecycle.goodput import ACTIVITY_BY_PHASE, Goodput, read_goodput
 from jaxdist.run.config.recipes import format_flags
 from jaxdist.run.reports.comparison import spread
 
@@ -90,12 +90,14 @@ def pace(time: Goodput | None, records: Sequence[Options], period: int) -> tuple
 
     The records cannot time the steps, because a run writes many of them at once.
 
-    >>> time = Goodput(40.0, {"compiling": 0.5, "training": 0.25, KINDS["outer"]: 0.25})
+    >>> time = Goodput(40.0, {"compiling": 0.5, "training": 0.25, ACTIVITY_BY_PHASE["outer"]: 0.25})
     >>> pace(time, [{}, {"outer_seconds": 6}, {}, {"outer_seconds": 2}], 2)
     (3.0, 75.0)
     """
     assert time is not None
-    loop = time.seconds * sum(time.shares.get(KINDS[x], 0) for x in ("step", "data", "outer"))
+    loop = time.seconds * sum(
+        time.shares.get(ACTIVITY_BY_PHASE[x], 0) for x in ("step", "data", "outer")
+    )
     pauses = [record.get("outer_seconds", 0) for record in records]
     step = (loop - sum(pauses)) / len(records)
     return step, 100 * step / (step + float(np.mean(pauses[period:])))

@@ -61,7 +61,7 @@ def start(folder: Path, log: Path, *numbers: str) -> subprocess.Popen[bytes]:
 def next_step(folder: Path, *, after: int, processes: int) -> int:
     """Waits for a new step of so many processes, in a later attempt than `after`; returns its number."""
     while True:
-        for heartbeat in heartbeats.read(folder):
+        for heartbeat in heartbeats.read_statuses(folder):
             later = heartbeat["restarts"] > after and heartbeat["processes"] >= processes
             first = heartbeat.get("first")
             if later and first is not None and heartbeat["step"] > first:

@@ -121,7 +121,7 @@ class Fire(NamedTuple):
 
 def listen(folder: Path, heard: dict[int, Heard]) -> list[dict]:
     """Notes what process 0 says; returns what all processes of the newest life said last."""
-    statuses = heartbeats.read(folder)
+    statuses = heartbeats.read_statuses(folder)
     for heartbeat in statuses:
         if heartbeat["process"] == 0:
             began = heartbeat["time"] - sum(heartbeat["seconds"].values())
@@ -271,7 +271,7 @@ def soak(options: argparse.Namespace, method: str, room: Path) -> dict:
         wall = time.monotonic() - began
         if process.wait():
             raise SystemExit(f"the run under fire failed: {(room / 'log').read_text()[-2000:]}")
-    events = status.supervisor(folder)
+    events = status.read_supervisor_events(folder)
     seconds, supervised = causes(events, heard), events[-1]["time"] - events[0]["time"]
     status_seconds = {
         name: share * total.seconds

@@ -88,7 +88,7 @@ def step_of(folder: Path) -> int:
     """Where the last of the processes is; -1: they have not begun."""
     steps = [
         status["step"]
-        for status in heartbeats.read(folder)
+        for status in heartbeats.read_statuses(folder)
         if status["phase"] in ("step", "report", "data")
     ]
     return min(steps, default=-1)
@@ -110,7 +110,7 @@ def rate(
     folder: Path, pauses: Mapping[int, Iterator[tuple[float, float]]], seconds: float
 ) -> float:
     """Steps a second while some processes are stopped now and then."""
-    pids = {status["process"]: status["pid"] for status in heartbeats.read(folder)}
+    pids = {status["process"]: status["pid"] for status in heartbeats.read_statuses(folder)}
     over = threading.Event()
     threads = [
         threading.Thread(target=signalled, args=(pids[process], over, of_process))

@@ -81,7 +81,7 @@ def read_arrays(
       reader: reads the verified files in place of `orbax_arrays.read`.
     """
     root = step_folders.resolve_root(directory)
-    exchange = keepalive.exchange("restore", heartbeat)
+    exchange = keepalive.begin_exchange("restore", heartbeat)
     is_first = coordinator.is_first()
     candidates = exchange.announce(_list_candidates(root, step) if is_first else None)
 
@@ -149,7 +149,7 @@ def _try_restore_step(
     plan = stored_leaves.plan_restore(step, metadata, leaves, partial=partial)
     targets = orbax_arrays.make_targets(plan.needed)
     fault = verified_files.fetch_arrays(
-        step_folder, local_folder, listing, targets, heartbeat=exchange.tell
+        step_folder, local_folder, listing, targets, heartbeat=exchange.report_progress
     )
     fault = _agree_on_fault(exchange, fault)
     if fault:

@@ -102,7 +102,7 @@ def write(
     """
     root = step_folders.resolve_root(directory)
     destination = root / str(step)
-    exchange = keepalive.exchange(name, heartbeat)
+    exchange = keepalive.begin_exchange(name, heartbeat)
 
     def begin() -> None:
         with _clean_up_on_failure(root, step, prepared.arrays, assert_lock_held):
@@ -119,7 +119,7 @@ def write(
                 parts,
                 prepared.about,
                 assert_lock_held=assert_lock_held,
-                heartbeat=exchange.tell,
+                heartbeat=exchange.report_progress,
             )
 
     with step_folders.open_local_root(root) as local_root:
@@ -137,7 +137,7 @@ def write(
 
         # A process that has failed reports its fault in place of its part, so that no other waits for it.
         deliver_part = partial(
-            step_parts.publish_part, folder, destination, heartbeat=exchange.tell
+            step_parts.publish_part, folder, destination, heartbeat=exchange.report_progress
         )
         parts = exchange.collect(fault or _catch_fault(deliver_part))
         _run_on_first_process(exchange, partial(commit, folder, parts))
@@ -153,7 +153,7 @@ def _catch_fault(work: Callable[[], object]) -> object:
     try:
         return work()
     except (OSError, ValueError, RuntimeError) as error:
-        if isinstance(error, RuntimeError) and exits.runtime_failed(error):
+        if isinstance(error, RuntimeError) and exits.is_runtime_failure(error):
             raise  # Another process has died, so the disk is not the cause.
         return {"fault": manifest.summarize_error(error)}
 
@@ -185,7 +185,7 @@ def _clean_up_on_failure(
     except Refused:
         raise
     except (OSError, ValueError, RuntimeError) as error:
-        if isinstance(error, RuntimeError) and exits.runtime_failed(error):
+        if isinstance(error, RuntimeError) and exits.is_runtime_failure(error):
             raise
 
         reason = str(error) if isinstance(error, NoRoom) else manifest.summarize_error(error)

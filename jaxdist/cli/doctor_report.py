@@ -44,7 +44,7 @@ def redact(text: str, names: Iterable[str]) -> str:
     >>> redact("ada cannot read /data/x on 10.0.0.7:8476 with adam", ["ada"])
     '[removed] cannot read [removed] on [removed] with adam'
     """
-    text = tracebacks.redacted(text)
+    text = tracebacks.redact_secrets(text)
     for name in sorted(names, key=len, reverse=True):
         with_domain = rf"(?<![^\W_]){re.escape(name)}(?![^\W_])(\.[\w-]+)*"
         text = re.sub(with_domain, REMOVED, text, flags=re.IGNORECASE)

@@ -61,7 +61,7 @@ def run(
     if threshold != 0.5 or any(x is not None for x in (worker, *options.values())):
         printing.refuse("these options are for new data: run jaxdist eval WORKDIR --file july.xlsx")
     # Slow work, such as a download, is announced.
-    with printing.tracebacks_kept(folder), watchdog.watching(lambda: (0, 1)) as watch:
+    with printing.tracebacks_kept(folder), watchdog.start_watchdog(lambda: (0, 1)) as watch:
         from jaxdist.processes import coordinator
         from jaxdist.run.evaluation.evaluate import evaluator_of
         from jaxdist.run.restore import restored

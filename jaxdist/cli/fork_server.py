@@ -101,7 +101,7 @@ def _fork_on_request(channel: Connection) -> dict[str, str]:
     """Forks for each request, and returns the requested environment variables in the new process."""
     _report(channel, os.getpid(), None)
     while True:
-        if channel.poll(children.LOOK_SECONDS):
+        if channel.poll(children.POLL_SECONDS):
             try:
                 request = channel.recv_bytes()
             except (EOFError, ConnectionError):

@@ -156,7 +156,7 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
     limits.check(limits.DEVICES, written.get("devices_per_process", 0), "a process")
     size, address = None, written.get("address")
     if {"min", "max"} & {*written}:
-        size = world_sizes.size_of(
+        size = world_sizes.make_size_limits(
             *map(written.get, ("min", "max", "processes", "devices_per_process"))
         )
     elif address is not None:
@@ -167,7 +167,7 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
                 "--http needs train CONFIG, because a script writes no status; leave it out"
             )
         with scratch.create_folder() as folder:
-            return launch.launch(command, folder, **{**schedulers.OF_SCRIPTS, **written})
+            return launch.launch(command, folder, **{**schedulers.SCRIPT_DEFAULTS, **written})
     arguments = _arguments(command)
     folder = train.folder_of(config := arguments["config"], arguments["workdir"])
     with contextlib.nullcontext() if http is None else status.health_served(folder, http):
@@ -184,7 +184,7 @@ def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
     """Sets the environment variables for `--log-dir` and `--on-event` inside the `with` block."""
     given = {}
     if hook is not None:
-        hooks.check(hook)
+        hooks.check_hook(hook)
         given[protocol.HOOK] = hook
     if log_dir is not None:
         paths.check_writable(log_dir)
@@ -221,8 +221,8 @@ def _print_job(site: str, command: Sequence[str], written: dict[str, Any]) -> No
     if not children.is_script(command):
         # The command is checked without its URLs, whose packages are needed on the cluster only.
         _arguments([word.replace("://", "/") for word in command])
-    print(schedulers.text(site, command, written))
-    for line in schedulers.remarks(site, command, written):
+    print(schedulers.render_script(site, command, written))
+    for line in schedulers.list_remarks(site, command, written):
         print(f"jaxdist: {line}", file=sys.stderr)
 
 

@@ -81,7 +81,7 @@ def memory_explained() -> Iterator[None]:
     """Converts XLA's out-of-memory error to one line that suggests what to change."""
     try:
         yield
-    except (RuntimeError, ValueError) as error:  # JAX raises either, see `exits.runtime_failed`
+    except (RuntimeError, ValueError) as error:  # JAX raises either, see `exits.is_runtime_failure`
         if not error_texts.search(error_texts.OUT_OF_MEMORY, error):
             raise
         raise NoMemory(
@@ -107,14 +107,14 @@ def exit_code(error: BaseException) -> int:
         return protocol.NO_ROOM
     if isinstance(error, Refused | NoMemory) or _no_backend(error):
         return protocol.REFUSAL
-    return protocol.RESTART if exits.runtime_failed(error) else 0
+    return protocol.RESTART if exits.is_runtime_failure(error) else 0
 
 
 def tracebacks_kept(
     folder: Path, now: Callable[[], tuple[str, int]] = lambda: ("", 0)
 ) -> contextlib.AbstractContextManager[None]:
     """Saves the traceback of an unexpected error in the run's folder."""
-    return tracebacks.kept(
+    return tracebacks.save_on_error(
         folder, code=exit_code, codes=(*protocol.REFUSED, protocol.UNREAD), now=now
     )
 

@@ -82,7 +82,7 @@ def _holds_run(folder: Path, shared_folder: str) -> bool:
 def health_served(folder: Path, http: str) -> Iterator[None]:
     """Serves the health of a run during the `with` block, at the address of `--http`."""
     host, port = server.read_address(http)
-    with health.serving(
+    with health.serve_health(
         (host, port), lambda: progress.read_status(folder, now=time.time())
     ) as port:
         terminal.print_line(
@@ -95,7 +95,7 @@ def _trace(folder: Path, steps: int, process: int) -> None:
     def log(line: str) -> None:
         terminal.print_line(f"jaxdist: {line}", sys.stderr)
 
-    traced = trace_request.ask(folder, steps, process=process, log=log)
+    traced = trace_request.request_trace(folder, steps, process=process, log=log)
     log(
         f"{traced.file} begins at step {traced.first}: open it at ui.perfetto.dev, or run xprof --logdir "
         f"{traced.file.parents[3]}"
@@ -140,7 +140,7 @@ def rows(seen: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             yield "steps a second", f"{seen['steps_per_second']:.1f}"
         return
     if spent := seen["goodput"]:
-        yield "trained", goodput.text(goodput.Goodput(**spent))
+        yield "trained", goodput.format_goodput(goodput.Goodput(**spent))
     yield "restarts", str(seen["restarts"])
     for failure in seen["failures"]:
         count = f" ({failure['count']} times)" if failure["count"] > 1 else ""
@@ -153,7 +153,7 @@ def _place(process: Mapping[str, Any]) -> str:
     """Describes the phase, step and host of a process, or where it was when it died."""
     host = f"{process['host']} {process['pid']}"
     if process["dead"]:
-        place = heartbeats.position(process["phase"], process["step"])
+        place = heartbeats.describe_position(process["phase"], process["step"])
         return f"dead; {process['silent']:.0f} s ago it was {place}, {host}"
     return f"{process['phase']} of step {process['step']} for {process['lasted']:.1f} s, {host}"
 

@@ -61,32 +61,32 @@ def run(
         init_from_step=init_from_step,
     )
     # The index and the number of processes: from the environment until JAX is imported.
-    known = [environment.expected]
+    known = [environment.expected_rank_and_size]
 
     def joining() -> str:
         from jaxdist.processes import coordinator
 
-        return coordinator.joining()
+        return coordinator.describe_connections()
 
-    with watchdog.watching(lambda: known[-1](), joining=joining) as watch:
+    with watchdog.start_watchdog(lambda: known[-1](), joining=joining) as watch:
         # Writes heartbeats before JAX is imported, so that `jaxdist status` shows processes that wait.
-        if exits.supervised() or (exits.restarted() and not paths.is_remote(folder)):
+        if exits.is_supervised() or (exits.has_scheduler() and not paths.is_remote(folder)):
             watch.follow(folder)
         from jaxdist.processes import coordinator, threads  # This imports JAX, which can take long.
 
-        known.append(coordinator.expected)
+        known.append(coordinator.expected_rank_and_size)
         watch.enter("start", 0)
         # JAX must connect to the other processes before the config creates an array.
         joined = coordinator.join()
         threads.size_pool()
         known.append(coordinator.rank_and_size)
-        if not joined and not exits.supervised():
+        if not joined and not exits.is_supervised():
             reported = printing.tracebacks_kept(folder, now=watch.now)
         else:
-            reported = exits.leaving(
+            reported = exits.exit_on_error(
                 printing.exit_code, process=coordinator.rank_and_size, now=watch.now, folder=folder
             )
-        with reported, exits.marking_refusal(printing.exit_code, folder):
+        with reported, exits.record_refusal(printing.exit_code, folder):
             return train_here(watch)
 
 
@@ -138,7 +138,7 @@ def _train_joined(
             devices_per_process=jax.local_device_count(),
             spreads_examples=int(can_spread and bool(execution.spread_examples)),
         )
-        world_sizes.report(layout)
+        world_sizes.report_layout(layout)
     with printing.memory_explained(), config_file.naming_flags(config):
         outcome = train_config(
             config,
@@ -162,7 +162,7 @@ def _train_joined(
             f"saved step {outcome.step}; to resume" if outcome.step else "saved nothing; to start"
         )
         log(f"{where}: {shlex.join(again)}")
-    if code := exits.stopped(outcome.step):
+    if code := exits.record_stop(outcome.step):
         # The launcher may kill all processes when the first one exits with this code, so wait for the others.
         barriers.wait_for_all("end", outcome.step, folder=folder)
     return code

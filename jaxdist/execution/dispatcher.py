@@ -37,7 +37,7 @@ class StepDispatcher:
 
     @cached_property
     def _page_advisor(self) -> PageAdvisor | None:
-        if self._is_on_cpu and huge_pages.need_request():
+        if self._is_on_cpu and huge_pages.must_be_requested():
             return PageAdvisor()
         return None
 

@@ -108,7 +108,7 @@ def detect_link(mesh: Mesh) -> Link:
     """What connects the processes, if the devices are their CPUs."""
     if not state_sharding.is_cpu_cluster(mesh):
         return ""
-    return "host" if coordinator.on_one_host() else "network"
+    return "host" if coordinator.is_on_one_host() else "network"
 
 
 def sharding_rule(spec: StateSpec, mesh: Mesh) -> state_sharding.Rule:

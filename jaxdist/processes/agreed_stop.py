@@ -44,7 +44,7 @@ class StopAgreement:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if error is not None and exits.runtime_failed(error):  # The coordinator may be gone.
+        if error is not None and exits.is_runtime_failure(error):  # The coordinator may be gone.
             return
         with self._changed:
             while not self._is_closed:

@@ -26,7 +26,7 @@ def wait_for_all(phase: str, step: int, *, folder: Path) -> None:
       RuntimeError: a process does not reach the barrier in time; the message names its phase and step.
     """
     # Shorter than the stall timeout, so that this error comes before the watchdog ends the process.
-    seconds = min(coordinator.SECONDS, watchdog.stall_timeout_seconds() / 2)
+    seconds = min(coordinator.TIMEOUT_SECONDS, watchdog.stall_timeout_seconds() / 2)
     try:
         coordinator.barrier(phase, step, seconds=seconds)
     except RuntimeError as error:
@@ -35,11 +35,11 @@ def wait_for_all(phase: str, step: int, *, folder: Path) -> None:
 
         rank, _ = coordinator.rank_and_size()
         positions = {
-            status["process"]: heartbeats.position(status["phase"], status["step"])
-            for status in heartbeats.read(folder)
+            status["process"]: heartbeats.describe_position(status["phase"], status["step"])
+            for status in heartbeats.read_statuses(folder)
         }
         others = [f"process {other} is {positions[other]}" for other in positions if other != rank]
-        position = heartbeats.position(phase, step)
+        position = heartbeats.describe_position(phase, step)
         raise RuntimeError(
             f"process {rank} has waited {seconds:.0f} s, {position}, for the others: "
             f"{'; '.join(others) or 'they have no status'}: expected all at the same step; look for code in "
@@ -65,7 +65,7 @@ def check_same_step(step: int) -> None:
 
 
 @contextlib.contextmanager
-def refusing_together(name: str) -> Iterator[None]:
+def share_refusal(name: str) -> Iterator[None]:
     """Raises the same `Refused` in all processes if the block raises one in any of them."""
     reason = None
     try:

@@ -23,7 +23,7 @@ from jaxdist.processes.lifecycle import environment, exits, protocol, tcp_table
 from jaxdist.utils import compat, error_texts
 from jaxdist.utils.host_cores import LOOPBACK
 
-SECONDS = 600.0  # The default time to wait for other processes.
+TIMEOUT_SECONDS = 600.0  # The default time to wait for other processes.
 START_SECONDS = 300  # The default time in which all processes must connect.
 HINT_SECONDS = 30  # A process that has waited this long prints how to start the others.
 SHUTDOWN_SECONDS = 60
@@ -188,7 +188,7 @@ def _get_job_rank_and_size() -> tuple[int, int]:
     if state:
         return state.process_id, state.num_processes
 
-    rank, process_count = environment.expected()
+    rank, process_count = environment.expected_rank_and_size()
     if process_count > 1 or _connecting.is_set():
         return rank, process_count
     # Only JAX knows the numbers, as on a TPU slice. Its public functions initialize the devices.
@@ -218,23 +218,23 @@ def is_alone() -> bool:
     return _alone.get()
 
 
-def expected() -> tuple[int, int]:
+def expected_rank_and_size() -> tuple[int, int]:
     """Like `rank_and_size`, but before `join` the values are taken from environment variables."""
     if is_connected():
         return rank_and_size()
-    return environment.expected()
+    return environment.expected_rank_and_size()
 
 
-def on_one_host() -> bool:
+def is_on_one_host() -> bool:
     """Whether all processes are known to be on this host, because the coordinator is on loopback.
 
-    >>> on_one_host()
+    >>> is_on_one_host()
     False
     """
     return _get_address().startswith(LOOPBACK)
 
 
-def joining() -> str:
+def describe_connections() -> str:
     """Describes which processes have connected, from the TCP connections of this host; empty if unknown."""
     rank, process_count = rank_and_size()
     _, _, port = _get_address().rpartition(":")
@@ -260,7 +260,7 @@ def _exit_on_timeout(seconds: int) -> Iterator[None]:
             if done.wait(start_time + limit - time.monotonic()):
                 return
             rank, _ = rank_and_size()
-            progress = joining() or "no process connected"
+            progress = describe_connections() or "no process connected"
             print(
                 f"[process {rank}] {progress} in {limit} s: {START_HINT}",
                 file=sys.stderr,
@@ -268,7 +268,7 @@ def _exit_on_timeout(seconds: int) -> Iterator[None]:
             )
 
         # If a supervisor or scheduler restarts the job, the missing process may connect next time.
-        if exits.supervised() or exits.restarted():
+        if exits.is_supervised() or exits.has_scheduler():
             os._exit(protocol.RESTART)
         os._exit(protocol.REFUSAL)
 
@@ -289,7 +289,7 @@ def make_unique_key(name: str) -> str:
     return f"jaxdist/{name}/{_name_counts[name]}"
 
 
-def all_gather_json(name: str, value: Any, *, seconds: float = SECONDS) -> list[Any]:
+def all_gather_json(name: str, value: Any, *, seconds: float = TIMEOUT_SECONDS) -> list[Any]:
     """Gathers one JSON value from every process, in every process.
 
     Process 0 gathers and publishes the values, so that all processes get the same list, even if they disagree
@@ -322,7 +322,7 @@ def all_gather_json(name: str, value: Any, *, seconds: float = SECONDS) -> list[
     return values
 
 
-def broadcast_json(name: str, value: Any, *, seconds: float = SECONDS) -> Any:
+def broadcast_json(name: str, value: Any, *, seconds: float = TIMEOUT_SECONDS) -> Any:
     """Returns the JSON value of process 0 in every process. The other processes' values are ignored.
 
     Args:
@@ -342,7 +342,7 @@ def broadcast_json(name: str, value: Any, *, seconds: float = SECONDS) -> Any:
     return value
 
 
-def barrier(name: str, step: int, *, seconds: float = SECONDS) -> None:
+def barrier(name: str, step: int, *, seconds: float = TIMEOUT_SECONDS) -> None:
     """Waits until every process has called `barrier` with this name and step.
 
     Raises:

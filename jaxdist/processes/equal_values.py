@@ -43,7 +43,7 @@ def check_close(name: str, tree: PyTree) -> None:
         f"numbers of {name}", samples, seconds=WAIT_SECONDS
     )
 
-    with barriers.refusing_together(f"refused {name}"):
+    with barriers.share_refusal(f"refused {name}"):
         for leaf in {**reference_samples, **samples}:
             difference = _find_difference(samples.get(leaf), reference_samples.get(leaf))
             if difference:

@@ -18,10 +18,10 @@ def on_first_process(
     The keepalive callback is stored in `progress_callbacks`, so that the function can report progress to
     the waiting processes.
     """
-    exchange = keepalive.exchange("inputs", heartbeat)
+    exchange = keepalive.begin_exchange("inputs", heartbeat)
     exchange.collect(None)
     if progress_callbacks is not None:
-        progress_callbacks[:] = [exchange.tell]
+        progress_callbacks[:] = [exchange.report_progress]
 
     result = None
     refusal = None
@@ -33,7 +33,7 @@ def on_first_process(
 
     # The others wait for this message, so it is sent even after a refusal.
     result = exchange.announce(result)
-    with barriers.refusing_together("inputs"):
+    with barriers.share_refusal("inputs"):
         if refusal:
             raise refusal
     return result

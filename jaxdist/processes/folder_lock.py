@@ -14,7 +14,7 @@ LOCK = lease.LOCK
 
 
 @contextlib.contextmanager
-def locked(
+def lock_folder(
     folder: Path,
     *,
     log: Log = print,
@@ -43,7 +43,7 @@ def locked(
     paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as stack:
         assert_lock_held = _skip_check
-        with barriers.refusing_together("lock"):
+        with barriers.share_refusal("lock"):
             if coordinator.is_first():
                 assert_lock_held = stack.enter_context(_make_lock(folder, log, now, is_shared))
         _check_shared(folder)

@@ -22,18 +22,18 @@ class Exchange(NamedTuple):
     """Functions that all processes call in the same order.
 
     Attributes:
-      tell: `tell()` reports progress, from any thread.
+      report_progress: `report_progress()` reports progress, from any thread.
       collect: `collect(value)` returns the JSON values of all processes, ordered by process, in process 0;
         the others do not wait, and get an empty list.
       announce: `announce(value)` returns the value of process 0 in every process; the others wait for it.
     """
 
-    tell: Callable[[], None]
+    report_progress: Callable[[], None]
     collect: Callable[[Any], list[Any]]
     announce: Callable[[Any], Any]
 
 
-def exchange(name: str, heartbeat: Callable[[], None]) -> Exchange:
+def begin_exchange(name: str, heartbeat: Callable[[], None]) -> Exchange:
     """Begins an exchange; threads may use it while the training loop runs.
 
     Args:
@@ -42,8 +42,8 @@ def exchange(name: str, heartbeat: Callable[[], None]) -> Exchange:
 
     Example:
       >>> seen = []
-      >>> tell, collect, announce = exchange("save", lambda: seen.append("moved"))
-      >>> tell(); collect({"bytes": 7}), announce("done"), seen
+      >>> report_progress, collect, announce = begin_exchange("save", lambda: seen.append("moved"))
+      >>> report_progress(); collect({"bytes": 7}), announce("done"), seen
       ([{'bytes': 7}], 'done', ['moved'])
     """
     rank, process_count = coordinator.rank_and_size()

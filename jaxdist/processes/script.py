@@ -57,7 +57,7 @@ def initialize() -> None:
             )
 
     threads.size_pool()
-    if exits.restarted():
+    if exits.has_scheduler():
         atexit.register(_exit_if_unfinished)
 
 
@@ -105,7 +105,7 @@ def _exit_after_error(
     error: BaseException,
     traceback: TracebackType | None,
 ) -> NoReturn:
-    if exits.runtime_failed(error):
+    if exits.is_runtime_failure(error):
         # Often the cause is another lost process, and the supervisor should name that one.
         time.sleep(ROOT_CAUSE_SECONDS)
     previous_hook(kind, error, traceback)

@@ -24,7 +24,7 @@ def size_pool() -> None:
 
     cores = linux.count_allowed_cores()
     local_processes = 1
-    if coordinator.on_one_host():
+    if coordinator.is_on_one_host():
         _, local_processes = coordinator.rank_and_size()
     threads = max(cores // local_processes, 1)
 

@@ -220,7 +220,7 @@ def test_a_step_that_one_process_cannot_read_is_taken_by_none(two_steps, monkeyp
     def exchange(name, moved):
         return keepalive.Exchange(moved, lambda fault: [fault, next(faults)], lambda value: value)
 
-    monkeypatch.setattr(keepalive, "exchange", exchange)
+    monkeypatch.setattr(keepalive, "begin_exchange", exchange)
     restored = checkpoint.restore(two_steps[0], two_steps[1])
     assert (restored.step, restored.refused) == (1, ("step 2 refused: its disk",))
 

@@ -235,13 +235,15 @@ def test_the_newest_tracebacks_stay_and_no_secret_is_in_them(tmp_path, monkeypat
     monkeypatch.setenv("MY_TOKEN", "abcdef-123")
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "metrics.jsonl").touch()
-    for number in range(10, 12 + tracebacks.KEPT):
+    for number in range(10, 12 + tracebacks.MAX_TRACEBACKS):
         error = ValueError(f"number {number} with abcdef-123")
-        tracebacks.keep(tmp_path / "run", tracebacks.format_redacted(error), process=number % 2)
+        tracebacks.save_traceback(
+            tmp_path / "run", tracebacks.format_redacted(error), process=number % 2
+        )
         time.sleep(0.002)  # the time is in the name, to the thousandth
     texts = [p.read_text() for p in (tmp_path / "run" / "errors").iterdir()]
     numbers = sorted(map(int, re.findall(r"number (\d+)", "".join(texts))))
-    assert numbers == [*range(12, 12 + tracebacks.KEPT)]
+    assert numbers == [*range(12, 12 + tracebacks.MAX_TRACEBACKS)]
     assert "abcdef" not in "".join(texts)
     assert "with [MY_TOKEN]" in texts[0]
 

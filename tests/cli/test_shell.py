@@ -314,7 +314,7 @@ def test_leftovers_of_a_kill_do_not_block_a_run(tmp_path):
 
 
 def test_a_folder_that_is_in_use_names_its_user(tmp_path, shell):
-    with folder_lock.locked(tmp_path / "run"):
+    with folder_lock.lock_folder(tmp_path / "run"):
         code, _, err = shell("train", runs.small(tmp_path), "--workdir", tmp_path / "run")
     assert code == 2
     assert "is being written to by process" in err

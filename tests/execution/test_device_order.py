@@ -130,7 +130,11 @@ def test_too_few_devices_are_rejected():
 
 def test_the_processes_of_a_launcher_divide_its_gpus():
     four = {"JAX_PLATFORMS": "", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
-    assert [gpus.share(i, 4, four)[gpus.LOCAL_DEVICES] for i in range(4)] == [*"0123"]
-    assert gpus.share(0, 4, {**four, "JAX_PLATFORMS": "cpu"}) == gpus.share(0, 1, four) == {}
+    assert [gpus.assign_gpus(i, 4, four)[gpus.LOCAL_DEVICES] for i in range(4)] == [*"0123"]
+    assert (
+        gpus.assign_gpus(0, 4, {**four, "JAX_PLATFORMS": "cpu"})
+        == gpus.assign_gpus(0, 1, four)
+        == {}
+    )
     with pytest.raises(jd.Refused, match="cannot share the 4 GPUs"):
-        gpus.share(0, 3, four)
+        gpus.assign_gpus(0, 3, four)

@@ -17,7 +17,7 @@ from jaxdist.execution import page_advisor
 from jaxdist.processes import huge_pages
 
 pytestmark = pytest.mark.skipif(
-    not huge_pages.need_request(), reason="huge pages are not given on request"
+    not huge_pages.must_be_requested(), reason="huge pages are not given on request"
 )
 
 

@@ -16,7 +16,7 @@ from stand_ins import small_llama
 from support.pages import blocks
 
 import jaxdist as jd
-from jaxdist.processes.supervise.schedulers.job import option
+from jaxdist.processes.supervise.schedulers.job import find_option
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 MANUAL = {*(runs.ROOT / "docs").rglob("*.md")} - generate.find_generated(generate.FOLDER)
@@ -39,10 +39,10 @@ def jobs_of(line):
     """The target and the config's words. A command that names no hardware gets both GPUs and TPUs."""
     line = re.sub(r"(?<=--workers )(\d+,)+", "", line)  # the most workers of a plan
     words = shlex.split(line, comments=True)
-    fsdp, gpus = int(option(words, "--fsdp") or 0), option(words, "--gpus-per-node")
-    chips = fsdp * int(option(words, "--workers") or 2)
+    fsdp, gpus = int(find_option(words, "--fsdp") or 0), find_option(words, "--gpus-per-node")
+    chips = fsdp * int(find_option(words, "--workers") or 2)
     both = [f"h100:{chips}", f"v5litepod-{fsdp}*{chips // fsdp}"] if fsdp else ["h100:1", "v5e:1x1"]
-    named = option(words, "--target") or (gpus and f"h100:{gpus}")
+    named = find_option(words, "--target") or (gpus and f"h100:{gpus}")
     config = re.sub(NOT_OF_CONFIGS, "", line[line.index("configs/") :])
     config = re.sub(r"--model \S+/\S+", "--model model", config)
     return [(x, *shlex.split(config, comments=True)) for x in ([named] if named else both)]
@@ -110,7 +110,7 @@ def shrink(job):
     """The words that train a command's config for two steps, with the same features."""
     words = re.sub(r" --(size|steps|test-windows|workers) \S+", "", " ".join(job[1:]))
     for name, most in SMALL.items():
-        if value := option(words.split(), name):
+        if value := find_option(words.split(), name):
             words = words.replace(f"{name} {value}", f"{name} {min(int(value), most)}")
     words += " --workers 2 --steps 2"
     if "language_model" in words:

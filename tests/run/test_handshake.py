@@ -20,7 +20,7 @@ def test_another_config_in_one_process_is_a_table_that_both_print(tmp_path):
     first = runs.join(0, port, config, tmp_path / "run")
     second = runs.join(1, port, config, tmp_path / "run", "--seed", "1")
     # As the kernel has it, and not only as JAX was told.
-    assert {*runs.until(lambda: tcp_table.listening(port))} == {"127.0.0.1"}
+    assert {*runs.until(lambda: tcp_table.list_listeners(port))} == {"127.0.0.1"}
     ends = both(first, second)
     tables = [re.search(r"( +keywords .*)(\nprocess .*){2}", err)[0] for _, _, err in ends]
     assert tables[0] == tables[1]

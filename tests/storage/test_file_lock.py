@@ -31,7 +31,7 @@ def test_who_has_lost_its_lock_stops_and_writes_nothing(tmp_path, capsys):
                 while not os.path.exists({str(folder / "checkpoints/7/manifest.json")!r}):
                     time.sleep(0.01)
                 os.unlink({str(folder / "lock")!r})
-                with folder_lock.locked(pathlib.Path({str(folder)!r})):
+                with folder_lock.lock_folder(pathlib.Path({str(folder)!r})):
                     pass
 """
     hook = "            time.sleep(slow)\n"
@@ -57,13 +57,13 @@ def unshared(monkeypatch):
 
 @pytest.mark.parametrize("change", ["another", "removed", "replaced", "linked"])
 def test_a_lock_that_is_not_ours_any_more_is_detected_before_a_commit(tmp_path, unshared, change):
-    with folder_lock.locked(tmp_path) as check:
+    with folder_lock.lock_folder(tmp_path) as check:
         check()
         lock = tmp_path / "lock"
         if change == "another":
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(file_lock, "TOKEN", "another process's")
-                folder_lock.locked(tmp_path).__enter__()
+                folder_lock.lock_folder(tmp_path).__enter__()
         elif change == "removed":
             lock.unlink()
         else:
@@ -93,7 +93,7 @@ def runs_array():
 
 
 def test_a_lock_that_is_lost_during_a_save_commits_no_step(tmp_path, monkeypatch):
-    with folder_lock.locked(tmp_path) as check:
+    with folder_lock.lock_folder(tmp_path) as check:
         write = orbax_arrays.write
 
         def slow(*given, **named):
@@ -108,7 +108,7 @@ def test_a_lock_that_is_lost_during_a_save_commits_no_step(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("number", [errno.ENOLCK, errno.EOPNOTSUPP])
-@pytest.mark.parametrize("lock", [folder_lock.locked, launch._supervisor_lock])
+@pytest.mark.parametrize("lock", [folder_lock.lock_folder, launch._supervisor_lock])
 def test_a_file_system_without_locks_is_a_sentence(tmp_path, monkeypatch, number, lock):
     def none(handle, how):
         raise OSError(number, os.strerror(number))
@@ -120,11 +120,11 @@ def test_a_file_system_without_locks_is_a_sentence(tmp_path, monkeypatch, number
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("lock", [folder_lock.locked, launch._supervisor_lock])
+@pytest.mark.parametrize("lock", [folder_lock.lock_folder, launch._supervisor_lock])
 def test_a_lock_is_no_link_and_no_device(tmp_path, lock):
     folder, victim = tmp_path / "run", tmp_path / "victim"
     victim.write_text("mine")
-    file = folder / ("lock" if lock is folder_lock.locked else "status/supervisor.lock")
+    file = folder / ("lock" if lock is folder_lock.lock_folder else "status/supervisor.lock")
     file.parent.mkdir(parents=True)
     for target in (victim, tmp_path / "new"):
         file.symlink_to(target)

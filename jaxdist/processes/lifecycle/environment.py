@@ -28,7 +28,7 @@ VISIBLE_GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VI
 POD_INDEX = "JOB_COMPLETION_INDEX"  # Kubernetes sets it in the pods of an Indexed Job
 
 
-def expected() -> tuple[int, int]:
+def expected_rank_and_size() -> tuple[int, int]:
     """Returns (rank, process count) from the environment, or (0, 1) if only JAX can find them.
 
     Under SLURM the numbers are those of SLURM's variables, until JAX has connected the processes.

@@ -28,7 +28,7 @@ ErrorReport = dict[str, Any]
 
 
 @contextlib.contextmanager
-def leaving(
+def exit_on_error(
     code: Callable[[BaseException], int],
     *,
     process: Callable[[], tuple[int, int]],
@@ -101,12 +101,12 @@ def _report_and_exit(
         "step": step,
         "code": code,
         "type": type(error).__name__,
-        "message": tracebacks.redacted(str(error)),
+        "message": tracebacks.redact_secrets(str(error)),
         "traceback": text,
     }
 
     is_reported = False
-    if supervised():
+    if is_supervised():
         report_file = Path(os.environ[protocol.ERRORS_FOLDER], protocol.process_file_name(process))
         is_reported = _write_first_report(report_file, report)
 
@@ -114,8 +114,8 @@ def _report_and_exit(
         shared_folder = _find_shared_folder(folder)
         if shared_folder and shared_folder.is_dir():
             _write_first_report(shared_folder / protocol.ERROR, report)
-        tracebacks.keep(folder, text, process=process, at=at)
-        if not supervised():
+        tracebacks.save_traceback(folder, text, process=process, at=at)
+        if not is_supervised():
             print(format_error(report), file=sys.stderr)
     elif not is_reported:
         # The supervisor did not get the report, so it cannot print it.
@@ -130,11 +130,11 @@ def _report_and_exit(
 
 
 @contextlib.contextmanager
-def marking_refusal(code: Callable[[BaseException], int], folder: Path) -> Iterator[None]:
+def record_refusal(code: Callable[[BaseException], int], folder: Path) -> Iterator[None]:
     """A context that records a refusal in the run folder (`protocol.REFUSED_FILE`) and re-raises it.
 
     Args:
-      code: see `leaving`.
+      code: see `exit_on_error`.
       folder: the run folder.
     """
     try:
@@ -152,7 +152,7 @@ def marking_refusal(code: Callable[[BaseException], int], folder: Path) -> Itera
 
 def mark_final(folder: Path, code: int) -> None:
     """Tells the scheduler that a restart would not help after this exit code (`protocol.REFUSED_FILE`)."""
-    if not restarted():
+    if not has_scheduler():
         return
     shared_folder = _find_shared_folder(folder)
     if shared_folder:
@@ -168,43 +168,43 @@ def _find_shared_folder(folder: Path) -> Path | None:
     return Path(job_folder) if job_folder else None
 
 
-def runtime_failed(error: BaseException) -> bool:
+def is_runtime_failure(error: BaseException) -> bool:
     """Whether an error comes from JAX's runtime, so that a restart may help.
 
     Examples are a lost process, a timeout in a collective and an exception in a host callback. JAX raises
     some of them as ValueError and removes its own frames from the traceback, so they are recognized by the
     error class at the start of their message.
 
-    >>> runtime_failed(ValueError("INTERNAL: CpuCallback error calling callback: ..."))
+    >>> is_runtime_failure(ValueError("INTERNAL: CpuCallback error calling callback: ..."))
     True
-    >>> runtime_failed(ValueError("UNKNOWN: Gloo AllReduce failed: Connection closed by peer"))
+    >>> is_runtime_failure(ValueError("UNKNOWN: Gloo AllReduce failed: Connection closed by peer"))
     True
-    >>> runtime_failed(ValueError("math domain error")), runtime_failed(KeyError("INTERNAL: x"))
+    >>> is_runtime_failure(ValueError("math domain error")), is_runtime_failure(KeyError("INTERNAL: x"))
     (False, False)
     """
     has_runtime_type = type(error) is ValueError or type(error).__name__ in RUNTIME_ERRORS
     return has_runtime_type and bool(error_texts.search(error_texts.RUNTIME_FAILURE, error))
 
 
-def supervised() -> bool:
+def is_supervised() -> bool:
     """Whether `jaxdist launch` started this process; it then prints the error."""
     return bool(os.environ.get(protocol.ERRORS_FOLDER))
 
 
-def restarted() -> bool:
+def has_scheduler() -> bool:
     """Whether a scheduler, not `jaxdist launch`, restarts this job by its exit code."""
-    return bool(os.environ.get(protocol.RESTARTER)) and not supervised()
+    return bool(os.environ.get(protocol.RESTARTER)) and not is_supervised()
 
 
-def stopped(step: int) -> int:
+def record_stop(step: int) -> int:
     """Records that the run stopped on request after saving `step`, and returns the exit code to use.
 
     `jaxdist launch` learns from a file that the run was stopped, and does not restart it.
     """
-    if supervised():
+    if is_supervised():
         with contextlib.suppress(OSError):
             Path(os.environ[protocol.ERRORS_FOLDER], protocol.STOPPED).write_text(str(step))
-    return protocol.RESTART if restarted() else 0
+    return protocol.RESTART if has_scheduler() else 0
 
 
 def format_error(report: ErrorReport) -> str:

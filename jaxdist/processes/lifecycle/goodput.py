@@ -20,7 +20,7 @@ LIVES_BYTES = 2**25  # This is enough for a hundred thousand lives.
 TRAINING = "training"
 REPEATED = "steps done again"
 DOWN = "down"
-KINDS = {
+ACTIVITY_BY_PHASE = {
     "import": "starting",
     "start": "starting",
     "read": "starting",
@@ -76,7 +76,7 @@ def is_startup_phase(phase: str) -> bool:
     >>> is_startup_phase("compile"), is_startup_phase("save")
     (True, False)
     """
-    return KINDS.get(phase, "starting") in ("starting", "compiling")
+    return ACTIVITY_BY_PHASE.get(phase, "starting") in ("starting", "compiling")
 
 
 def append_life(folder: Path) -> None:
@@ -90,7 +90,7 @@ def append_life(folder: Path) -> None:
             lives.write(json.dumps(life._asdict()) + "\n")
 
 
-def forget(folder: Path) -> None:
+def clear_statuses(folder: Path) -> None:
     """Removes the status files of an earlier attempt; a living process writes a new one at once."""
     append_life(folder)
     for file in heartbeats.status_folder(folder).glob("*.json"):
@@ -124,7 +124,7 @@ def compute_goodput(lives: Sequence[Life]) -> Goodput | None:
     seconds: defaultdict[str, float] = defaultdict(float)
     for life in lives:
         for phase, value in life.seconds.items():
-            seconds[KINDS.get(phase, "starting")] += value
+            seconds[ACTIVITY_BY_PHASE.get(phase, "starting")] += value
 
     # This is the earliest step at which a later life resumed. All work after it was repeated.
     resume_step = math.inf
@@ -152,35 +152,37 @@ def compute_goodput(lives: Sequence[Life]) -> Goodput | None:
     return Goodput(total, {name: value / total for name, value in seconds.items() if value})
 
 
-def label(activity: str) -> str:
+def format_activity(activity: str) -> str:
     """The name of an activity as it is printed; the keys of `jaxdist status --json` cannot change.
 
-    >>> label(KINDS["outer"])
+    >>> format_activity(ACTIVITY_BY_PHASE["outer"])
     'waiting for other sites'
     """
     return activity.replace("jobs", "sites")
 
 
-def text(total: Goodput) -> str:
+def format_goodput(total: Goodput) -> str:
     """Formats the goodput as one line.
 
-    >>> text(Goodput(7200.0, {"training": 0.905, "starting": 0.002, "saving": 0.09, "down": 0.003}))
+    >>> format_goodput(Goodput(7200.0, {"training": 0.905, "starting": 0.002, "saving": 0.09, "down": 0.003}))
     '90.5 % of 2.0 h; saving 9.0 %, down 0.3 %, starting 0.2 %'
     """
     percent = 100 * total.shares.get(TRAINING, 0.0)
-    summary = f"{percent:.1f} % of {duration(total.seconds)}"
+    summary = f"{percent:.1f} % of {format_duration(total.seconds)}"
 
     overheads = sorted((share, name) for name, share in total.shares.items() if name != TRAINING)
     if not overheads:
         return summary
-    details = ", ".join(f"{label(name)} {100 * share:.1f} %" for share, name in reversed(overheads))
+    details = ", ".join(
+        f"{format_activity(name)} {100 * share:.1f} %" for share, name in reversed(overheads)
+    )
     return f"{summary}; {details}"
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """A time in hours, minutes or seconds.
 
-    >>> duration(5400), duration(90), duration(9)
+    >>> format_duration(5400), format_duration(90), format_duration(9)
     ('1.5 h', '1.5 min', '9.0 s')
     """
     if seconds >= 3600:
@@ -193,7 +195,7 @@ def duration(seconds: float) -> str:
 def _parse_life(line: str) -> Life | None:
     """Parses a life; None if its line is truncated, or is from a release that wrote fewer fields."""
     record = heartbeats.parse_record(line)
-    if not heartbeats.fits(record, {"time": float, "step": int, "phase": str}):
+    if not heartbeats.has_fields(record, {"time": float, "step": int, "phase": str}):
         return None
     if not isinstance(record.get("seconds"), dict):
         return None

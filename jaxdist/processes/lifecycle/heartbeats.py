@@ -79,14 +79,14 @@ def status_folder(folder: Path) -> Path:
     return state / protocol.STATUS / name
 
 
-def read(folder: Path) -> list[ProcessStatus]:
+def read_statuses(folder: Path) -> list[ProcessStatus]:
     """The latest status of each process, ordered by process; invalid files are ignored."""
     statuses = []
     for file in status_folder(folder).glob("*.json"):
         if not file.stem.isdecimal():
             continue
         status = parse_record(read_text(file, STATUS_BYTES))
-        if fits(status, FIELDS):
+        if has_fields(status, FIELDS):
             status["shares"] = select_numbers(status.get("shares"))
             statuses.append(status)
     return sorted(statuses, key=lambda status: status["process"])
@@ -100,12 +100,12 @@ def read_text(file: Path, max_bytes: int) -> str:
     return ""
 
 
-def fits(value: Mapping[str, object], fields: Mapping[str, type]) -> bool:
+def has_fields(value: Mapping[str, object], fields: Mapping[str, type]) -> bool:
     """Whether a record has these fields with values of these types; an integer counts as a float.
 
-    >>> fits({"step": 7, "time": 9}, {"step": int, "time": float})
+    >>> has_fields({"step": 7, "time": 9}, {"step": int, "time": float})
     True
-    >>> fits({"step": "7"}, {"step": int})
+    >>> has_fields({"step": "7"}, {"step": int})
     False
     """
     return all(_is_valid(value.get(name), kind) for name, kind in fields.items())
@@ -189,13 +189,13 @@ def _describe_blockers(
         elif other["phase"] == "data":
             yield f"waiting for data: {name}"
         elif (other["phase"], other["step"]) != (status["phase"], status["step"]):
-            yield f"waiting for {name}, {position(other['phase'], other['step'])}"
+            yield f"waiting for {name}, {describe_position(other['phase'], other['step'])}"
 
 
-def position(phase: str, step: int) -> str:
+def describe_position(phase: str, step: int) -> str:
     """Describes how far a process is.
 
-    >>> position("data", 7), position("save", 7)
+    >>> describe_position("data", 7), describe_position("save", 7)
     ('in step 8', 'saving the checkpoint after step 7')
     """
     if phase in ("data", "compile", "step", "report"):

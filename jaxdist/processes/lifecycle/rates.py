@@ -27,13 +27,13 @@ class Rates:
     """Steps per second of a process, and the shares of its time by activity.
 
     Attributes:
-      begun: start time, in seconds of a monotonic clock.
+      start_time: start time, in seconds of a monotonic clock.
       rate: steps per second over the last seconds. Between two reports, as during a compiled call of several
         steps, the rate is capped at the last report's new steps divided by the time since that report.
       shares: by activity, its share of the time over the last steps.
 
     Example:
-      >>> rates = Rates(begun=10.0)
+      >>> rates = Rates(start_time=10.0)
       >>> rates.update(11.0, 4, {"held": 0.5}), rates.update(14.0, 8, {"held": 1.0})
       (False, True)
       >>> rates.rate, rates.shares
@@ -42,16 +42,16 @@ class Rates:
       (True, 2.0, True, 1.0)
     """
 
-    begun: float
+    start_time: float
     rate: float = 0.0
     shares: dict[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         # The rate and the shares have separate windows, because the shares need several steps.
-        self._rate_start_time = self.begun
+        self._rate_start_time = self.start_time
         self._rate_start_step = 0
         self._last_new_steps = 0
-        self._shares_start_time = self.begun
+        self._shares_start_time = self.start_time
         self._shares_start_step = 0
         self._shares_start_seconds: dict[str, float] = {}
 

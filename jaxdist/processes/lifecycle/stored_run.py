@@ -106,7 +106,7 @@ class StoredRun:
     def steps(self) -> int | None:
         """The length of the run. The first release recorded it only as an option named `steps`."""
         for values in (self.record, self.keywords):
-            if heartbeats.fits(values, {"steps": int}):
+            if heartbeats.has_fields(values, {"steps": int}):
                 return values["steps"]
         return None
 
@@ -138,7 +138,7 @@ class StoredRun:
 
         # A killed process leaves its lock, and the clock of its host may differ.
         lock = lease.read_lease(self.folder)
-        if not heartbeats.fits(lock, {"time": float}):
+        if not heartbeats.has_fields(lock, {"time": float}):
             return False
         return time() - lock["time"] < 4 * lease.STALE_SECONDS
 

@@ -8,13 +8,13 @@ from typing import Any
 import psutil
 
 
-def listening(port: int) -> list[str]:
+def list_listeners(port: int) -> list[str]:
     """The local addresses on which a process of this host listens on a port.
 
     Example:
       >>> import socket
       >>> with socket.create_server(("127.0.0.1", 0)) as server:
-      ...     listening(server.getsockname()[1])
+      ...     list_listeners(server.getsockname()[1])
       ['127.0.0.1']
     """
     return [

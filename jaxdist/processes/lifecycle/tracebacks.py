@@ -10,13 +10,13 @@ from pathlib import Path
 from jaxdist.storage import paths
 
 ERRORS = "errors"
-KEPT = 20  # The number of tracebacks that are kept.
+MAX_TRACEBACKS = 20  # The number of tracebacks that are kept.
 SHORTEST_SECRET = 6  # Shorter values occur in ordinary words, and are not redacted.
 SECRET_WORDS = ("KEY", "TOKEN", "SECRET", "PASSW", "CREDENTIAL")
 
 
 @contextlib.contextmanager
-def kept(
+def save_on_error(
     folder: Path,
     *,
     code: Callable[[BaseException], int],
@@ -35,16 +35,16 @@ def kept(
         yield
     except Exception as error:
         if code(error) not in codes:
-            keep(folder, format_redacted(error), process=0, at=now())
+            save_traceback(folder, format_redacted(error), process=0, at=now())
         raise
 
 
 def format_redacted(error: BaseException) -> str:
     """Formats the traceback of an error, without secrets."""
-    return redacted("".join(traceback.format_exception(error)))
+    return redact_secrets("".join(traceback.format_exception(error)))
 
 
-def keep(folder: Path, text: str, *, process: int, at: tuple[str, int] = ("", 0)) -> None:
+def save_traceback(folder: Path, text: str, *, process: int, at: tuple[str, int] = ("", 0)) -> None:
     """Writes a traceback to `errors/<process>-<time>.txt` in the run folder, and deletes the oldest ones.
 
     Failures to write are ignored, so that they do not hide the error itself.
@@ -75,14 +75,14 @@ def keep(folder: Path, text: str, *, process: int, at: tuple[str, int] = ("", 0)
 def _delete_old_tracebacks(folder: Path) -> None:
     files = [file for file in paths.children(folder) if file.name.endswith(".txt")]
     files.sort(key=lambda file: file.name.partition("-")[2])  # The time follows the process.
-    for file in files[:-KEPT]:
+    for file in files[:-MAX_TRACEBACKS]:
         file.unlink(missing_ok=True)
 
 
-def redacted(text: str, environment: Mapping[str, str] = os.environ) -> str:
+def redact_secrets(text: str, environment: Mapping[str, str] = os.environ) -> str:
     """Replaces the values of environment variables that look like secrets by their names.
 
-    >>> redacted("no access with s3cr3t-7", {"MY_API_KEY": "s3cr3t-7", "HOME": "access"})
+    >>> redact_secrets("no access with s3cr3t-7", {"MY_API_KEY": "s3cr3t-7", "HOME": "access"})
     'no access with [MY_API_KEY]'
     """
     for name, value in environment.items():

@@ -144,7 +144,7 @@ class _Progress:
 
     def is_awaited(self) -> bool:
         """Whether other processes or a supervisor wait for this process."""
-        return self.rank_and_size()[1] > 1 or exits.supervised()
+        return self.rank_and_size()[1] > 1 or exits.is_supervised()
 
     def may_be_ended(self) -> bool:
         """Whether the watchdog may end this process if it is stuck: others wait, or a timeout is set."""
@@ -180,7 +180,7 @@ class _Progress:
             "steps_per_call": self.steps_per_call,
             "shares": {name: round(share, 3) for name, share in shares.items()},
             "restarts": fault_injection.read_restart_count(),
-            "supervised": exits.supervised(),
+            "supervised": exits.is_supervised(),
             "seconds": {name: round(value, 3) for name, value in seconds.items()},
         }
 
@@ -213,7 +213,7 @@ class _Progress:
         others = [
             other
             for folder in self.folders
-            for other in heartbeats.read(folder)
+            for other in heartbeats.read_statuses(folder)
             if other["process"] != status["process"] and other["restarts"] == status["restarts"]
         ]
         reason = heartbeats.describe_wait(status, others, now=time.time())
@@ -306,7 +306,7 @@ class _Watchdog:
 
 
 @contextlib.contextmanager
-def watching(
+def start_watchdog(
     rank_and_size: Callable[[], tuple[int, int]], *, joining: Callable[[], str] = lambda: ""
 ) -> Iterator[Watch]:
     """Runs the watchdog thread inside a `with` block. Until the first `enter` the phase is `import`.
@@ -317,7 +317,7 @@ def watching(
       joining: `joining()` returns a description of the processes that have joined; used in the phase `start`.
 
     Example:
-      >>> with watching(lambda: (0, 1)) as watch:
+      >>> with start_watchdog(lambda: (0, 1)) as watch:
       ...     watch.enter("step", 17)
       ...     watch.now()
       ('step', 17)

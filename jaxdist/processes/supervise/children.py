@@ -14,7 +14,7 @@ from typing import NamedTuple
 from jaxdist.processes.lifecycle import protocol
 from jaxdist.utils import linux
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 
 
 class Server(NamedTuple):
@@ -59,7 +59,7 @@ class Child(NamedTuple):
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
         while self.poll() is None:
-            _read_reports(self.server, LOOK_SECONDS)
+            _read_reports(self.server, POLL_SECONDS)
 
 
 def is_script(command: Sequence[str]) -> bool:
@@ -111,7 +111,7 @@ def _start_server(command: Sequence[str], devices: int) -> Server:
 
 def poll_ready(server: Server) -> bool:
     """Waits a moment, and returns whether the server has imported JAX or has ended."""
-    _read_reports(server, LOOK_SECONDS)
+    _read_reports(server, POLL_SECONDS)
     return server.process.pid in server.exit_codes
 
 
@@ -128,7 +128,7 @@ def start_child(server: Server, environment: dict[str, str]) -> Child:
         if server.exit_codes[server.process.pid] is not None:
             # The server has died, so the child reports the server's exit code.
             return Child(server.process.pid, server)
-        _read_reports(server, LOOK_SECONDS)
+        _read_reports(server, POLL_SECONDS)
 
 
 def _read_reports(server: Server, seconds: float) -> None:

@@ -76,7 +76,7 @@ def diagnose_freeze(child: children.Child, frozen: liveness.Frozen) -> AttemptEn
     # A process that ended with code 0, as by os._exit(0), is not frozen, but the others wait for it.
     code = child.poll()
     if code is not None:
-        position = heartbeats.position(frozen.phase, frozen.step)
+        position = heartbeats.describe_position(frozen.phase, frozen.step)
         cause = f"process {frozen.process} ended with code {code} {position}, before the others"
         return AttemptEnd(
             protocol.FAILED, cause, may_restart=False, details=f"jaxdist launch: {cause}"

@@ -9,7 +9,7 @@ from jaxdist.errors import Refused
 LOCAL_DEVICES = "JAX_LOCAL_DEVICE_IDS"
 
 
-def share(
+def assign_gpus(
     process: int, processes: int, environment: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
     """Returns the variable that assigns GPUs to a process; empty on CPUs, for one process, or if set.
@@ -23,7 +23,7 @@ def share(
       Refused: the processes cannot have equally many GPUs.
 
     Example:
-      >>> share(1, 2, {"JAX_PLATFORMS": "cuda", "CUDA_VISIBLE_DEVICES": "4,5,6,7"})
+      >>> assign_gpus(1, 2, {"JAX_PLATFORMS": "cuda", "CUDA_VISIBLE_DEVICES": "4,5,6,7"})
       {'JAX_LOCAL_DEVICE_IDS': '2,3'}
     """
     # A launcher chooses the CPU unless the variable is set; empty lets JAX choose.

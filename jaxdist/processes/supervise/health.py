@@ -97,7 +97,7 @@ class _StatusCache:
 
 
 @contextlib.contextmanager
-def serving(address: tuple[str, int], read_status: Callable[[], RunStatus]) -> Iterator[int]:
+def serve_health(address: tuple[str, int], read_status: Callable[[], RunStatus]) -> Iterator[int]:
     """Serves /healthz and /metrics, which reveal no names, from a thread. Yields the port.
 
     Raises:

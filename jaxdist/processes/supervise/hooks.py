@@ -18,7 +18,7 @@ TIMEOUT_SECONDS = 60.0  # A hook is killed after this time.
 SHELL_OPERATORS = {"|", "||", "&&", ";", ">", ">>"}
 
 
-def check(command: str) -> None:
+def check_hook(command: str) -> None:
     """Checks that a hook is a program with arguments. Shell syntax is rejected, since no shell runs it."""
     try:
         words = shlex.split(command)

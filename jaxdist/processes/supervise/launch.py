@@ -58,7 +58,7 @@ def launch(
             raise Refused(f"--{name} {value}: expected a positive integer; write --{name} 2")
     if max_restarts < 0:
         raise Refused(f"--max-restarts {max_restarts}: expected 0 or more; write 3")
-    gpus.share(0, processes)  # This rejects an uneven split before anything starts.
+    gpus.assign_gpus(0, processes)  # This rejects an uneven split before anything starts.
 
     with (
         _supervisor_lock(folder) as log_event,
@@ -143,7 +143,7 @@ class _Supervisor:
                     variables = children.make_environment(
                         rank, self.process_count, self.restarts, port, str(errors_folder)
                     )
-                    variables |= gpus.share(rank, self.process_count)
+                    variables |= gpus.assign_gpus(rank, self.process_count)
                     processes.append(children.start_child(server, variables))
                 return self._wait_for_end(processes, errors_folder)
             finally:
@@ -259,7 +259,7 @@ def _supervisor_lock(folder: Path) -> Iterator[Callable[..., None]]:
     with file_lock.hold_lock(
         status_folder / protocol.SUPERVISOR_LOCK, folder=folder, activity="has a supervisor:"
     ):
-        goodput.forget(folder)
+        goodput.clear_statuses(folder)
         yield make_event_logger(folder)
 
 

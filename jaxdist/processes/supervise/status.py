@@ -59,13 +59,13 @@ def read_status(folder: Path, *, now: float) -> dict[str, Any]:
     if paths.is_remote(folder) and not _is_on_this_host(folder):
         return _read_remote_status(folder, now)
 
-    statuses = heartbeats.read(folder)
+    statuses = heartbeats.read_statuses(folder)
     last_attempt = max((status["restarts"] for status in statuses), default=0)
     processes = [status for status in statuses if status["restarts"] == last_attempt]
     # If the processes run without a supervisor, its old events do not apply to them.
     events = []
     if not statuses or any(status.get("supervised", True) for status in statuses):
-        events = supervisor(folder)
+        events = read_supervisor_events(folder)
     if not processes and not events:
         raise Refused(f"{folder} holds no status: expected the folder of a run; write runs/NAME")
 
@@ -79,7 +79,7 @@ def read_status(folder: Path, *, now: float) -> dict[str, Any]:
         **_summarize_job(folder, processes, last_event, now),
         "most_processes": _find_max_processes(events),
         "steps": StoredRun.observe(folder).steps,
-        "last_checkpoint": last_checkpoint(folder, now),
+        "last_checkpoint": read_last_checkpoint(folder, now),
         "restarts": sum(event["event"] == "start" for event in events[1:]),
         "failures": [{"cause": cause, "count": count} for cause, count in causes.items()],
         "goodput": run_goodput._asdict() if run_goodput else None,
@@ -89,7 +89,7 @@ def read_status(folder: Path, *, now: float) -> dict[str, Any]:
 def _find_max_processes(events: Sequence[Event]) -> int | None:
     """The most processes that an elastic job uses; None for other runs."""
     for event in reversed(events):
-        if heartbeats.fits(event, {"most": int}):
+        if heartbeats.has_fields(event, {"most": int}):
             return event["most"]
     return None
 
@@ -215,7 +215,7 @@ def _read_remote_status(folder: Path, now: float) -> dict[str, object]:
         "phase": holder.get("phase"),
         "step": max(logged_step, saved_step, holder.get("step", 0)),
         "steps": StoredRun.observe(folder).steps,
-        "last_checkpoint": last_checkpoint(folder, now),
+        "last_checkpoint": read_last_checkpoint(folder, now),
         "writer": writer,
     }
 
@@ -275,16 +275,18 @@ def _measure_lag(status: ProcessStatus, other: ProcessStatus) -> int:
 
 
 def _get_steps_per_call(status: ProcessStatus) -> int:
-    return status["steps_per_call"] if heartbeats.fits(status, {"steps_per_call": int}) else 1
+    return status["steps_per_call"] if heartbeats.has_fields(status, {"steps_per_call": int}) else 1
 
 
-def supervisor(folder: Path) -> list[Event]:
+def read_supervisor_events(folder: Path) -> list[Event]:
     """The events of the latest supervisor."""
     file = heartbeats.status_folder(folder) / protocol.EVENTS
     lines = heartbeats.read_text(file, manifest.JSON_BYTES).splitlines()
     fields = {"event": str, "pid": int}
     events = [
-        event for event in map(heartbeats.parse_record, lines) if heartbeats.fits(event, fields)
+        event
+        for event in map(heartbeats.parse_record, lines)
+        if heartbeats.has_fields(event, fields)
     ]
 
     for event in events:
@@ -298,7 +300,7 @@ def _get_job_id(event: Event) -> str | int:
     return event.get("job", event["pid"])
 
 
-def last_checkpoint(folder: Path, now: float) -> dict[str, float] | None:
+def read_last_checkpoint(folder: Path, now: float) -> dict[str, float] | None:
     """The `step` of the newest checkpoint, and `seconds_ago`; None if there is none."""
     step = launch.find_newest_checkpoint(folder)
     try:

@@ -39,7 +39,7 @@ def _locate_file(folder: Path, process: int, kind: str) -> Path:
     return heartbeats.status_folder(folder) / f"trace-{process}.{kind}"
 
 
-def take(folder: Path, process: int) -> int | None:
+def take_request(folder: Path, process: int) -> int | None:
     """Takes a pending request, and returns its number of steps; None if there is none."""
     file = _locate_file(folder, process, "request")
     if not file.exists():
@@ -47,10 +47,10 @@ def take(folder: Path, process: int) -> int | None:
     request = heartbeats.parse_record(heartbeats.read_text(file, ANSWER_BYTES))
     with contextlib.suppress(OSError):
         file.unlink()
-    return request["steps"] if heartbeats.fits(request, {"steps": int}) else None
+    return request["steps"] if heartbeats.has_fields(request, {"steps": int}) else None
 
 
-def answer(folder: Path, process: int, fields: Mapping[str, str | int]) -> None:
+def write_answer(folder: Path, process: int, fields: Mapping[str, str | int]) -> None:
     """Tells the requester where the trace is, by its `folder` and `first` step, or reports an `error`."""
     with (
         contextlib.suppress(OSError),
@@ -59,7 +59,9 @@ def answer(folder: Path, process: int, fields: Mapping[str, str | int]) -> None:
         file.write(json.dumps({**fields}).encode())
 
 
-def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: None) -> Traced:
+def request_trace(
+    folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: None
+) -> Traced:
     """Asks a process for a trace of its next steps, and returns when it is on disk.
 
     Args:
@@ -107,7 +109,7 @@ def _take_answer(answer_file: Path, process: int) -> Traced:
     if "folder" in fields:
         traces = Path(str(fields["folder"])).rglob("*.trace.json.gz")
         newest_trace = max(traces, key=lambda file: file.stat().st_mtime, default=None)
-    if newest_trace is None or not heartbeats.fits(fields, {"first": int}):
+    if newest_trace is None or not heartbeats.has_fields(fields, {"first": int}):
         reason = fields.get("error", "its files are gone")
         raise Refused(f"process {process} wrote no trace: {reason}")
     return Traced(newest_trace, fields["first"])

@@ -65,7 +65,9 @@ def train_config(
     warnings = RunWarnings(folder, config.warnings)
     with contextlib.ExitStack() as stack:
         stack.enter_context(result_warnings.report_to(warnings.add))
-        assert_lock_held = stack.enter_context(folder_lock.locked(folder, log=log, now=watch.now))
+        assert_lock_held = stack.enter_context(
+            folder_lock.lock_folder(folder, log=log, now=watch.now)
+        )
         context = RunContext(folder, log, watch, assert_lock_held)
         if resume != "must" and overwrite.is_interrupted(folder):
             resume = "overwrite"

@@ -77,7 +77,7 @@ def read_start(
 ) -> Start:
     """Reads the run in a folder, and rejects settings that it cannot take. All processes call this."""
     fresh_start = Start(config, StoredRun(folder, {}), situation=situation)
-    with barriers.refusing_together("check"):
+    with barriers.share_refusal("check"):
         if not coordinator.is_first():  # It could see files that the first has written since.
             return fresh_start
         record = run_folder.existing_record(folder, near=[config.path, config.keywords])
@@ -116,7 +116,7 @@ def compare_with_run(
     old: Fingerprint = {}
     new: Fingerprint = {}
     situation = start.situation
-    with barriers.refusing_together("fingerprint"):
+    with barriers.share_refusal("fingerprint"):
         if coordinator.is_first() and not start.is_unchanged_restart:
             new = fingerprint.of(config, checked)
         is_compared = bool(new) and _needs_comparison(start)
@@ -132,7 +132,7 @@ def compare_with_run(
     parts = changed_computation.compare_fingerprints(old, as_recorded, config) if old else []
     variants = read_variants(config, start.stored, settings, parts)
 
-    with barriers.refusing_together("decision"):
+    with barriers.share_refusal("decision"):
         if not is_compared:
             return Comparison(settings.differences, situation, new, {})
 

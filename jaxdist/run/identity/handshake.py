@@ -25,7 +25,7 @@ Facts = dict[str, Any]
 
 
 def compare_processes(
-    name: str, facts: Callable[[], Facts], *, seconds: float = coordinator.SECONDS
+    name: str, facts: Callable[[], Facts], *, seconds: float = coordinator.TIMEOUT_SECONDS
 ) -> None:
     """Compares facts with all other processes; does nothing in a single process.
 

@@ -80,7 +80,7 @@ def choose_resume(resume: Resume, log: Log, environment: Mapping[str, str] = os.
 def is_interrupted(folder: Path) -> bool:
     """Whether the removal of the run in a folder has begun. All processes call this."""
     is_marked = False
-    with barriers.refusing_together("marked"):
+    with barriers.share_refusal("marked"):
         if coordinator.is_first() and paths.exists(folder / run_folder.RECORD):
             is_marked = run_files.OVERWRITTEN in run_folder.read_record(folder)
     return coordinator.broadcast_json("is marked", is_marked)

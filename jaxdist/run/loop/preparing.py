@@ -261,7 +261,7 @@ def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
 
 
 def _remove_old_run(context: RunContext, after_removal: Callable[[], None] | None) -> None:
-    with barriers.refusing_together("overwrite"):
+    with barriers.share_refusal("overwrite"):
         if coordinator.is_first():
             remove_run(context)
             if after_removal is not None:
@@ -271,7 +271,7 @@ def _remove_old_run(context: RunContext, after_removal: Callable[[], None] | Non
 def _read_start(config: Config, context: RunContext, resume: Resume) -> tuple[Start, Resume]:
     """The run to continue, and `"overwrite"` if the folder has the remains of another."""
     if resume == "overwrite":
-        with barriers.refusing_together("check"):
+        with barriers.share_refusal("check"):
             if coordinator.is_first():
                 run_folder.existing_record(context.folder)  # This rejects a folder of other files.
         return Start(config, StoredRun(context.folder, {})), resume

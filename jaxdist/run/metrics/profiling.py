@@ -68,7 +68,7 @@ class Profiler:
             self._begin(range(done, self._planned.stop), requested=False)
         elif time.monotonic() - self._looked >= POLL_SECONDS:
             self._looked = time.monotonic()
-            if count := trace_request.take(self._folder, self._process):
+            if count := trace_request.take_request(self._folder, self._process):
                 self._begin(range(done, done + count), requested=True)
 
     def _end(self) -> None:
@@ -97,7 +97,7 @@ class Profiler:
 
     def _answer(self, words: dict[str, str | int]) -> None:
         if self._requested:
-            trace_request.answer(self._folder, self._process, words)
+            trace_request.write_answer(self._folder, self._process, words)
 
 
 def trace_folder(folder: Path) -> Path:

@@ -127,8 +127,8 @@ def disabled_on_error(open_: Open, run: Run) -> Iterator[Writer]:
 
     def disable(when: str, error: Exception) -> None:
         line = f"jaxdist: writer {name} failed {when} and is disabled: {manifest.summarize_error(error)}"
-        terminal.print_line(tracebacks.redacted(line), sys.stderr)
-        tracebacks.keep(run.folder, tracebacks.format_redacted(error), process=0)
+        terminal.print_line(tracebacks.redact_secrets(line), sys.stderr)
+        tracebacks.save_traceback(run.folder, tracebacks.format_redacted(error), process=0)
         if writers:
             writers.clear()
             with contextlib.suppress(Exception):

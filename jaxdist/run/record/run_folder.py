@@ -92,7 +92,7 @@ def check_disk_space(folder: Path, state: Any, *, kept: int = 2) -> None:
     else:
         saved = min(len(manifest.list_saved_steps(folder / "checkpoints")), kept)
         target, more, cure = folder, kept + 1 - saved, "choose another folder"
-    with barriers.refusing_together("room"):
+    with barriers.share_refusal("room"):
         if (free := paths.free_bytes(target)) is not None and free < more * needed:
             raise Refused(
                 f"--workdir {target} has {free:,} bytes free, and {more} more "
@@ -124,8 +124,8 @@ def write_record(folder: Path, fields: Record, *, before: Record, renewed: Recor
         return
     paths.unlink(folder / protocol.ERROR, missing_ok=True)
     # If there is a supervisor, it removes the file itself.
-    if not paths.is_remote(folder) and not exits.supervised():
-        goodput.forget(folder)
+    if not paths.is_remote(folder) and not exits.is_supervised():
+        goodput.clear_statuses(folder)
     if "signature" in before:
         rest = {name: value for name, value in before.items() if name not in (DIVERGED, FAILED)}
         if renewed or len(rest) < len(before):

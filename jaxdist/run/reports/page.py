@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.processes.lifecycle.goodput import TRAINING, duration, label
+from jaxdist.processes.lifecycle.goodput import TRAINING, format_activity, format_duration
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves
 from jaxdist.run.reports.comparison import Run, direction, final_values, list_evaluated
@@ -329,12 +329,12 @@ def _time_section(groups: Sequence[Group]) -> str:
     total = sum(seconds.values(), Counter())
     names = sorted(total, key=lambda name: (name != TRAINING, -total[name]))
     heads = "".join(
-        f"<th>{html.escape(label(name))}</th>" for name in ["run", "process time", *names]
+        f"<th>{html.escape(format_activity(name))}</th>" for name in ["run", "process time", *names]
     )
     rows = []
     for i, spent in seconds.items():
         whole = sum(spent.values())
-        cells = [duration(whole), *(f"{100 * spent[name] / whole:.1f} %" for name in names)]
+        cells = [format_duration(whole), *(f"{100 * spent[name] / whole:.1f} %" for name in names)]
         texts = "".join(f"<td>{text}</td>" for text in cells)
         rows.append(f'<tr data-run="{i}"><th>{_breakable(groups[i].name)}</th>{texts}</tr>')
     table = f"<thead><tr>{heads}</tr></thead><tbody>{''.join(rows)}</tbody>"

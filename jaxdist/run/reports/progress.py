@@ -110,7 +110,7 @@ def read_status(folder: Path, *, now: float) -> dict[str, Any]:
         "step": run.step,
         "steps": run.steps,
         "steps_per_second": run.rate,
-        "last_checkpoint": status.last_checkpoint(folder, now),
+        "last_checkpoint": status.read_last_checkpoint(folder, now),
     }
 
 

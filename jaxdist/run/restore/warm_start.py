@@ -132,7 +132,7 @@ def inherit_state(
     step = resolve_step(folder, step)
     has_fallback = not named and paths.exists(folder / MODEL)
     try:
-        with barriers.refusing_together("other config"), _catch_config_errors(has_fallback):
+        with barriers.share_refusal("other config"), _catch_config_errors(has_fallback):
             other = _read_other(config, stored, named, context.log)
             differs = _list_changed_options(other, config)
             is_same = config_diff.same_source(other.source, config.source) and differs <= MEMBERSHIP

@@ -54,7 +54,7 @@ def check(experiment: Experiment, params: Params, folder: Path, *, is_new: bool)
       is_new: whether the run has not begun yet; only the first process has to know it.
     """
     joint = experiment.joint
-    with barriers.refusing_together("joint"):
+    with barriers.share_refusal("joint"):
         if joint is not None and coordinator.is_first():
             root = joint.root
             keys = read_keys(joint)
@@ -87,7 +87,7 @@ def write(
     is_initial = run.origin != "checkpoint" and joint.continue_at is None
     model_facts = _describe_model(run, joint, is_initial=is_initial)
 
-    with barriers.refusing_together("joint"):
+    with barriers.share_refusal("joint"):
         if not coordinator.is_first():
             return
         facts = {

@@ -69,7 +69,9 @@ def check_folders(
 
     # All locks come first, so that a live run stops the sweep before anything is removed.
     with contextlib.ExitStack() as stack:
-        locks = [stack.enter_context(folder_lock.locked(folder, log=log)) for folder in outdated]
+        locks = [
+            stack.enter_context(folder_lock.lock_folder(folder, log=log)) for folder in outdated
+        ]
         for folder, lock in zip(outdated, locks, strict=True):
             if coordinator.is_first():
                 remove_run(RunContext(folder, log, assert_lock_held=lock))

@@ -51,7 +51,9 @@ def train_together(
       Refused: see `train`.
     """
     with contextlib.ExitStack() as stack:
-        locks = [stack.enter_context(folder_lock.locked(folder, log=log)) for folder in folders]
+        locks = [
+            stack.enter_context(folder_lock.lock_folder(folder, log=log)) for folder in folders
+        ]
         stop_requested = stack.enter_context(signals.stop_requested(log))
         contexts = [
             RunContext(folder, log, assert_lock_held=lock, stop_requested=stop_requested)

@@ -93,7 +93,7 @@ class ProgressLines:
         instant = self._clock()
         before, self._reached = self._reached, instant
         if self._rates is None:
-            self._rates, self._first = Rates(begun=instant), step
+            self._rates, self._first = Rates(start_time=instant), step
         elif self._rates.update(instant, step - self._first, {}):
             self._rated, self._per_second = step, self._rates.rate
         # Print now if the line would be late after the next step, assuming that it takes as long as this one.

@@ -115,7 +115,7 @@ class Driver:
     def _carry_out(
         self, procedure: requests.Procedure[Any] | None, handlers: Mapping[str, Callable[..., Any]]
     ) -> Any:
-        processes = keepalive.exchange(f"outer step{messages.CHANNEL.get()}", self._heartbeat)
+        processes = keepalive.begin_exchange(f"outer step{messages.CHANNEL.get()}", self._heartbeat)
         processes.collect(None)  # This discards the messages of the previous exchange.
         answer = None
         while True:

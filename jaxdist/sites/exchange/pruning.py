@@ -17,7 +17,7 @@ def prune_on_all_hosts(
     Only the first process calls `find_oldest`, because it alone writes headers. It also prunes first, so on
     a common disk the others find nothing left.
     """
-    processes = keepalive.exchange(f"prune{messages.CHANNEL.get()}", heartbeat)
+    processes = keepalive.begin_exchange(f"prune{messages.CHANNEL.get()}", heartbeat)
     processes.collect(None)
     oldest = 0
     if coordinator.is_first():

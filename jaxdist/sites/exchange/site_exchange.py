@@ -61,7 +61,9 @@ def lock_site(joint: Joint, config: ProtocolConfig, context: RunContext) -> Iter
         try:
             folder = presence.lock_folder(joint.root, joint.site)
             lock = stack.enter_context(
-                folder_lock.locked(folder, log=context.log, now=context.watch.now, is_shared=True)
+                folder_lock.lock_folder(
+                    folder, log=context.log, now=context.watch.now, is_shared=True
+                )
             )
         except Refused as error:
             raise Refused(
@@ -302,7 +304,7 @@ class SiteExchange:
         )
 
     def _sum_traffic(self) -> None:
-        processes = keepalive.exchange("traffic", self._context.heartbeat)
+        processes = keepalive.begin_exchange("traffic", self._context.heartbeat)
         total = Counter[str]()
         for counts in processes.collect(self._shared.traffic.get_counts()):
             total.update(counts)

@@ -64,7 +64,7 @@ def prepare(
     message: PyTree, header: Header, slices: Mapping[int, HostArrays] | None = None
 ) -> PreparedMessage:
     """Copies the share of this process to its host; all processes call this function."""
-    processes = keepalive.exchange(f"token{CHANNEL.get()}", lambda: None)
+    processes = keepalive.begin_exchange(f"token{CHANNEL.get()}", lambda: None)
     processes.collect(None)
     token = processes.announce(secrets.token_hex(8))
 
@@ -104,7 +104,7 @@ def write(
     Raises:
       NoRoom: a file was not written; in all processes.
     """
-    processes = keepalive.exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
+    processes = keepalive.begin_exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
     is_remote = paths.is_remote(shared.root)
     header, share, slices, file_bytes = message
     sliced = next((x.leaves for x in slices.values()), ())
@@ -125,7 +125,9 @@ def write(
             assert_lock_held()
         by_part = {None: share, **slices}
         shares = {_make_prefix((folder, number, part), header): x for part, x in by_part.items()}
-        hashes.update(array_files.write(shared, shares, codec=head.codec, heartbeat=processes.tell))
+        hashes.update(
+            array_files.write(shared, shares, codec=head.codec, heartbeat=processes.report_progress)
+        )
 
     def commit() -> None:
         assert_lock_held()
@@ -162,7 +164,7 @@ def is_confirmed(
     checks: list[Callable[[], object]] = [partial(has_hash, name) for name in hashes]
     if coordinator.is_first():
         checks.append(partial(message_headers.read_header, shared, folder, number))
-    processes = keepalive.exchange(f"confirm message{CHANNEL.get()}", heartbeat)
+    processes = keepalive.begin_exchange(f"confirm message{CHANNEL.get()}", heartbeat)
     answers = processes.collect(all(transfers.call_concurrently(*checks)))
     return processes.announce(all(answers))
 
@@ -223,8 +225,10 @@ def fetch(
       The arrays and the header of the sources before the first one that any process cannot read, and what
       is wrong with that one.
     """
-    processes = keepalive.exchange(f"read message{CHANNEL.get()}", heartbeat)
-    read_share = partial(_read_share, shared, host_arrays.flatten_shapes(like), processes.tell)
+    processes = keepalive.begin_exchange(f"read message{CHANNEL.get()}", heartbeat)
+    read_share = partial(
+        _read_share, shared, host_arrays.flatten_shapes(like), processes.report_progress
+    )
     results = transfers.call_concurrently(*(partial(read_share, source) for source in sources))
     reports = processes.collect([(header.token, fault) for _, header, fault in results])
     count, fault = processes.announce(_find_first_fault(reports))

@@ -27,7 +27,7 @@ from jaxdist.utils.result_warnings import warn
 
 def open_shared_folder(joint: Joint) -> Shared:
     """Opens the shared folder in all processes, which all raise `Refused` if one lacks the right key."""
-    with barriers.refusing_together("key"):
+    with barriers.share_refusal("key"):
         return agreement.open_folder(joint.root, read_keys(joint))
 
 

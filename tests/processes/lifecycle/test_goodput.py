@@ -46,7 +46,7 @@ def test_every_second_from_the_first_to_the_last_has_a_cause():
 def test_each_process_leaves_its_time_to_the_next_and_a_torn_line_is_left_out(tmp_path):
     for step in (3, 5):
         time.sleep(0.01)
-        with watchdog.watching(lambda: (0, 1)) as watch:
+        with watchdog.start_watchdog(lambda: (0, 1)) as watch:
             watch.follow(tmp_path)
             watch.enter("compile", step - 2)
             time.sleep(0.01)
@@ -55,8 +55,8 @@ def test_each_process_leaves_its_time_to_the_next_and_a_torn_line_is_left_out(tm
     file = tmp_path / "status" / protocol.LIVES
     (first,) = map(json.loads, file.read_text().splitlines())
     assert (first["first"], first["step"], first["phase"]) == (1, 3, "step")
-    goodput.forget(tmp_path)
-    assert not heartbeats.read(tmp_path)
+    goodput.clear_statuses(tmp_path)
+    assert not heartbeats.read_statuses(tmp_path)
     before = goodput.read_goodput(tmp_path)
     assert before.shares.keys() >= {"compiling", "training", "down"}
     with file.open("a") as lives:

@@ -71,7 +71,7 @@ def test_a_process_that_a_stop_reached_too_early_is_no_failure(tmp_path):
 def test_a_stopped_run_is_not_finished(tmp_path, monkeypatch, supervisor, restarter, code):
     monkeypatch.setenv(protocol.ERRORS_FOLDER, supervisor and str(tmp_path))
     monkeypatch.setenv(protocol.RESTARTER, restarter)
-    assert exits.stopped(17) == code
+    assert exits.record_stop(17) == code
     end = diagnosis.diagnose_clean_exit(tmp_path, [])
     assert end.stopped == bool(supervisor)
     assert end.code == 0
@@ -82,7 +82,7 @@ def test_a_stopped_run_is_not_finished(tmp_path, monkeypatch, supervisor, restar
 
 def test_a_run_that_stopped_before_its_first_step_saved_none(tmp_path, monkeypatch):
     monkeypatch.setenv(protocol.ERRORS_FOLDER, str(tmp_path))
-    exits.stopped(0)
+    exits.record_stop(0)
     end = diagnosis.diagnose_clean_exit(tmp_path, [])
     assert end.stopped
     assert end.cause.startswith("stopped before the first step")
@@ -115,12 +115,12 @@ def test_a_lock_whose_owner_is_gone_is_taken_over(tmp_path):
     (tmp_path / "status").mkdir()
     for lock in (tmp_path / "lock", tmp_path / "status" / "supervisor.lock"):
         lock.write_text("process 4194304 on a host that is gone\n")
-    with launch._supervisor_lock(tmp_path), folder_lock.locked(tmp_path):
+    with launch._supervisor_lock(tmp_path), folder_lock.lock_folder(tmp_path):
         owner = (tmp_path / "lock").read_text()
         assert owner == (tmp_path / "status" / "supervisor.lock").read_text()
         assert owner.startswith(f"process {os.getpid()} on ")
         with pytest.raises(ValueError, match=rf"written to by process {os.getpid()} on "):
-            folder_lock.locked(tmp_path).__enter__()
+            folder_lock.lock_folder(tmp_path).__enter__()
 
 
 def test_a_process_that_dies_of_a_signal_without_a_name_is_restarted(tmp_path):

@@ -110,7 +110,7 @@ import sys
 from jaxdist.errors import NoRoom
 from jaxdist.storage import paths
 from jaxdist.processes.lifecycle import exits
-with exits.marking_refusal(lambda error: 74, paths.folder(sys.argv[1])):
+with exits.record_refusal(lambda error: 74, paths.folder(sys.argv[1])):
     raise NoRoom("the disk is full")
 """
 

@@ -72,10 +72,10 @@ def test_a_frozen_process_is_silent(tmp_path):
 
 
 def test_status_shows_what_the_heartbeat_thread_writes(tmp_path):
-    with watchdog.watching(lambda: (0, 1)) as watch:
+    with watchdog.start_watchdog(lambda: (0, 1)) as watch:
         watch.enter("step", 17)
         watch.follow(tmp_path)
-    (record,) = heartbeats.read(tmp_path)
+    (record,) = heartbeats.read_statuses(tmp_path)
     assert (record["phase"], record["step"], record["processes"]) == ("step", 17, 1)
     assert runs.status_rows(tmp_path)["step"] == "17"
 
@@ -109,10 +109,10 @@ def test_supervised_processes_keep_what_they_wrote_before_the_claim(tmp_path, mo
     written(tmp_path, {}, {"phase": "init"})
     monkeypatch.setenv(protocol.ERRORS_FOLDER, str(tmp_path))
     run_folder.write_record(tmp_path, {"keywords": {}, "source": ""}, before={}, renewed={})
-    assert len(heartbeats.read(tmp_path)) == 2
+    assert len(heartbeats.read_statuses(tmp_path)) == 2
     monkeypatch.delenv(protocol.ERRORS_FOLDER)
     run_folder.write_record(tmp_path, {"keywords": {}, "source": ""}, before={}, renewed={})
-    assert not heartbeats.read(tmp_path)
+    assert not heartbeats.read_statuses(tmp_path)
 
 
 def test_a_folder_without_a_status_is_rejected(tmp_path, capsys):
@@ -141,7 +141,7 @@ def test_calls_that_are_queued_make_no_straggler(tmp_path):
 
 
 def test_compiling_does_not_count_for_the_first_rate():
-    means = rates.Rates(begun=0.0)
+    means = rates.Rates(start_time=0.0)
     for instant, step in ((10.0, 0), (20.0, 0), (25.0, 100)):
         means.update(instant, step, {})
     assert means.rate == 20.0
@@ -150,13 +150,13 @@ def test_compiling_does_not_count_for_the_first_rate():
 @pytest.mark.medium
 def test_the_rate_counts_steps_and_not_calls(tmp_path):
     """By it a fast process is told from one that the others wait for."""
-    with watchdog.watching(lambda: (0, 1)) as watch:
+    with watchdog.start_watchdog(lambda: (0, 1)) as watch:
         watch.follow(tmp_path)
         watch.enter("compile", 500)  # of a run that went on
         for step in range(520, 901, 20):
             watch.enter("step", step)
         (record,) = runs.until(
-            lambda: [s for s in heartbeats.read(tmp_path) if s["steps_per_second"]]
+            lambda: [s for s in heartbeats.read_statuses(tmp_path) if s["steps_per_second"]]
         )
     assert record["steps_per_call"] == 20
     # 400 steps within the first two seconds or a little more.
@@ -257,4 +257,4 @@ def test_no_file_makes_a_traceback_or_reaches_the_terminal_as_an_escape(
 @pytest.mark.parametrize("value", [None, "\x1b[2J", [], -1, 10**400, True])
 def test_a_status_with_a_value_of_another_type_is_left_out(tmp_path, field, value):
     written(tmp_path, {}, {field: value})
-    assert [status["process"] for status in heartbeats.read(tmp_path)] == [0]
+    assert [status["process"] for status in heartbeats.read_statuses(tmp_path)] == [0]

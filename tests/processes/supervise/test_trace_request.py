@@ -26,7 +26,7 @@ def test_a_process_traces_its_next_steps_on_request(tmp_path):
 
     def ask():
         runs.until(lambda: is_stepping(folder, 1))
-        return trace_request.ask(folder, 3)
+        return trace_request.request_trace(folder, 3)
 
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         asked = pool.submit(ask)
@@ -43,13 +43,13 @@ def test_a_process_traces_its_next_steps_on_request(tmp_path):
     assert [*traced.file.parent.glob("*.xplane.pb")]
     assert not [*(folder / "status").glob("trace-*")]
     with pytest.raises(Refused, match="process 0 .* does not train"):
-        trace_request.ask(folder, 3)
+        trace_request.request_trace(folder, 3)
 
 
 @pytest.mark.parametrize("steps", [0, -1, 10**6])
 def test_a_trace_of_no_steps_or_too_many_is_rejected(tmp_path, steps):
     with pytest.raises(Refused, match="write --trace 5"):
-        trace_request.ask(tmp_path, steps)
+        trace_request.request_trace(tmp_path, steps)
 
 
 @pytest.mark.slow

@@ -71,7 +71,7 @@ def test_a_start_that_fails_removes_nothing(monkeypatch):
         jd.train(broken, RUN, resume="overwrite")
     with pytest.raises(jd.Refused, match="choose an empty folder"):
         jd.train(make_other(), ".", resume="overwrite")
-    with folder_lock.locked(RUN), pytest.raises(jd.Refused, match="being written"):
+    with folder_lock.lock_folder(RUN), pytest.raises(jd.Refused, match="being written"):
         jd.train(make_other(), RUN, resume="overwrite")
     flags = ["--workdir", "run", "--init-from", "run", "--resume", "overwrite"]
     assert main.main(["train", runs.small(Path()), *flags]) == 2

@@ -85,7 +85,7 @@ def test_an_invalid_record_gives_a_one_line_error(tmp_path, capsys, monkeypatch,
 
 
 def test_only_the_owner_may_write_to_the_lock(tmp_path):
-    with folder_lock.locked(tmp_path):
+    with folder_lock.lock_folder(tmp_path):
         assert stat.S_IMODE((tmp_path / folder_lock.LOCK).stat().st_mode) == 0o600
 
 

@@ -54,7 +54,7 @@ def test_no_site_is_taken_for_dead_because_the_store_was_down(tmp_path, monkeypa
 def test_a_shared_lock_is_open_to_the_users_of_its_folder(tmp_path, folder, file):
     tmp_path.chmod(folder)
     for is_shared, mode in (False, 0o600), (True, file):
-        with folder_lock.locked(tmp_path, is_shared=is_shared):
+        with folder_lock.lock_folder(tmp_path, is_shared=is_shared):
             assert (tmp_path / lease.LOCK).stat().st_mode & 0o7777 == mode
 
 
@@ -62,5 +62,5 @@ def test_sites_that_watch_a_lock_do_not_keep_its_owner_from_restarting(tmp_path)
     with (tmp_path / lease.LOCK).open("w+") as watcher:
         fcntl.flock(watcher, fcntl.LOCK_SH)
         threading.Timer(0.2, watcher.close).start()
-        with folder_lock.locked(tmp_path) as assert_lock_held:
+        with folder_lock.lock_folder(tmp_path) as assert_lock_held:
             assert_lock_held()

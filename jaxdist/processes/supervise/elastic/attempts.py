@@ -70,7 +70,7 @@ def read(folder: Path) -> Attempt | None:
     text = heartbeats.read_text(rendezvous_dir(folder) / protocol.ATTEMPT, manifest.JSON_BYTES)
     record = heartbeats.parse_record(text)
     fields = {"job": str, "number": int, "address": str, "stop": str, "cause": str}
-    if not heartbeats.fits(record, fields):
+    if not heartbeats.has_fields(record, fields):
         return None
 
     step = record.get("step")

@@ -118,7 +118,7 @@ def _follow_or_lead(local_member: member.Member, size: SizeLimits, max_restarts:
             and local_member.record.token not in attempt.ranks
         ):
             launch.log("jaxdist launch: stopped; the other launchers continue without this one")
-            return protocol.RESTART if exits.restarted() else 0
+            return protocol.RESTART if exits.has_scheduler() else 0
 
 
 def _try_to_lead(
@@ -144,7 +144,7 @@ def _try_to_lead(
 
         attempt = attempts.read(folder)
         if attempt is None or attempt.job != local_member.record.job:
-            goodput.forget(folder)
+            goodput.clear_statuses(folder)
             attempt = Attempt(
                 job=secrets.token_hex(4),
                 number=0,

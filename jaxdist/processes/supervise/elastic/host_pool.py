@@ -88,7 +88,7 @@ class HostPool:
         records = [
             record
             for record in map(heartbeats.parse_record, lines)
-            if heartbeats.fits(record, PAUSE_FIELDS)
+            if heartbeats.has_fields(record, PAUSE_FIELDS)
         ]
 
         for launcher, record in itertools.product(launchers, reversed(records)):
@@ -179,7 +179,7 @@ def _locate_bad_hosts(folder: Path) -> Path:
 
 def worth_restarting(folder: Path, attempt: Attempt, new_processes: int) -> bool:
     """Whether to interrupt an attempt for more processes; see `world_sizes.worth_restarting`."""
-    for status in heartbeats.read(folder):
+    for status in heartbeats.read_statuses(folder):
         seconds = status.get("seconds")
         if status["process"] or status["restarts"] != attempt.number:
             continue

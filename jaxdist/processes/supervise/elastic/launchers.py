@@ -117,7 +117,7 @@ def read(folder: Path, token: str) -> Launcher | None:
     record = heartbeats.parse_record(
         heartbeats.read_text(_locate_record(folder, token), heartbeats.STATUS_BYTES)
     )
-    if not heartbeats.fits(record, SCALAR_FIELDS) or record["token"] != token:
+    if not heartbeats.has_fields(record, SCALAR_FIELDS) or record["token"] != token:
         return None
     if not all(isinstance(record.get(name), list) for name in ("attempt", "codes", "frozen")):
         return None

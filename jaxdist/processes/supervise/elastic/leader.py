@@ -384,6 +384,6 @@ def _is_late(launcher: Launcher, attempt: Attempt) -> bool:
 
 def _choose_exit_code(end: AttemptEnd) -> int:
     """The exit code of a job. A scheduler resumes a stopped job only after a code other than 0."""
-    if end.stopped and exits.restarted():
+    if end.stopped and exits.has_scheduler():
         return protocol.RESTART
     return end.code

@@ -77,7 +77,7 @@ class Member:
         is_server_ready = children.poll_ready(self.server)
         has_server_ended = self.server.process.poll() is not None
         if has_server_ended:
-            time.sleep(children.LOOK_SECONDS)
+            time.sleep(children.POLL_SECONDS)
             if not self.processes:
                 self.server = self.ensure_server()
 
@@ -119,7 +119,7 @@ class Member:
                 rank, attempt.processes, attempt.number, 0, errors_folder
             )
             variables[protocol.COORDINATOR_ADDRESS] = attempt.address
-            variables |= gpus.share(rank - self.first_rank, count)
+            variables |= gpus.assign_gpus(rank - self.first_rank, count)
             variables[protocol.START_TIMEOUT] = seconds_to_start
             self.processes.append(children.start_child(self.server, variables))
 

@@ -33,7 +33,7 @@ class SizeLimits(NamedTuple):
         return options
 
 
-def size_of(
+def make_size_limits(
     min_processes: int | None,
     max_processes: int | None,
     processes: int | None,
@@ -44,9 +44,9 @@ def size_of(
     Raises:
       Refused: a number is out of range, or contradicts another one.
 
-    >>> size_of(2, 4, None, None)
+    >>> make_size_limits(2, 4, None, None)
     SizeLimits(min_processes=2, max_processes=4, offered=4, devices=1)
-    >>> size_of(1, None, 3, None)
+    >>> make_size_limits(1, None, 3, None)
     SizeLimits(min_processes=1, max_processes=3, offered=3, devices=1)
     """
     options = {
@@ -90,9 +90,9 @@ class Layout(NamedTuple):
     spreads_examples: int = 0
 
 
-def report(layout: Layout) -> None:
+def report_layout(layout: Layout) -> None:
     """Reports the layout of a run to `jaxdist launch`; does nothing without it."""
-    if exits.supervised():
+    if exits.is_supervised():
         text = " ".join(map(str, layout))
         with contextlib.suppress(OSError):
             Path(os.environ[protocol.ERRORS_FOLDER], protocol.LAYOUT).write_text(text)

@@ -23,9 +23,9 @@ from jaxdist.processes.supervise.schedulers.job import (
     JobSpec,
     check_forms,
     count_hosts,
+    find_option,
     format_flag,
     list_values,
-    option,
 )
 
 SCHEDULERS: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobset": gke_jobset}
@@ -34,7 +34,7 @@ LOCAL_OPTIONS = ("processes", "devices_per_process", "max_restarts", "min", "max
 # A JobSet takes these options only together with a topology.
 TPU_OPTIONS = ("accelerator", "chips", "slices")
 # Scripts are not restarted by default, because only the author knows whether a script can resume.
-OF_SCRIPTS = {"max_restarts": 0}
+SCRIPT_DEFAULTS = {"max_restarts": 0}
 
 
 def list_options() -> set[str]:
@@ -46,7 +46,7 @@ def _list_supported_options() -> dict[str, tuple[str, ...]]:
     return {HERE: LOCAL_OPTIONS, **{name: scheduler.USES for name, scheduler in SCHEDULERS.items()}}
 
 
-def text(scheduler: str, command: Sequence[str], user_options: Mapping[str, Any]) -> str:
+def render_script(scheduler: str, command: Sequence[str], user_options: Mapping[str, Any]) -> str:
     """The job script for a scheduler.
 
     Args:
@@ -60,7 +60,7 @@ def text(scheduler: str, command: Sequence[str], user_options: Mapping[str, Any]
     check_used(scheduler, user_options)
     check_forms(user_options)
     if children.is_script(command):
-        user_options = {**OF_SCRIPTS, **user_options}
+        user_options = {**SCRIPT_DEFAULTS, **user_options}
 
     job = _make_job(user_options)
     _check_job(scheduler, job, user_options)
@@ -77,7 +77,9 @@ def _make_job(user_options: Mapping[str, Any]) -> JobSpec:
             raise Refused(
                 f"--processes {job.processes}: with --min and --max each node runs one process; leave it out"
             )
-        size = world_sizes.size_of(user_options.get("min"), user_options.get("max"), None, None)
+        size = world_sizes.make_size_limits(
+            user_options.get("min"), user_options.get("max"), None, None
+        )
         job = job._replace(min=size.min_processes, max=size.max_processes)
     if job.topology and "processes" not in user_options:
         job = job._replace(processes=count_hosts(job))
@@ -119,7 +121,7 @@ def check_used(scheduler: str, user_options: Iterable[str]) -> None:
             )
 
 
-def remarks(
+def list_remarks(
     scheduler: str, command: Sequence[str], user_options: Mapping[str, Any]
 ) -> Iterator[str]:
     """Yields warnings about a job script, and then the command that submits it."""
@@ -144,7 +146,7 @@ def remarks(
 
     if not children.is_script(command):
         yield from _list_workdir_warnings(
-            scheduler, option(command, "--workdir"), user_options.get("volume", ())
+            scheduler, find_option(command, "--workdir"), user_options.get("volume", ())
         )
     elif "max_restarts" in supported_options and "max_restarts" not in user_options:
         yield "the script is not restarted: if it resumes from its checkpoints, write --max-restarts 3"

@@ -133,10 +133,10 @@ def make_host_command(command: Sequence[str]) -> list[str]:
     return ["jaxdist", *command]
 
 
-def option(command: Sequence[str], name: str) -> str:
+def find_option(command: Sequence[str], name: str) -> str:
     """The last value of an option in a command, or an empty text if it has none.
 
-    >>> option(["train", "c.py", "--workdir=a", "--workdir", "b"], "--workdir")
+    >>> find_option(["train", "c.py", "--workdir=a", "--workdir", "b"], "--workdir")
     'b'
     """
     value = ""
@@ -155,7 +155,7 @@ def find_workdir(command: Sequence[str]) -> str:
     ('runs/a', 'gs://b/run')
     """
     config = next((word for word in command[1:] if word.endswith(".py")), "")
-    workdir = option(command, "--workdir") or f"runs/{PurePath(config).stem}"
+    workdir = find_option(command, "--workdir") or f"runs/{PurePath(config).stem}"
     if workdir.startswith("~"):  # A shell does not expand ~ inside the quotes of a script.
         return str(home.expand_home(workdir))
     return workdir
@@ -165,7 +165,7 @@ def check_first_attempt(command: Sequence[str]) -> None:
     """Rejects the values of `--resume` with which every restart of the job would fail or lose the run."""
     if children.is_script(command):
         return
-    resume = option(command, "--resume")
+    resume = find_option(command, "--resume")
     if resume in ("never", "overwrite"):
         consequence = "rejected" if resume == "never" else "overwritten"
         raise Refused(
