@@ -36,14 +36,17 @@ INVALID_OPTIONS = 3
 CHECK_OPTIONS = f"""
 import sys
 from pathlib import Path
-from jaxdist.cli import train
+from jaxdist.cli import doctor, train
 from jaxdist.errors import Refused
 from jaxdist.run.config import command_line, config_file, config_module
 
-build = config_module.load(Path(sys.argv[1])).experiment
+build = None if sys.argv[1] == "--train" else config_module.load(Path(sys.argv[1])).experiment
 try:
-    command = command_line.read_with_config(train.run, sys.argv[1:], program="jaxdist train")
-    config_file.check_options(build, sys.argv[1], command.arguments["arguments"])
+    if build is None:
+        command_line.read(doctor.run, sys.argv[1:], program="jaxdist doctor")
+    else:
+        command = command_line.read_with_config(train.run, sys.argv[1:], program="jaxdist train")
+        config_file.check_options(build, sys.argv[1], command.arguments["arguments"])
 except Refused as error:
     print(*str(error).split(), file=sys.stderr)
     sys.exit({INVALID_OPTIONS})
@@ -71,8 +74,8 @@ def check(options: argparse.Namespace) -> None:
         check_job(options)
     if "create" in options.stages:
         check_runtime(options)
-        if not options.script and not options.doctor:
-            check_config_options(options)
+        if not options.script:
+            check_job_options(options)
     if not options.dry_run and not shutil.which("gcloud"):
         raise SystemExit(
             "gcloud is not on the PATH: install the Google Cloud CLI, or write --dry-run"
@@ -90,14 +93,15 @@ def check_runtime(options: argparse.Namespace) -> None:
     print(f"# warning: --runtime {options.runtime} may not work: {advice}", file=sys.stderr)
 
 
-def check_config_options(options: argparse.Namespace) -> None:
-    """Parses the options as `jaxdist train` will, but loads neither the data nor the model."""
+def check_job_options(options: argparse.Namespace) -> None:
+    """Parses the options as the hosts will, but loads neither the data nor the model."""
     config = find_program(options.config)
     if not options.rest or not config.is_file():
         return
     folders = filter(None, [str(ROOT), str(config.parent), os.environ.get("PYTHONPATH")])
     environment = {**os.environ, "JAX_PLATFORMS": "cpu", "PYTHONPATH": os.pathsep.join(folders)}
-    command = [sys.executable, "-c", CHECK_OPTIONS, str(config), *options.rest]
+    first_word = "--train" if options.doctor else str(config)
+    command = [sys.executable, "-c", CHECK_OPTIONS, first_word, *options.rest]
     result = subprocess.run(
         command, env=environment, capture_output=True, text=True, errors="replace"
     )
@@ -107,7 +111,7 @@ def check_config_options(options: argparse.Namespace) -> None:
         raise SystemExit(reason)
     if result.returncode:  # The hosts may have packages that this machine lacks.
         print(
-            f"# warning: the options of {options.config} cannot be checked here: {reason}",
+            f"# warning: the options after -- cannot be checked here: {reason}",
             file=sys.stderr,
         )
 
@@ -134,7 +138,7 @@ def check_job(options: argparse.Namespace) -> None:
         if not may_be_shared:
             raise SystemExit(
                 f"--workdir {options.workdir}: the hosts of {options.slices} x {options.accelerator} share "
-                "no disk; write --workdir gs://BUCKET/NAME"
+                "no disk; write --workdir gs://BUCKET/NAME, or mount one and leave out the stage create"
             )
 
     if options.spot and not options.doctor and not is_url(options.workdir):
@@ -144,6 +148,8 @@ def check_job(options: argparse.Namespace) -> None:
             file=sys.stderr,
         )
 
+    if options.doctor:  # Its paths name outputs.
+        return
     for word in options.rest:
         check_path(word.partition("=")[2] if word.startswith("--") else word, options)
 

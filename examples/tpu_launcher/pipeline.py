@@ -48,6 +48,7 @@ class Pipeline:
         self.version = digest_files(self.files, options.data)
         self.jobs: dict[str, Job | None] = {}  # by the name of the host
         self.attached_id: str | None = None
+        self.is_new = False
         self.is_deleted = False
         self._has_asked_hosts = False
         self._has_sent_code = False
@@ -75,6 +76,7 @@ class Pipeline:
         if options.spot:
             command.append("--spot")
         self.tpu.run(command)
+        self.is_new = True
 
     def wait(self) -> None:
         """Polls until the TPU is ready."""
@@ -239,26 +241,35 @@ class Pipeline:
             self._update_jobs("close", self.attached_id)
 
     def fetch_from_hosts(self) -> None:
-        """Copies the log, a run folder on a disk, and the files that a script has written."""
+        """Copies the log, a run folder on a disk, and the files that a script or the doctor has written."""
         options = self.options
         if not self._has_followed:
             if not self._is_active():
                 if is_url(options.workdir):
                     return
                 raise StageFailed(f"{options.name} is not active, so its disks cannot be read")
+            self._ask_hosts()
+            if "delete" in options.stages and any(map(is_running, self.jobs.values())):
+                note("stopping the job, so that it saves its work before the TPU is deleted")
+                self.stop()
             self.fetch_log()
 
         if options.workdir and not is_url(options.workdir) and not options.doctor:
             folder = os.path.join(self.folder, options.workdir)
             if not options.script or os.path.isabs(folder):
                 self.tpu.download(folder, self._prepare_target(Path(folder).name))
-        if not options.script:
+        if not (options.script or options.doctor):
             return
 
         self._ask_hosts()
         jobs = [job for job in self.jobs.values() if job]
+        if any(map(is_running, jobs)):
+            note(
+                "the job is still running; its files can be fetched when it has ended or was stopped"
+            )
+            return
         if not any(job["has_outputs"] for job in jobs):
-            note("the script has left no file in its working directory")
+            note("the job has left no file in its working directory")
             return
         outputs = f"jaxdist-jobs/{jobs[0]['id']}/outputs"
         self.tpu.run_on_hosts(f"mkdir -p {outputs}")
@@ -350,9 +361,10 @@ def describe_what_is_left(pipeline: Pipeline) -> str:
         return "To get the results, run this command with --stages fetch."
     if set(pipeline.options.stages) == {"delete"}:
         return "If it is NOT_FOUND, the TPU is gone. Otherwise it still costs money: try again."
-    if not any(pipeline.jobs.values()):
+    if pipeline.is_new and not any(pipeline.jobs.values()):
         return "The TPU is not deleted, and costs money until you run this command with --stages delete."
     return (
         "The TPU is not deleted, and costs money until you run this command with --stages fetch delete, or "
-        "with --stages delete, which discards what is on its disks."
+        "with --stages delete, which discards what is on its disks. If a host did not answer, first try the "
+        "same command again."
     )

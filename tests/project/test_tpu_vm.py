@@ -22,7 +22,7 @@ GIVEN = [
 @pytest.fixture
 def script(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(checks, "check_config_options", lambda options: None)
+    monkeypatch.setattr(checks, "check_job_options", lambda options: None)
 
     def never(*arguments, **keywords):
         raise AssertionError(f"ran {arguments}")

@@ -332,3 +332,29 @@ def test_a_job_has_a_compilation_cache(cloud, script, capfd, tmp_path):
     (tmp_path / "job.py").write_text("import os; print(os.environ['JAX_COMPILATION_CACHE_DIR'])")
     assert script.main(job_command(cloud, hosts=ONE_HOST)) == 0
     assert f"{cloud}/hosts/demo-w-0/jaxdist-compiled" in capfd.readouterr().out.splitlines()
+
+
+@pytest.mark.slow
+def test_a_running_job_is_stopped_and_fetched_before_its_tpu_is_deleted(
+    cloud, script, monkeypatch, tmp_path
+):
+    (tmp_path / "job.py").write_text(f"open('epoch1.txt', 'w').close()\n{JOB}")
+    start_and_lose_laptop(cloud, script, monkeypatch, job_command(cloud))
+    assert script.main(job_command(cloud, "--stages", "fetch", "delete")) == 0
+    assert len([*tmp_path.glob("runs/demo_outputs/*/epoch1.txt")]) == 2
+    assert not (cloud / "tpu.json").exists()
+
+
+@pytest.mark.slow
+def test_the_doctors_options_are_checked_first_and_its_report_is_fetched(
+    cloud, script, monkeypatch, tmp_path
+):
+    command = [*TPU, *ONE_HOST, "--doctor", "--"]
+    with pytest.raises(SystemExit, match="--sped"):
+        script.main([*command, "--sped"])
+    assert not (cloud / "tpu.json").exists()
+
+    write_report = ["python", "-c", "open('report.md', 'w').close()"]
+    monkeypatch.setattr(pipeline, "make_remote_command", lambda options: write_report)
+    assert script.main([*command, "--report", "report.md"]) == 0
+    assert (tmp_path / "runs/demo_outputs/report.md").exists()
