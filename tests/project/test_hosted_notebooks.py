@@ -75,3 +75,12 @@ def test_a_kernel_that_has_imported_the_older_jax_must_restart(session):
     for _ in range(2):
         with pytest.raises(RuntimeError, match="restart the kernel"):
             run_cell(session, URL)
+
+
+@pytest.mark.parametrize(
+    ("end", "prefix"), [("", "git+"), (".git", "git+"), ("-0.6.0.whl?x=1", "")]
+)
+def test_the_url_of_a_repository_needs_no_prefix(session, end, prefix):
+    url = f"https://example.invalid/jaxdist{end}"
+    run_cell(session, url)
+    assert session.requirements == [f"jaxdist @ {prefix}{url}"]
