@@ -281,6 +281,11 @@ def read_recorded(
         "versions": package_versions.environment_versions(),
     }
     if lines := provenance.changed(record, now):
+        if keywords and made.source != record["source"]:
+            lines = [
+                *lines,
+                "the options keep their recorded values, whatever their defaults are now",
+            ]
         log(f"changed since {folder} was created: {'; '.join(lines)}")
     return made
 

@@ -148,7 +148,10 @@ def _suggest_continuations(
             folder += " with more steps"
         fixes.append(f"--workdir NEW --init-from {folder} starts a new run from its model")
     if any(change.is_of_evaluations for change in changes):
-        fixes.append("to evaluate its model again, use jd.load_model or jaxdist eval --config")
+        fix = "to evaluate its model again, use jd.load_model"
+        if not any(change.option for change in changes):  # The command takes the recorded options.
+            fix += " or jaxdist eval --config"
+        fixes.append(fix)
     return fixes
 
 
