@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import inspect
 import itertools
 import os
 import signal
@@ -22,6 +23,8 @@ from jaxdist.utils import notebooks, terminal
 _replaced_handlers: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
 # The signals that have told this process to stop, and would have ended it outside of a run.
 _stop_signals: list[int] = []
+# The signals of the latest run, which the script's own handlers have missed.
+_missed_signals: list[int] = []
 
 
 def _restore_handlers() -> None:
@@ -151,6 +154,7 @@ def _handle_signals(log: Log, effect: str, *, forward_to_jax: bool) -> Iterator[
         sender.close()
         thread.join()
         receiver.close()
+        _missed_signals[:] = dict.fromkeys(received_signals)
         _stop_signals.extend(
             number for number in received_signals if previous_handlers[number] == signal.SIG_DFL
         )
@@ -165,6 +169,21 @@ def _receive_stop_requests(receiver: socket.socket, caught_signals: list[int]) -
                 yield number
 
 
+@contextlib.contextmanager
+def forward_signals() -> Iterator[None]:
+    """Passes the signals that have stopped a run in this block on to the script's own handlers.
+
+    This happens after the block, because a handler may exit. A Ctrl-C is meant only for the run.
+    """
+    _missed_signals.clear()
+    yield
+    while _missed_signals:
+        number = _missed_signals.pop(0)
+        handler = signal.getsignal(number)
+        if number != signal.SIGINT and callable(handler):
+            handler(number, inspect.currentframe())
+
+
 def has_stopped_a_run() -> bool:
     """Whether a run caught a signal that would otherwise have ended this process."""
     return bool(_stop_signals)
@@ -173,8 +192,7 @@ def has_stopped_a_run() -> bool:
 def check_not_stopped(log: Log) -> None:
     """Ends a script that was told to stop while it trained, and now begins another run.
 
-    A Ctrl-C ends only the run that it interrupts, and so do signals for which the script has a handler of its
-    own.
+    A Ctrl-C ends only the run that it interrupts. If the script has a handler of its own, that decides.
 
     Raises:
       SystemExit: with the exit code of the signal, in all processes.

@@ -4,6 +4,7 @@ import contextlib
 import json
 import runpy
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -119,3 +120,31 @@ def test_a_run_stays_finished_without_its_checkpoints_but_its_metrics_do_not_fin
     jd.train(make_experiment(steps=4), tmp_path)
     shutil.rmtree(tmp_path / "checkpoints")
     assert StoredRun.read(tmp_path).state == "finished"
+
+
+@pytest.mark.parametrize("is_sweep", [False, True])
+def test_the_handler_of_a_script_gets_sigterm_once_the_run_is_saved(
+    is_sweep, tmp_path, monkeypatch
+):
+    reach = Tracker.reach
+
+    def preempt(tracker, step, **options):
+        reach(tracker, step, **options)
+        signal.raise_signal(signal.SIGTERM)
+
+    folder = tmp_path / "seed=0" if is_sweep else tmp_path
+    saved_steps = []
+    monkeypatch.setattr(Tracker, "reach", preempt)
+    previous = signal.signal(
+        signal.SIGTERM, lambda *_: saved_steps.append(jd.checkpoint.steps(folder / "checkpoints"))
+    )
+    try:
+        if is_sweep:
+            result = jd.sweep(lambda seed=0: make_experiment(seed=seed), tmp_path, seeds=1)
+        else:
+            result = jd.train(make_experiment(), tmp_path)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    assert not result.finished
+    assert len(saved_steps) == 1
+    assert 0 < saved_steps[0][-1] < 8

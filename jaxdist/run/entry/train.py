@@ -30,6 +30,7 @@ from jaxdist.utils.arguments import log_of
 
 
 @under_any_mesh
+@signals.forward_signals()
 @terminal.outlive_reader()
 def train(
     experiment: Experiment[ModelT],
@@ -44,7 +45,7 @@ def train(
     """Trains an experiment, or resumes it from the newest checkpoint in its folder. Ctrl-C saves and stops.
 
     SIGTERM, with which schedulers preempt a job, also saves and stops. The next call of `jd.train` or
-    `jd.sweep` then ends the script.
+    `jd.sweep` then ends the script. A script with its own handler gets the signal after the save instead.
 
     This is `jaxdist train CONFIG` for an `Experiment` built in a script or notebook. The folder has the same
     files: call `jd.train` again to resume a killed run, and compare runs with `jaxdist compare`. Two things

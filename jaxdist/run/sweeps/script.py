@@ -84,6 +84,7 @@ class Sweep(NamedTuple):
 
 
 @under_any_mesh
+@signals.forward_signals()
 @terminal.outlive_reader()
 def sweep(
     experiment: Callable[..., Experiment],
