@@ -52,6 +52,8 @@ def run_stages(pipeline: Pipeline) -> int:
                 run_stage()
         if "train" in options.stages:
             pipeline.close_job()
+            if not ({"fetch", "delete"} & set(options.stages) or has_bucket_results):
+                note("the next job may overwrite these results; get them with --stages fetch")
     except StageFailed as error:
         print(f"# {error}\n# {describe_what_is_left(pipeline)}", file=sys.stderr)
         return error.code

@@ -214,6 +214,7 @@ class Pipeline:
         """Asks the job to save and stop, and waits for that."""
         self._ask_hosts()
         self._update_jobs("stop", "0")
+        self._update_jobs("status")
         self.fetch_log()
         self._update_jobs("status")
 
@@ -357,6 +358,11 @@ def add_own_flags(options: argparse.Namespace) -> list[str]:
 
 def describe_what_is_left(pipeline: Pipeline) -> str:
     """Says what the user still has to do after a failure."""
+    if set(pipeline.options.stages) == {"fetch"} and not is_url(pipeline.options.workdir):
+        return (
+            "To get the results, run this command with --stages fetch once all hosts answer, or copy "
+            f"{pipeline.folder} from one of them with gcloud compute tpus tpu-vm scp --recurse --worker=N."
+        )
     if pipeline.is_deleted or set(pipeline.options.stages) == {"fetch"}:
         return "To get the results, run this command with --stages fetch."
     if set(pipeline.options.stages) == {"delete"}:

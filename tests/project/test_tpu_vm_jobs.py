@@ -338,7 +338,14 @@ def test_a_job_has_a_compilation_cache(cloud, script, capfd, tmp_path):
 def test_a_running_job_is_stopped_and_fetched_before_its_tpu_is_deleted(
     cloud, script, monkeypatch, tmp_path
 ):
-    (tmp_path / "job.py").write_text(f"open('epoch1.txt', 'w').close()\n{JOB}")
+    (tmp_path / "job.py").write_text(
+        "import subprocess, sys; subprocess.run([sys.executable, 'child.py', *sys.argv[1:]])"
+    )
+    (tmp_path / "child.py").write_text(
+        "import signal\n"
+        "signal.signal(signal.SIGTERM, lambda *_: [time.sleep(3), open('epoch1.txt', 'w'), sys.exit()])"
+        + JOB
+    )
     start_and_lose_laptop(cloud, script, monkeypatch, job_command(cloud))
     assert script.main(job_command(cloud, "--stages", "fetch", "delete")) == 0
     assert len([*tmp_path.glob("runs/demo_outputs/*/epoch1.txt")]) == 2
@@ -358,3 +365,12 @@ def test_the_doctors_options_are_checked_first_and_its_report_is_fetched(
     monkeypatch.setattr(pipeline, "make_remote_command", lambda options: write_report)
     assert script.main([*command, "--report", "report.md"]) == 0
     assert (tmp_path / "runs/demo_outputs/report.md").exists()
+
+
+@pytest.mark.slow
+def test_the_same_command_starts_a_stopped_job_again(cloud, script, monkeypatch):
+    start_and_lose_laptop(cloud, script, monkeypatch, job_command(cloud))
+    assert script.main(job_command(cloud, "--stages", "stop")) == 0
+    (cloud / "wait").unlink()
+    assert script.main(job_command(cloud)) == 0
+    assert len(starts(cloud)) == 4

@@ -121,12 +121,24 @@ def supervise(job: Path, previous_job: Path) -> None:
         )
         write_atomically(job / "pid", str(process.pid))
         code = process.wait()
+        if (job / "stopped").exists():
+            wait_for_group(process.pid)
         link_outputs(folder, job, previous_job)
     else:
         print("jaxdist is not installed on this host: add the stage install", flush=True)
         code = 127
     # A shell also reports signal n as 128 + n.
     write_atomically(job / "exit_code", str(code if code >= 0 else 128 - code))
+
+
+def wait_for_group(group: int) -> None:
+    """Waits for the children of a stopped command, which may still be saving."""
+    deadline = time.monotonic() + SAVE_SECONDS
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        while time.monotonic() < deadline:
+            os.killpg(group, 0)
+            time.sleep(POLL_SECONDS)
+        os.killpg(group, signal.SIGKILL)
 
 
 def link_outputs(folder: Path, job: Path, previous_job: Path) -> None:
