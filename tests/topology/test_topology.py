@@ -143,7 +143,7 @@ def test_four_thousand_workers_are_made_and_decomposed(name):
 
 def test_the_catalogue_has_every_builder():
     builders = {name for name in vars(topology) if callable(getattr(topology, name))}
-    builders -= {"Topology", "Round", "Permutations", "Callable", "sides"}
+    builders -= {"Topology", "Round", "Permutations", "Callable", "sides", "__annotate__"}
     assert set(CATALOGUE) == builders - {"from_matrix", "from_networkx"}
 
 
