@@ -180,7 +180,7 @@ def mean(values: Sequence[float]) -> float:
 def cell(values: Sequence[float], form: Form) -> str:
     """The text of a cell.
 
-    >>> cell([], as_text), cell([0.5], as_text), cell([10, 20], "{:,.0f}".format)
+    >>> cell([], format_metric), cell([0.5], format_metric), cell([10, 20], "{:,.0f}".format)
     ('-', '0.5000', '15 ± 7.1')
     """
     return spread(values, form=form) if values else "-"
