@@ -112,7 +112,7 @@ if number:
     doctor_speed._describe_peak_memory = lambda: "FAILED: only here"
 assert main.main(["doctor", "--speed", "--report", f"{tmp_path}/{{number}}.md"]) == 1
 """
-    runs.together(program)
+    runs.together(program, seconds=400)  # Each process compiles ten training steps.
     text = (tmp_path / "0.md").read_text()
     assert "Result: FAILED: peak memory." in text
     assert text.count("times the speed of hand-written JAX") == 5
