@@ -1,7 +1,6 @@
 """The gradient of DP-SGD: `jax_privacy` clips that of each example, and adds noise to their sum."""
 
 import math
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -21,6 +20,7 @@ from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
+from jaxdist.utils.result_warnings import ignore_warnings
 from jaxdist.worker import layout
 from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import ceil_div
@@ -79,9 +79,7 @@ def private_gradient(
         grads = upcast(constrain(grads))
         checksum = sum(jnp.sum(x).astype(jnp.float32) for x in jax.tree.leaves(grads))
 
-        with warnings.catch_warnings():
-            # jax-privacy 2.0 calls a name that optax has deprecated.
-            warnings.filterwarnings("ignore", ".*global_norm", DeprecationWarning)
+        with ignore_warnings():  # jax-privacy 2.0 calls a name that optax has deprecated.
             clip = jax_privacy().clipping.clip_pytree
             grads, grad_norm = clip(grads, norm, return_zero=is_padding)
 
