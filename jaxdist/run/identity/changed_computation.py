@@ -128,6 +128,10 @@ def weigh_evidence(
     if part.name in (OTHER_REMAT.name, OTHER_METRICS.name):
         return None
 
+    # Another version may hold the same data set in more or fewer closures.
+    if part.name == "evaluation_sizes" and _collect_sizes(old) == _collect_sizes(new):
+        return None
+
     # Two versions may trace to different equations, so the constants of a step are the better evidence.
     if part.name == "step" and not is_same_code and old.get("constants") != new["constants"]:
         old_numbers = set(old.get("numbers", ()))
@@ -147,6 +151,10 @@ def weigh_evidence(
     # Arrays that differ after an edit have no other excuse if the same libraries have computed them.
     has_excuse = is_of_code or has_old_format or has_other_arithmetic(old, new)
     return part._replace(is_certain=not has_excuse)
+
+
+def _collect_sizes(parts: Fingerprint) -> dict[str, set[int]]:
+    return {name: set(sizes) for name, sizes in parts["evaluation_sizes"].items()}
 
 
 def list_blind_spots(

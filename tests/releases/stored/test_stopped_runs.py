@@ -1,5 +1,6 @@
 """Runs of earlier releases that were stopped go on: models in parts, data of one's own, several processes."""
 
+import contextlib
 import json
 
 import jax
@@ -39,6 +40,11 @@ JOINT = sorted({(x, JOBS[name]) for x in RELEASES for name in expected(x) if nam
 LATER = sorted({release for release, _ in STOPPED})
 # These sites count the bytes that they write, and a restart does not count a message that is there already.
 STOPPED_AFTER_SENDING = ("in_flight", "sealed")
+# These trace to other equations today, which a run cannot tell from an edit of a library.
+TRACED_OTHERWISE = {
+    ("031aeef", "lora"): "the training step",
+    ("031aeef", "ema_of_all"): "the readout",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +74,9 @@ def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name
     assert_same(then["model"], model_of("copy"))
     words = json.loads((run / "experiment.json").read_text("utf-8"))["arguments"]
     launch = LAUNCH if name == "elastic" else ()
-    shell(*launch, "train", config, *words, "--workdir", run, "--resume", "must")
+    part = TRACED_OTHERWISE.get((release, name))
+    with pytest.warns(jd.ResultWarning, match=part) if part else contextlib.nullcontext():
+        shell(*launch, "train", config, *words, "--workdir", run, "--resume", "must")
     assert_same(then["lines"], lines(run))
     assert_same(then["end"], model_of(run))
 
