@@ -127,7 +127,9 @@ def test_a_job_with_a_full_disk_is_not_requeued(cluster):
     (cluster.folder / "full.py").write_text(config)
     number, _ = submit(cluster, "full")
     job, out = ended(cluster, number)
-    assert "Exited with exit code 75" in out, "srun returns the highest code"
+    assert "step 9 is saved" in out
+    # The first process holds back its own error for longer than this cluster's KillWait.
+    assert "task 0: Killed" in out, "srun returns the highest code"
     assert job["ExitCode"] == "74:0", out
     assert job["Restarts"] == "0"
 
