@@ -61,25 +61,25 @@ def run(
         init_from_step=init_from_step,
     )
     # The index and the number of processes: from the environment until JAX is imported.
-    known = [environment.expected_rank_and_size]
+    rank_sources = [environment.expected_rank_and_size]
 
     def joining() -> str:
         from jaxdist.processes import coordinator
 
         return coordinator.describe_connections()
 
-    with watchdog.start_watchdog(lambda: known[-1](), joining=joining) as watch:
+    with watchdog.start_watchdog(lambda: rank_sources[-1](), joining=joining) as watch:
         # Writes heartbeats before JAX is imported, so that `jaxdist status` shows processes that wait.
         if exits.is_supervised() or (exits.has_scheduler() and not paths.is_remote(folder)):
             watch.follow(folder)
         from jaxdist.processes import coordinator, threads  # This imports JAX, which can take long.
 
-        known.append(coordinator.expected_rank_and_size)
+        rank_sources.append(coordinator.expected_rank_and_size)
         watch.enter("start", 0)
         # JAX must connect to the other processes before the config creates an array.
         joined = coordinator.join()
         threads.size_pool()
-        known.append(coordinator.rank_and_size)
+        rank_sources.append(coordinator.rank_and_size)
         if not joined and not exits.is_supervised():
             reported = printing.tracebacks_kept(folder, now=watch.now)
         else:

@@ -150,21 +150,24 @@ def _model(folder: Path, step: int, flat: Flat, stored: Sequence[Leaf]) -> Any:
     shapes = {format_path(leaf.path): leaf.value for leaf in flat.leaves}
     values = {path: make_key(x, 0) for path, x in shapes.items() if is_key(x)}  # restored later
     shared = [x for x in stored if x.is_value and x.field[0] == "shared" and x.array not in values]
-    known: dict[Any, Any] = dict(
+    host_arrays: dict[Any, Any] = dict(
         zip((x.array for x in shared), _on_host(folder, step, shared), strict=True)
     )
-    known |= values
-    if shapes.keys() - known.keys():
+    host_arrays |= values
+    if shapes.keys() - host_arrays.keys():
         readout, names = stored_model(folder, step, None), _spellings(flat)
         pairs = zip(readout.names, readout.data, strict=True)
-        known = {names.get(to_name(name)): np.asarray(x) for name, x in pairs} | known
+        host_arrays = {names.get(to_name(name)): np.asarray(x) for name, x in pairs} | host_arrays
     for path, x in shapes.items():
-        if path not in known or (known[path].shape, known[path].dtype) != (x.shape, x.dtype):
+        if path not in host_arrays or (host_arrays[path].shape, host_arrays[path].dtype) != (
+            x.shape,
+            x.dtype,
+        ):
             raise Refused(
                 f"step {step} has no array {path!r} of {x.dtype}{[*x.shape]}: restore it with the model that "
                 "it was saved with"
             )
-    return flat.structure.merge([known[path] for path in shapes])
+    return flat.structure.merge([host_arrays[path] for path in shapes])
 
 
 def _summary(
