@@ -27,7 +27,7 @@ def identify_checkpoint(folder: Path, step: int | Literal["best"] | None) -> dic
 
 
 def compare_source(
-    stored: StoredRun, folder: Path, checkpoint: dict[str, Any] | None
+    stored: StoredRun, folder: Path, step: int | str | None, checkpoint: dict[str, Any] | None
 ) -> list[Difference]:
     """One difference if a run has not started from this checkpoint of that folder, and otherwise none."""
     recorded = stored.record.get(SOURCE_CHECKPOINT)
@@ -39,6 +39,9 @@ def compare_source(
         origin = f"from step {recorded['step']} of {stored.init_from}"
         if _is_same_folder(stored.init_from, folder) and recorded["step"] == checkpoint["step"]:
             origin += ", which has been trained again since"
+    elif recorded and step != recorded["step"] and StoredRun.observe(folder).saved_step:
+        # The source exists, but lacks the step that is named now.
+        origin = f"from step {recorded['step']} of {stored.init_from}"
     elif _is_same_folder(stored.init_from, folder):
         # The source may have been removed, and release 0.5.0 recorded only its folder.
         return []

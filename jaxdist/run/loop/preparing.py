@@ -145,7 +145,9 @@ def prepare(
     if init_from.folder and coordinator.is_first():
         source_checkpoint = identify_checkpoint(init_from.folder, init_from.step)
         if has_begun:
-            source_differences = compare_source(start.stored, init_from.folder, source_checkpoint)
+            source_differences = compare_source(
+                start.stored, init_from.folder, init_from.step, source_checkpoint
+            )
 
     inherited_state = None
     origin = ""

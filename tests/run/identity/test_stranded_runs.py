@@ -197,6 +197,8 @@ def test_a_finished_run_says_only_that_unseeded_data_cannot_be_compared(name):
 def test_a_source_is_known_by_its_checkpoint_and_not_by_its_name(capsys):
     assert train("--workdir base") == 0
     assert train("--init-from base") == 0
+    assert train("--init-from base --init-from-step 3") == 2
+    assert train("--init-from base --init-from-step best") == 2
     Path("base").rename("renamed")
     assert train("--init-from renamed") == 0
     assert train("--init-from base") == 0
