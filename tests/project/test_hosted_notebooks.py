@@ -84,3 +84,21 @@ def test_the_url_of_a_repository_needs_no_prefix(session, end, prefix):
     url = f"https://example.invalid/jaxdist{end}"
     run_cell(session, url)
     assert session.requirements == [f"jaxdist @ {prefix}{url}"]
+
+
+def test_an_ssh_address_may_be_written_as_github_shows_it(session):
+    run_cell(session, "git@example.invalid:lab/jaxdist.git")
+    assert session.requirements == ["jaxdist @ git+ssh://git@example.invalid/lab/jaxdist.git"]
+
+
+def test_an_interrupted_upgrade_needs_a_restart_too(session, monkeypatch):
+    def upgrade_and_interrupt(command, **options):
+        session.versions["jax"] = "0.10.2"
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(subprocess, "run", upgrade_and_interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            run_cell(session, URL)
+    with pytest.raises(RuntimeError, match="restart the kernel"):
+        run_cell(session, URL)
