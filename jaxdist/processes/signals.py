@@ -125,7 +125,7 @@ def _handle_signals(log: Log, effect: str, *, forward_to_jax: bool) -> Iterator[
 
     def handle_in_background() -> None:
         is_stopping = False
-        for number in _receive_stop_requests(receiver, caught_signals):
+        for number in _receive_stop_requests(receiver, caught_signals, log):
             if is_stopping:
                 if raises_interrupt and number == signal.SIGINT:
                     continue  # The main thread raises KeyboardInterrupt.
@@ -160,13 +160,22 @@ def _handle_signals(log: Log, effect: str, *, forward_to_jax: bool) -> Iterator[
         )
 
 
-def _receive_stop_requests(receiver: socket.socket, caught_signals: list[int]) -> Iterator[int]:
+def _receive_stop_requests(
+    receiver: socket.socket, caught_signals: list[int], log: Log
+) -> Iterator[int]:
     """Yields the signals that are new requests to stop, until Python's wakeup socket is shut down."""
     request_filter = stop_requests.RequestFilter()
+    unreported_warnings = set(map(int, protocol.WARNINGS)) - set(caught_signals)
     while numbers := receiver.recv(16):  # Each byte is the number of a signal.
         for number in numbers:
             if number in caught_signals and request_filter.is_new_request(number):
                 yield number
+            elif number in unreported_warnings:
+                unreported_warnings.remove(number)
+                log(
+                    f"{signal.Signals(number).name} goes to your own handler; the run saves and stops "
+                    "only if that calls signal.raise_signal(signal.SIGTERM)"
+                )
 
 
 @contextlib.contextmanager

@@ -148,3 +148,29 @@ def test_the_handler_of_a_script_gets_sigterm_once_the_run_is_saved(
     assert not result.finished
     assert len(saved_steps) == 1
     assert 0 < saved_steps[0][-1] < 8
+
+
+@pytest.mark.parametrize("follows_advice", [False, True])
+def test_a_script_with_a_handler_for_sigusr1_is_told_how_to_save(
+    follows_advice, tmp_path, monkeypatch, capsys
+):
+    reach = Tracker.reach
+
+    def warn_of_time_limit(tracker, step, **options):
+        reach(tracker, step, **options)
+        signal.raise_signal(signal.SIGUSR1)
+
+    def handle(*_):
+        if follows_advice:
+            signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr(Tracker, "reach", warn_of_time_limit)
+    monkeypatch.setattr("jaxdist.processes.signals._stop_signals", [])
+    previous = signal.signal(signal.SIGUSR1, handle)
+    try:
+        outcome = jd.train(make_experiment(), tmp_path)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert outcome.finished != follows_advice
+    assert outcome.step in jd.checkpoint.steps(tmp_path / "checkpoints")
+    assert capsys.readouterr().out.count("SIGUSR1 goes to your own handler") == 1
