@@ -111,6 +111,15 @@ def read(path: Path) -> Listing:
     return entries
 
 
+def read_digest(path: Path) -> str:
+    """Identifies the content of a step, also after a move or a copy; empty if the step does not exist."""
+    try:
+        content = paths.read(path / MANIFEST)
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+    return hashlib.sha256(content).hexdigest()[:16]
+
+
 def read_listed(path: Path, name: str) -> bytes:
     """Reads and verifies one small file of a step, without reading the others.
 

@@ -1,6 +1,5 @@
 """Compares the checkpoint that `--init-from` names with the one from which a run has started."""
 
-import hashlib
 from pathlib import Path
 from typing import Any, Literal
 
@@ -15,15 +14,17 @@ SOURCE_CHECKPOINT = "init_from_checkpoint"  # The field of a record.
 
 
 def identify_checkpoint(folder: Path, step: int | Literal["best"] | None) -> dict[str, Any] | None:
-    """The step and a digest of a checkpoint, which a move or a copy keeps; None if it does not exist."""
+    """The step and the digest of a checkpoint, and how it was requested; None if it does not exist."""
     try:
         number = resolve_step(folder, step)
         if number is None:
             number = StoredRun.observe(folder).saved_step
-        checksums = paths.read(folder / CHECKPOINTS / str(number) / manifest.MANIFEST)
     except (Refused, FileNotFoundError, NotADirectoryError):
         return None
-    return {"step": number, "digest": hashlib.sha256(checksums).hexdigest()[:16]}
+    digest = manifest.read_digest(folder / CHECKPOINTS / str(number))
+    if not digest:
+        return None
+    return {"step": number, "digest": digest, "requested": step}
 
 
 def compare_source(
@@ -31,14 +32,19 @@ def compare_source(
 ) -> list[Difference]:
     """One difference if a run has not started from this checkpoint of that folder, and otherwise none."""
     recorded = stored.record.get(SOURCE_CHECKPOINT)
+    is_certain = True
     if not stored.init_from:
         origin = "from scratch"
     elif recorded and checkpoint:
-        if recorded == checkpoint:
+        if recorded["digest"] == checkpoint["digest"]:
             return []
         origin = f"from step {recorded['step']} of {stored.init_from}"
-        if _is_same_folder(stored.init_from, folder) and recorded["step"] == checkpoint["step"]:
-            origin += ", which has been trained again since"
+        if _is_same_folder(stored.init_from, folder):
+            if recorded["step"] == checkpoint["step"]:
+                origin += ", which has been trained again since"
+            elif recorded["step"] < checkpoint["step"] and recorded.get("requested") == step:
+                origin += ", which has trained further since"
+                is_certain = False  # The command is still the one that has started the run.
     elif recorded and step != recorded["step"] and StoredRun.observe(folder).saved_step:
         # The source exists, but lacks the step that is named now.
         origin = f"from step {recorded['step']} of {stored.init_from}"
@@ -47,16 +53,14 @@ def compare_source(
         return []
     else:
         origin = f"from {stored.init_from}"
+        # Without a digest, a renamed source looks like another one.
+        is_certain = bool(recorded) or paths.exists(paths.folder(stored.init_from))
 
     description = (
         f"this --init-from has no effect, because the run in {stored.folder} has started {origin}: choose "
         "another folder, write --resume overwrite, or leave --init-from out"
     )
-    # Without a digest, a renamed source looks like another one.
-    may_be_renamed = False
-    if stored.init_from and not recorded:
-        may_be_renamed = not paths.exists(paths.folder(stored.init_from))
-    return [Difference("init_from", Kind.SOURCE, description, is_certain=not may_be_renamed)]
+    return [Difference("init_from", Kind.SOURCE, description, is_certain=is_certain)]
 
 
 def _is_same_folder(recorded_name: str, folder: Path) -> bool:

@@ -140,9 +140,10 @@ def prepare(
         raise Refused("--init-from and continue_at both say where to start: leave out --init-from")
 
     has_begun = start.has_begun
+    is_restart = has_begun and not compiled and start.is_unchanged_restart
     source_checkpoint = None
     source_differences = []
-    if init_from.folder and coordinator.is_first():
+    if init_from.folder and coordinator.is_first() and not is_restart:
         source_checkpoint = identify_checkpoint(init_from.folder, init_from.step)
         if has_begun:
             source_differences = compare_source(
@@ -161,7 +162,6 @@ def prepare(
                 config, trainer, source, context, named=init_from.config, step=init_from.step
             )
 
-    is_restart = has_begun and not compiled and start.is_unchanged_restart
     # Only process 0 has the record.
     is_restart, is_new = coordinator.broadcast_json("restart", [is_restart, not has_begun])
     checked = check_start(

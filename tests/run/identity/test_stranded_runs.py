@@ -213,6 +213,17 @@ def test_a_source_is_known_by_its_checkpoint_and_not_by_its_name(capsys):
     assert jd.load_model("my run").params == 6
 
 
+def test_the_same_command_returns_a_finished_run_whose_source_has_trained_further():
+    assert train("--workdir base") == 0
+    assert train("--init-from base") == 0
+    assert train("--workdir base --steps 6") == 0
+    with pytest.warns(jd.ResultWarning, match="step 4 of .*base, which has trained further"):
+        assert train("--init-from base") == 0
+    assert jd.load_model("my run").params == 8
+    assert train("--init-from base --init-from-step 4") == 0
+    assert train("--init-from base --init-from-step 6") == 2
+
+
 def test_a_failed_restore_does_not_cost_a_new_run_the_state_of_its_source(monkeypatch):
     def fail(*args, **kwargs):
         raise RuntimeError("the connection was reset")
