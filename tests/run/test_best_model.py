@@ -232,6 +232,35 @@ def test_a_resumed_run_loses_no_checkpoint_that_it_has_kept_on_purpose(change, b
         assert outcome.best.metrics["valid/loss"] == pytest.approx((0.75 - 0.9**6) ** 2, rel=1e-5)
 
 
+@pytest.mark.filterwarnings("ignore:changed after step")
+@pytest.mark.parametrize(
+    ("steps", "target", "best_step"), [(2, 0.5, 2), (6, 0.5, 6), (12, 0.25, 6), (12, 5.0, 12)]
+)
+def test_a_last_step_whose_evaluation_had_failed_competes_for_the_best(
+    steps, target, best_step, tmp_path, monkeypatch
+):
+    evaluate = Tracker.evaluate
+
+    def fail_at_the_end(tracker, state, step, names):
+        if step == steps:
+            raise KeyError("a bad example")
+        evaluate(tracker, state, step, names)
+
+    experiment = make_experiment(steps=steps)
+    with monkeypatch.context() as patch:
+        patch.setattr(Tracker, "evaluate", fail_at_the_end)
+        with pytest.raises(KeyError):
+            jd.train(experiment, tmp_path)
+
+    evaluations = experiment.task.evaluations
+    evaluations["valid"] = jd.tasks.evaluation.mean(
+        measure, np.full(2, target, np.float32), better=evaluations["valid"].better
+    )
+    best = jd.train(experiment, tmp_path).best
+    assert best.step == best_step
+    assert best.metrics["valid/loss"] == pytest.approx((1 - 0.9**best_step - target) ** 2, rel=1e-4)
+
+
 def test_a_new_initial_rate_keeps_the_reductions_so_far(tmp_path):
     jd.train(make_experiment(algorithm=jd.all_reduce(inject()), plateau=PLATEAU), tmp_path)
     slower = make_experiment(algorithm=jd.all_reduce(inject(0.02)), plateau=PLATEAU, steps=26)

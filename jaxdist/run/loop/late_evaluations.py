@@ -1,7 +1,8 @@
 """Evaluates earlier checkpoints of a run, whose metrics are incomplete or outdated."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import get_frozen_arrays
@@ -31,13 +32,10 @@ def evaluate_best_step(run: PreparedRun, context: RunContext, state: State, step
         return
 
     barriers.wait_for_all("evaluate", step, folder=context.folder)
-    stored = StoredRun.read(context.folder) if coordinator.is_first() else None
-    best = read_best(stored) if stored else None
+    best = read_best(StoredRun.read(context.folder)) if coordinator.is_first() else None
     missing = []
-    if stored is not None and best is not None:
+    if best is not None:
         evaluated = {name.partition("/")[0] for name in best.metrics}
-        if best.step in _list_outdated_winners(stored, best.metric):
-            evaluated = set()
         missing = [name for name in experiment.task.evaluations if name not in evaluated]
     best_step, missing = coordinator.broadcast_json("best step", [best and best.step, missing])
     if missing:
@@ -48,7 +46,7 @@ def evaluate_earlier_winners(run: PreparedRun, context: RunContext) -> None:
     """Lets the best checkpoints from before a change of the evaluations compete under the present ones."""
     experiment = run.experiment
     metric = get_best_metric(experiment)
-    if experiment.joint is not None or metric is None or not run.first_step or run.is_complete:
+    if experiment.joint is not None or metric is None or not run.first_step:
         return
 
     steps = []
@@ -62,6 +60,15 @@ def evaluate_earlier_winners(run: PreparedRun, context: RunContext) -> None:
         _evaluate_checkpoint(run, context, run.state, step, list(experiment.task.evaluations))
     if steps:
         run.history[:] = read_evaluations(experiment, context.folder, run.first_step)
+
+
+def record_late_evaluation(folder: Path, step: int, metrics: Mapping[str, float]) -> None:
+    """Records metrics that a checkpoint lacks, so that they count in the choice of the best one."""
+    finite = {name: x for name, x in metrics.items() if math.isfinite(x)}
+    record = run_folder.read_record(folder)
+    evaluations = record.get(LATE_EVALUATION, {})
+    evaluations.setdefault(str(step), {}).update(finite)
+    run_folder.renew(folder, record, {LATE_EVALUATION: evaluations})
 
 
 def _list_outdated_winners(stored: StoredRun, metric: str) -> list[int]:
@@ -89,11 +96,7 @@ def _evaluate_checkpoint(
         assert restored is not None, "a named step is read or rejected"
         metrics = run.evaluator.measure(restored.state, names)
         if coordinator.is_first():
-            finite = {name: x for name, x in metrics.items() if math.isfinite(x)}
-            record = run_folder.read_record(context.folder)
-            evaluations = record.get(LATE_EVALUATION, {})
-            evaluations.setdefault(str(step), {}).update(finite)
-            run_folder.renew(context.folder, record, {LATE_EVALUATION: evaluations})
+            record_late_evaluation(context.folder, step, metrics)
 
     try:
         problem = memory.shortage(evaluate)

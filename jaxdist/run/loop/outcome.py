@@ -25,7 +25,7 @@ from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.identity.fingerprint import list_examples
 from jaxdist.run.loop import samples
-from jaxdist.run.loop.late_evaluations import evaluate_best_step
+from jaxdist.run.loop.late_evaluations import evaluate_best_step, record_late_evaluation
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import checksum_model, describe_pending_gradients
 from jaxdist.run.reports.quality_section import QUALITY
@@ -49,16 +49,16 @@ class Shapes:
     """A split model with the shapes of its arrays, and what identifies the run that has its values."""
 
     model: Any = field(repr=False, compare=False)
-    manifest: bytes = field(default=b"", repr=False, compare=False)
+    digest: str = field(default="", repr=False, compare=False)
     first_metrics: str = field(default="", repr=False, compare=False)
     last_step: int = field(default=0, repr=False, compare=False)
 
     def check_not_overwritten(self, folder: Path, step: int, wanted: str) -> None:
         """Rejects a folder in which another run has replaced the one that has saved this step."""
-        stored_manifest = _read_manifest(folder, step)
-        if stored_manifest:
-            own = self.manifest
-            stored = stored_manifest
+        stored_digest = _read_digest(folder, step)
+        if stored_digest:
+            own = self.digest
+            stored = stored_digest
         else:
             # A resumed run removes old checkpoints too, but keeps its metrics.
             own = self.first_metrics
@@ -127,7 +127,7 @@ class Outcome(NamedTuple, Generic[ModelT]):
         records = stream_metrics(folder, wanted=may_be_evaluated)
         record = next((x for x in records if x["step"] == step), {"step": step})
         record |= stored.read_extra(step).get(saved_state.EVALUATION, {})
-        module = self.module and replace(self.module, manifest=_read_manifest(folder, step))
+        module = self.module and replace(self.module, digest=_read_digest(folder, step))
         return self._replace(
             step=step, last=apply_late_evaluation(stored, step, record), module=module
         )
@@ -202,7 +202,7 @@ def finish_run(
 
     module = Shapes(
         model=jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)),
-        manifest=_read_manifest(folder, step),
+        digest=_read_digest(folder, step),
         first_metrics=_read_first_metrics(folder),
         last_step=step,
     )
@@ -214,7 +214,8 @@ def _revisit_last_evaluation(run: PreparedRun, folder: Path, state: State) -> No
     has_failed = run.extra.get(saved_state.EVALUATION) == {}
     if has_failed and lacks_last_evaluation(run.experiment, folder):
         metrics = run.evaluator.measure(state, list(run.experiment.task.evaluations))
-        add_to_last_record(folder, metrics)
+        record_late_evaluation(folder, run.first_step, metrics)
+        add_to_last_record(folder, metrics)  # This comes last, because it marks the work as done.
     else:
         _warn_of_outdated_metrics(run, state)
 
@@ -285,11 +286,8 @@ def _warn_of_outdated_metrics(run: PreparedRun, state: State) -> None:
         )
 
 
-def _read_manifest(folder: Path, step: int) -> bytes:
-    try:
-        return paths.read(folder / saved_state.CHECKPOINTS / str(step) / manifest.MANIFEST)
-    except FileNotFoundError:
-        return b""
+def _read_digest(folder: Path, step: int) -> str:
+    return manifest.read_digest(folder / saved_state.CHECKPOINTS / str(step))
 
 
 def _read_first_metrics(folder: Path) -> str:

@@ -101,8 +101,10 @@ def read_extras(folder: Path) -> dict[int, dict[str, Any]]:
 
 def comparable_scores(folder: Path, extras: Mapping[int, Any], metric: str) -> dict[int, float]:
     """The result of `find_current_scores`, or all scores if no checkpoint has a current one yet."""
-    scores = _get_scores(extras, metric)
-    return scores and (find_current_scores(StoredRun.read(folder), extras, metric) or scores)
+    if not metric:
+        return {}
+    current_scores = find_current_scores(StoredRun.read(folder), extras, metric)
+    return current_scores or _get_scores(extras, metric)
 
 
 def find_current_scores(
