@@ -194,7 +194,8 @@ def no_process_outlives_its_test():
 @pytest.fixture(autouse=True, scope="module")
 def plots_of_runs(request):
     """Saves the time of rasterizing plots that a module does not test (`tests/harness/blank_plots.py`)."""
-    if not request.node.nodeid.startswith(blank_plots.TESTS):
+    module = request.node.nodeid
+    if not module.startswith(blank_plots.TESTS) or module in blank_plots.EXCEPTIONS:
         yield
         return
     with blank_plots.patch(), mock.patch.object(forking, "blank_plots", new=True):

@@ -10,13 +10,17 @@ from unittest import mock
 from matplotlib.figure import Figure
 from PIL import Image
 
-# All other tests rasterize, among them those of the commands, the configs, the loop and the reports.
+# All other tests rasterize, among them those of the commands, the configs and the reports.
 TESTS = (
     "tests/adapter/",
     "tests/algorithms/features/",
+    "tests/dp_sgd/",
+    "tests/execution/",
     "tests/sites/",
     "tests/processes/",
     "tests/releases/stored/",
+    "tests/run/identity/",
+    "tests/run/loop/",
     "tests/run/sites/",
     "tests/run/record/",
     "tests/run/sweeps/",
@@ -24,6 +28,8 @@ TESTS = (
     "tests/storage/",
     "tests/tasks/tables/",
 )
+# These draw metrics with unusual names and values, or look at the picture.
+EXCEPTIONS = ("tests/run/loop/test_any_metrics.py", "tests/run/loop/test_script.py")
 
 
 class BlankFigure(Figure):
