@@ -82,7 +82,7 @@ def test_the_toy_of_the_paper_has_its_printed_times():
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_quorum_of_all_is_diloco_at_the_pace_of_the_slowest(x64):
     algorithm = jd.asynchronous_local(INNER, OUTER, clock=TOY, local_steps=20, buffer=4, wait=True)
     state, metrics = run(algorithm, 200)

@@ -116,7 +116,7 @@ def test_error_feedback_without_compression_error_equals_all_reduce(x64, name):
     np.testing.assert_allclose(same, exact, rtol=0, atol=1e-10)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_every_reduction_delivers_the_output_of_its_compressor():
     """Integers and bits are exchanged and gathered, never added up on the wire."""
     routes = {

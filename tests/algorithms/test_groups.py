@@ -36,7 +36,7 @@ def test_a_group_has_its_mean_on_any_layout(groups, devices, reproducible):
     np.testing.assert_allclose(points, np.repeat(means, 12 // groups), rtol=1e-6)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_group_averages_and_waits_for_its_present_members():
     algorithm = jd.local_sgd(optax.sgd(1.0), period=(1, 2), groups=4)
     algorithm = jd.faulty(algorithm, jd.faults.workers_lost([1], stop=9))

@@ -70,7 +70,7 @@ def test_drift_moves_the_fixed_point_and_a_pull_moves_it_back():
     assert 0.01 < near < far
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["all", "pool", "lost", "resized", "old", "old pool"])
 def test_scaffold_converges_to_the_minimizer_of_the_weighted_loss(setting):
     clients = 8 if setting in ("pool", "resized", "old pool") else WORKERS

@@ -83,6 +83,7 @@ def test_workers_draw_different_noise_and_nothing_else_is_taken_for_a_key(name, 
         np.testing.assert_array_equal(state.local.inner.counts, np.tile(COUNTS + 1, (4, 1)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["global", "round"])
 def test_raw_keys_continue_over_rounds(schedule):
     algorithm = jd.federated(noise(), local_steps=1, schedule=schedule)

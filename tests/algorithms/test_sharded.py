@@ -175,7 +175,7 @@ def test_a_resize_reshards_arrays_of_any_shape(before, after):
         np.testing.assert_array_equal(shards.from_rows(x, array.shape), array)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_more_and_fewer_workers_continue_as_if_nothing_had_changed(standard_promotion):
     """Each half of the workers has data of its own: the mean is the same for any even number."""
     params = {"w": jnp.ones((6, 4)), "deep": [jnp.ones((5, 8)), jnp.ones(3)]}

@@ -121,6 +121,7 @@ def test_an_optimizer_with_totals_takes_the_steps_of_all_reduce(x64, name, unit)
         assert isinstance(state.local.inner, MatricesLocal) != is_elementwise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("unit", "optimizer"), [("element", ADAMW), ("leaf", MUON)], ids=UNITS)
 def test_one_element_that_is_not_finite_makes_all_workers_skip_the_step(x64, unit, optimizer):
     def linear(params, factor, key):
@@ -136,6 +137,7 @@ def test_one_element_that_is_not_finite_makes_all_workers_skip_the_step(x64, uni
     assert_close(*ends)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", UNITS)
 def test_clipping_and_skipping_share_one_all_reduce_of_scalars(unit):
     params, scales = start(dtype=jnp.bfloat16), np.ones(4, np.float32)
@@ -182,6 +184,7 @@ def test_totals_work_with_the_options_of_a_step(x64, name, optimizer):
     assert_equals_all_reduce(optimizer, "element", start(), **OPTIONS[name]())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", UNITS)
 def test_the_norm_of_bfloat16_is_summed_in_float32(unit):
     optimizer = optax.chain(CLIP, optax.sgd(1.0))
@@ -211,6 +214,7 @@ def test_checkpoints_and_resizes_lose_nothing(x64, tmp_path, optimizer, by_leaf)
     assert_close(state.shared.params, trained(whole, whole.init(params), range(3)).shared.params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", UNITS)
 def test_padding_stays_finite(x64, unit):
     optimizer = optax.chain(mapped(lambda g: g / jnp.abs(g)), CLIP, optax.sgd(0.1, momentum=0.9))
@@ -257,6 +261,7 @@ def test_the_state_of_a_leaf_may_be_a_python_float(x64, unit):
     assert_close(*(trained(x, x.init(params)).shared.params for x in trainers))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", UNITS)
 def test_totals_work_in_a_shard_map_of_ones_own(x64, unit):
     inner, params = jd.as_optax(jd.sharded_all_reduce(ADAMW, unit=unit)), start()

@@ -178,7 +178,7 @@ def test_layers_that_are_not_there_are_rejected(fragments, words):
         jd.execute(algorithm, cases.loss, workers=2).init({"blocks": {"w": jnp.ones((3, 2))}})
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_embedding_that_is_spread_moves_like_one_leaf_for_each_fragment():
     def loss(params, target, key):
         return sum(jnp.sum((x - target) ** 2) for x in jax.tree.leaves(params)), {}

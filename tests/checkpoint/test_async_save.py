@@ -281,7 +281,7 @@ def test_a_state_is_restored_bit_for_bit_on_a_mesh_of_another_order(tmp_path, sa
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_checkpoints_leave_the_configuration_of_logging_to_the_user(tmp_path):
     program = """import logging, jax.numpy as jnp, jaxdist as jd, sys
 jd.checkpoint.save(sys.argv[1], 1, {"w": jnp.ones(3)})

@@ -83,7 +83,7 @@ def test_a_step_that_learns_something_else_fails(checks, monkeypatch):
         checks["GPT, all_reduce"]()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_compiler_options_are_switched_on_and_off(checks, monkeypatch):
     assert checks["options, all_reduce"]().startswith("not measured")
     default = {"xla_cpu_enable_fast_min_max": False}

@@ -221,7 +221,7 @@ def test_an_error_of_a_manual_evaluation_is_kept_too(tmp_path, capsys):
     assert "ValueError: mine" in file.read_text()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_rejection_keeps_no_traceback(tmp_path, capsys):
     config = runs.small(tmp_path)
     given = ["train", config, "--workdir", str(tmp_path / "run"), "--steps", "2"]

@@ -148,7 +148,7 @@ def test_check_counts_the_bytes_of_what_is_trained_alone(tmp_path, shell):
     assert re.search(r"bytes sent at step 0 +24 per worker\n", out)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_simulated_seconds_are_shown_next_to_wall_clock_seconds(tmp_path, shell):
     config = tmp_path / "timed.py"
     clock = "execution=jd.Execution(clock=jd.clock.speeds([1.0, 1.0, 0.5, 1.0]), "
@@ -262,7 +262,7 @@ def test_a_folder_with_another_experiment_stays_as_it_is(finished, shell):
     assert {p: p.read_bytes() for p in folder.rglob("*") if p.is_file()} == before
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_eval_and_check_take_the_folder_by_name(finished, shell):
     config, folder = finished
     assert shell("eval", "--workdir", folder) == shell("eval", folder)

@@ -27,6 +27,7 @@ def config(tmp_path):
     return str(file)
 
 
+@pytest.mark.slow
 def test_a_run_without_an_evaluation_ends_with_its_loss(config, tmp_path, capsys):
     assert main.main(["train", config, "--workdir", str(tmp_path / "run")]) == 0
     printed = re.search(r"last training loss +(\S+)", capsys.readouterr().out)[1]

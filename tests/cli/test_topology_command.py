@@ -34,6 +34,7 @@ def test_the_smallest_topologies_are_shown_and_drawn(tmp_path, shell, size):
         assert (tmp_path / "pictures" / f"{name}_{size}.png").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "size", "rounds"),
     [

@@ -153,7 +153,7 @@ def test_the_largest_finite_numbers_do_not_become_infinite():
         assert (y[:, :2] * np.sign(big[:2]) > 1e38).all(), name
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_bits_are_packed_without_loss():
     draw = np.random.default_rng(0)
     for width in (1, 2, 4):
@@ -164,7 +164,7 @@ def test_bits_are_packed_without_loss():
             np.testing.assert_array_equal(bits.unpack(packed, bits=width, size=size), x)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_compressors_match_worked_examples():
     x = jnp.array([3.0, -1.0, 0.0, -4.0, 0.5])
     np.testing.assert_array_equal(row(jd.compress.top_k(0.4), x), [3, 0, 0, -4, 0])
@@ -250,7 +250,7 @@ def test_non_float_arrays_are_rejected_by_name(name, x):
         compressor.encode(jax.random.key(0), jnp.asarray(x))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.optimized
 def test_a_nan_survives_in_a_large_array():
     """From 4,096 entries on, XLA on CPUs takes maxima with a library that skips NaN."""

@@ -107,6 +107,7 @@ def limit_cache(monkeypatch, folder, *, shards):
     return shards * shard_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bucket", ["tfrecord", "array_record"], indirect=True)
 def test_two_epochs_pass_through_a_small_cache_and_equal_those_of_a_disk(
     sets, bucket, cache, monkeypatch, request

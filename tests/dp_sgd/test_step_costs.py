@@ -29,6 +29,7 @@ def test_every_process_knows_the_largest_sample():
         assert sample().batch(3, workers=[worker]).computed_size == largest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(2, 2), (1, 1)])
 def test_inspect_counts_the_microbatches_that_the_samples_need(shape):
     private = experiment(TASK, execution=jd.Execution(accumulate=4))

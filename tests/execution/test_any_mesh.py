@@ -41,6 +41,7 @@ def everything(mesh=None):
     return jax.tree.map(lambda x: np.asarray(2 * x + jnp.ones(())), results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("axes", AXES.values(), ids=AXES)
 def test_every_call_of_a_trainer_gives_the_same_bits(axes, kind):
@@ -49,6 +50,7 @@ def test_every_call_of_a_trainer_gives_the_same_bits(axes, kind):
         jax.tree.map(np.testing.assert_array_equal, everything(), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TYPES)
 def test_the_mesh_that_is_set_may_be_that_of_the_trainer(kind):
     mesh = mesh_with(("worker",), kind, devices=W)

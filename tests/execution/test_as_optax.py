@@ -152,7 +152,7 @@ def test_a_change_of_the_parameters_lasts_and_reaches_the_readout(x64, name):
     np.testing.assert_allclose(shifted, np.add(with_changes(optimizer, lambda x, t: x), 5))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_weights_that_are_loaded_after_init_are_the_initial_model(x64):
     algorithm = jd.averaged(jd.diloco(SGD, optax.sgd(0.7, momentum=0.9), period=2), decay=0.9)
     optimizer = jd.as_optax(algorithm, axis_name="batch")

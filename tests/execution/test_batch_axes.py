@@ -90,7 +90,7 @@ def test_a_time_major_batch_gives_the_gradient_of_one_device(workers):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_takes_time_major_batches_if_its_stream_and_its_step_agree(tmp_path):
     stream = jd.data.from_iterable(lambda epoch: [SEQUENCES], workers=2, batch_axes=TIME_MAJOR)
 

@@ -51,7 +51,7 @@ def linen_step(params, loss, **options):
     return trainer.readout(trainer.step(trainer.init(params), BATCH)[0])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_linen_loss_returns_them_or_is_told_to(standard_promotion):
     variables = NORM.init(jax.random.key(0), BATCH[0])
 

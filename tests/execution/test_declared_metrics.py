@@ -73,7 +73,7 @@ def test_a_scan_counts_only_the_workers_of_each_step(reproducible):
     assert_metrics_of(jax.tree.map(lambda x: np.asarray(x)[1], metrics))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("is_private", [False, True])
 def test_a_run_records_the_metrics_of_the_whole_batch(tmp_path, standard_promotion, is_private):
     # With all records in a batch, a private run samples each of them.

@@ -140,6 +140,7 @@ def test_a_metric_sees_a_module_without_dropout_and_with_running_statistics():
     np.testing.assert_allclose(result.readout, model(X[0, 0]), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_module_state_goes_through_a_checkpoint(tmp_path):
     trainer, state = trained(Net(nnx.Rngs(0), dropout=0.5), "gossip", batches=X[:3])
     jd.checkpoint.save(tmp_path, 3, state)

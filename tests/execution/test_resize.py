@@ -45,7 +45,7 @@ def batches(data, first, steps):
     return {k: np.stack([row[k] for row in rows]) for k in rows[0]}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "label", "workers"), CHANGES)
 def test_the_readout_is_kept_and_training_continues(x64, name, label, workers):
     case = cases.case(name, label)
@@ -243,7 +243,7 @@ def test_the_compression_residual_keeps_its_mean(x64, name):
             np.testing.assert_array_equal(b.ravel()[:size], a.ravel()[:size])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_unsent_update_of_a_sharded_server_keeps_its_sum(x64):
     def trainer(workers):
         clock = jd.clock.speeds([1.0 + i / 7 for i in range(workers)])
@@ -369,7 +369,7 @@ def test_two_methods_that_keep_alike_arrays_are_rejected_by_name(first, other):
         jd.resize(state, before, after)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_one_method_with_other_arguments_or_wrappers_is_accepted():
     def under_faults(made):
         return jd.faulty(made, jd.faults.link_loss(0.1, seed=0))

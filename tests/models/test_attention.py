@@ -37,7 +37,7 @@ def test_the_kernel_for_tpus_has_the_values_and_gradients_of_xla(length, causal)
         np.testing.assert_allclose(x, y, atol=3e-6 * np.abs(y).max())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_kernel_for_tpus_multiplies_bfloat16_at_its_own_precision():
     """The TPU compiler rejects a higher one, also in the kernels of the gradient."""
     x = jnp.asarray(np.random.default_rng(0).normal(size=(1, 128, 1, 16)), jnp.bfloat16)

@@ -79,7 +79,7 @@ def test_the_logits_equal_those_of_numpy_in_float64(length):
     np.testing.assert_allclose(logits(params, x), expected, atol=2e-5 * np.abs(expected).max())
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_later_token_changes_no_earlier_logits():
     params, x = parameters(), tokens()
     before = logits(params, x)
@@ -174,7 +174,7 @@ def test_the_program_does_not_grow_with_the_number_of_layers():
     assert size(3) == size(30)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_step_over_fsdp_and_model_axes_equals_that_of_one_device():
     devices = np.array(jax.devices()).reshape(2, 2, 2)
     trainer = jd.execute(

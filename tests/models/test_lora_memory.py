@@ -106,7 +106,7 @@ def test_attention_in_blocks_equals_that_of_jax_with_its_gradient():
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), ours, expected)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_policy_dots_recomputes_only_the_two_products_of_the_attention():
     params = jax.eval_shape(SMALL.init, jax.random.key(0), TOKENS)
 

@@ -151,7 +151,7 @@ def test_an_interrupted_save_leaves_the_old_or_the_new_model(tmp_path, monkeypat
     assert {file.name for file in tmp_path.iterdir()} == {"config.json", "model.safetensors"}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_folder_without_a_model_is_rejected_with_a_one_line_error(tmp_path, monkeypatch):
     def refused(message):
         with pytest.raises(jd.Refused, match=message):

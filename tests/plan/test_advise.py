@@ -128,7 +128,7 @@ def test_the_table_of_steps_is_complete():
     assert {(row["method"], row["split"], row["workers"]) for row in rows} == expected
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_command_takes_a_config_or_numbers(capsys):
     config = str(ROOT / "configs" / "digits_gossip.py")
     given = ["advise", config, "--network", "ethernet_1g", "--batch-size", "8"]

@@ -205,6 +205,7 @@ def test_a_misspelled_metric_is_named(tmp_path):
         )
 
 
+@pytest.mark.slow
 def test_a_metric_that_is_named_too_late_gets_a_warning(tmp_path):
     jd.train(make_experiment(steps=2), tmp_path)
     with pytest.warns(jd.ResultWarning, match="without choosing its best model by test/loss"):
@@ -261,6 +262,7 @@ def test_a_last_step_whose_evaluation_had_failed_competes_for_the_best(
     assert best.metrics["valid/loss"] == pytest.approx((1 - 0.9**best_step - target) ** 2, rel=1e-4)
 
 
+@pytest.mark.slow
 def test_a_new_initial_rate_keeps_the_reductions_so_far(tmp_path):
     jd.train(make_experiment(algorithm=jd.all_reduce(inject()), plateau=PLATEAU), tmp_path)
     slower = make_experiment(algorithm=jd.all_reduce(inject(0.02)), plateau=PLATEAU, steps=26)
@@ -268,6 +270,7 @@ def test_a_new_initial_rate_keeps_the_reductions_so_far(tmp_path):
         assert jd.train(slower, tmp_path).last["learning_rate"] == pytest.approx(0.2 * 0.02)
 
 
+@pytest.mark.slow
 def test_a_new_run_starts_from_the_best_step(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     jd.train(make_experiment(), "first")
@@ -307,6 +310,7 @@ def test_a_plateau_with_a_tiny_factor_halts_any_algorithm(name, tmp_path):
     assert losses[24] == losses[8] != losses[2]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:changed after step")
 @pytest.mark.parametrize(("target", "last_step"), [(0.5, 12), (5.0, 24)])
 def test_early_stopping_compares_only_scores_of_the_present_evaluation(target, last_step, tmp_path):
@@ -318,6 +322,7 @@ def test_early_stopping_compares_only_scores_of_the_present_evaluation(target, l
         assert jd.train(dataclasses.replace(first, steps=24, task=task), tmp_path).step == last_step
 
 
+@pytest.mark.slow
 def test_a_sweep_continues_with_more_patience(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "study.py").write_text(

@@ -71,7 +71,7 @@ def seen():
     return module.seen[-1]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["", WORDS])
 def test_config_options_of_every_type_come_back_as_they_were(config, tmp_path, words):
     made = config_file.read(str(config), words.split())
@@ -94,7 +94,7 @@ def test_another_value_of_any_type_is_another_experiment(config, tmp_path):
             train_config(config_file.read(str(config), words), folder, log=lambda line: None)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_file_that_a_config_reads_and_that_has_changed_since_is_reported(config, tmp_path):
     folder, lines = tmp_path / "run", []
     train_config(config_file.read(str(config)), folder, log=lines.append)
@@ -127,7 +127,7 @@ def test_a_record_with_a_byte_order_mark_is_of_the_same_program():
     assert not config_diff.same_source("\ufeffx = 1", "x = 2")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_that_resumes_with_other_data_reports_it(tmp_path, capsys):
     config = tmp_path / "study.py"
     text = """

@@ -70,7 +70,7 @@ def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path
     assert read_evaluations(variant, tmp_path, 15) == seen[-1]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_early_stopped_run_is_finished_and_stays_so(tmp_path, made):
     messages = []
     outcome = jd.train(made, tmp_path / "run", log=messages.append)

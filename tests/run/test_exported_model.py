@@ -113,7 +113,7 @@ def test_the_model_is_loaded_from_any_checkpoint(finished, standard_promotion):
     assert finished.params["base"]["w"].shape == (WIDTH, WIDTH)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_frozen_weights_are_saved_once_and_a_run_resumes_with_them(
     finished, tmp_path, standard_promotion
 ):
@@ -174,7 +174,7 @@ def test_parameters_open_without_a_program_that_a_later_jax_may_not_read(finishe
     jax.tree.map(np.testing.assert_array_equal, jd.load_model(copy).params, finished.params)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_parameters_that_need_a_program_have_one(tmp_path, standard_promotion):
     plain = jd.gossip(optax.sgd(0.01), jd.topology.ring(W))
     other = plain._replace(readout=lambda state: jax.tree.map(jnp.tanh, plain.readout(state)))
@@ -190,7 +190,7 @@ def test_parameters_that_need_a_program_have_one(tmp_path, standard_promotion):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_that_resumes_has_the_model_of_its_last_start(finished, tmp_path, standard_promotion):
     """Whatever was corrected in between, and though `predict` could not be exported at first."""
     copy = tmp_path / "run"
@@ -213,7 +213,7 @@ def test_a_run_that_resumes_has_the_model_of_its_last_start(finished, tmp_path, 
     assert files == {"model.json", "predict.stablehlo", "new_predict.stablehlo"}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_model_of_a_run_of_an_earlier_format_is_loaded(tmp_path, standard_promotion):
     """Its arrays had other names and values; a run that goes on writes the model anew."""
     named = orbax_arrays.leaves_with_paths
@@ -266,7 +266,7 @@ def test_a_program_that_calls_the_host_is_not_run(finished, tmp_path):
         jd.load_model(copy).predict(ROWS)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_model_that_is_no_portable_program_trains_all_the_same(tmp_path, standard_promotion):
     experiment = made()
     plain = experiment.task.predict

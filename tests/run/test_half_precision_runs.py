@@ -19,7 +19,7 @@ DILOCO = jd.diloco(optax.sgd(0.05, momentum=0.5), optax.sgd(0.7), period=joint_j
 make_experiment = partial(joint_jobs.experiment, execution=HALF)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_survives_overflows_and_resumes_with_its_scale(tmp_path, standard_promotion):
     schedule = optax.linear_schedule(0.1, 0.0, 10)
     make = partial(
@@ -110,7 +110,7 @@ def test_a_task_sees_differences_of_targets_that_bfloat16_would_hide(
     assert abs(compute_loss(rounded) - compute_loss(rounded * 1.001)) > 0
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_overflows_that_no_scale_ends_get_a_message_whose_fix_works(tmp_path, standard_promotion):
     def train(steps, **options):
         stream = jd.data.Stream({"price": np.float32([2e5])}, [[0]], batch_size=1, seed=0)

@@ -127,7 +127,7 @@ def test_check_shows_the_steps_that_the_epochs_give(path, capsys):
     assert re.search(rf"(?m)^steps +{steps} in the run", capsys.readouterr().out)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_sweep_that_a_changed_run_suggests_trains_both_values(path, tmp_path, capsys):
     words = [str(path), "--recipe", "slow_link", "--steps", "5", "--workdir"]
     assert main.main(["train", *words, str(tmp_path / "run")]) == 0

@@ -97,6 +97,7 @@ def test_all_readers_agree(start, state, tmp_path, monkeypatch, capsys):
     assert StoredRun.read(Path("runs/seed=0")).state == (state if is_complete else "finished")
 
 
+@pytest.mark.slow
 def test_more_patience_reopens_a_run_before_its_next_checkpoint(tmp_path):
     def train(patience):
         stop = jd.early_stopping("test/error", patience=patience, min_delta=100)

@@ -23,6 +23,7 @@ def train(folder, steps=4, **fields):
     jd.train(experiment, folder, verbose=False)
 
 
+@pytest.mark.slow
 def test_only_the_default_step_of_an_unfinished_run_gives_a_warning(tmp_path, capsys):
     run = tmp_path / "run"
     train(run)
@@ -39,6 +40,7 @@ def test_only_the_default_step_of_an_unfinished_run_gives_a_warning(tmp_path, ca
     assert jd.load_model(tmp_path / "export").step == 2
 
 
+@pytest.mark.slow
 def test_an_extension_that_has_saved_nothing_gives_a_warning(tmp_path):
     train(tmp_path, steps=2)
     train(tmp_path, steps=4)

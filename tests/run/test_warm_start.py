@@ -37,7 +37,7 @@ def readout(folder, step):
     return trainer.readout(checkpoint.restore(folder / "checkpoints", state, step=step).state)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_other_workers_resume_at_the_same_step(finished, tmp_path, capsys):
     config, source = finished
     before = {p: p.read_bytes() for p in source.rglob("*") if p.is_file()}
@@ -65,7 +65,7 @@ def test_other_workers_resume_at_the_same_step(finished, tmp_path, capsys):
     assert "already complete: step 15 of 15" in out
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:with 6 workers instead of 4")
 def test_a_tuple_is_the_same_when_it_is_read_back(tmp_path, capsys):
     config = tmp_path / "tuple.py"
@@ -94,7 +94,7 @@ def test_more_steps_carry_everything(finished, tmp_path, capsys):
     assert [dict(line)["loss"] for line in whole[14:]] == [dict(line)["loss"] for line in more]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_another_method_begins_at_the_parameters(finished, tmp_path, capsys):
     config, source = finished
     arguments = ["train", config, "--method", "all_reduce", "--steps", 7]

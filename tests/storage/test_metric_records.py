@@ -51,7 +51,7 @@ def stopped(tmp_path, monkeypatch, capsys):
     return command, folder
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_sums_are_those_of_all_steps_though_records_are_lost_and_each_hole_is_reported(
     stopped, capsys
 ):
@@ -171,7 +171,7 @@ def test_a_whole_file_is_left_as_it_is(tmp_path):
     assert messages == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "read",
     [

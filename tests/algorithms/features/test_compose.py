@@ -173,7 +173,7 @@ def test_while_all_workers_are_absent_the_readout_stays():
         assert_allclose([readout["body"][0], readout["seen"][0]], [5 * 0.19, 5 * 0.75])
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("per_round", [None, 3])
 def test_statistics_that_are_averaged_at_each_step_are_robust_too(per_round):
     algorithm = jd.federated(SGD, local_steps=2, clients_per_round=per_round, clip=1.0)
@@ -186,7 +186,7 @@ def test_statistics_that_are_averaged_at_each_step_are_robust_too(per_round):
     laws.declared_bytes(wide, zeros("body", "seen"), targets, steps=2)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("poison", [1e9, np.nan])
 def test_a_resize_within_a_round_keeps_a_byzantine_worker_out(poison):
     algorithm = jd.federated(SGD, local_steps=4, reducer=jd.robust.median())
@@ -207,7 +207,7 @@ def test_scaffold_finds_the_optimum_of_the_clients_that_are_there(stop, clients)
     assert_allclose(three.readout(state)["body"], 19 / 3, atol=1e-6)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_scaffold_remembers_clients_that_miss_rounds():
     by_step = jd.faults.worker_loss(0.3, seed=0)
     by_round = by_step._replace(alive=lambda step, workers: by_step.alive(step // 3, workers))

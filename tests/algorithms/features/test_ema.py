@@ -42,7 +42,7 @@ def test_the_ema_of_bfloat16_does_not_stall_and_is_what_workers_are_evaluated_at
     assert trainer.evaluated_at(state).tolist() == [float(trainer.readout(state))] * 2
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

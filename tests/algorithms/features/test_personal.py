@@ -60,7 +60,7 @@ def bank():
     return jd.federated(SGD, local_steps=2, clients=12, clients_per_round=3, seed=5)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_client_pool_keeps_the_heads_of_absent_clients_also_for_other_workers(x64):
     drawn, six, four = (
         jd.cohort(12, 6, 5, clients_per_round=3),

@@ -82,6 +82,7 @@ def test_an_outer_optimizer_skips_a_nan_under_error_feedback(make, options):
     jax.tree.map(np.testing.assert_array_equal, trained(trainer, np.nan), trained(trainer, None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 1, 2])
 def test_a_spike_that_streaming_diloco_skips_stays_out_of_the_residual(delay):
     outer = jd.skip_spikes(optax.sgd(0.5), window=4, deviations=100.0)
@@ -99,6 +100,7 @@ def test_a_spike_that_streaming_diloco_skips_stays_out_of_the_residual(delay):
     assert (residuals[20] != residuals[17]).any()
 
 
+@pytest.mark.slow
 def test_whole_leaf_zero_of_one_array_keeps_a_skipped_step_out_of_all_statistics():
     optimizer = optax.apply_if_finite(jd.skip_spikes(SGD, window=8, deviations=30.0), 3)
     trainer = trainer_of(jd.sharded_all_reduce(optimizer, unit="leaf"), frozen="b")
@@ -107,6 +109,7 @@ def test_whole_leaf_zero_of_one_array_keeps_a_skipped_step_out_of_all_statistics
         jax.tree.map(np.testing.assert_array_equal, trained(trainer, bad)[0], expected)
 
 
+@pytest.mark.slow
 def test_a_waiting_worker_changes_neither_metrics_nor_its_best_loss():
     optimizer = optax.chain(
         optax.inject_hyperparams(optax.sgd)(0.125), optax.contrib.reduce_on_plateau()

@@ -70,6 +70,7 @@ def as_of_release_0_4():
     file.write_text(json.dumps(record))
 
 
+@pytest.mark.slow
 def test_options_are_judged_by_their_effect_and_not_by_their_names():
     with killed_at_first_save():
         train()
@@ -84,6 +85,7 @@ def test_options_are_judged_by_their_effect_and_not_by_their_names():
     assert main.main(["eval", "run"]) == 0  # The new options are signed.
 
 
+@pytest.mark.slow
 def test_more_epochs_warn_of_their_schedule_and_hide_no_other_change(capsys):
     assert train("--decay") == 0
     assert train("--decay --epochs 2 --rate 0.2") == 2
@@ -108,6 +110,7 @@ def test_an_option_without_a_visible_effect_is_not_taken_for_harmless(capsys):
     )
 
 
+@pytest.mark.slow
 def test_an_unfinished_run_takes_fewer_steps_and_a_finished_one_does_not(capsys):
     with killed_at_first_save():
         train("--epochs 1000")
@@ -152,12 +155,14 @@ def test_a_new_injected_rate_applies_even_after_a_kill(is_old):
     assert jd.train(inject(0.25, steps=12), "run").model.tolist() == [8 + 4 * 0.25] * 2
 
 
+@pytest.mark.slow
 def test_a_sweep_does_not_take_two_injected_rates_for_seeds():
     jd.sweep(lambda seed: inject(1.0, seed=seed), "sweep", seeds=1)
     with pytest.raises(jd.Refused, match="learning_rate was 1 and is 2"):
         jd.sweep(lambda seed: inject(2.0, seed=seed), "sweep", seeds=2)
 
 
+@pytest.mark.slow
 def test_the_initial_state_of_an_optimizer_is_compared():
     jd.train(make_experiment(optax.adagrad(0.1, 0.1)), "run")
     with pytest.raises(jd.Refused, match="the initial state of the optimizer"):
@@ -177,6 +182,7 @@ def test_a_finished_private_run_of_an_earlier_release_keeps_its_epsilon():
         jd.train(private(1), "run")
 
 
+@pytest.mark.slow
 def test_accumulation_is_a_change_for_a_loss_that_draws_random_numbers():
     task = make_task(
         loss_fn=lambda w, x, key: squared_error(w, x + jax.random.normal(key, x.shape), key)
@@ -193,6 +199,7 @@ def test_a_run_that_has_stopped_early_is_finished_and_depends_on_its_evaluations
         jd.train(make_experiment(stop=stop, steps=40, evaluate_every=2), "run")
 
 
+@pytest.mark.slow
 def test_later_batches_of_a_loader_are_compared_or_named_as_uncompared(monkeypatch):
     def with_batches(count, seed=0):
         batches = [np.full((4, 2), index / 8, np.float32) for index in range(count)]
@@ -246,6 +253,7 @@ def with_test_loader(count, fails=False, later=1):
     return make_experiment(task=make_task(test=Loader()), save_every=100)
 
 
+@pytest.mark.slow
 def test_another_test_loader_does_not_get_the_old_metrics():
     jd.train(with_test_loader(3), "run")
     with pytest.raises(jd.Refused, match="the data of the evaluations"):
@@ -255,6 +263,7 @@ def test_another_test_loader_does_not_get_the_old_metrics():
         jd.train(with_test_loader(3, later=2), "run")
 
 
+@pytest.mark.slow
 def test_a_bad_test_example_costs_no_training():
     with pytest.raises(OSError, match="truncated image"):
         jd.train(with_test_loader(3, fails=True), "run")
@@ -263,6 +272,7 @@ def test_a_bad_test_example_costs_no_training():
     assert jd.train(with_test_loader(3), "run").last["step"] == 8
 
 
+@pytest.mark.slow
 def test_a_failed_last_evaluation_is_made_up_for_and_its_settings_are_compared():
     settings = {}
     test = jd.tasks.Evaluation(
@@ -328,6 +338,7 @@ def test_the_error_has_the_old_and_the_new_value(make, old, new, words):
     assert words in str(error.value)
 
 
+@pytest.mark.slow
 def test_one_edited_example_of_a_large_array_is_noticed_or_else_a_warning_says_so(monkeypatch):
     monkeypatch.setattr(digests, "WHOLE_BYTES", 8)
     monkeypatch.setattr(digests, "BLOCKS", 2)
@@ -345,6 +356,7 @@ def test_one_edited_example_of_a_large_array_is_noticed_or_else_a_warning_says_s
         jd.train(with_stream(edited, batch_size=4, seed=0), "larger", verbose=False)
 
 
+@pytest.mark.slow
 def test_a_finished_run_says_that_large_evaluation_data_are_only_sampled(monkeypatch):
     monkeypatch.setattr(digests, "WHOLE_BYTES", X.nbytes)
     monkeypatch.setattr(digests, "WHOLE_EXAMPLES_BYTES", X.nbytes)
@@ -355,18 +367,21 @@ def test_a_finished_run_says_that_large_evaluation_data_are_only_sampled(monkeyp
         jd.train(experiment, "run", verbose=False)
 
 
+@pytest.mark.slow
 def test_more_epochs_under_a_schedule_name_the_schedule_and_the_way_out():
     assert train("--decay") == 0
     with pytest.warns(jd.ResultWarning, match="schedule .* jumps here.* --resume overwrite"):
         assert train("--decay --epochs 2") == 0
 
 
+@pytest.mark.slow
 def test_a_harmless_option_that_keeps_a_new_run_from_the_whole_state_is_named():
     assert train() == 0
     with pytest.warns(jd.ResultWarning, match="only the parameters.*--save-every was 2 and is 3"):
         assert train("--init-from run --save-every 3", folder="second") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_another_metric_of_the_loss_is_harmless_and_another_loss_beside_it_is_not(is_finished):
     def with_metric(scale):
@@ -388,6 +403,7 @@ def test_another_metric_of_the_loss_is_harmless_and_another_loss_beside_it_is_no
         jd.train(with_metric(3), folder, verbose=False)
 
 
+@pytest.mark.slow
 def test_a_finished_run_takes_another_batch_size_of_its_evaluation_but_no_other_examples():
     def with_test(examples, batch_size):
         def measure(w, x):

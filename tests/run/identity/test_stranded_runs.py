@@ -51,6 +51,7 @@ def train(options):
     return main.main(["train", "config.py", *folder, *words])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_edit", "saved_step"), [(True, 4), (False, 2)])
 def test_each_advised_command_gives_the_model_that_it_promises(is_edit, saved_step, capsys):
     if saved_step == 4:
@@ -82,6 +83,7 @@ def test_each_advised_command_gives_the_model_that_it_promises(is_edit, saved_st
         )
 
 
+@pytest.mark.slow
 def test_a_config_starts_from_the_run_of_a_script_or_continues_it():
     names = {}
     exec(CONFIG, names)
@@ -128,6 +130,7 @@ def with_examples(examples, steps):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["last bit", "other chip", "earlier release"])
 def test_rounding_gives_one_warning_and_other_data_are_rejected(cause):
     jd.train(with_examples(X, 4), "run")
@@ -168,6 +171,7 @@ UNSEEDED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_same_object", [False, True])
 @pytest.mark.parametrize("name", UNSEEDED)
 def test_an_unseeded_loader_continues_and_says_so_once(name, is_same_object):
@@ -194,6 +198,7 @@ def test_a_finished_run_says_only_that_unseeded_data_cannot_be_compared(name):
     assert "cannot be compared" in warnings[0]
 
 
+@pytest.mark.slow
 def test_a_source_is_known_by_its_checkpoint_and_not_by_its_name(capsys):
     assert train("--workdir base") == 0
     assert train("--init-from base") == 0
@@ -213,6 +218,7 @@ def test_a_source_is_known_by_its_checkpoint_and_not_by_its_name(capsys):
     assert jd.load_model("my run").params == 6
 
 
+@pytest.mark.slow
 def test_the_same_command_returns_a_finished_run_whose_source_has_trained_further():
     assert train("--workdir base") == 0
     assert train("--init-from base") == 0
@@ -224,6 +230,7 @@ def test_the_same_command_returns_a_finished_run_whose_source_has_trained_furthe
     assert train("--init-from base --init-from-step 6") == 2
 
 
+@pytest.mark.slow
 def test_a_failed_restore_does_not_cost_a_new_run_the_state_of_its_source(monkeypatch):
     def fail(*args, **kwargs):
         raise RuntimeError("the connection was reset")
@@ -236,6 +243,7 @@ def test_a_failed_restore_does_not_cost_a_new_run_the_state_of_its_source(monkey
     assert jd.load_model("my run").params == 6
 
 
+@pytest.mark.slow
 def test_a_new_run_says_why_it_reads_only_the_stored_model(capsys):
     Path("data.txt").touch()
     Path("old.py").write_text(f"{CONFIG}\nimport os; os.stat('data.txt')")

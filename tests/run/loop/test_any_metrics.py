@@ -156,7 +156,7 @@ def test_a_run_that_is_stopped_before_its_first_step_claims_no_checkpoint(
     assert "saved nothing; to start: jaxdist train" in out
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_train_and_eval_print_every_metric(density, capsys):
     config, fast, _ = density
     assert main.main(["train", str(config), "--workdir", str(fast)]) == 0
@@ -199,7 +199,7 @@ def test_compare_marks_the_best_by_the_recorded_direction(density, tmp_path, cap
     assert record["better"] == {"train": "lower", "held_out": {"median": "lower"}}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_negative_loss_has_no_logarithmic_axis(density, tmp_path, monkeypatch):
     _, fast, _ = density
     drawn = []
@@ -265,7 +265,7 @@ def test_a_task_looks_at_its_first_batch_before_anything_is_written(tmp_path, ca
     assert not (folder / "experiment.json").exists()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_without_evaluations_has_a_loss_and_a_distance(tmp_path, capsys):
     config, folder = tmp_path / "bare.py", tmp_path / "run"
     start = DENSITY.index("            evaluations={")
@@ -295,7 +295,7 @@ def test_samples_of_the_model_are_kept_in_the_folder(density):
     assert (kept / "tone.wav").read_bytes()[:4] == b"RIFF"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_number_that_is_not_finite_is_reported_and_the_record_stays_json(
     density, tmp_path, capsys
 ):

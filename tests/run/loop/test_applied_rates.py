@@ -62,7 +62,7 @@ def test_all_pushes_of_a_step_get_its_rate(make, sgd):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_schedule_that_stalls_a_server_gets_a_warning_whose_fix_works(tmp_path):
     downpour = partial(jd.downpour, optax.sgd(SCHEDULE), clock=CLOCK)
     with pytest.warns(jd.ResultWarning, match='schedule_unit="steps"'):
@@ -81,7 +81,7 @@ def test_the_warning_needs_no_recorded_schedule(tmp_path):
         train(tmp_path, jd.downpour(optimizer, clock=CLOCK))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_schedule_over_all_pushes_gets_no_warning(tmp_path):
     schedule = optax.linear_schedule(1.0, 0.0, WORKERS * STEPS)
     outcome = train(tmp_path, jd.downpour(optax.sgd(schedule), clock=CLOCK), schedule)

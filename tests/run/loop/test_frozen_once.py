@@ -65,7 +65,7 @@ def test_frozen_arrays_are_shared_only_on_request_and_survive_steps(share):
     np.testing.assert_allclose(last["head"], head, rtol=1e-5)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_sharded_run_evaluates_microbatches_on_its_mesh_with_the_tasks_own_weights(tmp_path):
     mesh = jd.make_mesh((2, 2), ("worker", "fsdp"), devices=jax.devices()[:4])
     base = jax.device_put(BASE, jax.NamedSharding(mesh, jax.P("fsdp", None)))
@@ -99,7 +99,7 @@ def test_a_sharded_run_evaluates_microbatches_on_its_mesh_with_the_tasks_own_wei
     assert is_shared == [True]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_evaluation_without_memory_costs_no_step(tmp_path, monkeypatch):
     has_memory = [False]
 
@@ -123,7 +123,7 @@ def test_an_evaluation_without_memory_costs_no_step(tmp_path, monkeypatch):
     assert [record["step"] for record in stream_metrics(tmp_path)] == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("is_same", [True, False])
 @pytest.mark.filterwarnings("ignore:changed after step 2. the initial parameters")
 @pytest.mark.filterwarnings("ignore:the frozen weights come from")

@@ -22,6 +22,7 @@ def is_visited(value):
     return any(x is value for x in gc.get_objects())
 
 
+@pytest.mark.slow
 def test_a_run_hides_older_objects_until_it_ends(tmp_path):
     gc.unfreeze()  # conftest.py has frozen them.
     older = Cycle()

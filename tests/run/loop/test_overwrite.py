@@ -29,6 +29,7 @@ def make_other():
     return make_experiment(optax.adam(0.3), steps=4)
 
 
+@pytest.mark.slow
 def test_the_folder_has_the_new_run_and_the_files_of_the_user():
     task = make_task()._replace(samples=lambda params, key: {"old": "text"})
     jd.train(make_experiment(task=task, writers=(jd.writers.tensorboard(),)), RUN)
@@ -49,6 +50,7 @@ def test_the_folder_has_the_new_run_and_the_files_of_the_user():
     assert all(file.read_text() == "mine" for file in own)
 
 
+@pytest.mark.slow
 def test_a_run_in_object_storage_is_replaced(tmp_path):
     url = f"memory://{tmp_path.name}/run"
     jd.train(make_experiment(), url)
@@ -57,6 +59,7 @@ def test_a_run_in_object_storage_is_replaced(tmp_path):
     assert jd.load_model(url).step == 4
 
 
+@pytest.mark.slow
 def test_each_call_without_a_folder_trains_in_a_new_one():
     folders = {jd.train(make_experiment()).folder for _ in range(2)}
     assert len(folders) == 2
@@ -81,6 +84,7 @@ def test_a_start_that_fails_removes_nothing(monkeypatch):
     assert read_files(RUN) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variable", ["JAXDIST_RESTARTS", "SLURM_RESTART_COUNT"])
 def test_a_restart_does_not_overwrite_again(variable, monkeypatch):
     with killed_at_first_save():
@@ -142,6 +146,7 @@ def test_a_ledger_outlasts_the_run_and_protects_it():
     assert (read_files(RUN), Path("ledger").read_bytes()) == before
 
 
+@pytest.mark.slow
 def test_a_site_starts_over_only_in_a_new_shared_folder():
     def site(shared, rate):
         algorithm = jd.local_sgd(optax.sgd(rate), period=2)
@@ -158,6 +163,7 @@ def test_a_site_starts_over_only_in_a_new_shared_folder():
     assert read_files(Path("first")) == before
 
 
+@pytest.mark.slow
 def test_a_sweep_trains_only_its_changed_runs_again():
     rates = {"low": 0.1, "high": 0.2}
 
@@ -178,6 +184,7 @@ def test_a_sweep_trains_only_its_changed_runs_again():
     np.testing.assert_array_equal(jd.load_model("sweep/rate=high").params, expected)
 
 
+@pytest.mark.slow
 def test_an_earlier_outcome_does_not_return_the_new_model():
     earlier = jd.train(make_experiment(), RUN)
     jd.train(make_experiment(optax.sgd(0.3)), RUN, resume="overwrite")
@@ -185,6 +192,7 @@ def test_an_earlier_outcome_does_not_return_the_new_model():
         _ = earlier.model
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error::jaxdist.ResultWarning")
 def test_a_warning_that_is_an_error_comes_before_the_removal():
     jd.train(make_experiment(), RUN)
@@ -198,6 +206,7 @@ def test_a_warning_that_is_an_error_comes_before_the_removal():
     assert read_files(RUN) == before
 
 
+@pytest.mark.slow
 def test_an_earlier_outcome_does_not_return_the_metrics_of_a_new_run_of_another_length():
     earlier = jd.train(make_experiment(steps=8), RUN)
     later = jd.train(make_other(), RUN, resume="overwrite")
@@ -207,6 +216,7 @@ def test_an_earlier_outcome_does_not_return_the_metrics_of_a_new_run_of_another_
         jd.compare(earlier, later)
 
 
+@pytest.mark.slow
 def test_an_outcome_keeps_its_history_when_a_resumed_run_removes_its_checkpoint():
     keep = jd.checkpoint.Keep(newest=1)
     earlier = jd.train(make_experiment(steps=4, keep=keep), RUN)

@@ -49,7 +49,7 @@ def test_the_rate_of_an_optimizer_is_in_every_record_however_seldom_records_are_
     np.testing.assert_allclose(rates(tmp_path / "1"), expected, rtol=1e-6)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_schedule_that_is_given_by_name_is_in_every_record(tmp_path, made, standard_promotion):
     schedules = {"learning_rate": SCHEDULE, "decay": lambda count: 0.5}
     algorithm = jd.gossip(optax.sgd(SCHEDULE), jd.topology.ring(4))
@@ -209,7 +209,7 @@ def test_utilization_is_of_all_workers_over_all_devices(made, monkeypatch):
     assert utilization == pytest.approx(5 * 4 * 48 / (2 * 480 * trainer.mesh.size), rel=1e-4)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_trace_of_some_steps_is_kept(tmp_path, made):
     variant = dataclasses.replace(made, profile=(4, 6))
     calls, real = [], (jax.profiler.start_trace, jax.profiler.stop_trace)

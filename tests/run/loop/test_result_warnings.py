@@ -28,7 +28,7 @@ def make_diloco(period=3, **fields):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_verbose_false_leaves_only_the_warning_which_points_to_the_caller(tmp_path, capfd):
     for _ in range(2):
         with pytest.warns(jd.ResultWarning, match=UNUSED) as caught:
@@ -48,7 +48,7 @@ def test_a_quiet_sweep_warns_if_it_is_interrupted(tmp_path):
     assert not sweep.finished
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_record_and_the_last_line_have_a_warning_for_as_long_as_it_holds(tmp_path):
     lines = []
     with warnings.catch_warnings(action="ignore"):
@@ -61,7 +61,7 @@ def test_the_record_and_the_last_line_have_a_warning_for_as_long_as_it_holds(tmp
     assert read_record(tmp_path)["warnings"] == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_sweep_and_a_comparison_mark_unused_steps(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with pytest.warns(jd.ResultWarning, match=UNUSED):
@@ -123,7 +123,7 @@ def test_saving_before_a_later_step_warns(tmp_path):
         jd.checkpoint.save(tmp_path, 100, jnp.ones(1))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer", [optax.MultiSteps(SGD, 3), optax.chain(SGD, optax.apply_every(3))]
 )
@@ -132,7 +132,7 @@ def test_gradients_that_optax_has_only_accumulated_are_counted(optimizer, tmp_pa
         jd.train(make_experiment(optimizer), tmp_path)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_stopping_between_outer_steps_gets_a_warning(tmp_path):
     stop = jd.early_stopping("test/error", patience=1)
     with pytest.warns(jd.ResultWarning, match="evaluate at multiples of 8 steps"):

@@ -38,7 +38,7 @@ def made(tmp_path_factory):
     return lambda **keywords: read(file, keywords={"steps": STEPS, **keywords}).experiment
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_value_trains_as_its_config_file_does(tmp_path, made):
     config = runs.small(tmp_path)
     given = ["train", config, "--workdir", str(tmp_path / "file"), "--steps", str(STEPS)]
@@ -52,7 +52,7 @@ def test_a_value_trains_as_its_config_file_does(tmp_path, made):
     assert names[0] - {"status"} == names[1]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, made):
     jd.train(made(), tmp_path / "whole", log=quiet)
     experiment = made()
@@ -192,7 +192,7 @@ def test_a_run_without_a_plot_is_shown_as_text(tmp_path):
     assert Outcome(0, finished=False, last={})._repr_png_() is None
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_notebook_shows_values_without_importing_matplotlib(begun):
     code = (
         "import pathlib, sys, jaxdist as jd; from jaxdist.run.loop.outcome import Outcome\n"
@@ -256,7 +256,7 @@ def test_an_invalid_experiment_is_rejected(tmp_path, made):
         jd.train(made, tmp_path / "run")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_resumes_with_another_size_of_fsdp(made, tmp_path):
     whole, messages = made(), []
     sharded = jd.Execution(model_axes=(("fsdp", 2),))

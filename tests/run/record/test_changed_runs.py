@@ -137,6 +137,7 @@ def test_an_edit_that_computes_the_same_keeps_the_run_and_both_texts(train, tmp_
     assert config_file.read_recorded(tmp_path / "run").source == edited
 
 
+@pytest.mark.slow
 def test_a_run_of_another_jax_continues_with_one_warning_unless_its_numbers_differ(train, tmp_path):
     edit_record(tmp_path / "run", as_of_another_jax)
     assert "0.1 then, 0.3 now" in train(CONFIG.replace("(0.1, DROPS", "(0.3, DROPS"), 2)

@@ -33,7 +33,7 @@ def compile_in(folder):
     return {file.name: (file.stat().st_ino, file.read_bytes()) for file in files}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_program_is_compiled_once_for_all_starts_of_a_run(tmp_path):
     first = compile_in(tmp_path)
     assert any(name.startswith("jit__lambda") for name in first)

@@ -125,7 +125,7 @@ def ports_and_shells(source):
             yield node.lineno
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_only_the_option_http_opens_a_port_and_nothing_starts_a_shell():
     """`--http` serves a page or numbers, on loopback unless told otherwise (tests/cli/test_watch.py)."""
     files = sorted((runs.ROOT / "jaxdist").rglob("*.py"))

@@ -122,7 +122,7 @@ def test_a_named_config_is_run_unless_the_folder_holds_it(evil, finished, capsys
     assert not trap.exists()
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_moved_or_copied_run_is_evaluated_from_any_directory(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     runs.small(tmp_path)
@@ -136,7 +136,7 @@ def test_a_moved_or_copied_run_is_evaluated_from_any_directory(tmp_path, monkeyp
         assert "since" not in out
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_record_without_this_users_key_needs_a_named_config(
     finished, tmp_path, monkeypatch, capsys
 ):
@@ -173,7 +173,7 @@ def test_the_key_is_this_users_alone(tmp_path, monkeypatch):
     assert provenance.sign(record) == ""
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_comment_does_not_block_a_run_and_a_program_does(finished, tmp_path, capsys):
     config, folder = finished
     command = ["train", config, "--steps", 2, "--workdir", folder]

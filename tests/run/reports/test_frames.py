@@ -37,7 +37,7 @@ def sweep(tmp_path, monkeypatch):
     return tmp_path / "sweep"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.usefixtures("standard_promotion")
 def test_frames_tell_a_stopped_run_from_one_that_ended_early_and_have_defaults(tmp_path):
     def experiment(*, rate=0.1, decay=0.0, stop=None, callbacks=()):
@@ -127,7 +127,7 @@ def test_the_frames_of_a_sweep_have_only_its_own_runs(sweep):
     assert Sweep(sweep, ("rate=0.5,seed=0",), False, "")._repr_png_() is None
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_an_outcome_has_the_history_of_its_own_steps(tmp_path):
     experiment = runpy.run_path(runs.small(tmp_path))["experiment"](steps=2, seed=3)
     outcome = jd.train(experiment, tmp_path / "run", verbose=False)

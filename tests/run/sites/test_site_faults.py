@@ -47,7 +47,7 @@ def test_a_site_that_comes_when_the_others_have_ended_gets_their_model(job):
     np.testing.assert_array_equal(job(1)(), first)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
     job(0, jobs=1)()
     with pytest.raises(

@@ -142,7 +142,7 @@ def test_in_timed_rounds_each_site_takes_as_many_steps_as_it_can(
     assert runs.lines(tmp_path / "1")[-1]["step"] == steps
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_site_whose_last_steps_are_late_ends_the_training_by_a_round_without_steps(
     tmp_path, job, monkeypatch
 ):
@@ -221,7 +221,7 @@ def test_a_quorum_of_all_is_lockstep_to_the_bit(tmp_path, job):
     np.testing.assert_array_equal(plain, of_all)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_errors_are_fed_back_also_across_a_restart(tmp_path, job):
     sparse = jd.compress.error_feedback(jd.compress.chunked_top_k(1, chunk=2), decay=0.8)
     job = partial(job, steps=5 * PERIOD, compressor=sparse)

@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 START = np.zeros(2**16, np.float32)
 
 
+@pytest.mark.slow
 def test_snapshots_cost_no_more_than_the_messages_and_all_bytes_are_counted(tmp_path, monkeypatch):
     """A message has a twentieth of the model, so two sites send one model in ten rounds."""
     uploads = Counter()

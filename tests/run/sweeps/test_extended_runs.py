@@ -35,6 +35,7 @@ def shell(capsys, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 def test_more_steps_give_the_curve_of_a_run_that_had_them_from_the_start(shell, tmp_path):
     runs.small(tmp_path)
     shell("train small.py --steps 10 --workdir grown")

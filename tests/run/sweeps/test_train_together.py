@@ -95,7 +95,7 @@ def test_two_rates_with_two_seeds_equal_runs_one_by_one(config, tmp_path):
         check_equal(tmp_path / "all" / run.name, tmp_path / "each" / run.name)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_run_that_diverges_ends_and_the_others_continue(config, tmp_path):
     chosen, messages = sweep.members(["rate=0.05,1e30"], seeds=0), []
     assert sweep.run_all(config, [], tmp_path, chosen, log=messages.append)
@@ -213,7 +213,7 @@ def averaging(rate):
 """
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_seeds_train_together_although_each_has_its_own_copy_of_the_configs_classes(
     config, tmp_path
 ):

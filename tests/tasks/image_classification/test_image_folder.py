@@ -64,7 +64,7 @@ def train(task, workdir, *, steps):
     return jd.train(experiment, workdir, verbose=False)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.* is left out")
 def test_a_run_resumes_with_an_empty_file_in_place_of_a_deleted_damaged_one(folder, tmp_path):
     copy = shutil.copytree(folder, tmp_path / "images")

@@ -145,7 +145,7 @@ def test_a_model_of_an_earlier_release_gives_integers_and_warns_of_yes_and_no(mo
         without_values(with_labels_of(model, make_frame(False, True))).predict({"age": [20]})
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_number_is_predicted_in_its_unit_and_has_no_probabilities(tmp_path):
     frame = pd.DataFrame({"age": AGES, "ill": 3 * AGES + np.arange(200) % 7})
     model = train(frame, tmp_path)
