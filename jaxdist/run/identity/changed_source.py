@@ -40,7 +40,8 @@ def compare_source(
             return []
         origin = f"from step {recorded['step']} of {stored.init_from}"
         if _is_same_folder(stored.init_from, folder):
-            if recorded["step"] == checkpoint["step"]:
+            digest = manifest.read_digest(folder / CHECKPOINTS / str(recorded["step"]))
+            if digest and digest != recorded["digest"]:
                 origin += ", which has been trained again since"
             elif recorded["step"] < checkpoint["step"] and recorded.get("requested") == step:
                 origin += ", which has trained further since"

@@ -231,6 +231,17 @@ def test_the_same_command_returns_a_finished_run_whose_source_has_trained_furthe
 
 
 @pytest.mark.slow
+def test_a_source_that_a_longer_run_has_replaced_has_not_just_trained_further(capsys):
+    assert train("--workdir base") == 0
+    assert train("--workdir other") == 0
+    assert train("--init-from base") == 0
+    assert train("--workdir base --init-from other --resume overwrite") == 0
+    assert train("--workdir base --steps 6") == 0
+    assert train("--init-from base") == 2
+    assert "which has been trained again since" in capsys.readouterr().err
+
+
+@pytest.mark.slow
 def test_a_failed_restore_does_not_cost_a_new_run_the_state_of_its_source(monkeypatch):
     def fail(*args, **kwargs):
         raise RuntimeError("the connection was reset")
