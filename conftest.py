@@ -19,6 +19,9 @@ os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("NPROC", "16")
 # Idle threads of OpenBLAS spin, and take the cores from other tests.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# PyTorch is the reference of some tests. On several threads, its first cosine or square root can be wrong in
+# the fourth digit (https://github.com/pytorch/pytorch/issues/188792).
+os.environ["MKL_NUM_THREADS"] = "1"
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
 # gcsfs would otherwise ask the metadata server of Google Cloud for credentials.
 os.environ.setdefault("NO_GCE_CHECK", "true")
