@@ -59,7 +59,7 @@ def rows(line: Mapping[str, float]) -> None:
         worst = format_metric(line.get(add_worst_prefix(name), line[name]))
         if worst != format_metric(line[name]):
             row("  of the worst worker", worst)
-    if DISTANCE in line:
+    if line.get(DISTANCE):
         row("consensus distance", f"{line[DISTANCE]:.3e}")
     if SENT in line:
         row("bytes sent per worker", f"{line[SENT]:,.0f}")

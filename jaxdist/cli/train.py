@@ -15,7 +15,6 @@ from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.processes.lifecycle import environment, exits, watchdog
 from jaxdist.processes.supervise.elastic import world_sizes
 from jaxdist.storage import paths, retries
-from jaxdist.storage.metric_records import DISTANCE
 from jaxdist.type_aliases import Resume
 from jaxdist.utils import terminal
 
@@ -152,7 +151,7 @@ def _train_joined(
         if first:
             if get_best_metric(config.experiment):
                 printing.row("last step", outcome.step)
-            printing.rows({name: x for name, x in outcome.last.items() if x or name != DISTANCE})
+            printing.rows(outcome.last)
             printing.row("run folder", folder)
         return 0
     if first:

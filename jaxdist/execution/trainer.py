@@ -71,14 +71,8 @@ class Trainer:
     programs: program.Programs
 
     def __init__(
-        self,
-        loss_fn: Loss,
-        spec: StepSpec,
-        mesh: Mesh,
-        programs: program.Programs,
-        **_caches: object,
+        self, loss_fn: Loss, spec: StepSpec, mesh: Mesh, programs: program.Programs
     ) -> None:
-        del _caches  # The signature of earlier releases had an argument for each cache.
         self.loss_fn = loss_fn
         self.spec = spec
         self.mesh = mesh
@@ -136,13 +130,15 @@ class Trainer:
 
         params = checks.as_params(params, self.spec.untrained)
         annotated = self._annotate(params)
-        self._checks.check_state_once(params)
+        # The types of the arrays may name explicit axes of another mesh, and those of their shapes do not.
+        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
+        self._checks.check_state_once(shapes)
         self._checks.check_close("params", params)
 
         shardings = program.param_shardings(self.spec, self.mesh, params, annotated)
         pinned = ()
         if self._is_spread:  # Otherwise no sharding is pinned, which saves tracing the state.
-            pinned = _leaf_shardings(self._abstract_state(params, annotated))
+            pinned = _leaf_shardings(self._abstract_state(shapes, annotated))
         state = self.programs.start(pinned, jax.tree.map(put_global, params, shardings))
         # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
         return jax.block_until_ready(state)

@@ -6,9 +6,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 import jaxdist as jd
+from jaxdist.execution.rewrites import spread_constraints
 
 pytestmark = pytest.mark.medium
 
@@ -104,3 +106,32 @@ def test_a_model_keeps_its_annotations_whichever_way_it_was_made(how, kind):
     (kernel,) = jax.tree.leaves(state.shared.params)
     assert kernel.sharding.spec == PartitionSpec(None, "fsdp")
     assert metrics["loss"] == 16
+
+
+@pytest.mark.parametrize("kind", TYPES)
+@pytest.mark.parametrize("axis", ["examples", "fsdp"])
+def test_the_first_spread_trainer_of_a_process_may_be_made_under_a_mesh(axis, kind):
+    spread_constraints.find_primitive.cache_clear()
+    x = np.random.default_rng(0).normal(size=(1, 8, 3)).astype(np.float32)
+    with jax.set_mesh(mesh_with(("data",), kind)):
+        mesh = jd.make_mesh((1, 4), ("worker", axis))
+        trainer = jd.execute(jd.all_reduce(optax.sgd(0.5)), loss, workers=1, mesh=mesh)
+        state, _ = trainer.step(trainer.init({"w": np.zeros(3, np.float32)}), x)
+        np.testing.assert_allclose(trainer.readout(state)["w"], x[0].mean(0), atol=1e-6)
+
+
+@pytest.mark.parametrize("frozen", [(), "bias"], ids=["trained", "frozen"])
+@pytest.mark.parametrize("options", [{"workers": 8}, {"workers": 1, "spread_examples": True}])
+def test_a_layer_from_an_explicit_mesh_is_replicated_on_a_mesh_without_its_axes(options, frozen):
+    with jax.set_mesh(mesh_with(("batch", "model"), "explicit")):
+        metadata = {"out_sharding": (None, "model")}
+        layer = nnx.Linear(4, 8, rngs=nnx.Rngs(0), kernel_metadata=metadata)
+    x = np.ones((16, 4), np.float32)
+    expected = np.mean((x @ np.asarray(layer.kernel[...])) ** 2)
+
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+    trainer = jd.execute(algorithm, lambda f, x: jnp.mean(f(x) ** 2), frozen=frozen, **options)
+    with pytest.warns(UserWarning, match="replicated along them"):
+        state = trainer.init(layer, share_frozen=True)
+    _, metrics = trainer.step(state, jd.data.shard_batch(x, options["workers"]))
+    np.testing.assert_allclose(metrics["loss"], expected, rtol=1e-5)

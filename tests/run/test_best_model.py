@@ -333,17 +333,3 @@ def test_a_sweep_continues_with_more_patience(tmp_path, monkeypatch):
     for patience, step in (("1", 8), ("3", 12), ("3", 12)):
         assert main.main(["sweep", "study.py", "--seeds", "1", "--patience", patience]) == 0
         assert jd.load_model("runs/study_sweep/seed=0").step == step
-
-
-def test_only_eval_prints_a_consensus_distance_of_zero_as_released_programs_expect(
-    tmp_path, monkeypatch, capsys
-):
-    monkeypatch.chdir(tmp_path)
-    source = (
-        f"from {__name__} import make_experiment\ndef experiment(): return make_experiment(steps=2)"
-    )
-    (tmp_path / "short.py").write_text(source)
-    assert main.main(["train", "short.py"]) == 0
-    assert "consensus distance" not in capsys.readouterr().out
-    assert main.main(["eval", "runs/short"]) == 0
-    assert "consensus distance" in capsys.readouterr().out

@@ -15,6 +15,7 @@ from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
 from jaxdist.jaxprs import Primitive
 from jaxdist.jaxprs.editing import equation_of
+from jaxdist.utils.any_mesh import tracing_without_mesh
 from jaxdist.worker import layout
 from jaxdist.worker.scope import Layouts
 
@@ -22,7 +23,9 @@ from jaxdist.worker.scope import Layouts
 @cache
 def find_primitive() -> Primitive:
     """The primitive of `with_sharding_constraint`, which JAX does not export."""
-    with jax.sharding.use_abstract_mesh(AbstractMesh((1,), ("x",), (AxisType.Auto,))):
+    mesh = AbstractMesh((1,), ("x",), (AxisType.Auto,))
+    # JAX replaces a mesh that is set only by one of the same size, or by none.
+    with tracing_without_mesh(), jax.sharding.use_abstract_mesh(mesh):
         constrain_array = partial(lax.with_sharding_constraint, shardings=PartitionSpec())
         return equation_of(constrain_array, np.zeros(1, np.float32)).primitive
 
