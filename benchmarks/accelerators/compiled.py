@@ -3,15 +3,19 @@
 Each row has a process of its own, whose program this file is, too: XLA may abort it.
 
 Both programs train `jd.models.GPT` with AdamW in bfloat16, on 8 sequences of 1,024 tokens per chip. The
-layers are as wide as those of a model with 124M parameters (`all_reduce`, `gossip`) or 1B parameters (the
-others). More layers repeat the same loop. In `fsdp` one worker has all chips. In `diloco` two workers share
-them, and the step has no outer update. In the other workloads each chip is a worker. `-bfloat16` also sums
-gradients in bfloat16, with `jd.compress.cast(jnp.bfloat16, summed=True)`. `llama-` trains a `jd.models.Llama`
-of the same width with `tiled_cross_entropy`.
+layers are as wide as those of a model with 124M or 1B parameters. More layers repeat the same loop.
+
+The first workloads have a mesh of their own and global batches, and are compared with plain `jit`. In
+`diloco` two workers share the chips, and the step has no outer update. In the others each chip is a worker.
+`-bfloat16` also sums gradients in bfloat16, with `jd.compress.cast(jnp.bfloat16, summed=True)`. `llama-`
+trains a `jd.models.Llama` of the same width with `tiled_cross_entropy`.
+
+Both programs get the compiler options that jaxdist chooses, which in the first workloads are none.
 """
 
 import collections
 import json
+import math
 import os
 import subprocess
 import sys
@@ -32,6 +36,7 @@ from benchmarks.accelerators import on_chips
 from jaxdist.audit import hlo, traffic
 from jaxdist.audit.flops import flops
 from jaxdist.errors import Refused
+from jaxdist.execution import compiler_options
 
 RULE, OUTER = optax.adamw(1e-3), optax.sgd(0.7, momentum=0.9, nesterov=True)
 BFLOAT16 = jd.compress.cast(jnp.bfloat16, summed=True)
@@ -40,7 +45,15 @@ TARGETS = "v5e:4x4", "v5p:2x2x4", "h100:8"
 WORSE = 0.03
 
 
-COLUMNS = ("workload", "chips", "peak memory", "sent", "sent during products", "cycles")
+COLUMNS = (
+    "workload",
+    "chips",
+    "arithmetic",
+    "peak memory",
+    "sent",
+    "sent during products",
+    "cycles",
+)
 
 
 class Size(NamedTuple):
@@ -64,6 +77,7 @@ class Job(NamedTuple):
       by_hand: the same in plain JAX.
       workers: each has an equal part of the chips; None: one chip.
       is_llama: whether the model is a Llama of this size with tiled logits, and no GPT.
+      axes: those of the mesh, if batches are global. The first has all chips that the others leave.
     """
 
     size: str
@@ -71,6 +85,7 @@ class Job(NamedTuple):
     by_hand: Callable[[on_chips.Training], Any]
     workers: int | None = None
     is_llama: bool = False
+    axes: tuple[str, ...] = ()
 
 
 def ring(workers: int) -> jd.Algorithm:
@@ -78,15 +93,22 @@ def ring(workers: int) -> jd.Algorithm:
     return jd.gossip(RULE, jd.topology.ring(workers), order="combine_while_adapt")
 
 
+def on_own_mesh(size: str, *axes: str) -> Job:
+    """Plain data parallelism. The models know these names, and so choose the same kernels under `jit`."""
+    return Job(size, lambda _: jd.all_reduce(RULE), on_chips.plain_jit, workers=1, axes=axes)
+
+
 JOBS = {
-    "all_reduce": Job("124M", lambda _: jd.all_reduce(RULE), on_chips.all_reduce),
+    "data_parallel": on_own_mesh("124M", "examples"),
+    "fsdp": on_own_mesh("1B", "fsdp"),
+    "tensor_parallel": on_own_mesh("1B", "examples", "model"),
+    "fsdp-tensor_parallel": on_own_mesh("1B", "fsdp", "model"),
     "all_reduce-bfloat16": Job(
         "124M",
         lambda _: jd.all_reduce(RULE, compressor=BFLOAT16),
         partial(on_chips.all_reduce, dtype=jnp.bfloat16),
     ),
     "gossip": Job("124M", ring, on_chips.gossip),
-    "fsdp": Job("1B", lambda _: jd.all_reduce(RULE), on_chips.fsdp, workers=1),
     "sharded_all_reduce": Job(
         "1B", lambda _: jd.sharded_all_reduce(RULE), on_chips.sharded_all_reduce
     ),
@@ -99,7 +121,9 @@ JOBS = {
         "1B", lambda _: jd.diloco(RULE, OUTER, period=20), on_chips.local_step, workers=2
     ),
 }
-JOBS |= {f"llama-{name}": JOBS[name]._replace(is_llama=True) for name in ("all_reduce", "diloco")}
+JOBS |= {
+    f"llama-{name}": JOBS[name]._replace(is_llama=True) for name in ("data_parallel", "diloco")
+}
 
 
 class Cost(NamedTuple):
@@ -110,17 +134,19 @@ class Cost(NamedTuple):
       sent: bytes, by dtype.
       overlapping: those of them that are sent during matrix products.
       cycles: as XLA estimates them; 0 for GPUs.
+      flops: the arithmetic of matrix products and attention.
     """
 
     peak: int
     sent: dict[str, int]
     overlapping: int
     cycles: int
+    flops: int = 0
 
 
-def cost(lowered: Any) -> Cost:
-    """Compiles a step and reads what it costs."""
-    compiled = lowered.compile()
+def cost(lowered: Any, options: dict[str, Any] | None = None) -> Cost:
+    """Compiles a step, with further options of XLA, and reads what it costs."""
+    compiled = lowered.compile(options)
     program = hlo.parse(compiled.as_text())
     sent: dict[str, int] = collections.Counter()
     overlapping = 0
@@ -130,7 +156,7 @@ def cost(lowered: Any) -> Cost:
             sent[transfer.dtype] += size
             overlapping += size * (transfer.hidden_operations > 0)
     peak = compiled.memory_analysis().peak_memory_in_bytes
-    return Cost(peak, dict(sent), overlapping, cycles(program))
+    return Cost(peak, dict(sent), overlapping, cycles(program), int(flops(program)))
 
 
 def only_products(program: hlo.Program) -> hlo.Program:
@@ -178,6 +204,9 @@ def training(
     workers = job.workers or len(chips)
     spread = len(chips) // workers
     shape = {"worker": workers, "fsdp": spread} if spread > 1 else {"worker": workers}
+    if job.axes:
+        others = dict.fromkeys(job.axes[1:], 2)
+        shape = {job.axes[0]: len(chips) // math.prod(others.values()), **others}
     devices = np.array(chips).reshape(*shape.values())
     mesh = Mesh(devices, (*shape,), axis_types=(AxisType.Auto,) * len(shape))
 
@@ -203,23 +232,27 @@ def training(
 
     params = jax.eval_shape(model.init, jax.random.key(0), jnp.zeros((1, 8), jnp.int32))["params"]
     tokens = jax.ShapeDtypeStruct((spread * EXAMPLES, given.length + 1), jnp.int32)
-    split = jd.models.gpt_sharding(fsdp=spread)
+    split = jd.models.gpt_sharding(fsdp=shape.get("fsdp", 1), model=shape.get("model", 1))
     trainer = jd.execute(
         job.algorithm(workers),
         lambda params, tokens, key: (loss(params, tokens), {}),
-        workers=workers,
+        workers=None if job.axes else workers,
         mesh=mesh,
         sharding=split if spread > 1 else None,
-        metrics="workers",
+        metrics="mean" if job.axes else "workers",
     )
     return trainer, on_chips.Training(loss, RULE, params, tokens, mesh, split)
 
 
 def programs(trainer: jd.Trainer, name: str, given: on_chips.Training) -> tuple[Any, Any]:
     """The lowered steps of a workload: jaxdist's, and the hand-written one."""
-    shape = trainer.workers, *given.tokens.shape
-    batch = jax.ShapeDtypeStruct(shape, given.tokens.dtype)
+    batch = jax.ShapeDtypeStruct(find_batch_shape(trainer, name, given), given.tokens.dtype)
     return trainer.lower(given.params, batch), JOBS[name].by_hand(given)
+
+
+def find_batch_shape(trainer: jd.Trainer, name: str, given: on_chips.Training) -> tuple[int, ...]:
+    """The shape of the tokens of one step of jaxdist."""
+    return given.tokens.shape if JOBS[name].axes else (trainer.workers, *given.tokens.shape)
 
 
 def excess(ours: Cost, theirs: Cost) -> dict[str, float]:
@@ -227,11 +260,12 @@ def excess(ours: Cost, theirs: Cost) -> dict[str, float]:
 
     >>> by_hand = Cost(100, {"f32": 100}, 80, 100)
     >>> excess(Cost(102, {"f32": 60, "bf16": 30}, 50, 90), by_hand)  # 40 bytes are waited for, not 20
-    {'peak': 0.02, 'sent': -0.1, 'overlapping': 0.2, 'cycles': -0.1}
+    {'flops': 0.0, 'peak': 0.02, 'sent': -0.1, 'overlapping': 0.2, 'cycles': -0.1}
     """
     sent, before = sum(ours.sent.values()), sum(theirs.sent.values())
     waited = (sent - ours.overlapping) - (before - theirs.overlapping)
     more = {
+        "flops": (ours.flops - theirs.flops, theirs.flops),
         "peak": (ours.peak - theirs.peak, theirs.peak),
         "sent": (sent - before, before),
         "overlapping": (waited, before),
@@ -260,6 +294,7 @@ def row(ours: Cost, theirs: Cost) -> list[str]:
         if max(_of(ours, name), _of(theirs, name)) > 1e6
     ]
     cells = {
+        "flops": ratio(ours.flops, theirs.flops, f"{theirs.flops / 1e12:.2f} TFLOP"),
         "peak": ratio(ours.peak, theirs.peak, size(theirs.peak)),
         "sent": ", ".join(
             f"{name} {ratio(_of(ours, name), _of(theirs, name), size(_of(theirs, name)))}"
@@ -277,7 +312,10 @@ def _of(cost: Cost, dtype: str) -> int:
 
 
 def measure(
-    *, targets: tuple[str, ...] = TARGETS, jobs: tuple[str, ...] = (*JOBS,), layers: int = 2
+    *,
+    targets: tuple[str, ...] = TARGETS,
+    jobs: tuple[str, ...] = (*JOBS,),
+    layers: int = 2,
 ) -> str:
     """Memory, traffic and estimated cycles of steps for chips that are not here.
 
@@ -300,7 +338,7 @@ def measure(
             try:
                 cells = row(*compared(target, name, layers=layers))
             except Refused as error:
-                cells = [f"failed: {error}", "", "", ""]
+                cells = [f"failed: {error}", "", "", "", ""]
                 failed.append(str(error))
             lines.append(f"| {' | '.join([name, target, *cells][: len(columns)])} |")
             print(lines[-1], file=sys.stderr, flush=True)
@@ -342,7 +380,10 @@ def main(target: str, name: str, size: str, layers: int) -> None:
     """Compiles both steps of a workload, and prints their costs."""
     try:
         trainer, given = training(target, name, size=size, layers=layers)
-        costs = [cost(lowered) for lowered in programs(trainer, name, given)]
+        ours, theirs = programs(trainer, name, given)
+        spec = trainer.spec
+        options = compiler_options.choose_options(spec.execution, trainer.inner_mesh, spec.axes)
+        costs = [cost(ours), cost(theirs, options)]
     except Exception as error:  # without the traceback, whose end would not say more
         sys.exit(" ".join(str(error).split())[:200])
     print(json.dumps(costs))

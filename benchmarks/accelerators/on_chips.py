@@ -1,7 +1,7 @@
 """Training steps for many chips in plain JAX: `jit` with shardings, or `shard_map` with collectives.
 
-Each function returns the lowered step. Its mesh has an axis `worker`, and `fsdp` if a worker has several
-chips.
+Each function returns the lowered step. The mesh of `plain_jit` splits the examples along its first axis. That
+of the others has an axis `worker`, and `fsdp` if a worker has several chips.
 """
 
 from collections.abc import Callable
@@ -130,11 +130,12 @@ def sharded_all_reduce(of: Training, dtype: Any = None) -> Any:
     return _lowered(mapped, of.mesh, params, state, _stacked(of.tokens, of.mesh, _whole))
 
 
-def fsdp(of: Training) -> Any:
-    """One worker on all chips: `jit` places the collectives by the shardings of the arguments."""
+def plain_jit(of: Training) -> Any:
+    """One model on all chips: `jit` places the collectives by the shardings of the arguments."""
     state = jax.eval_shape(of.rule.init, of.params)
     params, state = (_placed(tree, of.mesh, of.spec) for tree in (of.params, state))
-    return _lowered(of.moved, of.mesh, params, state, _placed(of.tokens, of.mesh, _by_examples))
+    tokens = _placed(of.tokens, of.mesh, lambda *_: P(of.mesh.axis_names[0]))
+    return _lowered(of.moved, of.mesh, params, state, tokens)
 
 
 def _by_examples(path: str, shape: tuple[int, ...]) -> P:

@@ -1,31 +1,33 @@
-"""Data parallelism compared with the same steps written by hand: an MLP, Adam, two workers.
+"""Data parallelism compared with the same steps under plain `jax.jit`, for an MLP and a transformer.
 
-By hand the whole batch is on one device, or half of it on each of two devices, with a `psum` of the
-gradients.
+Both programs use Adam, and run under `jax.set_mesh` on batches that are sharded already. The transformer has
+many tiny arrays, so that its step takes little more than the time of the host.
 """
 
 import itertools
 import os
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # Simulated devices wait for each other on XLA's pool of threads, which NPROC sizes.
-os.environ.setdefault("NPROC", "4")
+os.environ.setdefault("NPROC", "16")
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import lax
-from jax.sharding import NamedSharding, PartitionSpec
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import jaxdist as jd
 from benchmarks.harness import alternating
-from jaxdist.execution.sharding.state_sharding import default_mesh
 from jaxdist.utils.timing import time_in_turns
 
-WORKERS, WIDTHS, STEPS = 2, (784, 64, 10), 50
+WIDTHS = 784, 64, 10
+STEPS = 50
+LAYERS = 12
+WIDTH = 8  # of the transformer, and also its vocabulary and its context
 RULE = optax.adam(1e-3)
 Turn = Callable[[], Any]
 
@@ -53,51 +55,83 @@ def examples(batch: int) -> tuple[np.ndarray, np.ndarray]:
     return x, draw.integers(0, WIDTHS[-1], (STEPS, batch)).astype(np.int32)
 
 
-def by_hand(batch: int, mesh: jax.sharding.Mesh) -> tuple[Turn, Turn]:
+def make_transformer() -> Any:
+    """The parameters of a transformer with a single head."""
+    draw = np.random.default_rng(0).normal
+    names = "query", "key", "value", "out", "up", "down"
+
+    def make_matrix() -> jax.Array:
+        return jnp.float32(draw(0, 0.1, (WIDTH, WIDTH)))
+
+    layers = [{name: make_matrix() for name in names} for _ in range(LAYERS)]
+    return {"embedding": make_matrix(), "layers": layers}
+
+
+def transformer_loss(params: Any, batch: Any, key: Any) -> tuple[jax.Array, dict[str, Any]]:
+    """The cross entropy of the next tokens."""
+    tokens, labels = batch
+    x = params["embedding"][tokens]
+    for layer in params["layers"]:
+        heads = [(x @ layer[name])[:, :, None] for name in ("query", "key", "value")]
+        x += jax.nn.dot_product_attention(*heads, is_causal=True)[:, :, 0] @ layer["out"]
+        x += jax.nn.gelu(x @ layer["up"]) @ layer["down"]
+    logits = x @ params["embedding"].T
+    return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean(), {}
+
+
+def draw_tokens(batch: int) -> tuple[np.ndarray, np.ndarray]:
+    """Tokens and their successors for some steps, `[steps, batch, context]`."""
+    tokens = np.random.default_rng(1).integers(0, WIDTH, (STEPS, batch, WIDTH + 1), np.int32)
+    return tokens[..., :-1], tokens[..., 1:]
+
+
+class Model(NamedTuple):
+    """The functions that make the parameters, the loss and the batches of a model."""
+
+    make_params: Callable[[], Any]
+    loss: Callable[..., Any]
+    draw_batches: Callable[[int], tuple[np.ndarray, np.ndarray]]
+
+
+MODELS = {
+    "MLP": Model(parameters, loss, examples),
+    "transformer": Model(make_transformer, transformer_loss, draw_tokens),
+}
+
+
+def place_examples(model: Model, batch: int, mesh: Mesh) -> tuple[Any, list[Any]]:
+    """The batches of all steps on the devices, stacked and one by one."""
+    stacked = model.draw_batches(batch)
+    single = [*zip(*stacked, strict=True)]
+    return (
+        jax.device_put(stacked, NamedSharding(mesh, PartitionSpec(None, "data"))),
+        jax.device_put(single, NamedSharding(mesh, PartitionSpec("data"))),
+    )
+
+
+def by_hand(model: Model, batch: int, mesh: Mesh) -> tuple[Turn, Turn]:
     """A scan over all steps, and a call for each of them."""
-    devices = mesh.size
 
     def step(state: Any, rows: Any) -> tuple[Any, jax.Array]:
         params, memory = state
-        varying = jax.tree.map(lambda x: lax.pcast(x, "worker", to="varying"), params)
-        (value, _), grads = jax.value_and_grad(loss, has_aux=True)(varying, rows, None)
-        value, grads = jax.tree.map(lambda x: lax.psum(x, "worker") / devices, (value, grads))
+        (value, _), grads = jax.value_and_grad(model.loss, has_aux=True)(params, rows, None)
         updates, memory = RULE.update(grads, memory, params)
         return (optax.apply_updates(params, updates), memory), value
 
-    def alone(state: Any, rows: Any) -> tuple[Any, jax.Array]:
-        params, memory = state
-        (value, _), grads = jax.value_and_grad(loss, has_aux=True)(params, rows, None)
-        updates, memory = RULE.update(grads, memory, params)
-        return (optax.apply_updates(params, updates), memory), value
-
-    def jitted(function: Any, spec: PartitionSpec) -> Any:
-        if devices > 1:
-            specs = PartitionSpec(), spec
-            function = jax.shard_map(
-                function, mesh=mesh, in_specs=specs, out_specs=(PartitionSpec(), PartitionSpec())
-            )
-        return jax.jit(function, donate_argnums=0)
-
-    taken = alone if devices == 1 else step
-    scan = jitted(lambda state, rows: lax.scan(taken, state, rows), PartitionSpec(None, "worker"))
-    call = jitted(taken, PartitionSpec("worker"))
-    split = NamedSharding(mesh, PartitionSpec(None, "worker"))
-    rows = jax.device_put(examples(batch), split)
-    single = [jax.tree.map(lambda x, i=i: x[i], rows) for i in range(STEPS)]
+    scan = jax.jit(lambda state, rows: lax.scan(step, state, rows), donate_argnums=0)
+    call = jax.jit(step, donate_argnums=0)
     # Where the steps leave it; from elsewhere the second call would compile again.
     whole = NamedSharding(mesh, PartitionSpec())
-    start = jax.device_put((parameters(), RULE.init(parameters())), whole)
-    return turns(scan, call, start, rows, single)
+    params = model.make_params()
+    start = jax.device_put((params, RULE.init(params)), whole)
+    return turns(scan, call, start, *place_examples(model, batch, mesh))
 
 
-def by_jaxdist(batch: int, mesh: jax.sharding.Mesh) -> tuple[Turn, Turn]:
-    """`trainer.steps` of all steps, and `trainer.step` for each of them: two workers, half a batch each."""
-    trainer = jd.execute(jd.all_reduce(RULE), loss, workers=WORKERS, mesh=mesh)
-    of_workers = [x.reshape(STEPS, WORKERS, -1, *x.shape[2:]) for x in examples(batch)]
-    rows = trainer.put_batch(tuple(of_workers), leading=1)
-    single = [trainer.put_batch(tuple(x[i] for x in of_workers)) for i in range(STEPS)]
-    return turns(trainer.steps, trainer.step, trainer.init(parameters()), rows, single)
+def by_jaxdist(model: Model, batch: int, mesh: Mesh) -> tuple[Turn, Turn]:
+    """`trainer.steps` of all steps, and `trainer.step` for each of them."""
+    trainer = jd.execute(jd.all_reduce(RULE), model.loss)
+    start = trainer.init(model.make_params())
+    return turns(trainer.steps, trainer.step, start, *place_examples(model, batch, mesh))
 
 
 def turns(scan: Any, call: Any, start: Any, rows: Any, single: list[Any]) -> tuple[Turn, Turn]:
@@ -121,55 +155,66 @@ def turns(scan: Any, call: Any, start: Any, rows: Any, single: list[Any]) -> tup
 PROGRAMS = {"hand": by_hand, "again": by_hand, "ours": by_jaxdist}
 
 
-def row(batch: int, devices: int, rounds: int) -> tuple[str, list[float]]:
+def row(model: str, batch: int, devices: int, rounds: int) -> tuple[str, list[float]]:
     """A row of the table, and the speeds of the second copies.
 
     Of two equal programs in a process, the one that was compiled first can be several percent faster. So all
     are compiled three times, and another one begins each time.
     """
-    mesh = default_mesh(WORKERS, jax.devices()[:devices])
+    mesh = jd.make_mesh((devices,), ("data",))
     kinds: list[dict[str, list[np.ndarray]]] = [{name: [] for name in PROGRAMS} for _ in range(2)]
     names = [*PROGRAMS]
     for first in range(len(names)):
         jax.clear_caches()
-        made = {name: PROGRAMS[name](batch, mesh) for name in names[first:] + names[:first]}
-        for which, measured in enumerate(kinds):
-            programs = {name: both[which] for name, both in made.items()}
-            for name, seconds in time_in_turns(programs, rounds).items():
-                measured[name].append(seconds)
+        with jax.set_mesh(mesh):
+            made = {
+                name: PROGRAMS[name](MODELS[model], batch, mesh)
+                for name in names[first:] + names[:first]
+            }
+            for which, measured in enumerate(kinds):
+                programs = {name: both[which] for name, both in made.items()}
+                for name, seconds in time_in_turns(programs, rounds).items():
+                    measured[name].append(seconds)
     cells, copies = [], []
     for measured in kinds:
         hand, again, ours = (np.concatenate(measured[name]) for name in PROGRAMS)
         speed = STEPS / float(np.median(hand))
         cells += [alternating.figure(speed), alternating.scaled(speed, hand / ours)]
         copies.append(float(np.median(hand / again)))
-    return f"| {devices} | {batch} | {' | '.join(cells)} |", copies
+    return f"| {model} | {devices} | {batch} | {' | '.join(cells)} |", copies
 
 
 def measure(
     *,
-    batches: tuple[int, ...] = (32, 512, 4096),
-    devices: tuple[int, ...] = (1, 2),
+    batches: tuple[int, ...] = (32, 512),
+    devices: tuple[int, ...] = (1, 8),
     rounds: int = 10,
 ) -> str:
     """Steps per second of jaxdist and of hand-written JAX.
 
     Args:
-      batches: examples per step, of both workers together
-      devices: simulated devices, 1 or 2
+      batches: examples of the MLP per step, of all devices together
+      devices: simulated devices
       rounds: how often each program is timed after each of three compilations
     """
     jax.config.update("jax_num_cpu_devices", max(devices))
-    return table(batches, devices, rounds)
+    return table(batches, devices, rounds, with_transformer=True)
 
 
-def table(batches: tuple[int, ...], devices: tuple[int, ...], rounds: int) -> str:
+def table(
+    batches: tuple[int, ...],
+    devices: tuple[int, ...],
+    rounds: int,
+    *,
+    with_transformer: bool = False,
+) -> str:
     """The table with what it shows, for any kind of device."""
-    head = "| devices | batch | scan: hand-written | scan: jaxdist | "
+    head = "| model | devices | batch | scan: hand-written | scan: jaxdist | "
     head += "one call per step: hand-written | one call per step: jaxdist |"
-    lines, copies = zip(
-        *(row(batch, count, rounds) for count in devices for batch in batches), strict=True
-    )
+    cases = [("MLP", batch, count) for count in devices for batch in batches]
+    if with_transformer:
+        cases += [("transformer", max(devices), count) for count in devices]
+    lines, copies = zip(*(row(*case, rounds) for case in cases), strict=True)
     again = [speed for of_row in copies for speed in of_row]
-    rows = "\n".join([head, "|---" * 6 + "|", *lines])
-    return f"Steps per second of the MLP:\n\n{rows}\n\n{alternating.noise(again)}"
+    rows = "\n".join([head, "|---" * 7 + "|", *lines])
+    return f"Steps per second:\n\n{rows}\n\n{alternating.noise(again)}"

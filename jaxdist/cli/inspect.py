@@ -55,7 +55,7 @@ def run(
     print(f"{config}: {made.workers} workers on {mesh.size} x {kind}, one step\n")
     print(audit.table(inspection))
     fields = inspection.as_json()
-    if options := compiler_options.choose_options(made.execution, mesh):
+    if options := compiler_options.choose_options(made.execution, mesh, trainer.spec.axes):
         print("\ncompiler options:")
         print("\n".join(f"  {name}={value}" for name, value in options.items()))
     if mean_step is not None:

@@ -19,6 +19,7 @@ from jax.sharding import Mesh, SingleDeviceSharding
 from jaxdist.errors import Refused
 from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding.state_sharding import parameter_axes
+from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.utils import error_texts
 from jaxdist.utils.any_mesh import under_any_mesh
@@ -74,7 +75,9 @@ def get_platform(mesh: Mesh) -> str:
     return mesh.devices.flat[0].platform
 
 
-def list_defaults(execution: Execution, mesh: Mesh) -> tuple[Options, ...]:
+def list_defaults(
+    execution: Execution, mesh: Mesh, axes: WorkerAxes = NO_AXES
+) -> tuple[Options, ...]:
     """The default settings of a step, which has some only on several GPUs."""
     if get_platform(mesh) != "gpu" or mesh.size == 1:
         return ()
@@ -82,12 +85,17 @@ def list_defaults(execution: Execution, mesh: Mesh) -> tuple[Options, ...]:
         return ()
     if jax.config.values["jax_optimization_level"] == "O0":
         return ()
-    if parameter_axes(mesh) and not execution.overlap:
+    if not axes.is_mapped and not execution.overlap:
+        return ()  # Plain data parallelism must need no more memory than `jax.jit`.
+
+    has_exchange = execution.overlap and axes.is_mapped
+    splits_parameters = bool({*parameter_axes(mesh)} - {*axes.example_axes.free})
+    if splits_parameters and not has_exchange:
         return GPU_DEFAULTS  # Each gather in flight would take memory.
     return (*GPU_DEFAULTS, SEVERAL_IN_FLIGHT)
 
 
-def choose_options(execution: Execution, mesh: Mesh) -> dict[str, Any]:
+def choose_options(execution: Execution, mesh: Mesh, axes: WorkerAxes = NO_AXES) -> dict[str, Any]:
     """The user's options for a step, and the defaults that neither they nor `XLA_FLAGS` set.
 
     An option with the value None is left out, so that it has XLA's own default.
@@ -100,7 +108,7 @@ def choose_options(execution: Execution, mesh: Mesh) -> dict[str, Any]:
 
     options = {}
     taken_names = {*user_options, *_read_flag_names()}
-    for spellings in list_defaults(execution, mesh):
+    for spellings in list_defaults(execution, mesh, axes):
         if taken_names.isdisjoint(spellings):
             options |= _choose_spelling(spellings, device)
 
@@ -201,9 +209,9 @@ class JitWithOptions:
         return getattr(self._outermost, name)
 
 
-def make_jit(execution: Execution, mesh: Mesh) -> Callable[..., Any]:
+def make_jit(execution: Execution, mesh: Mesh, axes: WorkerAxes) -> Callable[..., Any]:
     """A function like `jax.jit` that compiles with the options of a step."""
     check_options(execution.compiler_options)
-    if not execution.compiler_options and not list_defaults(execution, mesh):
+    if not execution.compiler_options and not list_defaults(execution, mesh, axes):
         return jax.jit
-    return partial(JitWithOptions, choose=partial(choose_options, execution, mesh))
+    return partial(JitWithOptions, choose=partial(choose_options, execution, mesh, axes))

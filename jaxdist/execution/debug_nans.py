@@ -24,7 +24,9 @@ Step = Callable[[State, PyTree], tuple[State, dict[str, Any]]]
 
 def is_requested(state: State) -> bool:
     """Whether the user has asked JAX to raise at a NaN or an infinity, and the step is not being traced."""
-    is_on = jax.config.values["jax_debug_nans"] or jax.config.values["jax_debug_infs"]
+    is_on = (
+        jax.debug_nans.value or jax.debug_infs.value
+    )  # `jax.config.values` takes 15 microseconds.
     return is_on and not isinstance(state.step, Tracer)
 
 

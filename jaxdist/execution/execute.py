@@ -27,6 +27,7 @@ from jaxdist.execution.options import Execution
 from jaxdist.execution.private_gradient import private_gradient
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.spreading import SpreadExamples
+from jaxdist.execution.sharding.user_mesh import UserMesh, choose_mesh, translate
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.execution.trainer import Trainer
@@ -42,7 +43,7 @@ def execute(
     algorithm: Algorithm,
     loss_fn: Loss,
     *,
-    workers: int,
+    workers: int | None = None,
     mesh: Mesh | None = None,
     seed: int = 0,
     accumulate: int = 1,
@@ -65,8 +66,17 @@ def execute(
     after_update: Callable[..., Any] | None = None,
     spread_examples: SpreadExamples = False,
     compiler_options: Mapping[str, Any] | None = None,
+    worker_axis: str | None = None,
 ) -> Trainer:
     """Builds a `Trainer` that runs an algorithm with any number of workers on any number of devices.
+
+    There are three ways to call it:
+
+    - `execute(jd.all_reduce(optimizer), loss_fn)` is data parallelism, as by `jax.jit` on a sharded batch.
+      The loss sees the whole batch, and the model keeps its mesh and its layout.
+    - `worker_axis="data"` makes the slices along that axis of the mesh the workers of any algorithm. Each
+      gets its slice of the global batch.
+    - `workers=N` simulates any number of workers. A batch then has a leading axis of workers.
 
     Args:
       algorithm: the distributed optimizer, for example `jd.gossip(optax.sgd(0.1), jd.topology.ring(8))`.
@@ -77,9 +87,11 @@ def execute(
         up to 2^24. A further parameter `step`, without a default, gets the number of steps taken so far.
         The loss may leave out `key`, and may return only the scalar. `jd.metrics` declares sums, maxima,
         weighted means and rows. With `return loss, logits`, `metrics["aux"]` has the rows of all workers.
-      workers: number of workers, W.
-      mesh: the devices. The size of its axis "worker" must divide W; further axes (for example "fsdp") spread
-        one worker over several devices. None means the most devices whose number divides W.
+      workers: the number of workers, W, for batches `[W, examples, ...]`.
+      mesh: the devices, with any names and with automatic or explicit axes. An axis that no parameter uses
+        splits the examples, as do those named "fsdp", "data" and "batch". None means the mesh that is set,
+        or else all devices. With `workers=`, None means the most devices whose number divides W, and the
+        workers are distributed along the axis "worker", whose size must divide W.
       seed: seed of the random keys. Step t uses `fold_in(key(seed), t)`; the loss of worker i gets that key
         folded with i. Keys always use threefry, because the numbers that "rbg" draws depend on the layout.
       accumulate: number of microbatches per step; only one is in memory at a time.
@@ -97,7 +109,8 @@ def execute(
       sharding: how parameters are split over further mesh axes.
       clock: simulated compute times, reported in `metrics["simulated_seconds"]`.
       network: simulated links; needs a clock.
-      overlap: overlap communication with the gradient computation, where the algorithm allows it.
+      overlap: overlap communication with the gradient computation, where the algorithm allows it. For
+        plain data parallelism on GPUs this switches on compiler options, which take more memory.
       mutable: the arrays that hold model state instead of weights: running statistics, counters, random keys.
         The loss returns their updated values in `aux` under their paths, as in `{"batch_stats": ...}`; an NNX
         module is updated in place. The readout has their mean over the workers that are present, or their
@@ -118,11 +131,11 @@ def execute(
       after_update: `after_update(model) -> model`, a pure function that each worker runs after each update,
         for target networks and teachers. It may change only mutable arrays, which the loss then need not
         return. A further parameter `step` gets the number of steps including this one.
-      spread_examples: spread the examples of each worker over the devices that the workers leave idle.
-        Results change only by rounding. With `workers=1` this is the program of one device on all devices,
-        so masked means, batch statistics and contrastive losses keep their meaning. A `mesh` of your own
-        does the same with an axis named "examples".
+      spread_examples: with `workers=` and without `mesh=`, spread the examples of each worker over the
+        devices that the workers leave idle. Results change only by rounding.
       compiler_options: options of XLA for the step, as for `jax.jit`.
+      worker_axis: the mesh axis whose slices are the workers. A mesh that has an axis "worker" needs none.
+        Without a mesh, all devices form this axis.
 
     `jd.Execution` describes `accumulate`, `compute_dtype` and the other options that it shares with this
     function in more detail.
@@ -140,11 +153,20 @@ def execute(
     Example:
       >>> import jax, jax.numpy as jnp, numpy as np, optax, jaxdist as jd
       >>> loss = lambda params, batch, key: (jnp.mean((batch @ params - 1.0) ** 2), {})
-      >>> trainer = jd.execute(jd.all_reduce(optax.adam(0.1)), loss, workers=4)
+      >>> trainer = jd.execute(jd.all_reduce(optax.adam(0.1)), loss)
       >>> state = trainer.init(jnp.zeros(3))
-      >>> state, metrics = trainer.step(state, np.ones((4, 16, 3), np.float32))
-      >>> metrics["loss"].shape, trainer.gradient_at(state).shape
-      ((), (4, 3))
+      >>> state, metrics = trainer.step(state, np.ones((64, 3), np.float32))
+      >>> print(metrics["loss"])
+      1.0
+
+      DiLoCo between the four slices of a mesh, on the same batch.
+
+      >>> mesh = jax.make_mesh((4, 2), ("data", "model"))
+      >>> diloco = jd.diloco(optax.adam(0.1), optax.sgd(0.7), period=10)
+      >>> trainer = jd.execute(diloco, loss, mesh=mesh, worker_axis="data")
+      >>> state, metrics = trainer.step(trainer.init(jnp.zeros(3)), np.ones((64, 3), np.float32))
+      >>> trainer.gradient_at(state).shape
+      (4, 3)
 
       A Flax model with batch normalization; all of its variables are passed as the parameters.
 
@@ -153,13 +175,23 @@ def execute(
       >>> def loss(variables, x, key):
       ...     y, updates = model.apply(variables, x, mutable=["batch_stats"])
       ...     return jnp.mean((y - 1.0) ** 2), updates
-      >>> trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=4, mutable=["batch_stats"])
-      >>> x = np.ones((4, 16, 3), np.float32)
-      >>> state, _ = trainer.step(trainer.init(model.init(jax.random.key(0), x[0])), x)
+      >>> trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, mutable=["batch_stats"])
+      >>> x = np.ones((64, 3), np.float32)
+      >>> state, _ = trainer.step(trainer.init(model.init(jax.random.key(0), x)), x)
       >>> sorted(trainer.readout(state))
       ['batch_stats', 'params']
     """
-    if mesh is not None and spread_examples is True and layout.EXAMPLES not in mesh.axis_names:
+    checks.check_algorithm(algorithm)
+    checks.check_mesh_arguments(mesh, workers=workers, worker_axis=worker_axis)
+    user = None
+    if workers is None:
+        user = translate(choose_mesh(mesh, worker_axis), worker_axis, has_global_batches=True)
+        workers = int(user.inner.shape[worker.AXIS])
+        if user.worker_axis is None:
+            checks.check_needs_no_workers(algorithm, user.mesh, reproducible=reproducible)
+    elif mesh is not None and worker.AXIS not in mesh.axis_names:
+        user = translate(mesh, None, has_global_batches=False)
+    elif mesh is not None and spread_examples is True and layout.EXAMPLES not in mesh.axis_names:
         warnings.warn(
             "spread_examples=True does not change the mesh that you have given; leave out mesh=, or give "
             f"it an axis named {layout.EXAMPLES!r}",
@@ -169,7 +201,8 @@ def execute(
         algorithm,
         loss_fn,
         workers=workers,
-        mesh=mesh,
+        mesh=mesh if user is None else user.inner,
+        user=user,
         seed=seed,
         execution=Execution(
             accumulate=accumulate,
@@ -206,11 +239,13 @@ def build_trainer(
     first: int = 0,
     clipping: tuple[float, int] | None = None,
     is_of_run: bool = False,
+    user: UserMesh | None = None,
 ) -> Trainer:
     """`execute` with its options in one `Execution`, as `jd.Experiment` stores them.
 
     `first` is the index of worker 0 among the workers of all sites that train one model. `clipping` turns
     on DP-SGD, with a clipping norm and the size of an average batch. See `StepSpec` for `is_of_run`.
+    `user` is the user's mesh from which `mesh` was made, if there is one.
     """
     checks.check_algorithm(algorithm)
     check_loss_signature(loss_fn)
@@ -250,7 +285,7 @@ def build_trainer(
             precision = precision._replace(loss_scale=None)
         execution = execution._replace(compute_dtype=precision)
 
-    axes = WorkerAxes.of_mesh(mesh)
+    axes = WorkerAxes.of_mesh(mesh, user=user, is_reproducible=execution.reproducible)
     traced = TracedLoss(loss_fn, axes)
     private = None
     if clipping is not None:
@@ -278,7 +313,8 @@ def build_trainer(
         first=first,
         is_of_run=is_of_run,
     )
-    return Trainer(loss_fn, spec, mesh, program.build(spec, mesh))
+    programs = program.build(spec, mesh)
+    return Trainer(loss_fn, spec, mesh if user is None else user.mesh, programs)
 
 
 def _warn_of_idle_accelerators(mesh: Mesh, workers: int, execution: Execution) -> None:

@@ -111,7 +111,7 @@ def _sample(x: Any, like: jax.Array) -> np.ndarray:
 
 def jit_without_donating_frozen(
     update: Callable[..., tuple[State, Any]],
-    get_shardings: Callable[[State], Any],
+    get_shardings: Callable[..., Any],
     *,
     jit: Callable[..., Any] = jax.jit,
 ) -> Callable[..., tuple[State, Any]]:
@@ -119,7 +119,7 @@ def jit_without_donating_frozen(
 
     Args:
       update: `update(shardings, state, *args)` returns the new state and another result.
-      get_shardings: returns the static `shardings` of a state.
+      get_shardings: `get_shardings(state, *args)` returns the static `shardings`.
       jit: `jax.jit`, or a function like it.
 
     Returns:
@@ -133,7 +133,8 @@ def jit_without_donating_frozen(
 
     def call(state: State, *args: Any) -> tuple[State, Any]:
         frozen = get_frozen_arrays(state)
-        new_state, result = stepped(get_shardings(state), with_frozen(state, {}), frozen, *args)
+        shardings = get_shardings(state, *args)
+        new_state, result = stepped(shardings, with_frozen(state, {}), frozen, *args)
         return with_frozen(new_state, frozen), result
 
     return call

@@ -41,9 +41,12 @@ def average_over_microbatches(
     leaves, structure = jax.tree.flatten(batch)
     split_axes = {i: axis + x for i, x in enumerate(example_axes) if x is not None}
     if count == 1:
-        if layout.EXAMPLES in layout.axes():
-            # A batch that these devices cannot share evenly arrives whole on each of them.
-            for i, split_axis in split_axes.items():
+        # A batch that the devices cannot share evenly arrives whole on each of them.
+        sizes = layout.axes()
+        has_free_axis = not sizes.keys().isdisjoint(layout.get_example_axes().free)
+        for i, split_axis in split_axes.items():
+            is_uneven = leaves[i].shape[split_axis] % layout.count_example_devices(sizes) > 0
+            if layout.EXAMPLES in sizes or (has_free_axis and is_uneven):
                 leaves[i] = layout.split_examples(leaves[i], split_axis)
         return function(jax.tree.unflatten(structure, leaves), key)
 

@@ -1,8 +1,7 @@
 """Runs a function of one model, such as the readout, in the context in which a step runs the loss."""
 
-import math
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -15,7 +14,7 @@ from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs.questions import Answer, calls_host
 from jaxdist.type_aliases import Params
-from jaxdist.worker.layout import EXAMPLE_AXES
+from jaxdist.worker.layout import count_example_devices
 
 
 def wrap_in_mesh(
@@ -38,6 +37,7 @@ def wrap_in_mesh(
             workers=mesh.shape[worker.AXIS],
             mesh=mesh,
             layouts=lambda: mirrors.by_shape(axes.layouts),
+            axes=axes,
         )(*args)
 
     def call(*args: Any) -> Any:
@@ -51,7 +51,7 @@ def wrap_in_mesh(
                 return mapped(*args)
             reason = "it calls the host; remove its callbacks and jax.debug.print"
 
-        lost = _describe_mesh_features(mesh)
+        lost = _describe_mesh_features(mesh, axes)
         if lost and kernels(jax.make_jaxpr(function)(*args), "cpu"):
             warnings.warn(
                 f"an evaluation runs without {lost}, and may need much more memory than a step. It cannot "
@@ -73,20 +73,11 @@ def find_trainer_mesh(params: Params) -> Mesh | None:
     return None
 
 
-def count_example_devices(sizes: Mapping[str, int]) -> int:
-    """The number of devices that share the examples of one worker, in a mesh of this shape.
-
-    >>> count_example_devices({"worker": 3, "examples": 2, "fsdp": 4, "model": 5})
-    8
-    """
-    return math.prod(sizes.get(name, 1) for name in EXAMPLE_AXES)
-
-
-def _describe_mesh_features(mesh: Mesh) -> str:
+def _describe_mesh_features(mesh: Mesh, axes: WorkerAxes) -> str:
     """What a transformer has only inside this mesh. cuDNN's kernel works outside too."""
     features = []
     if mesh.devices.flat[0].platform == "tpu":
         features.append("the attention kernel")
-    if count_example_devices(mesh.shape) > 1:
+    if count_example_devices(mesh.shape, axes.example_axes) > 1:
         features.append("sharded activations")
     return " and ".join(features)

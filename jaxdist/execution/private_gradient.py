@@ -149,7 +149,7 @@ def _sum_over_sample(
         padding = [(0, count * size - len(x))] + [(0, 0)] * (x.ndim - 1)
         x = jnp.pad(x, padding).reshape(count, size, *x.shape[1:])
 
-        if layout.axes().keys().isdisjoint(layout.EXAMPLE_AXES):
+        if not layout.splits_examples():
             return x
         return lax.with_sharding_constraint(
             x, jax.P(None, layout.padded_example_axes(layout.axes(), size))

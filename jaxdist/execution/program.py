@@ -15,14 +15,16 @@ from jaxdist.execution import compiler_options, flat_state, frozen, worker_map
 from jaxdist.execution.checks.shared_state import check_state_by_tracing
 from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.sharding import annotations as annotations_of
-from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
+from jaxdist.execution.sharding import global_batches, mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import SPARE, Annotations
+from jaxdist.execution.sharding.placement import list_shardings
 from jaxdist.execution.step import evaluation_point, gradient_point, initial_state
 from jaxdist.execution.step_metrics import step_metrics
 from jaxdist.execution.step_spec import StateSpec, StepSpec
 from jaxdist.execution.variants import dispatch_in_place, dispatch_step
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.result_warnings import ignore_warnings
 from jaxdist.worker.scope import AXIS, Link
 from jaxdist.worker.sequential_vmap import isolate
@@ -30,24 +32,36 @@ from jaxdist.worker.sequential_vmap import isolate
 STATE_AXES = worker_map.STATE_AXES
 
 
+class Shardings(NamedTuple):
+    """The shardings that a step is compiled for, which traced arrays do not tell.
+
+    Attributes:
+      state: those of the state's leaves, which the step keeps. With (), XLA chooses them.
+      batch: those of the leaves of a global batch, as far as they are known.
+    """
+
+    state: tuple[NamedSharding, ...] = ()
+    batch: tuple[Any, ...] = ()
+
+
 class SpreadStep(NamedTuple):
     """A jitted step for workers of several devices each, which keeps the shardings of the state.
 
     Attributes:
-      jitted: `jitted(shardings, state, batch)`; the shardings of the state's leaves are static.
-      layout: returns these shardings for a state.
+      jitted: `jitted(shardings, state, batch)`; the `Shardings` are static.
+      layout: returns them for a state and a batch.
     """
 
     jitted: Any
-    layout: Callable[[State], tuple[NamedSharding, ...]]
+    layout: Callable[[State, PyTree], Shardings]
 
     def __call__(self, state: State, batch: PyTree) -> Any:
         """Runs the step compiled for the shardings of the state."""
-        return self.jitted(self.layout(state), state, batch)
+        return self.jitted(self.layout(state, batch), state, batch)
 
     def lower(self, state: State, batch: PyTree) -> Any:
         """Lowers the step."""
-        return self.jitted.lower(self.layout(state), state, batch)
+        return self.jitted.lower(self.layout(state, batch), state, batch)
 
 
 class Programs(NamedTuple):
@@ -96,6 +110,7 @@ def make_worker_map(spec: StateSpec, mesh: Mesh) -> Callable[..., Any]:
         link=detect_link(mesh),
         first=spec.first,
         layouts=lambda: mirrors.by_shape(layouts(spec, mesh)),
+        axes=spec.axes,
     )
 
 
@@ -122,7 +137,14 @@ def annotations(spec: StateSpec, params: Params) -> Annotations:
     """The annotations of a split model, from the user or the model itself."""
     sharding = spec.execution.sharding
     partition_specs = None if is_function(sharding) else sharding
-    return annotations_of.annotations(params, partition_specs, spec.axes.names)
+    user = spec.axes.user
+    annotated = annotations_of.annotations(params, partition_specs, spec.axes.names)
+    if user is None or partition_specs is not None:
+        return annotated
+    keeps_replicas = sharding is None and spec.axes.has_global_batches
+    return annotations_of.keep_placement(
+        annotated, params, user.mesh, keeps_replicas=keeps_replicas
+    )
 
 
 def param_shardings(spec: StateSpec, mesh: Mesh, params: Params, annotated: Annotations) -> PyTree:
@@ -302,32 +324,46 @@ def _jit_step(spec: StepSpec, mesh: Mesh, *, tuned: bool, scan: bool) -> tuple[A
     dispatch = dispatch_step
     if tuned:
         over_workers = partial(over_workers, **_choose_rewrites(spec, mesh))
-        jit = compiler_options.make_jit(spec.execution, mesh)
+        jit = compiler_options.make_jit(spec.execution, mesh, spec.axes)
         # The compiler for TPUs is known to overlap inside a conditional, and is untested with loops.
         if compiler_options.get_platform(mesh) != "tpu":
             dispatch = dispatch_in_place
 
     one_worker = partial(dispatch, spec)
-    mapped = over_workers(one_worker, (STATE_AXES, 0), (STATE_AXES, (0, None)), scan=scan)
+    # The only worker takes the global batch as it is, so that XLA partitions it as for `jax.jit`.
+    batch_axis = 0 if spec.axes.is_mapped else None
+    mapped = over_workers(one_worker, (STATE_AXES, batch_axis), (STATE_AXES, (0, None)), scan=scan)
     leading = 1 if scan else 0
 
     @flat_state.accept_flat_state
-    def stepped(shardings: Any, state: State, batch: PyTree) -> tuple[State, dict[str, Any]]:
+    @under_any_mesh  # Under an explicit mesh, a constraint would only assert a type.
+    def stepped(shardings: Shardings, state: State, batch: PyTree) -> tuple[State, dict[str, Any]]:
+        if spec.axes.has_global_batches:
+            batch = global_batches.move_to_inner_mesh(spec, batch, shardings.batch, leading=leading)
+        if spec.axes.has_global_batches and spec.axes.is_mapped:
+            batch = global_batches.split_among_workers(spec, batch, leading=leading)
+
         state, (outputs, report) = mapped(state, batch)
         metrics = step_metrics(
             spec, outputs, report, batch, over_workers=over_workers, leading=leading
         )
-        return constrain_shardings(state, shardings), metrics
+        if spec.axes.user is not None:
+            metrics = spec.axes.user.move_scalars(metrics)
+        return constrain_shardings(state, shardings.state), metrics
 
     if not state_sharding.model_axes(mesh):
-        donating = jit(partial(stepped, ()), donate_argnums=0)
-        return donating, frozen.jit_without_donating_frozen(stepped, lambda state: (), jit=jit)
+        donating = jit(partial(stepped, Shardings()), donate_argnums=0)
+        sharing = frozen.jit_without_donating_frozen(stepped, lambda *_: Shardings(), jit=jit)
+        return donating, sharing
 
-    def layout(state: State) -> tuple[NamedSharding, ...]:
+    def layout(state: State, batch: PyTree) -> Shardings:
         # Leaves that are not on this mesh get the default shardings.
-        return state_sharding.get_leaf_shardings(
+        of_state = state_sharding.get_leaf_shardings(
             state, lambda: state_shardings(spec, mesh, flat_state.unflatten(state), ()), mesh
         )
+        if not spec.axes.has_global_batches:
+            return Shardings(of_state)
+        return Shardings(of_state, list_shardings(batch))
 
     donating = SpreadStep(jit(stepped, static_argnums=0, donate_argnums=1), layout)
     return donating, frozen.jit_without_donating_frozen(stepped, layout, jit=jit)

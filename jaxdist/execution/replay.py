@@ -23,6 +23,7 @@ from jaxdist.execution import program, step
 from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding.global_batches import move_to_inner_mesh, split_among_workers
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.jaxprs import non_finite
 from jaxdist.jaxprs.non_finite import Tracked
@@ -134,7 +135,7 @@ class Replayer:
             trained, inputs, key = self._select(self._state, self._batch, worker)
         arguments = (Weights(trained, partition.get_frozen_arrays(self._state)), inputs, key)
         if self._is_spread:
-            with jax.set_mesh(self._mesh):
+            with jax.set_mesh(self._mesh), self._spec.axes.enter():
                 yield arguments
         else:
             yield jax.tree.map(_move_to_default_device, arguments)
@@ -195,6 +196,8 @@ def _select_arguments(
         weights, inputs, key, _ = step.prepare_loss(spec, state, batch, step.step_key(spec, state))
         return workers.vary((weights.trained, inputs, key))
 
+    if spec.axes.has_global_batches:
+        batch = split_among_workers(spec, move_to_inner_mesh(spec, batch))
     over_workers = program.make_worker_map(spec, mesh)(make_arguments, (program.STATE_AXES, 0), 0)
     return jax.tree.map(lambda x: x[worker], over_workers(state, batch))
 

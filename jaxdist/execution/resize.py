@@ -117,7 +117,7 @@ def _resize_state(state: State, before: Trainer, after: Trainer, *, donate: bool
         return Resized(fresh, PARAMETERS_ONLY)
 
     size = size_bytes((state, fresh))
-    if size >= LARGE_BYTES and model_axes(after.mesh):
+    if size >= LARGE_BYTES and model_axes(after.inner_mesh):
         warnings.warn(
             f"the resize of {new} runs on the host, where every process needs {size / 1e9:.2f} GB for both "
             "states; it stays on the devices if Algorithm.resize can be traced for arrays of 1 MiB or more",
@@ -132,7 +132,7 @@ def _find_present_workers(trainer: Trainer, state: State) -> np.ndarray | None:
     alive = trainer.algorithm.alive
     if alive is None:
         return None
-    over_workers = program.make_worker_map(trainer.spec, trainer.mesh)
+    over_workers = program.make_worker_map(trainer.spec, trainer.inner_mesh)
     read_alive = jax.jit(over_workers(alive, (program.STATE_AXES,), None))
     return on_host(read_alive(state))
 

@@ -222,6 +222,9 @@ def _reduce_gradient(spec: StepSpec, gradient: Gradient, batch: PyTree) -> Reduc
     if update.sharded or spec.algorithm.active is not None or spec.execution.metrics != "mean":
         return Reduced(update.step, update.mean(gradient.grads), means={}, is_shard=update.sharded)
 
+    if not spec.axes.is_mapped:  # There is nothing to average, so the metrics keep their dtypes.
+        return Reduced(update.step, gradient.grads, means={"loss": gradient.loss, **gradient.aux})
+
     # Between processes every message costs a round trip, so loss and aux are sent with the gradient.
     grads, (loss, aux) = reduction.mean((gradient.grads, gradient.terms))
     aux = counters.with_integer_means(counters.names(batch, gradient.aux), gradient.aux, aux)

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import Mesh, NamedSharding
 
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
@@ -30,9 +30,7 @@ from jaxdist.execution.sharding.batch_placer import BatchPlacer
 from jaxdist.execution.sharding.placement import (
     batch_layout,
     local_workers,
-    put_batch,
     put_global,
-    tree_signature,
 )
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.step_spec import StepSpec
@@ -60,7 +58,7 @@ class Trainer:
 
     Attributes:
       workers: number of workers.
-      mesh: the devices.
+      mesh: the devices. With global batches this is your own mesh.
       algorithm: the distributed optimizer.
       compiled: the jitted step without checks, for lowering and timing: `compiled(state, batch)`.
     """
@@ -77,6 +75,9 @@ class Trainer:
         self.spec = spec
         self.mesh = mesh
         self.programs = programs
+        if spec.axes.user is not None:
+            mesh = spec.axes.user.inner
+        self.inner_mesh = mesh  # It has the axis "worker", and holds the state.
 
         self._is_spread = bool(state_sharding.model_axes(mesh))
         self._checks = TrainerChecks(spec, mesh, programs)
@@ -135,7 +136,7 @@ class Trainer:
         self._checks.check_state_once(shapes)
         self._checks.check_close("params", params)
 
-        shardings = program.param_shardings(self.spec, self.mesh, params, annotated)
+        shardings = program.param_shardings(self.spec, self.inner_mesh, params, annotated)
         pinned = ()
         if self._is_spread:  # Otherwise no sharding is pinned, which saves tracing the state.
             pinned = _leaf_shardings(self._abstract_state(shapes, annotated))
@@ -148,16 +149,30 @@ class Trainer:
         annotated = program.annotations(self.spec, params)
         types = {x.path: x.spec for x in annotated if x.spec is not None and x.is_type}
         self.spec.axes.specs = {**self.spec.axes.specs, **types}
-        if self._is_spread:
-            shardings = program.param_shardings(self.spec, self.mesh, params, annotated)
-            self.spec.axes.layouts = mirrors.list_layouts(params, shardings)
+        if self._is_spread or self.spec.axes.user is not None:
+            shardings = program.param_shardings(self.spec, self.inner_mesh, params, annotated)
+            self.spec.axes.set_layouts(mirrors.list_layouts(params, shardings))
         self._checks.warn_once(replicated_note(annotated))
         return annotated
 
+    def _adopt_layouts(self, state: State) -> None:
+        """Takes the layouts of the model from a state that another trainer has made."""
+        axes = self.spec.axes
+        if axes.layouts or not axes.names:
+            return
+        layouts = mirrors.read_layouts(jax.eval_shape(self.programs.readout, state), state)
+        if layouts and axes.user is not None:
+            axes.specs = {x.path: x.spec for x in layouts if x.spec is not None}
+        if layouts and (self._is_spread or axes.user is not None):
+            axes.set_layouts(layouts)
+
     def _abstract_state(self, params: Params, annotated: Annotations) -> State:
         """The shapes and shardings of the state; warns once of large arrays that are replicated."""
-        state = program.abstract_state(self.spec, self.mesh, params, annotated)
-        self._checks.warn_once(state_sharding.describe_replicated_state(state, self.mesh))
+        state = program.abstract_state(self.spec, self.inner_mesh, params, annotated)
+        free = self.spec.axes.example_axes.free
+        self._checks.warn_once(
+            state_sharding.describe_replicated_state(state, self.inner_mesh, free)
+        )
         return state
 
     def _init_in_place(self, params: TracedParams) -> State:
@@ -165,7 +180,7 @@ class Trainer:
         self._checks.check_close("the function that makes params: number", params.inputs)
         pinned = _leaf_shardings(self.abstract_state(params))
         annotated = self._annotate(params.shapes)
-        shardings = program.param_shardings(self.spec, self.mesh, params.shapes, annotated)
+        shardings = program.param_shardings(self.spec, self.inner_mesh, params.shapes, annotated)
 
         def start(*constants: Any) -> State:
             model = jax.lax.with_sharding_constraint(params.make(*constants), shardings)
@@ -183,7 +198,7 @@ class Trainer:
 
         pinned = _leaf_shardings(self.abstract_state(params))
         start = partial(self.programs.start, pinned if self._is_spread else ())
-        model = program.put_model(self.spec, self.mesh, params)
+        model = program.put_model(self.spec, self.inner_mesh, params)
         _, frozen_arrays = frozen.split_frozen(model)
 
         # The program would copy the frozen arrays if it returned them.
@@ -220,9 +235,10 @@ class Trainer:
         Args:
           state: the current state; its arrays are donated and cannot be used afterwards. So a Ctrl-C during
             the step is raised only after it has returned, and your loop keeps a valid state.
-          batch: leaves `[workers, ...]`, on the host or on devices; `jd.data.shard_batch` makes them from a
-            global batch. They may be tensors of PyTorch, and a single number is given to every worker. With
-            several processes, leaves on the host may have the rows of `local_workers` only.
+          batch: the global batch, with leaves `[examples, ...]` on the host or on devices. They may be
+            tensors of PyTorch, and single numbers. If the trainer was made with `workers=`, the leaves are
+            `[workers, examples, ...]` instead; with several processes, those on the host may then have the
+            rows of `local_workers` only.
 
         Returns:
           The next state, and metrics. `metrics["loss"]`, shape (), and the entries of the loss's aux are
@@ -238,7 +254,7 @@ class Trainer:
 
         Args:
           state: the current state, which is donated.
-          batches: leaves `[k, workers, ...]`.
+          batches: k batches of `step`, stacked along a new leading axis.
 
         Returns:
           The state after k steps, and metrics `[k, ...]`. Means over workers are taken once, after the last
@@ -267,7 +283,7 @@ class Trainer:
         with silence_loss():
             self.check(state, batch)
 
-        replayer = Replayer(self.spec, self.mesh, state, self.put_batch(batch))
+        replayer = Replayer(self.spec, self.inner_mesh, state, self.put_batch(batch))
         if worker is None:
             worker = replayer.find_diverged_worker() or 0
         return replayer.replay(worker)
@@ -283,20 +299,24 @@ class Trainer:
           batch: as for `step`, or its shapes.
           leading: 1 for a batch of `steps`, else 0.
         """
-        batch = _as_arrays(batch, leading)
-        self._checks.check_step_once(tree_signature(batch, leading), state, batch, leading=leading)
+        self._check_step(state, self._as_arrays(batch, leading), leading)
+
+    def _check_step(self, state: State, batch: PyTree, leading: int) -> None:
+        self._adopt_layouts(state)
+        shapes = self._placer.find_worker_shapes(batch, leading=leading)
+        self._checks.check_step_once(state, shapes, leading=leading)
 
     @under_any_mesh
     def gradient_at(self, state: State) -> Params:
         """The parameters at which each worker takes its next gradient: leaves `[workers, ...]`."""
         checks.check_state(state)
-        return self.programs.gradient_at(state)
+        return self._to_user_mesh(self.programs.gradient_at(state))
 
     @under_any_mesh
     def evaluated_at(self, state: State) -> Params:
         """The parameters at which each worker's model is evaluated: leaves `[workers, ...]`."""
         checks.check_state(state)
-        return merge(self.programs.evaluated_at(state))
+        return merge(self._to_user_mesh(self.programs.evaluated_at(state)))
 
     @under_any_mesh
     def readout(self, state: State[ModelT], *, share_frozen: bool = False) -> ModelT:
@@ -311,7 +331,14 @@ class Trainer:
         model = self.programs.readout(state)
         if not share_frozen:
             model = frozen.copy_frozen(model)
+        if self.spec.axes.user is not None:
+            self._adopt_layouts(state)
+            model = self.spec.axes.user.move_model(model, self.spec.axes.layouts)
         return merge(model)
+
+    def _to_user_mesh(self, tree: PyTree) -> PyTree:
+        user = self.spec.axes.user
+        return tree if user is None else user.move(tree)
 
     @under_any_mesh
     def evaluate(
@@ -331,17 +358,18 @@ class Trainer:
         batch = convert_tensors(batch)
         self._checks.check_evaluation_batch(batch)
 
-        replicated = NamedSharding(self.mesh, PartitionSpec())
-        batch = put_batch(batch, jax.tree.map(lambda _: replicated, batch))
-
         checks.check_state(state)
+        self._adopt_layouts(state)
+        batch = self._placer.put_shared(batch)
+
         params = self.programs.readout(state)
-        metric = as_static_function(metric, params, batch, axes=self.spec.axes)
+        with self.spec.axes.enter_user_mesh():
+            metric = as_static_function(metric, params, batch, axes=self.spec.axes)
         result = EvaluationResult(
             readout=self.programs.metric_of_readout(metric, params, batch),
             workers=self.programs.metric_of_workers(metric, state, batch),
         )
-        return declared_metrics.unwrap(result)
+        return self._to_user_mesh(declared_metrics.unwrap(result))
 
     @under_any_mesh
     def lower(self, params: Params, batch: PyTree) -> Any:
@@ -349,19 +377,20 @@ class Trainer:
 
         Args:
           params: arrays or `jax.ShapeDtypeStruct`, also in Flax's boxes. They get the shardings of `init`.
-          batch: arrays or `jax.ShapeDtypeStruct`, leaves `[workers, ...]`.
+          batch: as for `step`, or its `jax.ShapeDtypeStruct`.
 
         Returns:
           The result of `jax.jit(...).lower(...)`. The devices of the mesh need not exist on this machine
           (`jd.targets`).
         """
         state = self.abstract_state(params)
-        batch = _as_arrays(batch, 0)
-        self._checks.check_batch(batch, leading=0)
-        self._checks.check_loss(state, batch, leading=0)
+        batch = self._as_arrays(batch, 0)
+        worker_shapes = self._placer.find_worker_shapes(batch, leading=0)
+        self._checks.check_batch(worker_shapes, leading=0)
+        self._checks.check_loss(state, worker_shapes, leading=0)
 
         shapes = jax.eval_shape(lambda tree: tree, batch)
-        shardings = self._placer.make_shardings(shapes, leading=0)
+        shardings = self._placer.make_shardings(batch, leading=0)
         return self.compiled.lower(state, program.with_shardings(shapes, shardings))
 
     @under_any_mesh
@@ -382,17 +411,16 @@ class Trainer:
 
         On a single device `step` compiles once for such batches and once for those of NumPy arrays.
         """
-        batch = _as_arrays(batch, leading)
-        return self._placer.put(tree_signature(batch, leading), batch, leading=leading)
+        return self._placer.put(self._as_arrays(batch, leading), leading=leading)
 
     @cached_property
     def local_workers(self) -> tuple[int, ...]:
         """The workers that run on devices of this process.
 
-        With several processes, `step`, `steps` and `put_batch` also take batches with only their rows:
+        With `workers=` and several processes, `step`, `steps` and `put_batch` also take only their rows:
         `stream.batch(step, workers=trainer.local_workers)`.
         """
-        return local_workers(self.mesh, self.workers)
+        return local_workers(self.inner_mesh, self.workers)
 
     def _run(self, state: State, batch: PyTree, *, leading: int) -> tuple[State, Metrics]:
         # Checking every array in Python is slow compared with a small step. So the checks are skipped for the
@@ -406,27 +434,27 @@ class Trainer:
         on_host = self._ready_layouts.get(layout)
         if on_host is None:
             original_batch = batch
-            batch = _as_arrays(batch, leading)
-            signature = tree_signature(batch, leading)
-            self._checks.check_step_once(signature, state, batch, leading=leading)
+            batch = self._as_arrays(batch, leading)
+            self._check_step(state, batch, leading)
 
             # On a single device, the jitted call transfers NumPy arrays itself.
             is_numpy = all(isinstance(x, np.ndarray) for x in jax.tree.leaves(batch))
-            on_host = is_numpy and self.mesh.size == 1
+            on_host = is_numpy and self.inner_mesh.size == 1
             if not on_host:
-                batch = self._placer.put(signature, batch, leading=leading)
+                batch = self._placer.put(batch, leading=leading)
             if batch is original_batch:
                 self._ready_layouts[layout] = on_host
 
-        return self._dispatcher.run(
+        state, metrics = self._dispatcher.run(
             self.programs, state, batch, leading=leading, on_host=on_host, is_newest=is_newest
         )
+        return state, self._to_user_mesh(metrics)
+
+    def _as_arrays(self, batch: PyTree, leading: int) -> PyTree:
+        """Converts tensors and Python numbers; a batch that has none is returned itself."""
+        worker_axes = 0 if self.spec.axes.has_global_batches else 1
+        return repeat_scalars(convert_tensors(batch), leading_axes=leading + worker_axes)
 
 
 def _leaf_shardings(state: State) -> tuple[NamedSharding, ...]:
     return tuple(x.sharding for x in jax.tree.leaves(state))
-
-
-def _as_arrays(batch: PyTree, leading: int) -> PyTree:
-    """Converts tensors and Python numbers; a batch that has none is returned itself."""
-    return repeat_scalars(convert_tensors(batch), leading_axes=leading + 1)

@@ -3,6 +3,7 @@
 W workers run on D devices for any D that divides W. The program is `shard_map(vmap(one_worker))`. The
 `shard_map` is manual along the worker axis only, so that a worker can be spread over further, automatic
 axes. The `vmap` runs over the workers that share a device (its lanes); it is omitted if D = W.
+Plain data parallelism has one worker on all devices, and needs neither: it is traced as by `jax.jit`.
 """
 
 from collections.abc import Callable
@@ -19,7 +20,8 @@ from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite
 from jaxdist.execution.rewrites import cpu_products, overlap_exchange, xla_rewrites
-from jaxdist.execution.sharding.worker_axes import advise_on_other_mesh
+from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.any_mesh import tracing_without_mesh
 from jaxdist.worker import scope
@@ -45,6 +47,7 @@ def over_workers(
     tuned: bool = False,
     sums_by_layer: bool = False,
     pairs_exchange: bool = False,
+    axes: WorkerAxes = NO_AXES,
 ) -> Callable[..., Any]:
     """Maps a function of one worker over all workers.
 
@@ -66,6 +69,7 @@ def over_workers(
       tuned: whether to apply the rewrites that only make a training step on CPUs faster.
       sums_by_layer: whether the all-reduce of a scan over layers moves into the backward pass.
       pairs_exchange: whether messages that do not depend on the gradient are tied to its scans.
+      axes: the mesh axes over which a worker is spread.
 
     Returns:
       A function of the stacked arguments, ready for `jax.jit`.
@@ -109,6 +113,7 @@ def over_workers(
             spread=spread,
             reproducible=reproducible,
             layouts=layouts,
+            is_mapped=axes.is_mapped,
         )
         passes: list[xla_rewrites.Pass] = []
         # The form of a product depends on its shape, and so on the number of lanes.
@@ -120,7 +125,7 @@ def over_workers(
             one_device, rules, passes=passes, sums_by_layer=sums_by_layer
         )
 
-    in_specs = tuple(_to_partition_specs(axes, axis) for axes in in_axes)
+    in_specs = tuple(_to_partition_specs(x, axis) for x in in_axes)
     out_specs = _to_partition_specs(out_axes, axis)
     if scan:
         # The state comes first. Only the batches and the outputs have an axis of steps.
@@ -137,15 +142,19 @@ def over_workers(
         check_vma=False,
     )
 
+    def unmapped(*args: Any) -> Any:
+        # Collectives ask for the size of their axis, and send nothing if that is 1.
+        trace = jax.make_jaxpr(one_device, axis_env=[(axis, 1)], return_shape=True)
+        with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
+            program, result = trace(*args)
+            return call_traced(program, result, args)
+
     def call(*args: Any) -> Any:
         if jax.config.values["jax_debug_nans"]:
             _check_no_nan(args)
-        try:
-            with tracing_without_mesh():
-                return mapped(jnp.arange(workers, dtype=jnp.int32), *args)
-        except ValueError as error:
-            advise_on_other_mesh(error)
-            raise
+        function = mapped if axes.is_mapped else unmapped
+        with tracing_without_mesh(), axes.enter():
+            return function(jnp.arange(workers, dtype=jnp.int32), *args)
 
     return call
 

@@ -22,8 +22,6 @@ Attention = Literal["xla", "cudnn"]
 
 # Below this length XLA is as fast as a kernel on TPUs, whose blocks have at most so many positions.
 BLOCK = 512
-# The mesh axes over which a worker may be spread: those of the examples, and that of the heads.
-AXES = {*layout.EXAMPLE_AXES, "model"}
 
 
 def attend(
@@ -79,7 +77,7 @@ def _choices(given: tuple[jax.Array, ...], implementation: Attention | None) -> 
     # XLA cannot partition a TPU kernel, so each device calls it for its own shard. Outside of a mesh JAX does
     # not tell whether a program is for several devices.
     of_mesh = "no_mesh" if mesh.empty else ""
-    if mesh.explicit_axes or not _spread() <= AXES:
+    if mesh.explicit_axes or not _has_known_axes():
         of_mesh = "axes"
     # XLA can partition cuDNN's kernel, but not inside a `shard_map`. Without a mesh the program may be
     # exported for several platforms, which JAX rejects with that kernel, so only a process with a GPU uses it
@@ -187,19 +185,24 @@ def _spread() -> set[str]:
     return {axis for axis in mesh.auto_axes if mesh.shape[axis] > 1}
 
 
+def _has_known_axes() -> bool:
+    """Whether every mesh axis splits the examples or the heads."""
+    return _spread() <= {*layout.get_example_axes().names, "model"}
+
+
 def _is_per_device() -> bool:
     """Whether each device calls a kernel for its own shard. Otherwise XLA has to partition the kernel."""
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.empty or mesh.explicit_axes:
         return False
-    return bool(mesh.manual_axes) or _spread() <= AXES
+    return bool(mesh.manual_axes) or _has_known_axes()
 
 
 def _on_each_device(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
     mesh = jax.sharding.get_abstract_mesh()
     if not _is_per_device() or not mesh.auto_axes:
         return kernel
-    if given[0].shape[0] == 1 and not _spread().isdisjoint(layout.EXAMPLE_AXES):
+    if given[0].shape[0] == 1 and not _spread().isdisjoint(layout.get_example_axes().names):
         return _on_mapped_shards(kernel)
     return _on_shards(kernel, given)
 
@@ -225,8 +228,9 @@ def _on_shards(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
     mesh = jax.sharding.get_abstract_mesh()
     sizes = {axis: mesh.shape[axis] for axis in _spread()}
     count, _, heads, _ = given[1].shape
-    head_axis = "model" if "model" in sizes and heads % sizes["model"] == 0 else None
     example_axes = layout.padded_example_axes(sizes, count)
+    splits_heads = "model" in sizes and "model" not in example_axes and heads % sizes["model"] == 0
+    head_axis = "model" if splits_heads else None
     names = [example_axes, None, head_axis, None]
     specs = tuple(PartitionSpec(*names[: x.ndim]) for x in given)
     sharded = jax.shard_map(

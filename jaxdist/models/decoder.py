@@ -174,10 +174,11 @@ def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
     XLA's partitioner would abort the process at a lookup of one worker in a table that both axes split.
     """
     table = jnp.asarray(table)
-    sizes = {a: layout.axes()[a] for a in ("fsdp", layout.EXAMPLES, "model") if a in layout.axes()}
-    example_axes = tuple(a for a in layout.EXAMPLE_AXES if a in sizes)
-    if not example_axes or "model" not in sizes:
+    example_axes = tuple(a for a in layout.get_example_axes().names if a in layout.axes())
+    is_mapped = bool(jax.sharding.get_abstract_mesh().manual_axes)
+    if not is_mapped or not example_axes or "model" not in layout.parameter_only_axes():
         return table[tokens]
+    sizes = {a: layout.axes()[a] for a in (*reversed(example_axes), "model")}
     (words, width), groups = table.shape, devices_along("model", len(table))
     rows = ("model",) * (groups > 1)
     columns = layout.complete_spec(
@@ -204,7 +205,7 @@ def by_examples(x: jax.Array) -> jax.Array:
     Without this XLA splits them like the parameters, by width, and sums every product over the devices.
     """
     # DP-SGD maps the model over batches of one example, so the examples are on the mapped axis.
-    if x.shape[0] == 1 and not layout.axes().keys().isdisjoint(layout.EXAMPLE_AXES):
+    if x.shape[0] == 1 and layout.splits_examples():
         return _shard_mapped_rows(x)
     return _shard_rows(x)
 

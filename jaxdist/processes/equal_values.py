@@ -18,14 +18,19 @@ SAMPLE_SIZE = 32  # This many elements of each array are compared.
 TOLERANCE = 1e-3
 # Process 0 may prepare data first, and the program that follows would wait for it too.
 WAIT_SECONDS = 86_400.0
+SAME_SOURCE = (
+    "draw it with the same seed, as jax.random.key(0) or np.random.default_rng(0), or read it from the "
+    "same file"
+)
 
 
-def check_close(name: str, tree: PyTree) -> None:
+def check_close(name: str, tree: PyTree, *, advice: str = SAME_SOURCE) -> None:
     """Checks that a sample of each array matches process 0. All processes must call this function.
 
     Args:
       name: what the arrays are.
       tree: process-local arrays. Arrays that span several processes are skipped, and so are traced ones.
+      advice: the suggested fix.
 
     Raises:
       Refused: in all processes, if an array of any process differs by more than rounding.
@@ -50,8 +55,7 @@ def check_close(name: str, tree: PyTree) -> None:
                 actual, expected = difference
                 raise Refused(
                     f"{leaf} holds {actual} in process {rank} and {expected} in process 0: expected "
-                    "the same in every process; draw it with the same seed, as jax.random.key(0) or "
-                    "np.random.default_rng(0), or read it from the same file"
+                    f"the same in every process; {advice}"
                 )
 
 

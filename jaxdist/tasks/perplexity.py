@@ -12,9 +12,10 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.adapter.split_model import split
 from jaxdist.execution.loss.model_calls import on_split_model
-from jaxdist.execution.one_model import count_example_devices, find_trainer_mesh, wrap_in_mesh
+from jaxdist.execution.one_model import find_trainer_mesh, wrap_in_mesh
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation
+from jaxdist.worker.layout import count_example_devices
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,8 @@ from jax.sharding import (
     get_abstract_mesh,
 )
 
+from jaxdist.utils import compat
+
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -44,6 +46,16 @@ def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
     return call
 
 
+def find_current_mesh() -> Mesh | None:
+    """The mesh of `jax.set_mesh`, or else that of the older `with mesh:`; None if there is none."""
+    if not get_abstract_mesh().empty:
+        return jax.sharding.get_mesh()
+    resources = compat.thread_resources()
+    if resources is None or resources.env.physical_mesh.empty:
+        return None
+    return resources.env.physical_mesh
+
+
 def _no_mesh() -> Any:
     try:
         return jax.set_mesh(None)
@@ -60,7 +72,10 @@ def _usable(x: Any) -> Any:
     """Moves an array to the current mesh, where that is possible."""
     if isinstance(x, Tracer) or not isinstance(x, jax.Array):
         return x
-    mesh, where = jax.sharding.get_mesh(), x.sharding
+    mesh = jax.sharding.get_mesh()
+    where = x.sharding
+    if getattr(where, "mesh", None) == mesh:
+        return x
     if AxisType.Explicit not in mesh.axis_types and where.device_set == {*mesh.devices.flat}:
         return x
     if x.is_fully_replicated:

@@ -190,6 +190,42 @@ def cudnn_attention() -> Any:
 
 
 @_optional(
+    "jax._src.shard_map._shmap_checks and other readers of meshes",
+    consequence="A model must write P(...) in place of NamedSharding(mesh, P(...)), and call "
+    "jax.shard_map without mesh=.",
+)
+def mesh_readers() -> Any:
+    """The modules of JAX that read the mesh of a constraint, of a `shard_map` and of `out_sharding=`."""
+    from jax._src import pjit, shard_map, sharding_impls
+
+    inspect.signature(pjit._create_sharding_for_array).bind("mesh", "sharding", "name", "api")
+    inspect.signature(pjit._get_new_mesh).bind("axes", "type", "name", shardings=None)
+    for function, position in ((shard_map._shmap_checks, 0), (shard_map._check_specs_vs_args, 1)):
+        if [*inspect.signature(function).parameters][position] != "mesh":
+            raise ImportError(f"{function.__name__} has other arguments")
+
+    # Each of these modules has imported the function under its own name.
+    canonicalize = sharding_impls.canonicalize_sharding
+    modules = [x for name, x in sys.modules.copy().items() if name.startswith("jax._src.")]
+    operations = [x for x in modules if vars(x).get("canonicalize_sharding") is canonicalize]
+    return SimpleNamespace(
+        pjit=pjit, maps=shard_map, map_primitive=shard_map.shard_map_p, operations=operations
+    )
+
+
+@_optional(
+    "jax._src.mesh.thread_resources",
+    consequence="jd.execute does not see the mesh of `with mesh:`; pass it as mesh=.",
+)
+def thread_resources() -> Any:
+    """JAX's record of the mesh that `with mesh:` has entered."""
+    from jax._src import mesh
+
+    _require(mesh.thread_resources.env, "physical_mesh")
+    return mesh.thread_resources
+
+
+@_optional(
     "_raw_value or _var_metadata of nnx.Variable",
     consequence="The host takes longer to start a step of an NNX model.",
 )

@@ -4,10 +4,12 @@ These mesh axes are automatic, so a traced array does not tell its layout. It is
 the parameters instead. If two parameters of one shape differ in their layouts, XLA moves one of them first.
 """
 
+import contextlib
+import itertools
 import math
 import warnings
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -28,8 +30,50 @@ LARGE_BYTES = 64 << 20
 MAX_LENGTH = 2**31 - 1
 # The mesh axis of `spread_examples`, along which the parameters are replicated.
 EXAMPLES = "examples"
-# The examples of a worker are split along these mesh axes.
-EXAMPLE_AXES = (EXAMPLES, "fsdp")
+
+
+class ExampleAxes(NamedTuple):
+    """The mesh axes along which the examples of a worker are split, as far as the mesh has them.
+
+    Attributes:
+      names: all of them.
+      free: the axes that no parameter uses. Their devices hold equal copies of the model.
+    """
+
+    names: tuple[str, ...] = (EXAMPLES, "fsdp")
+    free: tuple[str, ...] = (EXAMPLES,)
+
+
+# These are part of the key of JAX's tracing caches, because they change what a model is traced to.
+_EXAMPLE_AXES = jax.make_user_context(ExampleAxes())
+_IS_UNMAPPED = jax.make_user_context(False)
+
+
+@contextlib.contextmanager
+def in_worker(example_axes: ExampleAxes, *, is_mapped: bool) -> Iterator[None]:
+    """The context in which a function of one worker is traced.
+
+    Args:
+      example_axes: the result of `get_example_axes` inside.
+      is_mapped: whether a `shard_map` surrounds the worker. If not, the worker axis is automatic too.
+    """
+    with _EXAMPLE_AXES(example_axes), _IS_UNMAPPED(not is_mapped):
+        yield
+
+
+def get_example_axes() -> ExampleAxes:
+    """The axes that split the examples of the worker that is being traced."""
+    return _EXAMPLE_AXES.value
+
+
+def splits_examples() -> bool:
+    """Whether several devices share the examples of this worker."""
+    return not axes().keys().isdisjoint(get_example_axes().names)
+
+
+def parameter_only_axes() -> tuple[str, ...]:
+    """The axes of this worker that split no examples, such as that of tensor parallelism."""
+    return tuple(name for name in axes() if name not in get_example_axes().names)
 
 
 def axes() -> dict[str, int]:
@@ -39,20 +83,24 @@ def axes() -> dict[str, int]:
 
 def _automatic_axes() -> dict[str, int]:
     mesh = get_abstract_mesh()
-    if current().axis not in mesh.manual_axes:
+    if current().axis not in mesh.manual_axes and not _IS_UNMAPPED.value:
         return {}
     return {name: mesh.shape[name] for name in mesh.auto_axes}
 
 
-def example_axes(sizes: Mapping[str, int], count: int) -> tuple[str, ...]:
+def example_axes(
+    sizes: Mapping[str, int], count: int, among: ExampleAxes | None = None
+) -> tuple[str, ...]:
     """The mesh axes that split a number of examples evenly, over as many devices as possible.
+
+    `among` has the axes to choose from. None means those of the worker that is being traced.
 
     >>> sizes = {"worker": 2, "examples": 4, "fsdp": 2, "model": 2}
     >>> example_axes(sizes, 16), example_axes(sizes, 4), example_axes(sizes, 6), example_axes(sizes, 3)
     (('examples', 'fsdp'), ('examples',), ('fsdp',), ())
     """
-    names = tuple(name for name in EXAMPLE_AXES if sizes.get(name, 1) > 1)
-    candidates = [(), *((name,) for name in names), names]
+    names = [name for name in (among or get_example_axes()).names if sizes.get(name, 1) > 1]
+    candidates = [x for n in range(len(names) + 1) for x in itertools.combinations(names, n)]
 
     def count_devices(candidate: tuple[str, ...]) -> int:
         return math.prod(sizes[name] for name in candidate)
@@ -62,13 +110,15 @@ def example_axes(sizes: Mapping[str, int], count: int) -> tuple[str, ...]:
 
 
 def padded_example_axes(sizes: Mapping[str, int], count: int) -> tuple[str, ...]:
-    """`example_axes` inside a program, where XLA pads examples that the axis "examples" does not divide.
+    """`example_axes` inside a program, where XLA pads examples that a free axis does not divide.
 
     >>> padded_example_axes({"examples": 4}, 6), padded_example_axes({"fsdp": 4}, 6)
     (('examples',), ())
     """
-    if sizes.get(EXAMPLES, 1) > 1 and count > 1:
-        return tuple(name for name in EXAMPLE_AXES if sizes.get(name, 1) > 1)
+    among = get_example_axes()
+    names = tuple(name for name in among.names if sizes.get(name, 1) > 1)
+    if count > 1 and set(names) & set(among.free):
+        return names
     return example_axes(sizes, count)
 
 
@@ -78,6 +128,15 @@ def split_examples(x: jax.Array, axis: int) -> jax.Array:
         return x
     names = padded_example_axes(axes(), x.shape[axis])
     return lax.with_sharding_constraint(x, PartitionSpec(*[None] * axis, names)) if names else x
+
+
+def count_example_devices(sizes: Mapping[str, int], among: ExampleAxes | None = None) -> int:
+    """The number of devices that share the examples of a worker; the arguments are as for `example_axes`.
+
+    >>> count_example_devices({"worker": 3, "examples": 2, "fsdp": 4, "model": 5})
+    8
+    """
+    return math.prod(sizes.get(name, 1) for name in (among or get_example_axes()).names)
 
 
 def device_count() -> int:
@@ -98,6 +157,12 @@ def axes_by_dimension(spec: PartitionSpec, ndim: int) -> list[tuple[str, ...]]:
     """
     padded_spec = list(spec) + [None] * (ndim - len(spec))
     return [tuple(jax.tree.leaves(part)) for part in padded_spec]
+
+
+def divides(spec: PartitionSpec, shape: tuple[int, ...], sizes: Mapping[str, int]) -> bool:
+    """Whether an array of this shape can have this layout, on mesh axes of these sizes."""
+    counts = [math.prod(sizes[a] for a in part) for part in axes_by_dimension(spec, len(shape))]
+    return len(counts) == len(shape) and not np.any(np.mod(shape, counts))
 
 
 def infer_spec(shape: tuple[int, ...]) -> PartitionSpec:
@@ -273,9 +338,9 @@ def shard_by_shard(
 def send_in_shares(collective: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
     """Applies an elementwise collective between workers, of which each device sends only its share.
 
-    The devices along the axis "examples" hold the same array, and would otherwise each send all of it.
+    The devices along a free axis hold the same array, and would otherwise each send all of it.
     """
-    if EXAMPLES not in axes() or not is_split(x.size):
+    if axes().keys().isdisjoint(get_example_axes().free) or not is_split(x.size):
         return collective(x)
     # Without the inner constraint XLA splits whatever `x` is computed from, and gathers that at every step.
     return shard_like_param(shard_by_shard(collective, shard_like_param(x)))

@@ -205,7 +205,7 @@ def require_communication(name: str) -> Scope:
             f"jaxdist.worker.{name} was called inside loss_fn, but the loss of a worker may "
             f"not communicate; communicate in the algorithm's update, or return the value in aux "
             f"(aux is averaged over workers): return loss, {{'name': value}}. For a loss over the examples "
-            f"of all devices, spread one worker over them: workers=1 and a mesh axis 'fsdp'"
+            f"of all devices, write jd.execute(jd.all_reduce(optimizer), loss_fn), without workers="
         )
     if not in_scope():
         raise Refused(

@@ -20,7 +20,7 @@ def test_a_baseline_step_equals_that_of_jaxdist(name, standard_promotion, monkey
     trainer, given = compiled.training("cpu:8", name, size="tiny")
     draw = np.random.default_rng(0)
     start = jax.tree.map(lambda x: np.float32(draw.normal(0, 0.02, x.shape)), given.params)
-    shape = (trainer.workers, *given.tokens.shape)
+    shape = compiled.find_batch_shape(trainer, name, given)
 
     lowered = compiled.JOBS[name].by_hand(given)
     by_hand, like = lowered.compile(), lowered.args_info[0]
@@ -58,7 +58,7 @@ def test_a_step_costs_no_more_than_the_baseline(name, size):
 
 
 def test_a_job_that_fails_does_not_lose_the_others(monkeypatch):
-    cost = compiled.Cost(2 * 10**9, {"f32": 10**9}, 0, 0)
+    cost = compiled.Cost(2 * 10**9, {"f32": 10**9}, 0, 0, 10**12)
 
     def compared(target, name, *, layers):
         if name == "fsdp":
@@ -68,8 +68,8 @@ def test_a_job_that_fails_does_not_lose_the_others(monkeypatch):
     monkeypatch.setattr(compiled, "compared", compared)
     lines = compiled.measure(targets=("h100:8",), jobs=("fsdp", "gossip")).splitlines()
     assert lines[-2:] == [
-        "| fsdp | h100:8 | failed: XLA aborted |  |  |",
-        "| gossip | h100:8 | **2.00 GB (+50 %)** | f32 1.00 GB |  |",
+        "| fsdp | h100:8 | failed: XLA aborted |  |  |  |",
+        "| gossip | h100:8 | 1.00 TFLOP | **2.00 GB (+50 %)** | f32 1.00 GB |  |",
     ]
     with pytest.raises(Refused, match="XLA aborted"):
         compiled.measure(targets=("h100:8",), jobs=("fsdp",))

@@ -233,7 +233,7 @@ def test_both_ways_to_a_loss_over_all_devices_equal_pmap(standard_promotion):
     start, algorithm = jax.jit(network(None).init)(jax.random.key(0), x[0]), jd.all_reduce(SGD)
     trainer = jd.execute(algorithm, contrastive, workers=4, mutable="batch_stats")
     with pytest.raises(
-        Refused, match=r"as_optax\(algorithm, axis_name='batch'\).*workers=1, spread_examples=True"
+        Refused, match=r"as_optax\(algorithm, axis_name='batch'\).*global batch.*without workers="
     ):
         trainer.check(trainer.abstract_state(start), x)
     trainer = jd.execute(

@@ -62,7 +62,7 @@ def test_a_loss_that_compares_examples_gets_a_warning_if_they_are_split(loss):
     with pytest.warns(jd.ResultWarning, match="contrastive .* accumulate=2 the batch has 4 parts"):
         check(loss)
     with pytest.warns(
-        jd.ResultWarning, match="contrastive .* write workers=1, spread_examples=True, and"
+        jd.ResultWarning, match="contrastive .* write jd.execute without workers=2, on global"
     ):
         check(loss, accumulate=1)
 

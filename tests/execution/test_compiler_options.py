@@ -65,6 +65,25 @@ def test_sharded_parameters_have_one_collective_in_flight_unless_asked(
     assert (LIMIT in options) == expected
 
 
+@pytest.mark.parametrize(
+    ("overlap", "layout", "expected"),
+    [
+        (False, jax.P(), set()),
+        (True, jax.P(), {SCHEDULER, LIMIT}),
+        (True, jax.P("data"), {SCHEDULER}),
+    ],
+)
+def test_plain_data_parallelism_has_the_options_of_jit_unless_asked(
+    on_gpus, overlap, layout, expected
+):
+    options = {"mesh": jd.make_mesh((8,), ("data",)), "sharding": layout, "overlap": overlap}
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), lambda w, x: w @ x, **options)
+    trainer.abstract_state(np.ones(8, np.float32))
+    spec = trainer.spec
+    chosen = compiler_options.choose_options(spec.execution, trainer.inner_mesh, spec.axes)
+    assert chosen.keys() & {SCHEDULER, LIMIT} == expected
+
+
 def test_a_default_that_the_compiler_rejects_drops_out(on_gpus, monkeypatch):
     defaults = (
         {"xla_gpu_gone": True},

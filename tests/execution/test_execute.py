@@ -55,12 +55,6 @@ def test_workers_that_do_not_fit_the_devices_are_rejected():
         jd.execute(jd.all_reduce(SGD), pull, workers=9, mesh=mesh_of(8))
 
 
-def test_a_mesh_without_a_worker_axis_is_rejected():
-    mesh = jax.sharding.Mesh(np.array(jax.devices()), ("data",))
-    with pytest.raises(ValueError, match=r"none named 'worker'; write jd.make_mesh"):
-        jd.execute(jd.all_reduce(SGD), pull, workers=8, mesh=mesh)
-
-
 def test_a_topology_of_another_size_is_rejected():
     trainer = jd.execute(jd.gossip(SGD, jd.topology.ring(6)), pull, workers=8)
     with pytest.raises(ValueError, match=r"connects 6 workers and the run has 8; give"):

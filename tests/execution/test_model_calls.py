@@ -79,7 +79,7 @@ def test_a_collective_in_a_custom_derivative_is_rejected(optimizer):
     else:
         same.defjvp(lambda x, t: (x[0], jax.lax.psum(t[0], "worker")))
     trainer = jd.execute(SGD, lambda w, batch, key: (same(w).sum(), {}), workers=W)
-    with pytest.raises(jd.Refused, match=r"a custom derivative in .* communicates .* workers=1"):
+    with pytest.raises(jd.Refused, match=r"a custom derivative in .* communicates .* global batch"):
         trainer.check(trainer.abstract_state(jnp.ones(2)), X)
 
 
@@ -218,24 +218,6 @@ def test_an_explicit_axis_that_the_mesh_lacks_is_rejected_with_a_suggested_fix()
         jd.Refused, match=r"names a mesh axis.*tp.*if need be with size 1.*\"tp\", 1"
     ):
         trainer.check(trainer.abstract_state(jnp.ones((8, 8))), X)
-
-
-@pytest.mark.parametrize("uses_shard_map", [False, True])
-def test_a_model_that_brings_its_mesh_is_told_to_leave_it_out(uses_shard_map):
-    mesh = jd.make_mesh((W, 2), ("worker", "model"))
-
-    def loss(w, x, key):
-        if uses_shard_map:
-            hidden = jax.shard_map(jnp.tanh, mesh=mesh, in_specs=P(), out_specs=P())(x @ w)
-        else:
-            hidden = jax.lax.with_sharding_constraint(
-                jax.nn.relu(x @ w), jax.NamedSharding(mesh, P())
-            )
-        return jax.nn.logsumexp(hidden @ w, axis=-1).mean(), {}
-
-    trainer = jd.execute(SGD, loss, workers=W, mesh=mesh)
-    with pytest.raises(ValueError, match="finds its mesh by itself"):
-        trainer.lower(jnp.ones((8, 8)), X)
 
 
 @pytest.mark.medium

@@ -63,7 +63,7 @@ NONLINEAR = {
 @pytest.mark.parametrize(("message", "reduce_errors"), NONLINEAR.items(), ids=NONLINEAR)
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_a_masked_mean_and_a_root_mean_square_get_a_warning(message, reduce_errors, accumulate):
-    with pytest.warns(jd.ResultWarning, match=f"{message}.*spread_examples=True.*mask_weights"):
+    with pytest.warns(jd.ResultWarning, match=f"{message}.*on global batches.*mask_weights"):
         check(reduce_errors, accumulate=accumulate)
 
 

@@ -33,6 +33,8 @@ PRIVATE = {
     "is_zonal": ("gcsfs.extended_gcsfs", "ExtendedGcsFileSystem"),
     "muon": ("optax.contrib", "_muon"),
     "cudnn_attention": ("jax._src.cudnn", "fused_attention_stablehlo"),
+    "mesh_readers": ("jax._src", "shard_map"),
+    "thread_resources": ("jax._src.mesh", "thread_resources"),
     "nnx_variable_slots": ("flax.nnx:Variable", "_raw_value"),
     "register_before_threads_end": ("threading", "_register_atexit"),
 }

@@ -41,7 +41,9 @@ def traces(devices, config, *options):
     for name, measure in measures_of(run.task.evaluations, trainer, seed=0).items():
         evaluation = in_microbatches(run.task.evaluations[name], trainer)
         batch = next(iter(evaluation.batches()))
-        where = batch_shardings(batch, mesh, per_worker=evaluation.per_worker)
+        where = batch_shardings(
+            batch, mesh, trainer.spec.axes.example_axes, per_worker=evaluation.per_worker
+        )
         given = trainer.abstract_state(params), program.with_shardings(batch, where)
         if evaluation.per_worker or mesh.shape["worker"] == 1:
             yield of_state(measure.readout, trainer.programs.readout).trace(*given)
@@ -56,7 +58,7 @@ def trace_round(round_program, trainer, state, batch):
     """Traces the evaluation of the readout on one batch in each row of the mesh."""
     numbers = np.arange(round_program.size, dtype=np.int32)
     batches = jax.tree.map(lambda x: np.broadcast_to(x, (len(numbers), *x.shape)), batch)
-    where = batch_shardings(batches, trainer.mesh, per_worker=True)
+    where = batch_shardings(batches, trainer.mesh, trainer.spec.axes.example_axes, per_worker=True)
     run = jax.jit(lambda state, x: round_program.run(trainer.programs.readout(state), x, numbers))
     return run.trace(state, program.with_shardings(batches, where))
 

@@ -20,6 +20,7 @@ SCRIPTS = {path.stem: path for path in EXAMPLES.glob("*.py") if path.stem not in
 # .ci/notebooks runs the report.
 NOTEBOOKS = sorted({*EXAMPLES.glob("*.ipynb")} - {EXAMPLES / "hardware_report.ipynb"})
 QUICK = {"quickstart"}
+ON_EIGHT_DEVICES = ["your_own_algorithm", "your_own_mesh"]
 NUMBER = r"\d+(?:\.\d+)?(?:e-?\d+)?"
 
 
@@ -50,7 +51,7 @@ def assert_same(printed: str, shown: str) -> None:
 def test_an_example_prints_what_its_docstring_shows(name, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", [str(SCRIPTS[name])])
     monkeypatch.setenv("JAX_NUM_CPU_DEVICES", "8")  # an example sets it: undone after the test
-    if name != "your_own_algorithm":  # it needs eight devices; the others run as on a laptop
+    if name not in ON_EIGHT_DEVICES:  # The others run as on a laptop
         first = jax.devices()[:1]
         monkeypatch.setattr(jax, "devices", lambda *_: first)
     runpy.run_path(str(SCRIPTS[name]), run_name="__main__")
@@ -64,10 +65,10 @@ for script in SCRIPTS:
     sys.argv = [script]
     runpy.run_path(script, run_name="__main__")
 """
-# The devices of a process are fixed when it starts, and one example asks for eight.
+# The devices of a process are fixed when it starts, and some examples ask for eight.
 GROUPS = {
-    2: [*sorted(SCRIPTS.keys() - {"your_own_algorithm"}), "digits_gossip"],
-    8: ["your_own_algorithm"],
+    2: [*sorted(SCRIPTS.keys() - {*ON_EIGHT_DEVICES}), "digits_gossip"],
+    8: ON_EIGHT_DEVICES,
 }
 
 
@@ -107,4 +108,4 @@ def test_the_index_has_every_example():
     index = (EXAMPLES / "README.md").read_text()
     files = {path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".ipynb")}
     assert set(re.findall(r"\]\(([\w.]+\.(?:py|ipynb))\)", index)) == files
-    assert len(SCRIPTS) + len(TESTED_ELSEWHERE) <= 12
+    assert len(SCRIPTS) + len(TESTED_ELSEWHERE) <= 13

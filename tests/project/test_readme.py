@@ -107,6 +107,9 @@ def test_a_broken_link_in_a_message_is_noticed():
 def test_the_example_of_the_library_runs_with_each_algorithm(line, capsys):
     names: dict = {}
     code = EXAMPLE.replace(ALGORITHMS[0], line)
+    if line != ALGORITHMS[0]:
+        (with_workers,) = re.findall(r"^trainer = .*worker_axis.*\)", TEXT, re.M)
+        code = code.replace("trainer = jd.execute(algorithm, loss_fn)", with_workers)
     exec(compile(code, "README.md", "exec"), names)  # our own page, not data
     assert float(names["metrics"]["loss"]) < 0.01, names["metrics"]
     assert capsys.readouterr().out == EXAMPLE.rpartition("# ")[2]

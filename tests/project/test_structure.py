@@ -71,6 +71,10 @@ def collectives(path: str, source: str) -> list[str]:
             cure = "only worker/ knows what varies: use worker.vary, or add what is missing there"
         elif name == "shard_map" and module_of(path)[1:] not in (
             ["execution", "worker_map"],
+            [
+                "utils",
+                "compat",
+            ],  # It only finds the module, so that a model's own maps can be patched.
             ["models", "attention"],
             ["execution", "rewrites", "overlap_gradients"],
             ["worker", "layout"],

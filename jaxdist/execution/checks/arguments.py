@@ -7,15 +7,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
+from jax.sharding import Mesh
 
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import SplitModel, split
-from jaxdist.algorithms.base import Algorithm, State, check_real
+from jaxdist.algorithms.base import Algorithm, MeanUpdate, State, check_real
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.arguments import is_train_state
 from jaxdist.utils.result_warnings import warn
+from jaxdist.worker.layout import EXAMPLES
 
 
 def check_metrics(metrics: Any) -> None:
@@ -53,18 +55,54 @@ def check_algorithm(algorithm: Any) -> None:
         return
     if is_train_state(algorithm):
         raise Refused(
-            "jd.execute was given a TrainState; write jd.execute(jd.all_reduce(train_state.tx), loss_fn, "
-            "workers=...), and then trainer.init(train_state.params)"
+            "jd.execute was given a TrainState; write jd.execute(jd.all_reduce(train_state.tx), loss_fn), "
+            "and then trainer.init(train_state.params)"
         )
     if hasattr(algorithm, "init") and hasattr(algorithm, "update"):
         raise Refused(
             "jd.execute was given an optax rule, which does not say how workers agree; "
-            "write jd.execute(jd.all_reduce(optimizer), loss_fn, workers=...)"
+            "write jd.execute(jd.all_reduce(optimizer), loss_fn)"
         )
     raise Refused(
         f"jd.execute was given {algorithm!r}, which is not a jaxdist Algorithm; "
         "write for example jd.all_reduce(optax.sgd(0.1))"
     )
+
+
+def check_mesh_arguments(mesh: Any, *, workers: Any, worker_axis: Any) -> None:
+    """Rejects a mesh without devices, and two ways of naming the workers at once."""
+    if mesh is not None and not isinstance(mesh, Mesh):
+        raise Refused(
+            f"mesh is a {type(mesh).__name__}: expected a jax.sharding.Mesh; write "
+            'mesh=jax.make_mesh((8,), ("data",))'
+        )
+    if not isinstance(worker_axis, str | None):
+        raise Refused(
+            f'worker_axis={worker_axis!r}: expected the name of one mesh axis; write worker_axis="data"'
+        )
+    if workers is not None and worker_axis is not None:
+        raise Refused(
+            f"workers={workers} and worker_axis={worker_axis!r} both say what the workers are; leave out "
+            "workers for global batches, or worker_axis for batches [workers, examples, ...]"
+        )
+
+
+def check_needs_no_workers(algorithm: Algorithm, mesh: Mesh, *, reproducible: bool) -> None:
+    """Rejects anything but plain data parallelism, for a trainer that has no workers to tell apart."""
+    first_axis = mesh.axis_names[0]
+    axis = "data" if first_axis == EXAMPLES else first_axis
+    update = algorithm.update
+    if not isinstance(update, MeanUpdate) or update.sharded or algorithm.active is not None:
+        raise Refused(
+            f"{algorithm.name} needs workers, as does everything but a plain jd.all_reduce(optimizer); "
+            f"write worker_axis={axis!r} to make the slices along that mesh axis the workers, or workers=N "
+            "to simulate N of them"
+        )
+    if reproducible:
+        raise Refused(
+            "reproducible=True needs workers, because the order of a sum over a sharded batch depends on "
+            "the devices; write workers=N, with batches from jd.data.shard_batch(batch, N)"
+        )
 
 
 def check_clock(clock: Any, network: Any, workers: Any) -> None:

@@ -16,14 +16,17 @@ from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
-from jaxdist.execution.sharding.batch_placer import Signature
 from jaxdist.execution.sharding.placement import (
     local_workers,
+    spans_all_processes,
     tree_signature,
 )
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.processes import equal_values
 from jaxdist.type_aliases import Params, PyTree
+
+# The result of `tree_signature`: the number of leading axes, the structure, and each leaf's shape and dtype.
+Signature = tuple[Any, ...]
 
 # More shapes of batches than this are hardly buckets of lengths.
 MOST_BUCKETS = 16
@@ -41,10 +44,9 @@ class TrainerChecks:
         self._checked_evaluation_batches: set[Signature] = set()
         self._shown_warnings: set[str] = set()
 
-    def check_step_once(
-        self, signature: Signature, state: State, batch: PyTree, *, leading: int
-    ) -> None:
+    def check_step_once(self, state: State, batch: PyTree, *, leading: int) -> None:
         """Checks once per structure, shapes and dtypes, because the check traces the loss."""
+        signature = tree_signature(batch, leading)
         if signature in self._checked_batches:
             return
 
@@ -57,7 +59,7 @@ class TrainerChecks:
                     f"the batches have had more than {MOST_BUCKETS} shapes, and every new shape compiles the "
                     "step again, which can take minutes; pad the examples to a few lengths, as with "
                     "pad_to_multiple_of=128 of transformers",
-                    stacklevel=5,
+                    stacklevel=6,
                 )
         self._checked_batches.add(signature)
 
@@ -74,8 +76,7 @@ class TrainerChecks:
 
     def check_close(self, name: str, tree: PyTree) -> None:
         """Rejects arrays that differ between processes, if the mesh spans all processes."""
-        processes = {device.process_index for device in self._mesh.devices.flat}
-        if processes == set(range(jax.process_count())):
+        if spans_all_processes(self._mesh):
             equal_values.check_close(name, tree)
 
     def warn_once(self, note: str) -> None:

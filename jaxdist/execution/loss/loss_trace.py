@@ -168,8 +168,8 @@ def _without_communication(name: str) -> Iterator[None]:
         raise Refused(
             f"{name} communicates over the axis {unbound[1]!r}: expected the loss of one worker. For a loss "
             "over the examples of all devices (CLIP, synchronized BatchNorm), keep your pmap loop with "
-            f"jd.as_optax(algorithm, axis_name={unbound[1]!r}), or leave out the collectives and spread one "
-            "worker over the devices: workers=1, spread_examples=True"
+            f"jd.as_optax(algorithm, axis_name={unbound[1]!r}), or leave out the collectives and let the "
+            "loss see the global batch: jd.execute(jd.all_reduce(optimizer), loss_fn), without workers="
         ) from error
 
 
@@ -199,7 +199,7 @@ def _warn_of_constant_randomness(name: str, program: Any, weights: Weights, inpu
             f"{name} draws random numbers without its key: every worker draws the same at every step, and "
             'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
             "the module of Flax NNX itself to trainer.init",
-            stacklevel=9,
+            stacklevel=10,
         )
 
 

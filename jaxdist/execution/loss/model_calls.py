@@ -13,6 +13,7 @@ from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.features.partition import fold_in_all
 from jaxdist.execution.loss import state_updates
 from jaxdist.execution.loss.signatures import call_loss
+from jaxdist.execution.sharding.axis_types import call_in_mesh, with_explicit_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.type_aliases import Params, PyTree
@@ -133,9 +134,10 @@ def wrap_loss(
 
     @wraps(loss_fn)
     def loss(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        explicit = _in_context(call_with_model, axes.explicit)
+        explicit = _in_context(call_with_model, partial(with_explicit_axes, axes, is_loss=True))
         function = call_with_model if sees_mesh else _in_context(call_with_model, _without_mesh)
-        return axes.call(
+        return call_in_mesh(
+            axes,
             function,
             _split_model(weights, inputs),
             (inputs.batch, inputs.step),
@@ -234,7 +236,7 @@ def on_split_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> 
 
     @wraps(function)
     def call(params: Params, *args: Any) -> Any:
-        return axes.call(call_with_model, params, *args)
+        return call_in_mesh(axes, call_with_model, params, *args)
 
     return call
 

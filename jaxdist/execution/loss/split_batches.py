@@ -54,8 +54,8 @@ def warn_of_split_batch(
     workers = spec.workers
     loss_workers = workers if shares_model() else 1
 
-    split = _describe_split(loss_workers, microbatches)
-    whole = _suggest_whole_batch(loss_workers, microbatches)
+    split = _describe_split(spec, loss_workers)
+    whole = _suggest_whole_batch(spec, loss_workers)
     if split and is_contrastive:
         warn(
             f"{trace.name} compares the examples of its batch with each other, as a contrastive loss does, "
@@ -76,7 +76,7 @@ def warn_of_split_batch(
 
     # A run averages the numbers of the workers on the host, and records no rows.
     has_means = spec.execution.metrics == "mean"
-    split = _describe_split(workers if has_means or spec.is_of_run else 1, microbatches)
+    split = _describe_split(spec, workers if has_means or spec.is_of_run else 1)
     if split and results.sums:
         warn(
             f"{trace.name} returns a sum over its examples in {', '.join(results.sums[:MOST_NAMED])}, but "
@@ -87,7 +87,7 @@ def warn_of_split_batch(
             f"{trace.name} returns a masked or weighted mean in {', '.join(results.ratios[:MOST_NAMED])}, "
             f"but {split}, which count equally; return jd.metrics.Mean(value, weight=mask.sum())"
         )
-    split = _describe_split(workers if has_means else 1, microbatches)
+    split = _describe_split(spec, workers if has_means else 1)
     if split and results.rows and not spec.is_of_run:
         warn(
             f"{trace.name} returns a row for each example in {', '.join(results.rows[:MOST_NAMED])}, but "
@@ -104,19 +104,32 @@ def _select_examples(rows: PyTree, axes: LeafAxes) -> LeafAxes:
     return [axis if axis is not None and x.shape[axis] == length else None for x, axis in pairs]
 
 
-def _describe_split(workers: int, microbatches: int) -> str:
+def _describe_split(spec: StepSpec, workers: int) -> str:
     """Names the options that split the batch; empty if none does."""
-    counts = {"workers": workers, "accumulate": microbatches}
-    options = [f"{name}={count}" for name, count in counts.items() if count > 1]
+    microbatches = spec.execution.accumulate
+    options = []
+    if workers > 1:
+        options.append(_name_workers(spec))
+    if microbatches > 1:
+        options.append(f"accumulate={microbatches}")
     if not options:
         return ""
     return f"with {' and '.join(options)} the batch has {workers * microbatches} parts"
 
 
-def _suggest_whole_batch(workers: int, microbatches: int) -> str:
+def _name_workers(spec: StepSpec) -> str:
+    user = spec.axes.user
+    if user is not None and user.has_global_batches:
+        return f"worker_axis={user.worker_axis!r}"
+    return f"workers={spec.workers}"
+
+
+def _suggest_whole_batch(spec: StepSpec, workers: int) -> str:
     options = []
-    if workers > 1:
-        options += ["workers=1", "spread_examples=True"]
-    if microbatches > 1:
+    if workers > 1 and spec.is_of_run:
+        options.append("workers=1, spread_examples=True")
+    elif workers > 1:
+        options.append(f"jd.execute without {_name_workers(spec)}, on global batches")
+    if spec.execution.accumulate > 1:
         options.append("accumulate=1")
-    return ", ".join(options)
+    return ", and ".join(options)

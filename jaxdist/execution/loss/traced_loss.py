@@ -17,6 +17,7 @@ from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import key as new_key
+from jaxdist.worker import layout
 
 # The options of JAX that change what a function is traced to.
 OPTIONS = (
@@ -62,4 +63,5 @@ def _signature(*arguments: PyTree) -> Any:
     leaves, structure = jax.tree.flatten(arguments)
     types = [(x.shape, x.dtype, getattr(x, "weak_type", False)) for x in leaves]
     options = jax.config.values
-    return structure, *types, jax.sharding.get_abstract_mesh(), *(options[x] for x in OPTIONS)
+    context = jax.sharding.get_abstract_mesh(), layout.get_example_axes()
+    return structure, *types, *context, *(options[x] for x in OPTIONS)

@@ -18,7 +18,6 @@ from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_ar
 from jaxdist.execution.loss.overflowing_sums import warn_of_overflowing_sum
 from jaxdist.execution.loss.rounded_decay import warn_of_rounded_decay
 from jaxdist.execution.loss.split_batches import warn_of_split_batch
-from jaxdist.execution.sharding.state_sharding import mesh_of_worker
 from jaxdist.execution.step_spec import StepSpec, microbatch_shapes
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.type_aliases import Params, PyTree
@@ -41,7 +40,7 @@ def loss_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> Loss
       params: the shapes of the split model.
       rows: the shapes of one worker's batch.
     """
-    with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
+    with spec.axes.enter_mesh(mesh):
         try:
             return spec.traced.trace(*_cast_arguments(spec, params, microbatch_shapes(spec, rows)))
         except Exception as error:
@@ -57,9 +56,8 @@ def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> 
     def gradient(weights: Weights, inputs: Inputs) -> Any:
         return spec.loss.unmapped_gradient(weights, inputs, keys.key(0))
 
-    worker_mesh = mesh_of_worker(mesh)
-    with jax.sharding.use_abstract_mesh(worker_mesh):
-        arguments = _on_mesh(worker_mesh, _make_arguments(spec, params, rows))
+    with spec.axes.enter_mesh(mesh):
+        arguments = _on_mesh(jax.sharding.get_abstract_mesh(), _make_arguments(spec, params, rows))
         return jax.make_jaxpr(gradient)(*arguments)
 
 
@@ -81,7 +79,7 @@ def check(
 
     def check_with_batch(batch: PyTree) -> dict[str, Any]:
         # A loss may use the axes over which its worker is spread, as in the step.
-        with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
+        with spec.axes.enter_mesh(mesh):
             arguments = _cast_arguments(spec, params, batch)
             with _explain_mixed_dtypes(spec):
                 trace = spec.traced.trace(*arguments)
@@ -125,7 +123,7 @@ def check(
             spec, trace, weights, rows, try_trace=try_trace, shares_model=shares_model
         )
 
-    with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
+    with spec.axes.enter_mesh(mesh):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
 
     is_changed = execution.accumulate > 1 or execution.compute_dtype is not None
@@ -150,7 +148,7 @@ def _explain_mixed_dtypes(spec: StepSpec) -> Iterator[None]:
 def _try_trace(spec: StepSpec, mesh: Mesh, params: Params, batch: PyTree) -> LossTrace | None:
     """A trace that the step does not need, with which a check confirms a suspicion; None if it fails."""
     try:
-        with ignore_warnings(), jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
+        with ignore_warnings(), spec.axes.enter_mesh(mesh):
             return spec.traced.trace(*_cast_arguments(spec, params, batch))
     except Exception:  # A loss may fail for other shapes or dtypes in any way.
         return None

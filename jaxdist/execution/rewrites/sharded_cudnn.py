@@ -1,7 +1,7 @@
 """Calls cuDNN's attention shard by shard, if a worker has mesh axes of its own.
 
 JAX partitions this kernel with `custom_partitioning`, which fails inside the `shard_map` over the workers.
-Here each device gets some rows, along `examples` and `fsdp`, and some heads, along `model`.
+Here each device gets some rows, along the axes of the examples, and some heads, along another axis.
 """
 
 from collections.abc import Callable
@@ -64,7 +64,8 @@ def _specs(options: dict[str, Any], *operands: Any) -> tuple[list[PartitionSpec]
     has_heads_first = options["layout"] == 1
     rows = layout.example_axes(axes, key.shape[0]) or None
     head_count = key.shape[1 if has_heads_first else 2]
-    heads = "model" if "model" in axes and head_count % axes["model"] == 0 else None
+    head_axes = [name for name in layout.parameter_only_axes() if name in axes]
+    heads = next((name for name in head_axes if head_count % axes[name] == 0), None)
     specs = [
         PartitionSpec(rows, heads) if has_heads_first else PartitionSpec(rows, None, heads)
     ] * 3

@@ -46,7 +46,7 @@ def constrain(layouts: Layouts, options: dict[str, Any], x: Any) -> Callable[...
     # The examples come first, after the dimension that `vmap` adds for the workers of a device.
     first = next(i for i, part in enumerate(spec) if part is not PartitionSpec.UNCONSTRAINED)
     first_names = jax.tree.leaves(spec[first])
-    if "fsdp" in first_names:
+    if set(first_names) & set(layout.get_example_axes().names):
         spec[first] = (layout.EXAMPLES, *first_names)
     elif not first_names:
         spec[first] = PartitionSpec.UNCONSTRAINED

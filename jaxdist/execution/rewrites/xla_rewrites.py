@@ -97,6 +97,7 @@ def rules(
     spread: bool,
     reproducible: bool,
     layouts: Callable[[], Layouts] = tuple,
+    is_mapped: bool = True,
 ) -> dict[Primitive, Rule]:
     """The rules for the step of a trainer.
 
@@ -106,11 +107,13 @@ def rules(
       spread: whether a worker has several devices. Merging sharded axes would then move data.
       reproducible: whether results must not depend on the layout of the workers.
       layouts: returns the layouts of the parameters.
+      is_mapped: whether a `shard_map` surrounds the workers. If not, JAX partitions all kernels itself.
     """
     sums = primitives.reduce_sum_p, primitives.reduce_window_sum_p, primitives.scatter_add_p
     chosen: dict[Primitive, Rule] = {sum: partial(_sum_in_float32, sum) for sum in sums}
-    chosen[_callback_primitive()] = _callback_on_each_device
-    if spread or not on_cpu:  # an automatic axis of size 1 needs it too
+    if is_mapped:
+        chosen[_callback_primitive()] = _callback_on_each_device
+    if is_mapped and (spread or not on_cpu):  # an automatic axis of size 1 needs it too
         chosen |= sharded_cudnn.rules()
     if on_cpu:
         # With `reproducible` the workers of a device are computed one after the other.

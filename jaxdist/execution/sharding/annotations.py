@@ -78,6 +78,32 @@ def annotations(params: PyTree, user_specs: PyTree | None, axes: Collection[str]
     return tuple(sorted(annotated.values(), key=lambda annotation: -len(annotation.path)))
 
 
+def keep_placement(
+    annotated: Annotations, params: PyTree, mesh: Mesh, *, keeps_replicas: bool
+) -> Annotations:
+    """Lets the arrays that the user has put on a mesh keep their layouts.
+
+    An array that is split keeps its layout whatever its annotation says. With `keeps_replicas`, only a model
+    that is neither annotated nor on the mesh is left to the sharding rule. In any other, the remaining arrays
+    are replicated, as for `jax.jit`.
+    """
+    placed = {}
+    for entry, x in list_entries(params):
+        sharding = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
+        if isinstance(sharding, NamedSharding) and sharding.mesh == mesh:
+            placed[to_name(entry.path)] = restrict_spec(sharding.spec, {*mesh.axis_names} - {AXIS})
+
+    has_layout = bool(placed) or any(x.spec is not None for x in annotated)
+
+    def keep(annotation: Annotation) -> Annotation:
+        spec = placed.get(annotation.path, PartitionSpec())
+        if collect_axes(spec) or (keeps_replicas and has_layout and annotation.spec is None):
+            return Annotation(annotation.path, annotation.shape, spec)
+        return annotation
+
+    return tuple(map(keep, annotated))
+
+
 def replicated_note(annotated: Annotations) -> str:
     """A warning if the model names axes that the mesh lacks, or else an empty string."""
     lacking = sorted({axis for annotation in annotated for axis in annotation.lacking})
@@ -85,7 +111,7 @@ def replicated_note(annotated: Annotations) -> str:
         return ""
     return (
         f"the model's sharding annotations name the axes {lacking}, which the mesh does not have: its "
-        "arrays are replicated along them"
+        "arrays are replicated along them; to split them, give jd.execute the model's mesh as mesh="
     )
 
 

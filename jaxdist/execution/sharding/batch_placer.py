@@ -3,12 +3,14 @@
 from typing import Any
 
 import jax
-from jax.sharding import Mesh
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.execution.loss import batch_axes as axes_of_batch
-from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding import global_batches
 from jaxdist.execution.sharding.placement import (
     Rows,
+    batch_layout,
     examples_sharding,
     local_workers,
     put_batch,
@@ -16,36 +18,68 @@ from jaxdist.execution.sharding.placement import (
 )
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import PyTree
-
-# The result of `tree_signature`: the number of leading axes, the structure, and each leaf's shape and dtype.
-Signature = tuple[Any, ...]
+from jaxdist.worker import layout
 
 
 class BatchPlacer:
-    """Shards batches, and remembers the shardings for each signature."""
+    """Shards batches, and remembers the shardings for each layout in which they arrive."""
 
     def __init__(self, spec: StepSpec, mesh: Mesh) -> None:
         self._spec = spec
         self._mesh = mesh
-        self._placements: dict[Signature, tuple[PyTree, Rows | None]] = {}
+        self._placements: dict[Any, tuple[PyTree, Rows | None]] = {}
+        self._worker_shapes: dict[Any, PyTree] = {}
 
-    def put(self, signature: Signature, batch: PyTree, *, leading: int) -> PyTree:
-        """Transfers a batch that has the rows of all workers, or of those of this process."""
-        if signature not in self._placements:
-            workers = self._spec.workers
-            rows = rows_in(batch, local_workers(self._mesh, workers), workers=workers, axis=leading)
-            self._placements[signature] = self.make_shardings(batch, leading=leading), rows
+    def find_worker_shapes(self, batch: PyTree, *, leading: int) -> PyTree:
+        """The batch with an axis of workers, or the shapes that a global batch gets inside the step."""
+        if not self._spec.axes.has_global_batches:
+            return batch
 
-        shardings, rows = self._placements[signature]
+        key = batch_layout(batch, leading), self._spec.axes.example_axes.free
+        if key not in self._worker_shapes:
+            shapes = global_batches.make_worker_shapes(self._spec, batch, leading=leading)
+            global_batches.check_same_in_all_processes(batch, self._mesh)
+            global_batches.note_layout(self._spec, batch, leading=leading)
+            self._worker_shapes[key] = shapes
+        return self._worker_shapes[key]
+
+    def put(self, batch: PyTree, *, leading: int) -> PyTree:
+        """Transfers a batch that is global, or has the rows of all workers or of those of this process."""
+        key = batch_layout(batch, leading), self._spec.axes.example_axes.free
+        if key not in self._placements:
+            self.find_worker_shapes(batch, leading=leading)
+            shardings = self.make_shardings(batch, leading=leading)
+            self._placements[key] = shardings, self._find_rows(batch, leading)
+
+        shardings, rows = self._placements[key]
         return put_batch(batch, shardings, rows)
 
+    def put_shared(self, batch: PyTree) -> PyTree:
+        """Transfers a batch that all workers get whole. The devices of each share its examples."""
+
+        def choose_sharding(x: Any) -> NamedSharding:
+            count = np.shape(x)[0] if np.ndim(x) else 0
+            axes = layout.example_axes(self._mesh.shape, count, self._spec.axes.example_axes)
+            return NamedSharding(self._mesh, PartitionSpec(axes) if axes else PartitionSpec())
+
+        return put_batch(batch, jax.tree.map(choose_sharding, batch))
+
     def make_shardings(self, batch: PyTree, *, leading: int) -> PyTree:
-        """The sharding of each leaf, which has `leading` axes before that of the workers."""
-        is_spread = bool(state_sharding.model_axes(self._mesh))
+        """The sharding of each leaf, which has `leading` axes of steps."""
+        if self._spec.axes.has_global_batches:
+            return global_batches.make_shardings(self._spec, batch, leading=leading)
+
+        among = self._spec.axes.example_axes
         leaves, structure = jax.tree.flatten(batch)
         axes = axes_of_batch.find_axes(self._spec.execution.batch_axes, batch, leading=leading + 1)
         shardings = [
-            examples_sharding(x, mesh=self._mesh, leading=leading, spread=is_spread, axis=axis)
+            examples_sharding(x, mesh=self._mesh, leading=leading, among=among, axis=axis)
             for x, axis in zip(leaves, axes, strict=True)
         ]
         return jax.tree.unflatten(structure, shardings)
+
+    def _find_rows(self, batch: PyTree, leading: int) -> Rows | None:
+        if self._spec.axes.has_global_batches:
+            return None
+        workers = self._spec.workers
+        return rows_in(batch, local_workers(self._mesh, workers), workers=workers, axis=leading)

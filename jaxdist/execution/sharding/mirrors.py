@@ -13,6 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 from jax import lax
+from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.annotations import collect_axes
@@ -35,6 +36,23 @@ def list_layouts(params: PyTree, where: PyTree) -> Annotations:
         Annotation(to_name(entry.path), np.shape(x), sharding.spec)
         for (entry, x), sharding in zip(list_entries(params), shardings, strict=True)
     )
+
+
+def read_layouts(params: PyTree, state: PyTree) -> Annotations:
+    """The layouts of a model, given as shapes, from the arrays of a state that are named like its own."""
+    by_path = {}
+    for entry, x in list_entries(params):
+        by_path[to_name(entry.path)] = Annotation(to_name(entry.path), x.shape, PartitionSpec())
+
+    for leaf in list_leaves(state):
+        if isinstance(leaf.value, Tracer) or not hasattr(leaf.value.sharding, "spec"):
+            return ()
+        spec = [*leaf.value.sharding.spec]
+        worker_axes = 1 if spec[:1] == [AXIS] else 0
+        param = find_namesake(to_name(leaf.path), leaf.value.shape[worker_axes:], by_path)
+        if param is not None and not collect_axes(param.spec):
+            by_path[param.path] = param._replace(spec=PartitionSpec(*spec[worker_axes:]))
+    return tuple(by_path.values())
 
 
 def by_shape(layouts: Annotations) -> Layouts:

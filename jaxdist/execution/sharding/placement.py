@@ -49,6 +49,12 @@ def local_workers(mesh: Mesh, workers: int) -> tuple[int, ...]:
     return tuple(indices)
 
 
+def spans_all_processes(mesh: Mesh) -> bool:
+    """Whether every process has devices in a mesh."""
+    processes = {device.process_index for device in mesh.devices.flat}
+    return processes == set(range(jax.process_count()))
+
+
 def rows_in(batch: PyTree, held: tuple[int, ...], *, workers: int, axis: int) -> Rows | None:
     """Which rows a batch on the host has: those of all workers (None), or of the workers `held` only."""
     count = next((np.shape(x)[axis] for x in jax.tree.leaves(batch)), workers)
@@ -136,6 +142,19 @@ def batch_layout(batch: PyTree, leading: int) -> tuple[Any, ...]:
     return leading, structure, tuple(shapes), tuple(dtypes), tuple(shardings)
 
 
+def list_shardings(tree: PyTree) -> tuple[Any, ...]:
+    """The sharding of each leaf; None for one that is traced or on the host."""
+    leaves = jax.tree.leaves(tree)
+    try:
+        return tuple(
+            [x.sharding for x in leaves]
+        )  # This runs at every step, so it asks nothing else.
+    except AttributeError:
+        return tuple(
+            None if isinstance(x, Tracer) else getattr(x, "sharding", None) for x in leaves
+        )
+
+
 def _put_all(
     leaves: list[Any], shardings: list[NamedSharding], rows: Rows | None
 ) -> list[jax.Array]:
@@ -200,7 +219,7 @@ def put_global(x: Any, sharding: Any) -> jax.Array:
 
 
 def examples_sharding(
-    x: Any, mesh: Mesh, *, leading: int, spread: bool, axis: int | None
+    x: Any, mesh: Mesh, *, leading: int, among: layout.ExampleAxes, axis: int | None
 ) -> NamedSharding:
     """The sharding of a leaf `[..., workers, examples, ...]`: split over workers.
 
@@ -208,13 +227,13 @@ def examples_sharding(
       x: the leaf.
       mesh: the devices.
       leading: number of axes before the worker axis.
-      spread: whether a worker has several devices.
+      among: the mesh axes that may split a worker's examples.
       axis: that of a worker's examples, which are also split over its devices; None if the leaf has none.
     """
     spec = [*[None] * leading, AXIS]
-    if spread and axis is not None:
+    if axis is not None:
         # Each device of a worker computes on its own share of the worker's examples.
-        mesh_axes = layout.example_axes(mesh.shape, np.shape(x)[leading + 1 + axis])
+        mesh_axes = layout.example_axes(mesh.shape, np.shape(x)[leading + 1 + axis], among)
         if mesh_axes:
             spec += [*[None] * axis, mesh_axes]
     return _sharding(mesh, PartitionSpec(*spec))

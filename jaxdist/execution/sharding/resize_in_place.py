@@ -18,7 +18,7 @@ from jaxdist.execution.program import state_shardings
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.sharding.placement import put_global
-from jaxdist.execution.sharding.state_sharding import default_rule, divides, model_axes
+from jaxdist.execution.sharding.state_sharding import default_rule, model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned
@@ -66,7 +66,7 @@ class Conversion(NamedTuple):
 def plan_conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
     """Plans the resize of a state of `before`, which may be shapes with shardings."""
     params = jax.eval_shape(before.programs.restart_at, state)
-    like = after.abstract_state(_with_annotations(params, before, after.mesh))
+    like = after.abstract_state(_with_annotations(params, before, after.inner_mesh))
     shardings = tuple(x.sharding for x in jax.tree.leaves(like))
 
     def fresh(state: State, params: Params | None) -> State:
@@ -74,9 +74,9 @@ def plan_conversion(state: State, before: Trainer, after: Trainer) -> Conversion
         return after.programs.start(shardings, start)
 
     # XLA may abort at a program with two meshes that spread their workers in different ways.
-    is_spread = bool({*model_axes(before.mesh), *model_axes(after.mesh)} - {SPARE})
-    same_devices = [*before.mesh.devices.flat] == [*after.mesh.devices.flat]
-    if before.mesh == after.mesh or (same_devices and not is_spread):
+    is_spread = bool({*model_axes(before.inner_mesh), *model_axes(after.inner_mesh)} - {SPARE})
+    same_devices = [*before.inner_mesh.devices.flat] == [*after.inner_mesh.devices.flat]
+    if before.inner_mesh == after.inner_mesh or (same_devices and not is_spread):
         return Conversion((state, None), like, fresh)
     return Conversion(_on_new_devices(state, params, after), like, fresh)
 
@@ -84,8 +84,8 @@ def plan_conversion(state: State, before: Trainer, after: Trainer) -> Conversion
 def restart_params(state: State, before: Trainer, after: Trainer) -> Params:
     """The parameters for `after.init`, which would take the layout of another mesh for an annotation."""
     params = before.programs.restart_at(state)
-    old = _model_axis_sizes(before.mesh)
-    new = _model_axis_sizes(after.mesh)
+    old = _model_axis_sizes(before.inner_mesh)
+    new = _model_axis_sizes(after.inner_mesh)
     if not old or old == new:
         return params
     return jax.tree.map(_place_like, params, plan_conversion(state, before, after).given[1])
@@ -99,7 +99,7 @@ def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
     """Gives shapes the layouts that the arrays of the model had by themselves, where these fit the mesh."""
     if before.spec.execution.sharding is not None:
         return params
-    rule = default_rule(before.mesh)
+    rule = default_rule(before.inner_mesh)
     chosen = {x.path: x for x in before.spec.axes.layouts if x.spec != rule("", x.shape)}
 
     def annotate(leaf: Leaf) -> Any:
@@ -108,7 +108,8 @@ def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
         if param is None:
             return x
         sharding = NamedSharding(mesh, restrict_spec(param.spec, mesh.axis_names))
-        return x.update(sharding=sharding) if divides(sharding.spec, x.shape, mesh) else x
+        fits = layout.divides(sharding.spec, x.shape, mesh.shape)
+        return x.update(sharding=sharding) if fits else x
 
     return jax.tree.structure(params).unflatten(map(annotate, list_leaves(params)))
 
@@ -122,7 +123,7 @@ class _WithParams(NamedTuple):
 
 def _on_new_devices(state: State, params: Params, after: Trainer) -> tuple[State, Params]:
     """Lays out the old state like the new one; a worker axis that does not fit splits another dimension."""
-    mesh = after.mesh
+    mesh = after.inner_mesh
     both = state._replace(shared=_WithParams(state.shared, params))
 
     def place(x: Any, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
@@ -170,7 +171,7 @@ def resize_on_devices(
 
     small_fresh = jax.jit(
         lambda *arguments: small_leaves(plan.fresh(*arguments)),
-        out_shardings=NamedSharding(after.mesh, PartitionSpec()),
+        out_shardings=NamedSharding(after.inner_mesh, PartitionSpec()),
     )(state if params is None else None, params)
     small = jax.tree.map(on_host, (small_leaves(state), small_fresh))
 

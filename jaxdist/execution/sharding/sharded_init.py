@@ -21,10 +21,12 @@ from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen
 from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.sharding.axis_types import call_in_mesh
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.state_sharding import largest_axis, parameter_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs import ClosedJaxpr, Literal
+from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import call_traced, equations
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import error_texts
@@ -76,13 +78,13 @@ def build_or_trace_params(
     Otherwise it runs eagerly, because compiled results would differ from earlier releases in the last bit.
     """
     assert axes.mesh is not None
-    if not parameter_axes(axes.mesh):
+    if not parameter_axes(axes.mesh if axes.user is None else axes.user.mesh):
         try:
             return build_model(function)
         except (ValueError, RuntimeError) as error:
             if not error_texts.search(error_texts.NO_MESH, error):
                 raise
-    with jax.set_mesh(axes.mesh):
+    with jax.set_mesh(axes.mesh if axes.user is None else axes.user.mesh):
         return trace_params(function, untrained, axes)
 
 
@@ -126,25 +128,45 @@ def trace_params(
         return params
 
     try:
-        program, shapes = jax.make_jaxpr(lambda: axes.call(make, None), return_shape=True)()
+        program, shapes = jax.make_jaxpr(
+            lambda: call_in_mesh(axes, make, None), return_shape=True
+        )()
     except Refused:
         raise
     except Exception:  # A library that gets a tracer may raise any exception.
         return build_model(function)
     # On explicit axes the sharding of an array is part of its type.
     typed = [NamedSharding(explicit(axes.mesh), x) if axes.mesh and any(x) else None for x in types]
-    return TracedParams(_add_output_shardings(shapes, program, typed), program)
+    requested = _find_requested_shardings(program, reads_constraints=axes.user is not None)
+    return TracedParams(_add_output_shardings(shapes, program, requested, typed), program)
 
 
-def _add_output_shardings(shapes: PyTree, program: ClosedJaxpr, typed: list[Any]) -> PyTree:
-    """Adds the shardings of parameters that the function makes by `jax.jit(..., out_shardings=...)`."""
+def _find_requested_shardings(
+    program: ClosedJaxpr, *, reads_constraints: bool
+) -> dict[int, NamedSharding]:
+    """The shardings of `jax.jit(..., out_shardings=...)` and of constraints, by the ids of their results."""
     requested = {}
     for equation in equations(program, None):
-        out_shardings = equation.params.get("out_shardings", ())
-        for result, sharding in zip(equation.outvars, out_shardings, strict=False):
-            if isinstance(sharding, NamedSharding):
-                requested[id(result)] = sharding
+        options = equation.params
+        shardings = options.get("out_shardings", ())
+        if reads_constraints and name_of(equation) == "sharding_constraint":
+            shardings = [options["sharding"]]
+        elif reads_constraints and name_of(equation) == "device_put":
+            shardings = options["devices"]
 
+        for result, sharding in zip(equation.outvars, shardings, strict=False):
+            if (
+                isinstance(sharding, NamedSharding)
+                and PartitionSpec.UNCONSTRAINED not in sharding.spec
+            ):
+                requested[id(result)] = sharding
+    return requested
+
+
+def _add_output_shardings(
+    shapes: PyTree, program: ClosedJaxpr, requested: dict[int, NamedSharding], typed: list[Any]
+) -> PyTree:
+    """Gives each parameter the sharding that the function requests for it, or else that of its type."""
     leaves, structure = jax.tree.flatten(shapes)
     sharded = [
         jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=requested.get(id(result), default))

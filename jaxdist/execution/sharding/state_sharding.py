@@ -1,15 +1,14 @@
 """Shardings: workers over the devices of a mesh, parameters over the devices of a worker."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache, partial
 from itertools import repeat
 from typing import Any, cast
 
 import jax
 import numpy as np
-from jax.core import Tracer
-from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.annotations import collect_axes
 from jaxdist.adapter.leaves import Leaf, list_leaves, to_name
@@ -18,6 +17,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.annotations import SPARE, Annotation, Annotations, check_axes
 from jaxdist.execution.sharding.device_order import ordered_mesh
+from jaxdist.execution.sharding.placement import list_shardings
 from jaxdist.execution.sharding.spreading import Grid, count_processes, rank_grids
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
@@ -147,12 +147,6 @@ def check_mesh(mesh: Mesh, workers: Any) -> None:
         raise Refused(
             f"workers={workers!r} is not a number of workers; write a positive integer, e.g. workers=8"
         )
-    if AXIS not in mesh.axis_names:
-        raise Refused(
-            f"the mesh has the axes {tuple(mesh.axis_names)} and none named {AXIS!r}; "
-            f"write jd.make_mesh((n,), ({AXIS!r},)) with an n that divides workers={workers}"
-        )
-
     devices = mesh.shape[AXIS]
     if workers % devices:
         fits = [d for d in range(1, devices + 1) if workers % d == 0]
@@ -175,11 +169,6 @@ def check_mesh(mesh: Mesh, workers: Any) -> None:
             f"workers={workers} leaves process {min(lost)} of {count} without a worker; "
             f"write spread_examples=True or workers={suggested}, or start fewer processes"
         )
-
-
-def mesh_of_worker(mesh: Mesh) -> AbstractMesh:
-    """The mesh that functions of one worker see."""
-    return mesh.abstract_mesh.update_axis_types({AXIS: AxisType.Manual})
 
 
 def model_axes(mesh: Mesh) -> tuple[str, ...]:
@@ -300,7 +289,7 @@ def shardings(
         spec = rule(name, shape)
         check_axes(name, spec, mesh)
         is_split_enough = math.prod(shape) < layout.SMALL_SIZE or collect_axes(spec) >= set(axes)
-        if is_split_enough and divides(spec, shape, mesh):
+        if is_split_enough and layout.divides(spec, shape, mesh.shape):
             return spec
         return layout.infer_spec_from(shape, by_shape, axes)
 
@@ -319,22 +308,14 @@ def shardings(
     return structure.unflatten(map(place, names, list_leaves(tree), params))
 
 
-def divides(spec: PartitionSpec, shape: tuple[int, ...], mesh: Mesh) -> bool:
-    """Whether an array of this shape can have this layout."""
-    counts = [
-        math.prod(mesh.shape[a] for a in part)
-        for part in layout.axes_by_dimension(spec, len(shape))
-    ]
-    return len(counts) == len(shape) and not np.any(np.mod(shape, counts))
-
-
-def describe_replicated_state(state: State, mesh: Mesh) -> str:
+def describe_replicated_state(state: State, mesh: Mesh, free: Collection[str] = ()) -> str:
     """A warning that names the large arrays of a state that are replicated within a worker, or else "".
 
     If the mesh has "fsdp" or "model", other axes do not count: they may be for sequence parallelism.
+    Neither do the `free` axes, along which the model is replicated on purpose.
     """
     axes = {*parameter_axes(mesh)} - {SPARE}
-    groups = [{axis} for axis in ("fsdp", "model") if axis in axes] or [axes]
+    groups = [{axis} for axis in ("fsdp", "model") if axis in axes] or [axes - {*free}]
     return ". ".join(filter(None, (_describe_replicated(state, mesh, group) for group in groups)))
 
 
@@ -375,9 +356,7 @@ def get_leaf_shardings(
         runs at every step.
       mesh: the mesh.
     """
-    leaves = jax.tree.leaves(state)
-    own = tuple(None if isinstance(x, Tracer) else getattr(x, "sharding", None) for x in leaves)
-    normalized = _normalize_shardings(own, mesh)
+    normalized = _normalize_shardings(list_shardings(state), mesh)
     if all(normalized):
         return cast(tuple[NamedSharding, ...], normalized)
 

@@ -1,43 +1,24 @@
-"""Calls a user's function with automatic or explicit mesh axes, whichever it was written for.
+"""The mesh axes of one worker, and what a trainer has learned about their use."""
 
-The engine spreads a worker over automatic axes. A model that passes `out_sharding=` needs explicit ones, and
-a model that constrains its activations needs a mesh also where it is only exported or checked. JAX raises an
-error when it traces such a function, which is then traced again in the context that it needs.
-"""
-
-from collections.abc import Callable, Mapping
-from typing import Any
+import contextlib
+from collections.abc import Iterator, Mapping
 
 import jax
-from jax.core import Tracer
 from jax.sharding import (
-    AbstractMesh,
     AxisType,
     Mesh,
-    NamedSharding,
     PartitionSpec,
-    get_abstract_mesh,
 )
 
-from jaxdist.adapter.leaves import Name, list_leaves, to_name
-from jaxdist.adapter.split_model import SplitModel
-from jaxdist.errors import Refused
-from jaxdist.execution.sharding.annotations import Annotations
-from jaxdist.type_aliases import PyTree
-from jaxdist.utils import any_mesh, error_texts
-from jaxdist.worker import AXIS
+from jaxdist.adapter.annotations import collect_axes
+from jaxdist.adapter.leaves import Name
+from jaxdist.execution.sharding.annotations import SPARE, Annotations
+from jaxdist.execution.sharding.named_meshes import accept_user_meshes
+from jaxdist.execution.sharding.user_mesh import UserMesh
+from jaxdist.worker import AXIS, layout
 
-WITHOUT_MESH = (
-    "The model of a worker finds its mesh by itself: write P(...) in place of NamedSharding(mesh, P(...)), "
-    "and call jax.shard_map without mesh=."
-)
-
-
-def advise_on_other_mesh(error: Exception) -> None:
-    """Adds a suggested fix to JAX's error for a model that names a mesh with an automatic worker axis."""
-    is_advised = WITHOUT_MESH in getattr(error, "__notes__", ())
-    if error_texts.search(error_texts.OTHER_MESH, error) and not is_advised:
-        error.add_note(WITHOUT_MESH)
+# By convention these axes split the examples even if they also split the parameters, as in FSDP.
+DATA_AXES = ("fsdp", "data", "batch")
 
 
 class WorkerAxes:
@@ -46,111 +27,93 @@ class WorkerAxes:
     Attributes:
       names: the axis names.
       mesh: the mesh that has them; None if functions are only traced.
+      user: the user's mesh, if that is another one or the batches are global.
+      is_reproducible: whether results must not depend on the layout, so that free axes split nothing.
       specs: the sharding annotations of the trainer's model, by path. On explicit axes they become types.
       layouts: the final layout of each array of that model, from its annotation or from the sharding rule.
+      placed_axes: the axes along which the user has split the examples of the latest global batch.
+      batch_specs: the layout of each leaf of that batch. On explicit axes they become types.
     """
 
-    def __init__(self, names: tuple[str, ...] = (), mesh: Mesh | None = None) -> None:
+    def __init__(
+        self,
+        names: tuple[str, ...] = (),
+        mesh: Mesh | None = None,
+        *,
+        user: UserMesh | None = None,
+        is_reproducible: bool = False,
+    ) -> None:
         self.names = names
         self.mesh = mesh
+        self.user = user
+        self.is_reproducible = is_reproducible
         self.specs: Mapping[Name, PartitionSpec] = {}
         self.layouts: Annotations = ()
+        self._unused_axes: tuple[str, ...] = ()
+        self.placed_axes: tuple[str, ...] = ()
+        self.batch_specs: list[PartitionSpec] = []
 
     @classmethod
-    def of_mesh(cls, mesh: Mesh) -> "WorkerAxes":
+    def of_mesh(
+        cls, mesh: Mesh, *, user: UserMesh | None = None, is_reproducible: bool = False
+    ) -> "WorkerAxes":
         """All axes of a mesh but that of the workers."""
-        return cls(tuple(name for name in mesh.axis_names if name != AXIS), mesh)
+        names = tuple(name for name in mesh.axis_names if name != AXIS)
+        return cls(names, mesh, user=user, is_reproducible=is_reproducible)
 
-    def call(
-        self,
-        function: Callable[..., Any],
-        params: PyTree,
-        *args: Any,
-        explicit: Callable[..., Any] | None = None,
-    ) -> Any:
-        """`function(params, *args)`, in the context that it needs.
+    @property
+    def has_global_batches(self) -> bool:
+        """Whether the batches lack an axis of workers."""
+        return self.user is not None and self.user.has_global_batches
 
-        Args:
-          function: a function of a split model and other pytrees of arrays.
-          params: the split model.
-          *args: the other arguments.
-          explicit: what to call if the function needs explicit axes; None: `self.explicit(function)`.
+    @property
+    def is_mapped(self) -> bool:
+        """Whether a `shard_map` separates the workers. Plain data parallelism needs none."""
+        return self.user is None or self.user.worker_axis is not None or not self.has_global_batches
 
-        Raises:
-          Refused: it names an axis that the mesh lacks.
-        """
-        try:
-            return function(params, *args)
-        except (ValueError, RuntimeError) as error:
-            has_mesh = not get_abstract_mesh().empty
-            lacks_mesh = not has_mesh and error_texts.search(error_texts.NO_MESH, error)
-            lacks_axis = error_texts.search(error_texts.NO_AXIS, error)
-            needs_explicit = error_texts.search(error_texts.NOT_EXPLICIT, error)
-            advise_on_other_mesh(error)
-            if isinstance(error, Refused) or not (lacks_mesh or lacks_axis or needs_explicit):
-                raise
-            if lacks_axis or not self.names:
-                first_sentence = str(error).splitlines()[0].split(". ")[0].rstrip(".")
-                named = error_texts.search(error_texts.AXIS_NAME, error)
-                axis = named[1] if named else "fsdp"
-                raise Refused(
-                    f"the model names a mesh axis, but a worker is spread over {[*self.names]} "
-                    f"({first_sentence}); add each axis that it names, if "
-                    f'need be with size 1: jd.make_mesh((4, 1), ("{AXIS}", "{axis}")), or in a run '
-                    f'jd.Execution(model_axes=(("{axis}", 1),))'
-                ) from error
+    @property
+    def example_axes(self) -> layout.ExampleAxes:
+        """The axes that split the examples of a worker."""
+        if self.is_reproducible:
+            return layout.ExampleAxes()
 
-        leaves = jax.tree.leaves((params, args))
-        if self.mesh is not None and leaves and not any(isinstance(x, Tracer) for x in leaves):
-            return self._call_eagerly(function, params, args, explicit=has_mesh)
-        if lacks_mesh:
-            with jax.sharding.use_abstract_mesh(self._find_mesh(leaves)):
-                return self.call(function, params, *args, explicit=explicit)
-        if explicit is None:
-            explicit = self.explicit(function)
-        return explicit(params, *args)
+        # An evaluation may join the workers to the axis "examples".
+        free = (layout.EXAMPLES, *self._unused_axes)
+        splitting = [name for name in self.names if name in free or name in DATA_AXES]
+        names = dict.fromkeys((layout.EXAMPLES, *splitting, "fsdp"))
+        return layout.ExampleAxes(self.placed_axes or tuple(names), free)
 
-    def explicit(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wraps a function of a split model, so that it sees the automatic axes of the mesh as explicit.
+    def set_layouts(self, layouts: Annotations) -> None:
+        """Notes the layouts of the model, and with them the axes that no parameter uses."""
+        self.layouts = layouts
+        used = {axis for x in layouts for axis in collect_axes(x.spec or ())}
+        reserved = {layout.EXAMPLES, "fsdp", SPARE}
+        self._unused_axes = tuple(name for name in self.names if name not in used | reserved)
 
-        The arrays of the model have the types of their annotations, and all other arguments are replicated.
-        """
+    @contextlib.contextmanager
+    def enter(self) -> Iterator[None]:
+        """The context, apart from the mesh, in which the functions of one worker are traced."""
+        accept_meshes = contextlib.nullcontext()
+        if self.names:
+            has_types = self.user is not None and bool(self.user.mesh.explicit_axes)
+            accept_meshes = accept_user_meshes(has_types=has_types)
+        with layout.in_worker(self.example_axes, is_mapped=self.is_mapped), accept_meshes:
+            yield
 
-        def call(params: PyTree, *args: Any) -> Any:
-            specs = self._look_up_specs(params), *(PartitionSpec() for _ in args)
-            axes = (*get_abstract_mesh().auto_axes,)
-            return jax.sharding.explicit_axes(function, axes=axes, in_sharding=specs)(params, *args)
+    @contextlib.contextmanager
+    def enter_mesh(self, mesh: Mesh) -> Iterator[None]:
+        """`enter`, under the mesh that the functions of one worker see in a step."""
+        seen = mesh.abstract_mesh
+        if self.is_mapped:
+            seen = seen.update_axis_types({AXIS: AxisType.Manual})
+        with self.enter(), jax.sharding.use_abstract_mesh(seen):
+            yield
 
-        return call
-
-    def _find_mesh(self, leaves: list[Any]) -> AbstractMesh:
-        """The mesh of these arrays, or else a mesh of one device that has all axes."""
-        meshes = [jax.typeof(x).sharding.mesh for x in leaves if isinstance(x, Tracer)]
-        count = len(self.names)
-        single_device = AbstractMesh((1,) * count, self.names, axis_types=(AxisType.Auto,) * count)
-        return next((mesh for mesh in meshes if not mesh.empty), single_device)
-
-    def _call_eagerly(
-        self, function: Callable[..., Any], params: PyTree, args: Any, *, explicit: bool
-    ) -> Any:
-        assert self.mesh is not None
-        if not explicit:
-            with jax.set_mesh(self.mesh):
-                return self.call(function, params, *args)
-        mesh = any_mesh.explicit(self.mesh)
-        shardings = jax.tree.map(
-            lambda spec: NamedSharding(mesh, spec), self._look_up_specs(params)
-        )
-        with jax.set_mesh(mesh):
-            return function(jax.device_put(params, shardings), *args)
-
-    def _look_up_specs(self, params: PyTree) -> PyTree:
-        def spec(path: Any) -> PartitionSpec:
-            return self.specs.get(to_name(path), PartitionSpec())
-
-        if isinstance(params, SplitModel):
-            return params.layout.build([spec(entry.path) for entry in params.layout.entries])
-        return jax.tree.structure(params).unflatten([spec(x.path) for x in list_leaves(params)])
+    def enter_user_mesh(self) -> contextlib.AbstractContextManager[None]:
+        """The context outside a step in which a function may name the user's mesh, if there is one."""
+        if self.user is None:
+            return contextlib.nullcontext()
+        return self.enter_mesh(self.user.inner)
 
 
 NO_AXES = WorkerAxes()

@@ -11,26 +11,31 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import worker
-from jaxdist.execution.one_model import count_example_devices
 from jaxdist.execution.sharding.placement import check_integers, put_global
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker.layout import example_axes
+from jaxdist.worker.layout import ExampleAxes, count_example_devices, example_axes
 
 
-def batch_shardings(batch: PyTree, mesh: Mesh, *, per_worker: bool = False) -> PyTree:
+def batch_shardings(
+    batch: PyTree, mesh: Mesh, among: ExampleAxes, *, per_worker: bool = False
+) -> PyTree:
     """The shardings of an evaluation's batch. As in a step, the devices of a worker share its examples."""
     leading = (worker.AXIS,) if per_worker else ()
-    return jax.tree.map(lambda x: _sharding(np.shape(x)[len(leading) :], mesh, leading), batch)
+    return jax.tree.map(
+        lambda x: _sharding(np.shape(x)[len(leading) :], mesh, among, leading), batch
+    )
 
 
-def _sharding(shape: tuple[int, ...], mesh: Mesh, leading: tuple[str, ...]) -> NamedSharding:
-    axes = example_axes(mesh.shape, shape[0]) if shape else ()
+def _sharding(
+    shape: tuple[int, ...], mesh: Mesh, among: ExampleAxes, leading: tuple[str, ...]
+) -> NamedSharding:
+    axes = example_axes(mesh.shape, shape[0], among) if shape else ()
     spec = PartitionSpec(*leading, axes) if axes else PartitionSpec(*leading)
     return NamedSharding(mesh, spec)
 
 
-def put_rows(batches: Sequence[PyTree], mesh: Mesh) -> PyTree:
+def put_rows(batches: Sequence[PyTree], mesh: Mesh, among: ExampleAxes) -> PyTree:
     """Puts one batch on each index of the worker axis: leaves `[batches, examples, ...]`.
 
     The batches have equal shapes, and nothing changes their arrays afterwards.
@@ -43,7 +48,7 @@ def put_rows(batches: Sequence[PyTree], mesh: Mesh) -> PyTree:
         for row in rows:
             if not isinstance(row, jax.Array):
                 check_integers(f"batch{jax.tree_util.keystr(path)}", row)
-        sharding = _sharding(np.shape(rows[0]), mesh, (worker.AXIS,))
+        sharding = _sharding(np.shape(rows[0]), mesh, among, (worker.AXIS,))
         if isinstance(rows[0], int | float | complex):  # Python numbers keep their weak type.
             return put_global(jnp.stack([jnp.asarray(row) for row in rows]), sharding)
 
@@ -81,7 +86,7 @@ def split_uneven_examples(batch: PyTree) -> PyTree:
     return jax.tree.map(split, batch) if devices > 1 else batch
 
 
-def count_examples_per_device(batch: PyTree, sizes: Mapping[str, int]) -> int:
+def count_examples_per_device(batch: PyTree, sizes: Mapping[str, int], among: ExampleAxes) -> int:
     """The largest number of examples of a batch that one device of a mesh computes."""
     lengths = [np.shape(x)[0] for x in jax.tree.leaves(batch) if np.ndim(x)]
-    return math.ceil(max(lengths, default=1) / count_example_devices(sizes))
+    return math.ceil(max(lengths, default=1) / count_example_devices(sizes, among))

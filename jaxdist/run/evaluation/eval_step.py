@@ -17,7 +17,7 @@ from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.placement import local_workers, put_batch, rows_in
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.run.evaluation.batch_placement import batch_shardings, split_uneven_examples
-from jaxdist.run.evaluation.round_programs import RoundProgram, Schedule, Scheduler, compile_single
+from jaxdist.run.evaluation.round_programs import Schedule, Scheduler, compile_single
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 
@@ -89,7 +89,7 @@ class Measure(NamedTuple):
 
     def plan(self, params: Params, batch: PyTree) -> Schedule:
         """How a model is measured on batches that all workers share, of which this is the first."""
-        return self.scheduler.plan(params, batch, RoundProgram(self.mesh, 1, self.readout))
+        return self.scheduler.plan(params, batch, self.readout)
 
 
 def measure_on(
@@ -139,6 +139,7 @@ def measure_on(
             workers=workers,
             mesh=mesh,
             layouts=lambda: mirrors.by_shape(axes.layouts),
+            axes=axes,
         )
 
         def run(params: Params, *more: Any) -> PyTree:
@@ -151,7 +152,8 @@ def measure_on(
 
     def put(batch: PyTree) -> PyTree:
         rows = rows_in(batch, held, workers=workers, axis=0) if per_worker else None
-        return put_batch(batch, batch_shardings(batch, mesh, per_worker=per_worker), rows)
+        shardings = batch_shardings(batch, mesh, axes.example_axes, per_worker=per_worker)
+        return put_batch(batch, shardings, rows)
 
     return Measure(
         mesh=mesh,

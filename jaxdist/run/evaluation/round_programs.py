@@ -26,7 +26,7 @@ from jaxdist.run.evaluation.batch_placement import (
     put_rows,
 )
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.layout import EXAMPLES
+from jaxdist.worker.layout import EXAMPLES, ExampleAxes
 
 # `measure(params, batch, number)` returns the result of one model for the batch with this number.
 NumberedMeasure = Callable[[Params, PyTree, Any], PyTree]
@@ -43,21 +43,24 @@ class RoundProgram(NamedTuple):
       mesh: the devices.
       size: the number of batches in a full round. With 1, no array has an axis of batches.
       run: `run(params, *put(batches))` returns the results, with leaves `[size, ...]`.
+      example_axes: the mesh axes that split the examples of a batch.
     """
 
     mesh: Mesh
     size: int
     run: Any
+    example_axes: ExampleAxes
 
     def put(self, batches: Round) -> tuple[PyTree, Any]:
         """The arguments of `run` after the model."""
         number, first = next(iter(batches.items()))
         if self.size == 1:
-            return put_batch(first, batch_shardings(first, self.mesh)), np.int32(number)
+            shardings = batch_shardings(first, self.mesh, self.example_axes)
+            return put_batch(first, shardings), np.int32(number)
         missing = self.size - len(batches)
         rows = [*batches.values(), *[first] * missing]
         numbers = np.array([*batches, *[NO_BATCH] * missing], np.int32)
-        return put_rows(rows, self.mesh), numbers
+        return put_rows(rows, self.mesh, self.example_axes), numbers
 
     def select(self, results: PyTree, row: int) -> PyTree:
         """The result of one batch, from the results of a round on the host."""
@@ -69,7 +72,7 @@ def compile_single(measure: NumberedMeasure, mesh: Mesh, axes: WorkerAxes) -> Ro
     in_mesh = wrap_in_mesh(measure, mesh, axes)
     replicated = NamedSharding(mesh, PartitionSpec())
     run = jax.jit(lambda *args: lax.with_sharding_constraint(in_mesh(*args), replicated))
-    return RoundProgram(mesh, 1, run)
+    return RoundProgram(mesh, 1, run, axes.example_axes)
 
 
 def compile_round(measure: NumberedMeasure, mesh: Mesh, axes: WorkerAxes) -> RoundProgram:
@@ -85,13 +88,14 @@ def compile_round(measure: NumberedMeasure, mesh: Mesh, axes: WorkerAxes) -> Rou
         workers=size,
         mesh=mesh,
         layouts=lambda: mirrors.by_shape(axes.layouts),
+        axes=axes,
     )
 
     stays_in_rows = size > 1 and not mesh.is_multi_process
     spec = PartitionSpec(worker.AXIS) if stays_in_rows else PartitionSpec()
     sharding = NamedSharding(mesh, spec)
     run = jax.jit(lambda *args: lax.with_sharding_constraint(mapped(*args), sharding))
-    return RoundProgram(mesh, size, run)
+    return RoundProgram(mesh, size, run, axes.example_axes)
 
 
 def _skip_without_batch(measure: NumberedMeasure) -> NumberedMeasure:
@@ -130,8 +134,9 @@ class Schedule(NamedTuple):
         """The calls that measure a round in the least time."""
         if self.joined is not None:
             first = next(iter(batches.values()))
-            in_one_row = count_examples_per_device(first, self.full.mesh.shape)
-            in_all_rows = count_examples_per_device(first, self.joined.mesh.shape)
+            among = self.full.example_axes
+            in_one_row = count_examples_per_device(first, self.full.mesh.shape, among)
+            in_all_rows = count_examples_per_device(first, self.joined.mesh.shape, among)
             if len(batches) * in_all_rows < in_one_row and len(batches) < self.full.size:
                 return [(self.joined, {number: batch}) for number, batch in batches.items()]
         return [(self.full, batches)]
@@ -150,17 +155,18 @@ class Scheduler:
         self._mesh = mesh
         self._axes = axes
 
-    def plan(self, params: Params, batch: PyTree, single: RoundProgram) -> Schedule:
+    def plan(self, params: Params, batch: PyTree, run_single: Any) -> Schedule:
         """The schedule, which is the same in every later call.
 
         Args:
           params: a model on the mesh.
           batch: the first batch.
-          single: the program for one batch on the whole mesh.
+          run_single: `RoundProgram.run` for one batch at a time, which any measure can use.
         """
         if self.schedule is None:
             has_rows = self._mesh.shape[worker.AXIS] > 1
             in_rounds = self._plan_rounds(params, batch) if has_rows else None
+            single = RoundProgram(self._mesh, 1, run_single, self._axes.example_axes)
             self.schedule = in_rounds or Schedule(single)
         return self.schedule
 

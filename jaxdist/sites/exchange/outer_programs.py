@@ -246,7 +246,9 @@ def _jit_state_update(
         state = workers.map(update, (STATE_AXES, *in_axes), STATE_AXES)(state, *args)
         return program.constrain_shardings(state, shardings), None
 
-    jitted = frozen.jit_without_donating_frozen(update_all, workers.find_shardings)
+    jitted = frozen.jit_without_donating_frozen(
+        update_all, lambda state, *_: workers.find_shardings(state)
+    )
     return lambda state, *args: jitted(state, *args)[0]
 
 

@@ -1,0 +1,174 @@
+"""Places a global batch on the user's mesh, and splits it among the workers inside the step."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax import lax
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jaxdist.adapter.annotations import collect_axes
+from jaxdist.data.batches import shard_batch
+from jaxdist.errors import Refused
+from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.loss.batch_axes import find_axes
+from jaxdist.execution.sharding.placement import list_shardings, spans_all_processes
+from jaxdist.execution.sharding.user_mesh import UserMesh
+from jaxdist.execution.step_spec import StepSpec
+from jaxdist.processes import equal_values
+from jaxdist.type_aliases import PyTree
+from jaxdist.worker import layout
+
+
+class Leaf(NamedTuple):
+    """One array of a global batch.
+
+    Attributes:
+      shape: its shape in one step.
+      axis: the axis of its examples; None if it has none.
+      placed: its layout in one step, if the user has split it over the mesh.
+    """
+
+    shape: tuple[int, ...]
+    axis: int | None
+    placed: PartitionSpec | None
+
+
+def make_worker_shapes(spec: StepSpec, batch: PyTree, *, leading: int) -> PyTree:
+    """The shapes `[..., workers, examples, ...]` with which the engine gets a global batch.
+
+    Raises:
+      Refused: the batch holds anything but numbers, or the workers cannot share it.
+    """
+    leaves = jax.tree.leaves_with_path(batch)
+    if not leaves:
+        raise Refused(f"the batch {batch!r} holds no arrays: expected leaves [examples, ...]")
+    for path, x in leaves:
+        checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
+
+    step_counts = {np.shape(x)[:leading] for _, x in leaves}
+    if len(step_counts) > 1 or len(step_counts.pop()) < leading:
+        shapes = [np.shape(x) for _, x in leaves]
+        raise Refused(
+            f"the batches have the shapes {shapes}: expected one number of steps; stack every leaf to "
+            "[steps, examples, ...]"
+        )
+
+    described = _describe(spec, batch, list_shardings(batch), leading)
+    for (path, _), leaf in zip(leaves, described, strict=True):
+        _check_placement(_get_user_mesh(spec), f"batch{jax.tree_util.keystr(path)}", leaf)
+
+    def to_shape(x: Any) -> jax.ShapeDtypeStruct:
+        return jax.ShapeDtypeStruct(x.shape, jax.dtypes.canonicalize_dtype(x.dtype, True))
+
+    split = partial(split_among_workers, spec, leading=leading)
+    return jax.eval_shape(split, jax.tree.map(to_shape, batch))
+
+
+def _check_placement(user: UserMesh, name: str, leaf: Leaf) -> None:
+    """Rejects an array that the user has split among the workers along another axis than `batch_axes`."""
+    dimensions = layout.axes_by_dimension(leaf.placed or PartitionSpec(), len(leaf.shape))
+    for dimension, axes in enumerate(dimensions):
+        if user.worker_axis in axes and leaf.axis is not None and dimension != leaf.axis:
+            raise Refused(
+                f"{name} is split over {user.worker_axis!r} along its axis {dimension}, but the workers "
+                f"would share its axis {leaf.axis}; if axis {dimension} has the examples, write "
+                f"batch_axes={dimension}"
+            )
+
+
+def check_same_in_all_processes(batch: PyTree, mesh: Mesh) -> None:
+    """Rejects arrays on the host that are each process's own part, of which most rows would be dropped."""
+    if not spans_all_processes(mesh):
+        return
+    arrays = jax.tree.map(lambda x: None if isinstance(x, jax.ShapeDtypeStruct) else x, batch)
+    advice = (
+        "a batch on the host is the global batch; join the parts of the processes with "
+        "jax.make_array_from_process_local_data"
+    )
+    equal_values.check_close("batch", arrays, advice=advice)
+
+
+def note_layout(spec: StepSpec, batch: PyTree, *, leading: int) -> None:
+    """Tells the trainer's `WorkerAxes` how this batch is split, before the loss is traced for it."""
+    leaves = _describe(spec, batch, list_shardings(batch), leading)
+    placed_axes = []
+    for leaf in leaves:
+        if leaf.placed is not None and leaf.axis is not None:
+            placed_axes += layout.axes_by_dimension(leaf.placed, len(leaf.shape))[leaf.axis]
+
+    spec.axes.placed_axes = tuple(dict.fromkeys(placed_axes))
+    spec.axes.batch_specs = [_choose_spec(spec, leaf) for leaf in leaves]
+
+
+def make_shardings(spec: StepSpec, batch: PyTree, *, leading: int) -> PyTree:
+    """The sharding of each leaf on the user's mesh. One that the user has split keeps its own."""
+    user = _get_user_mesh(spec)
+    own_shardings = list_shardings(batch)
+    shardings = []
+    for own, leaf in zip(
+        own_shardings, _describe(spec, batch, own_shardings, leading), strict=True
+    ):
+        chosen = PartitionSpec(*[None] * leading, *_choose_spec(spec, leaf))
+        shardings.append(NamedSharding(user.mesh, chosen) if leaf.placed is None else own)
+    return jax.tree.structure(batch).unflatten(shardings)
+
+
+def move_to_inner_mesh(
+    spec: StepSpec, batch: PyTree, shardings: Sequence[Any] = (), *, leading: int = 0
+) -> PyTree:
+    """Moves a traced global batch to the engine's mesh. No shard leaves its device.
+
+    Args:
+      spec: the step.
+      batch: the batch as the user has given it.
+      shardings: `list_shardings` of the batch before it was traced, if they are known.
+      leading: 1 if the batch has an axis of steps, else 0.
+    """
+    arrays, structure = jax.tree.flatten(batch)
+    leaves = _describe(spec, batch, shardings or [None] * len(arrays), leading)
+    specs = [PartitionSpec(*[None] * leading, *_choose_spec(spec, leaf)) for leaf in leaves]
+    targets = [*map(_get_user_mesh(spec).to_inner, specs)]
+    return structure.unflatten(lax.with_sharding_constraint(arrays, targets))
+
+
+def split_among_workers(spec: StepSpec, batch: PyTree, *, leading: int = 0) -> PyTree:
+    """Gives a traced global batch the axis of the workers."""
+
+    def split(batch: PyTree) -> PyTree:
+        if spec.workers == 1:
+            return jax.tree.map(lambda x: x[None], batch)
+        return shard_batch(batch, spec.workers, batch_axes=spec.execution.batch_axes)
+
+    return jax.vmap(split)(batch) if leading else split(batch)
+
+
+def _describe(spec: StepSpec, batch: PyTree, shardings: Sequence[Any], leading: int) -> list[Leaf]:
+    axes = find_axes(spec.execution.batch_axes, batch, leading=leading)
+    leaves = []
+    for x, axis, sharding in zip(jax.tree.leaves(batch), axes, shardings, strict=True):
+        own = _get_user_mesh(spec).find_spec(sharding) or PartitionSpec()
+        placed = PartitionSpec(*own[leading:])
+        # Under `jax.set_mesh` every new array is replicated, so that is no choice of the user.
+        leaves.append(Leaf(np.shape(x)[leading:], axis, placed if collect_axes(placed) else None))
+    return leaves
+
+
+def _choose_spec(spec: StepSpec, leaf: Leaf) -> PartitionSpec:
+    """The layout of an array in one step, on the user's mesh."""
+    if leaf.placed is not None:
+        return leaf.placed
+    if leaf.axis is None:
+        return PartitionSpec()
+
+    user = _get_user_mesh(spec)
+    count = leaf.shape[leaf.axis] // spec.workers
+    names = layout.example_axes(user.inner.shape, count, spec.axes.example_axes)
+    return PartitionSpec(*[None] * leaf.axis, user.with_worker_axis(names))
+
+
+def _get_user_mesh(spec: StepSpec) -> UserMesh:
+    assert spec.axes.user is not None
+    return spec.axes.user

@@ -1,0 +1,164 @@
+"""Translates between a mesh of the user and the engine's mesh, which has the axis "worker".
+
+Both meshes have the same devices in the same order. The engine's mesh keeps all axes of the user's, so
+that every annotation and constraint of a model stays valid:
+
+    the user's mesh     worker_axis    the engine's mesh
+    data 4, model 2     None           worker 1, data 4, model 2
+    data 4, model 2     "data"         worker 4, data 1, model 2
+    worker 4, model 2   "worker"       worker 4, model 2
+"""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+from jax import lax
+from jax.core import Tracer
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+from jaxdist.adapter.leaves import to_name
+from jaxdist.adapter.split_model import SplitModel, list_entries
+from jaxdist.errors import Refused
+from jaxdist.execution.sharding.annotations import Annotations
+from jaxdist.execution.sharding.device_order import make_mesh
+from jaxdist.execution.sharding.placement import put_global
+from jaxdist.processes import threads
+from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils import any_mesh
+from jaxdist.worker import AXIS, layout
+
+
+class UserMesh(NamedTuple):
+    """A mesh of the user.
+
+    Attributes:
+      mesh: the mesh, whose axes may be automatic or explicit.
+      worker_axis: the axis whose slices are the workers; None if no axis separates workers.
+      inner: the engine's mesh.
+      has_global_batches: whether the batches lack an axis of workers.
+    """
+
+    mesh: Mesh
+    worker_axis: str | None
+    inner: Mesh
+    has_global_batches: bool
+
+    def find_spec(self, sharding: Any) -> PartitionSpec | None:
+        """The spec of a sharding on the user's mesh; None for any other."""
+        is_on_mesh = isinstance(sharding, NamedSharding) and sharding.mesh == self.mesh
+        return sharding.spec if is_on_mesh else None
+
+    def with_worker_axis(self, axes: tuple[str, ...]) -> tuple[str, ...]:
+        """The axes that split a global batch, if these split the examples of each worker."""
+        return axes if self.worker_axis is None else (self.worker_axis, *axes)
+
+    def to_inner(self, spec: PartitionSpec) -> NamedSharding:
+        """The sharding on the engine's mesh that puts every shard on the same devices."""
+        names = {self.worker_axis: AXIS}
+        return NamedSharding(self.inner, _rename_axes(spec, names))
+
+    def to_outer(self, spec: PartitionSpec) -> NamedSharding:
+        """Undoes `to_inner`."""
+        names = {self.worker_axis: None, AXIS: self.worker_axis}
+        return NamedSharding(self.mesh, _rename_axes(spec, names))
+
+    def move_scalars(self, tree: PyTree) -> PyTree:
+        """Moves traced scalars to the user's mesh, which saves a transfer of each after every step."""
+        replicated = NamedSharding(self.mesh, PartitionSpec())
+        return jax.tree.map(
+            lambda x: x if x.ndim else lax.with_sharding_constraint(x, replicated), tree
+        )
+
+    def move(self, tree: PyTree) -> PyTree:
+        """Moves the results of the engine to the user's mesh; their shards stay on their devices."""
+        return jax.tree.map(self._move_array, tree)
+
+    def move_model(self, model: Params, layouts: Annotations) -> Params:
+        """Moves a split model to the user's mesh, in the layouts that the user has given it."""
+        specs = {x.path: x.spec for x in layouts if x.spec is not None}
+        entries = list_entries(model)
+        arrays = [self._move_array(x) for _, x in entries]
+
+        to_reshard = {}
+        for i, (entry, _) in enumerate(entries):
+            target = NamedSharding(self.mesh, specs.get(to_name(entry.path), PartitionSpec()))
+            x = arrays[i]
+            if isinstance(x, Tracer) or x.sharding.is_equivalent_to(target, x.ndim):
+                arrays[i] = put_global(x, target)
+            else:
+                to_reshard[i] = target
+
+        if to_reshard:  # `jax.device_put` would take these through the host.
+            reshard = jax.jit(_identity, out_shardings=to_reshard)
+            for i, x in reshard({i: arrays[i] for i in to_reshard}).items():
+                arrays[i] = x
+        if isinstance(model, SplitModel):
+            return model.layout.build(arrays)
+        return jax.tree.structure(model).unflatten(arrays)
+
+    def _move_array(self, x: Any) -> Any:
+        if isinstance(x, Tracer):
+            return lax.with_sharding_constraint(x, NamedSharding(self.mesh, PartitionSpec()))
+        if self.find_spec(x.sharding) is not None:
+            return x
+        return put_global(x, self.to_outer(getattr(x.sharding, "spec", PartitionSpec())))
+
+
+def choose_mesh(mesh: Mesh | None, worker_axis: str | None) -> Mesh:
+    """The mesh of a trainer without `workers=`: the given one, the one that is set, or all devices."""
+    if mesh is None:
+        mesh = any_mesh.find_current_mesh()
+    if mesh is not None:
+        return mesh
+
+    threads.size_pool()  # This has to happen before JAX initializes its devices.
+    return make_mesh((jax.device_count(),), (worker_axis or layout.EXAMPLES,))
+
+
+def translate(mesh: Mesh, worker_axis: str | None, *, has_global_batches: bool) -> UserMesh:
+    """Builds the engine's mesh.
+
+    Raises:
+      Refused: the mesh lacks `worker_axis`, or has another axis that is named "worker".
+
+    >>> mesh = jax.make_mesh((4, 2), ("data", "model"))
+    >>> dict(translate(mesh, "data", has_global_batches=True).inner.shape)
+    {'worker': 4, 'data': 1, 'model': 2}
+    """
+    names = [*mesh.axis_names]
+    if worker_axis is not None and worker_axis not in names:
+        raise Refused(
+            f"worker_axis={worker_axis!r}, but the mesh has the axes {tuple(names)}; write one of them, "
+            f"such as worker_axis={names[0]!r}"
+        )
+    if AXIS in names:
+        if worker_axis not in (None, AXIS):
+            raise Refused(
+                f"worker_axis={worker_axis!r}, but the mesh has an axis {AXIS!r}, whose slices are the "
+                "workers; leave out worker_axis, or rename that axis"
+            )
+        return UserMesh(mesh, AXIS, any_mesh.automatic(mesh), has_global_batches)
+
+    sizes = [*mesh.axis_sizes]
+    position = 0 if worker_axis is None else names.index(worker_axis)
+    names.insert(position, AXIS)
+    if worker_axis is None:
+        sizes.insert(position, 1)
+    else:
+        sizes.insert(position + 1, 1)
+    inner = Mesh(mesh.devices.reshape(sizes), tuple(names), (AxisType.Auto,) * len(names))
+    return UserMesh(mesh, worker_axis, inner, has_global_batches)
+
+
+def _rename_axes(spec: PartitionSpec, names: Mapping[str | None, str | None]) -> PartitionSpec:
+    """Replaces the axes of a spec; one that is renamed to None is dropped."""
+    dimensions = []
+    for axes in layout.axes_by_dimension(spec, len(spec)):
+        renamed = [names.get(axis, axis) for axis in axes]
+        dimensions.append(tuple(filter(None, renamed)))
+    return PartitionSpec(*dimensions)
+
+
+def _identity(tree: PyTree) -> PyTree:
+    return tree

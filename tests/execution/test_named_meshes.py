@@ -1,0 +1,190 @@
+"""A model's constraints, types and `shard_map` work as written, also if they name the user's mesh."""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import optax
+import pytest
+from jax import lax
+from jax.sharding import AxisType, NamedSharding
+from jax.sharding import PartitionSpec as P
+from stand_ins.user_meshes import (
+    BATCH,
+    PARAMS,
+    RATE,
+    TENSOR_PARALLEL,
+    assert_close,
+    make_mesh,
+    masked_mean,
+    place,
+    take_local_steps,
+)
+
+import jaxdist as jd
+
+HIDDEN = P("data", "model")
+
+
+def with_hidden(change):
+    return lambda params, x: jnp.tanh(change(x @ params["up"])) @ params["down"]
+
+
+def with_constraint(mesh):
+    return with_hidden(lambda x: lax.with_sharding_constraint(x, NamedSharding(mesh, HIDDEN)))
+
+
+def with_bare_constraint(mesh):
+    return with_hidden(lambda x: lax.with_sharding_constraint(x, HIDDEN))
+
+
+def with_inner_jit(mesh):
+    return with_hidden(jax.jit(lambda x: x, out_shardings=NamedSharding(mesh, HIDDEN)))
+
+
+def with_device_put(mesh):
+    return with_hidden(lambda x: jax.device_put(x, NamedSharding(mesh, HIDDEN)))
+
+
+def with_constant(mesh):
+    ones = place(jnp.ones((1, 32)), mesh, P(None, "model"))
+    return with_hidden(lambda x: x * ones)
+
+
+def with_constrained_gradient(mesh):
+    identity = jax.custom_vjp(lambda x: x)
+    constrain = partial(lax.with_sharding_constraint, shardings=NamedSharding(mesh, HIDDEN))
+    identity.defvjp(lambda x: (x, None), lambda _, cotangent: (constrain(cotangent),))
+    return with_hidden(identity)
+
+
+def apply_shard(params, x):
+    return lax.psum(jnp.tanh(x @ params["up"]) @ params["down"], "model")
+
+
+def with_shard_map(mesh):
+    specs = TENSOR_PARALLEL, P("data")
+    return jax.shard_map(apply_shard, mesh=mesh, in_specs=specs, out_specs=P("data"))
+
+
+def with_bare_shard_map(mesh):
+    return jax.shard_map(apply_shard, in_specs=(TENSOR_PARALLEL, P("data")), out_specs=P("data"))
+
+
+def with_inferred_shard_map(mesh):
+    return jax.shard_map(apply_shard, mesh=mesh, out_specs=P("data"))
+
+
+def with_axis_index(mesh):
+    def apply(params, x):
+        down = lax.dynamic_slice_in_dim(params["down"], 16 * lax.axis_index("model"), 16)
+        return apply_shard({**params, "down": down}, x)
+
+    specs = {**TENSOR_PARALLEL, "down": P()}, P("data")
+    return jax.shard_map(apply, mesh=mesh, in_specs=specs, out_specs=P("data"))
+
+
+def with_types(mesh):
+    def apply(params, x):
+        assert jax.typeof(x).sharding.spec == P("data", None)
+        hidden = lax.with_sharding_constraint(x @ params["up"], HIDDEN)
+        hidden = jax.sharding.reshard(jnp.tanh(hidden), NamedSharding(mesh, HIDDEN))
+        return jnp.dot(hidden, params["down"], out_sharding=NamedSharding(mesh, P("data")))
+
+    return apply
+
+
+def with_automatic_part(mesh):
+    def apply(params, x):
+        hidden = jnp.tanh(jnp.dot(x, params["up"], out_sharding=HIDDEN))
+        output = NamedSharding(mesh, P("data"))
+        return jax.sharding.auto_axes(jnp.dot, out_sharding=output)(hidden, params["down"])
+
+    return apply
+
+
+AUTOMATIC = [with_constraint, with_bare_constraint, with_inner_jit, with_constrained_gradient]
+AUTOMATIC += [with_device_put, with_constant, with_shard_map, with_bare_shard_map, with_axis_index]
+EXPLICIT = [with_types, with_automatic_part, with_shard_map, with_inferred_shard_map]
+EXPLICIT += [with_constant, with_device_put]
+MODELS = [("automatic", x) for x in AUTOMATIC] + [("explicit", x) for x in EXPLICIT]
+
+
+def make_loss(apply):
+    return lambda params, batch: masked_mean(apply(params, batch["x"]), batch)
+
+
+def train(loss_fn, mesh, params, batch, **options):
+    algorithm = jd.all_reduce(optax.sgd(RATE))
+    if options:
+        algorithm = jd.local_sgd(optax.sgd(RATE), period=1)
+    trainer = jd.execute(algorithm, loss_fn, mesh=mesh, **options)
+    state, _ = trainer.step(trainer.init(params), batch)
+    assert_close(trainer.readout(state), take_local_steps(trainer.workers))
+    return trainer, state
+
+
+@pytest.mark.parametrize("options", [{}, {"worker_axis": "data"}], ids=["plain", "workers"])
+@pytest.mark.parametrize(("kind", "make"), MODELS, ids=lambda x: getattr(x, "__name__", x))
+def test_a_model_that_names_its_mesh_trains_and_is_evaluated(kind, make, options):
+    mesh = make_mesh(kind)
+    loss_fn = make_loss(make(mesh))
+    params = place(PARAMS, mesh, TENSOR_PARALLEL)
+    batch = place(BATCH, mesh, P("data"))
+    trainer, state = train(loss_fn, mesh, params, batch, **options)
+
+    result = trainer.evaluate(state, loss_fn, batch)
+    assert result.readout == pytest.approx(float(plain_loss(trainer.readout(state))), rel=1e-5)
+
+
+def plain_loss(params):
+    return make_loss(with_hidden(lambda x: x))(jax.device_get(params), BATCH)
+
+
+@pytest.mark.parametrize("make", [with_shard_map, with_bare_shard_map])
+def test_a_mapped_function_works_under_plain_jit_before_and_after_a_trainer_has_called_it(make):
+    mesh = make_mesh()
+    params = place(PARAMS, mesh, TENSOR_PARALLEL)
+    for is_called_before in (False, True):
+        loss_fn = make_loss(make(mesh))
+        with jax.set_mesh(mesh):
+            if is_called_before:
+                jax.eval_shape(loss_fn, params, BATCH)
+            train(loss_fn, mesh, params, BATCH)
+            loss = jax.jit(lambda *x, loss_fn=loss_fn: loss_fn(*x))(params, BATCH)
+        assert loss == pytest.approx(float(plain_loss(PARAMS)), rel=1e-5)
+
+
+@pytest.mark.parametrize("options", [{}, {"worker_axis": "data"}], ids=["plain", "workers"])
+def test_a_mesh_may_mix_explicit_and_automatic_axes(options):
+    def apply(params, x):
+        x = jax.sharding.reshard(x, P("data"))
+        hidden = lax.with_sharding_constraint(x @ params["up"], P(None, "model"))
+        return jnp.tanh(hidden) @ params["down"]
+
+    mesh = jax.make_mesh((4, 2), ("data", "model"), axis_types=(AxisType.Explicit, AxisType.Auto))
+    train(make_loss(apply), mesh, place(PARAMS, mesh, TENSOR_PARALLEL), BATCH, **options)
+
+
+def test_a_constraint_may_name_the_axis_worker():
+    mesh = make_mesh(worker=4, model=2)
+    hidden = NamedSharding(mesh, P("worker", "model"))
+    loss_fn = make_loss(with_hidden(lambda x: lax.with_sharding_constraint(x, hidden)))
+    params = place(PARAMS, mesh, TENSOR_PARALLEL)
+    train(loss_fn, mesh, params, jd.data.shard_batch(BATCH, 8), workers=8)
+
+
+def test_a_constraint_is_not_dropped():
+    mesh = make_mesh()
+    columns = NamedSharding(mesh, P(None, ("data", "model")))
+    loss_fn = make_loss(with_hidden(lambda x: lax.with_sharding_constraint(x, columns)))
+    trainer = jd.execute(jd.all_reduce(optax.sgd(RATE)), loss_fn, mesh=mesh)
+    assert '[{}, {"data", "model"}]' in trainer.lower(PARAMS, BATCH).as_text()
+
+
+def test_jax_is_unpatched_after_a_step():
+    mesh = make_mesh()
+    train(make_loss(with_shard_map(mesh)), mesh, PARAMS, BATCH)
+    other = make_mesh(worker=1, data=4, model=2)
+    with jax.set_mesh(other), pytest.raises(ValueError, match="should match the mesh"):
+        jax.eval_shape(with_shard_map(mesh), PARAMS, BATCH["x"])
