@@ -82,6 +82,18 @@ def test_a_method_equals_its_recursion_with_spread_examples(x64, monkeypatch, na
     check_reference(name, label, trainer, steps=13)
 
 
+@by_default(FIRST_OF_FAMILIES[1:3], FIRST)
+@pytest.mark.medium
+def test_a_method_equals_its_recursion_along_an_axis_of_the_users_mesh(x64, name, label):
+    def loss_of_one_example(x, batch, key):
+        return cases.loss(x, jax.tree.map(lambda rows: rows[0], batch), key)
+
+    mesh = jax.make_mesh((1, 8), ("model", "data"))
+    algorithm = cases.case(name, label).make(8)
+    trainer = jd.execute(algorithm, loss_of_one_example, mesh=mesh, worker_axis="data")
+    check_reference(name, label, trainer, steps=9)
+
+
 @THREE_THEN_FIRST
 def test_a_method_equals_its_dense_matrix_recursion_with_a_device_each(x64, name, label):
     check_reference(name, label, shared_trainer(name, label, workers=8, devices=8), steps=9)
