@@ -89,9 +89,9 @@ def execute(
         weighted means and rows. With `return loss, logits`, `metrics["aux"]` has the rows of all workers.
       workers: the number of workers, W, for batches `[W, examples, ...]`.
       mesh: the devices, with any names and with automatic or explicit axes. An axis that no parameter uses
-        splits the examples, as do those named "fsdp", "data" and "batch". None means the mesh that is set,
-        or else all devices. With `workers=`, None means the most devices whose number divides W, and the
-        workers are distributed along the axis "worker", whose size must divide W.
+        splits the examples, as do "fsdp", "data", "dp" and "batch". None means the mesh that is set, or that
+        of the first model that `init` gets, or else all devices. With `workers=`, None means the most
+        devices whose number divides W, and the size of the axis "worker" must divide W.
       seed: seed of the random keys. Step t uses `fold_in(key(seed), t)`; the loss of worker i gets that key
         folded with i. Keys always use threefry, because the numbers that "rbg" draws depend on the layout.
       accumulate: number of microbatches per step; only one is in memory at a time.
@@ -183,48 +183,51 @@ def execute(
     """
     checks.check_algorithm(algorithm)
     checks.check_mesh_arguments(mesh, workers=workers, worker_axis=worker_axis)
-    user = None
-    if workers is None:
-        user = translate(choose_mesh(mesh, worker_axis), worker_axis, has_global_batches=True)
-        workers = int(user.inner.shape[worker.AXIS])
+    execution = Execution(
+        accumulate=accumulate,
+        compute_dtype=compute_dtype,
+        batch_axes=batch_axes,
+        reproducible=reproducible,
+        sharding=sharding,
+        overlap=overlap,
+        clock=clock,
+        network=network,
+        bucket_bytes=bucket_bytes,
+        finite=finite,
+        gradient_norm=gradient_norm,
+        learning_rate=learning_rate,
+        metrics=metrics,
+        spread_examples=spread_examples,
+        compiler_options=compiler_options,
+    )
+    untrained = make_untrained(
+        mutable, frozen, average=average_mutable, personal=personal, after_update=after_update
+    )
+    build = partial(
+        build_trainer, algorithm, loss_fn, seed=seed, execution=execution, untrained=untrained
+    )
+
+    def build_for_global_batches(mesh: Mesh | None) -> Trainer:
+        user = choose_mesh(mesh, worker_axis)
         if user.worker_axis is None:
             checks.check_needs_no_workers(algorithm, user.mesh, reproducible=reproducible)
-    elif mesh is not None and worker.AXIS not in mesh.axis_names:
+        again = build_for_global_batches if user.is_default else None
+        workers = user.inner.shape[worker.AXIS]
+        return build(workers=workers, mesh=user.inner, user=user, build_on_mesh=again)
+
+    if workers is None:
+        return build_for_global_batches(mesh)
+    if mesh is not None and worker.AXIS not in mesh.axis_names:
         user = translate(mesh, None, has_global_batches=False)
-    elif mesh is not None and spread_examples is True and layout.EXAMPLES not in mesh.axis_names:
+        return build(workers=workers, mesh=user.inner, user=user)
+
+    if mesh is not None and spread_examples is True and layout.EXAMPLES not in mesh.axis_names:
         warnings.warn(
             "spread_examples=True does not change the mesh that you have given; leave out mesh=, or give "
             f"it an axis named {layout.EXAMPLES!r}",
             stacklevel=2,
         )
-    return build_trainer(
-        algorithm,
-        loss_fn,
-        workers=workers,
-        mesh=mesh if user is None else user.inner,
-        user=user,
-        seed=seed,
-        execution=Execution(
-            accumulate=accumulate,
-            compute_dtype=compute_dtype,
-            batch_axes=batch_axes,
-            reproducible=reproducible,
-            sharding=sharding,
-            overlap=overlap,
-            clock=clock,
-            network=network,
-            bucket_bytes=bucket_bytes,
-            finite=finite,
-            gradient_norm=gradient_norm,
-            learning_rate=learning_rate,
-            metrics=metrics,
-            spread_examples=spread_examples,
-            compiler_options=compiler_options,
-        ),
-        untrained=make_untrained(
-            mutable, frozen, average=average_mutable, personal=personal, after_update=after_update
-        ),
-    )
+    return build(workers=workers, mesh=mesh)
 
 
 def build_trainer(
@@ -240,12 +243,14 @@ def build_trainer(
     clipping: tuple[float, int] | None = None,
     is_of_run: bool = False,
     user: UserMesh | None = None,
+    build_on_mesh: Callable[[Mesh], Trainer] | None = None,
 ) -> Trainer:
     """`execute` with its options in one `Execution`, as `jd.Experiment` stores them.
 
     `first` is the index of worker 0 among the workers of all sites that train one model. `clipping` turns
     on DP-SGD, with a clipping norm and the size of an average batch. See `StepSpec` for `is_of_run`.
-    `user` is the user's mesh from which `mesh` was made, if there is one.
+    `user` is the user's mesh from which `mesh` was made, if there is one. `build_on_mesh` builds the
+    trainer that replaces this one, if its first model is on another mesh.
     """
     checks.check_algorithm(algorithm)
     check_loss_signature(loss_fn)
@@ -286,7 +291,8 @@ def build_trainer(
         execution = execution._replace(compute_dtype=precision)
 
     axes = WorkerAxes.of_mesh(mesh, user=user, is_reproducible=execution.reproducible)
-    traced = TracedLoss(loss_fn, axes)
+    # Workers and microbatches start from the same random streams of NNX, and must not draw the same.
+    traced = TracedLoss(loss_fn, axes, reseeds=axes.is_mapped or execution.accumulate > 1)
     private = None
     if clipping is not None:
         clip_norm, expected_batch_size = clipping
@@ -314,7 +320,7 @@ def build_trainer(
         is_of_run=is_of_run,
     )
     programs = program.build(spec, mesh)
-    return Trainer(loss_fn, spec, mesh if user is None else user.mesh, programs)
+    return Trainer(loss_fn, spec, mesh if user is None else user.mesh, programs, build_on_mesh)
 
 
 def _warn_of_idle_accelerators(mesh: Mesh, workers: int, execution: Execution) -> None:

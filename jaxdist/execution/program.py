@@ -202,7 +202,9 @@ def state_shardings(
             probe=partial(probe_part, name),
         )
 
-    replicated = NamedSharding(mesh, PartitionSpec())
+    user = spec.axes.user
+    mesh_of_step = user.mesh if user is not None and user.mesh.explicit_axes else mesh
+    replicated = NamedSharding(mesh_of_step, PartitionSpec())
     return State._make((replicated, shard_part("shared"), shard_part("local")))
 
 
@@ -254,6 +256,12 @@ def constrain_shardings(state: State, shardings: tuple[NamedSharding, ...]) -> S
     return jax.tree.unflatten(structure, map(lax.with_sharding_constraint, leaves, shardings))
 
 
+def _pin(spec: StepSpec, state: State, shardings: tuple[NamedSharding, ...]) -> State:
+    """`constrain_shardings` for a state that the user gets."""
+    state = constrain_shardings(state, shardings)
+    return state if spec.axes.user is None else spec.axes.user.move_step(state)
+
+
 def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
     """Builds the jitted functions of a trainer.
 
@@ -264,7 +272,7 @@ def build(spec: StepSpec, mesh: Mesh, *, tuned: bool = True) -> Programs:
     init_workers = over_workers(partial(initial_state, spec), (None,), STATE_AXES)
 
     def start(shardings: tuple[NamedSharding, ...], params: Params) -> State:
-        return constrain_shardings(init_workers(params), shardings)
+        return _pin(spec, init_workers(params), shardings)
 
     @partial(jax.jit, static_argnums=0)
     def metric_of_workers(metric: Callable[..., Any], state: State, batch: PyTree) -> PyTree:
@@ -349,7 +357,7 @@ def _jit_step(spec: StepSpec, mesh: Mesh, *, tuned: bool, scan: bool) -> tuple[A
         )
         if spec.axes.user is not None:
             metrics = spec.axes.user.move_scalars(metrics)
-        return constrain_shardings(state, shardings.state), metrics
+        return _pin(spec, state, shardings.state), metrics
 
     if not state_sharding.model_axes(mesh):
         donating = jit(partial(stepped, Shardings()), donate_argnums=0)

@@ -260,10 +260,8 @@ def _flag_finite(
 def _loss_arguments(spec: StepSpec, state: State, batch: PyTree) -> tuple[Weights, Inputs]:
     weights = Weights(gradient_point(spec, state), partition.get_frozen_arrays(state))
     step = state.step if spec.traced.takes_step else None
-    inputs = Inputs(
-        batch, partition.read_mutable_tree(state), partition.get_model_layout(state), step
-    )
-    return weights, inputs
+    mutable = partition.read_mutable_tree(state, keeps_streams=not spec.axes.is_mapped)
+    return weights, Inputs(batch, mutable, partition.get_model_layout(state), step)
 
 
 def _loss_argument_shapes(

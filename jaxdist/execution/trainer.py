@@ -33,6 +33,7 @@ from jaxdist.execution.sharding.placement import (
     put_global,
 )
 from jaxdist.execution.sharding.sharded_init import TracedParams
+from jaxdist.execution.sharding.user_mesh import find_mesh_of_model
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
@@ -69,7 +70,12 @@ class Trainer:
     programs: program.Programs
 
     def __init__(
-        self, loss_fn: Loss, spec: StepSpec, mesh: Mesh, programs: program.Programs
+        self,
+        loss_fn: Loss,
+        spec: StepSpec,
+        mesh: Mesh,
+        programs: program.Programs,
+        build_on_mesh: Callable[[Mesh], "Trainer"] | None = None,
     ) -> None:
         self.loss_fn = loss_fn
         self.spec = spec
@@ -79,7 +85,10 @@ class Trainer:
             mesh = spec.axes.user.inner
         self.inner_mesh = mesh  # It has the axis "worker", and holds the state.
 
+        # Until its first state, a trainer without a mesh of the user's can be built again on the model's.
+        self._build_on_mesh = build_on_mesh
         self._is_spread = bool(state_sharding.model_axes(mesh))
+        self._notes_layouts = self._is_spread or spec.axes.user is not None
         self._checks = TrainerChecks(spec, mesh, programs)
         self._placer = BatchPlacer(spec, mesh)
         self._dispatcher = StepDispatcher(spec, mesh)
@@ -122,6 +131,7 @@ class Trainer:
         if is_function(params):
             make: Any = params
             params = sharded_init.build_or_trace_params(make, self.spec.untrained, self.spec.axes)
+        self._take_mesh_of(params)
         if share_frozen and frozen.has_frozen_arrays(
             sharded_init.param_shapes(params, self.spec.untrained)
         ):
@@ -144,12 +154,23 @@ class Trainer:
         # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
         return jax.block_until_ready(state)
 
+    def _take_mesh_of(self, params: Params | TracedParams) -> None:
+        """Moves a trainer that has no mesh of the user's to the one on which its first model is placed."""
+        build = self._build_on_mesh
+        self._build_on_mesh = None
+        if build is None or isinstance(params, State) or self.spec.axes.user is None:
+            return
+        model = params.shapes if isinstance(params, TracedParams) else params
+        mesh = find_mesh_of_model(split(model, self.spec.untrained), self.spec.axes.user)
+        if mesh is not None:
+            vars(self).update(vars(build(mesh)))
+
     def _annotate(self, params: Params) -> Annotations:
         """The annotations of a split model; notes its layouts, and warns once of axes that the mesh lacks."""
         annotated = program.annotations(self.spec, params)
         types = {x.path: x.spec for x in annotated if x.spec is not None and x.is_type}
         self.spec.axes.specs = {**self.spec.axes.specs, **types}
-        if self._is_spread or self.spec.axes.user is not None:
+        if self._notes_layouts:
             shardings = program.param_shardings(self.spec, self.inner_mesh, params, annotated)
             self.spec.axes.set_layouts(mirrors.list_layouts(params, shardings))
         self._checks.warn_once(replicated_note(annotated))
@@ -158,12 +179,12 @@ class Trainer:
     def _adopt_layouts(self, state: State) -> None:
         """Takes the layouts of the model from a state that another trainer has made."""
         axes = self.spec.axes
-        if axes.layouts or not axes.names:
+        if axes.layouts or not self._notes_layouts:
             return
         layouts = mirrors.read_layouts(jax.eval_shape(self.programs.readout, state), state)
         if layouts and axes.user is not None:
             axes.specs = {x.path: x.spec for x in layouts if x.spec is not None}
-        if layouts and (self._is_spread or axes.user is not None):
+        if layouts:
             axes.set_layouts(layouts)
 
     def _abstract_state(self, params: Params, annotated: Annotations) -> State:
@@ -218,6 +239,7 @@ class Trainer:
         if is_function(params):
             with jax.set_mesh(self.mesh):
                 params = sharded_init.trace_params(params, self.spec.untrained, self.spec.axes)
+        self._take_mesh_of(params)
         if isinstance(params, TracedParams):
             params = params.shapes
         if not isinstance(params, State):

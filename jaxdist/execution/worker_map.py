@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.core import Tracer
-from jax.sharding import AbstractMesh, Mesh, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import worker
 from jaxdist.algorithms.base import State
@@ -153,10 +153,20 @@ def over_workers(
         if jax.config.values["jax_debug_nans"]:
             _check_no_nan(args)
         function = mapped if axes.is_mapped else unmapped
-        with tracing_without_mesh(), axes.enter():
-            return function(jnp.arange(workers, dtype=jnp.int32), *args)
+        with tracing_without_mesh():
+            args = tuple(_move_step(x, mesh) if isinstance(x, State) else x for x in args)
+            with axes.enter():
+                return function(jnp.arange(workers, dtype=jnp.int32), *args)
 
     return call
+
+
+def _move_step(state: State, mesh: Mesh | AbstractMesh) -> State:
+    """Undoes `UserMesh.move_step`."""
+    if not jax.typeof(state.step).sharding.mesh.explicit_axes:
+        return state
+    step = lax.with_sharding_constraint(state.step, NamedSharding(mesh, PartitionSpec()))
+    return State(step, state.shared, state.local)
 
 
 def _check_no_nan(args: PyTree) -> None:

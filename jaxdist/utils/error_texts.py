@@ -11,6 +11,7 @@ NO_MESH = "not under a mesh context|requires a non-empty mesh"
 NOT_EXPLICIT = "of type Auto or Manual"
 NO_AXIS = "is not found in mesh"
 AXIS_NAME = r"Resource axis: (\w+)"
+OTHER_MESH = "(?i)context mesh .* should match the mesh"
 NO_MESH_FOR_VARIABLE = f"An auto mesh context|{NO_AXIS}"
 CLOSURE_CONVERSION = "Closure-converted function"
 

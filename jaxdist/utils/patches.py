@@ -70,7 +70,7 @@ def wrapper(function: Function) -> Function:
 
 
 def spy_on(owner: Any, name: str, listener: Function) -> contextlib.AbstractContextManager[None]:
-    """Calls a listener before each call that this thread makes to a function of Flax."""
+    """Calls a listener before each call that this thread makes to a function of another library."""
     thread = threading.get_ident()
 
     @wrapper

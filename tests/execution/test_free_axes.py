@@ -1,5 +1,7 @@
 """A mesh axis that no parameter uses splits the examples, whatever its name."""
 
+import dataclasses
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -16,8 +18,10 @@ from stand_ins.user_meshes import (
 )
 
 import jaxdist as jd
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.run import experiment as experiments
 from jaxdist.run.evaluation.evaluate import measures_of
+from jaxdist.worker import layout
 
 LOCAL_SGD = jd.local_sgd(optax.sgd(RATE), period=1)
 ROWS = jd.data.shard_batch(BATCH, 2)
@@ -82,3 +86,21 @@ def test_a_run_with_a_free_axis_equals_the_reference(tmp_path):
     assert_close(outcome.params, expected)
     outputs = np.tanh(2 * BATCH["x"] @ expected["up"]) @ expected["down"]
     assert outcome.last["test/loss"] == pytest.approx(np.mean(outputs**2), rel=1e-5)
+
+
+@pytest.mark.medium
+def test_a_run_resumes_although_its_loss_chooses_tiles_by_the_share_of_a_device(
+    tmp_path, monkeypatch
+):
+    def tiled_loss(params, batch):
+        tiles = layout.count_example_devices(layout.axes())
+        x = jnp.concatenate(jnp.split(batch["x"], tiles))
+        return loss_fn(params, {**batch, "x": x})
+
+    experiment = make_experiment("replica")
+    task = experiment.task._replace(loss_fn=tiled_loss)
+    with monkeypatch.context() as patch:  # The stored run has not split its examples.
+        patch.setattr(WorkerAxes, "example_axes", layout.ExampleAxes())
+        jd.train(dataclasses.replace(experiment, task=task), tmp_path, verbose=False)
+    longer = dataclasses.replace(experiment, task=task, steps=2)
+    assert jd.train(longer, tmp_path, resume="must", verbose=False).step == 2

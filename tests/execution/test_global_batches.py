@@ -187,6 +187,13 @@ def test_the_mesh_or_the_axis_may_be_left_out(options, workers):
     assert_close(train(trainer, steps=2), take_local_steps(workers, steps=2))
 
 
+def test_a_batch_may_be_placed_in_part():
+    mesh = make_mesh(worker=2, replica=4)
+    batch = {**BATCH, "x": place(BATCH["x"], mesh, P("worker"))}
+    trainer = jd.execute(LOCAL_STEPS, loss_fn, mesh=mesh)
+    assert_close(train(trainer, batch=batch, steps=2), take_local_steps(2, steps=2))
+
+
 def test_simulated_workers_take_a_mesh_without_their_axis():
     mesh = make_mesh(fsdp=4, tp=2)
     trainer = jd.execute(LOCAL_STEPS, loss_fn, workers=2, mesh=mesh)
@@ -197,6 +204,7 @@ def test_simulated_workers_take_a_mesh_without_their_axis():
 
 
 @pytest.mark.parametrize("layout", [None, P("data"), P(("model", "data")), P("model")], ids=str)
+@pytest.mark.filterwarnings("ignore:neither the parameters nor the batch")
 def test_each_worker_gets_its_slice_and_the_rows_return_in_order(layout):
     def sum_rows(w, batch):
         total = batch["scale"] * (batch["weights"].sum() + batch["x"].sum() + batch["time"].sum())
@@ -313,9 +321,12 @@ def test_checkpoints_of_an_axis_and_of_simulated_workers_restore_each_other(orde
 
 
 @pytest.mark.medium
-def test_a_state_is_resized_to_another_mesh():
-    before = jd.execute(LOCAL_STEPS, loss_fn, mesh=make_mesh(), worker_axis="data")
-    after = jd.execute(LOCAL_STEPS, loss_fn, mesh=make_mesh(data=2, model=4), worker_axis="data")
+@KINDS
+def test_a_state_is_resized_to_another_mesh(kind):
+    before = jd.execute(LOCAL_STEPS, loss_fn, mesh=make_mesh(kind), worker_axis="data")
+    after = jd.execute(
+        LOCAL_STEPS, loss_fn, mesh=make_mesh(kind, data=2, model=4), worker_axis="data"
+    )
     state = before.init(place(PARAMS, before.mesh, TENSOR_PARALLEL))
     state, _ = jd.resize(state, before, after)
     for _ in range(2):
@@ -328,11 +339,11 @@ def test_a_state_is_resized_to_another_mesh():
 @pytest.mark.parametrize("is_function", [False, True], ids=["module", "function"])
 @pytest.mark.usefixtures("standard_promotion")
 @pytest.mark.medium
-def test_an_annotated_module_with_statistics_equals_plain_jit(kind, is_function):
+def test_an_annotated_module_with_statistics_and_dropout_equals_plain_jit(kind, is_function):
     def make_model():
         rngs = nnx.Rngs(key)
         layer = nnx.Linear(16, 32, rngs=rngs, kernel_metadata={"out_sharding": (None, "model")})
-        return nnx.Sequential(layer, nnx.BatchNorm(32, rngs=rngs))
+        return nnx.Sequential(layer, nnx.BatchNorm(32, rngs=rngs), nnx.Dropout(0.5, rngs=rngs))
 
     def module_loss(model, x):
         return jnp.mean(jnp.sin(model(x)) ** 2)
@@ -345,15 +356,74 @@ def test_an_annotated_module_with_statistics_equals_plain_jit(kind, is_function)
     with jax.set_mesh(make_mesh()), jax.numpy_rank_promotion("allow"):
         key = jax.random.key(0)
         expected = make_model()
-        step_module(expected, BATCH["x"])
+        for _ in range(3):
+            step_module(expected, BATCH["x"])
     with jax.set_mesh(make_mesh(kind)), jax.numpy_rank_promotion("allow"):
         key = jax.random.key(0)
         trainer = jd.execute(DATA_PARALLEL, module_loss)
-        model = train(trainer, make_model if is_function else make_model(), BATCH["x"])
+        model = train(trainer, make_model if is_function else make_model(), BATCH["x"], steps=3)
 
     assert model.layers[0].kernel.sharding.spec == P(None, "model")
-    for ours, theirs in zip(jax.tree.leaves(model), jax.tree.leaves(expected), strict=True):
+    arrays = [jax.tree.leaves(nnx.state(x, nnx.Not(nnx.RngKey))) for x in (model, expected)]
+    for ours, theirs in zip(*arrays, strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-6)
+
+
+@pytest.mark.usefixtures("standard_promotion")
+def test_microbatches_draw_different_masks():
+    def return_masks(model, x):
+        return model.layers[0].kernel[...].sum(), {"masks": jd.metrics.Rows(model.layers[1](x))}
+
+    model = nnx.Sequential(nnx.Linear(1, 1, rngs=nnx.Rngs(0)), nnx.Dropout(0.5, rngs=nnx.Rngs(1)))
+    trainer = jd.execute(DATA_PARALLEL, return_masks, accumulate=2)
+    _, metrics = trainer.step(trainer.init(model), np.ones((2, 64), np.float32))
+    assert not np.array_equal(*np.asarray(metrics["masks"]))
+
+
+@KINDS
+@FORMS
+def test_without_a_mesh_a_trainer_takes_that_of_the_model(kind, worker_axis):
+    mesh = make_mesh(kind, data=2, model=2)
+    params = place(PARAMS, mesh, TENSOR_PARALLEL)
+    trainer = jd.execute(
+        LOCAL_STEPS if worker_axis else DATA_PARALLEL, loss_fn, worker_axis=worker_axis
+    )
+    model = train(trainer, params, steps=2)
+    assert_close(model, take_local_steps(2 if worker_axis else 1, steps=2))
+    assert model["up"].sharding == params["up"].sharding
+
+
+def test_the_readout_of_one_trainer_starts_another_on_all_devices():
+    model = train(jd.execute(DATA_PARALLEL, loss_fn))
+    trainer = jd.execute(LOCAL_STEPS, loss_fn, worker_axis="data")
+    trainer.init(model)
+    assert trainer.workers == 8
+
+
+def test_a_batch_with_other_slices_than_the_default_mesh_is_rejected():
+    trainer = jd.execute(LOCAL_STEPS, loss_fn, worker_axis="data")
+    with pytest.raises(jd.Refused, match="4 slices along 'data'.* 8 workers.* mesh="):
+        train(trainer, batch=place(BATCH, make_mesh(), P("data")))
+
+
+@FORMS
+@pytest.mark.parametrize("sizes", [{"data": 8}, {"data": 4, "model": 2}], ids=str)
+def test_a_loop_computes_with_the_step_number_under_explicit_axes(sizes, worker_axis):
+    with jax.set_mesh(make_mesh("explicit", **sizes)):
+        algorithm = LOCAL_STEPS if worker_axis else DATA_PARALLEL
+        trainer = jd.execute(algorithm, loss_fn, worker_axis=worker_axis)
+        state = trainer.init(PARAMS)
+        assert state.step % 2 == 0
+        state, _ = trainer.step(state, BATCH)
+        assert state.step % 2 == 1
+
+
+def test_an_axis_that_a_placed_batch_leaves_idle_gets_a_warning():
+    trainer = jd.execute(DATA_PARALLEL, loss_fn, mesh=make_mesh())
+    state = trainer.abstract_state(PARAMS)
+    with pytest.warns(UserWarning, match=r"axes \['model'\].* P\(\('data', 'model'\)\)"):
+        trainer.check(state, place(BATCH, trainer.mesh, P("data")))
+    trainer.check(state, place(BATCH, trainer.mesh, P(("data", "model"))))
 
 
 @pytest.mark.parametrize(

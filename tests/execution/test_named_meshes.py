@@ -1,9 +1,11 @@
 """A model's constraints, types and `shard_map` work as written, also if they name the user's mesh."""
 
+import contextlib
 from functools import partial
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 from jax import lax
@@ -172,6 +174,51 @@ def test_a_constraint_may_name_the_axis_worker():
     loss_fn = make_loss(with_hidden(lambda x: lax.with_sharding_constraint(x, hidden)))
     params = place(PARAMS, mesh, TENSOR_PARALLEL)
     train(loss_fn, mesh, params, jd.data.shard_batch(BATCH, 8), workers=8)
+
+
+def test_a_map_that_takes_its_specs_from_a_type_gets_those_of_jit():
+    def center_each_shard(w, x):
+        spec = jax.typeof(x).sharding.spec
+        centered = jax.shard_map(lambda y: y - y.mean(), in_specs=spec, out_specs=spec)(w * x)
+        return jnp.mean(centered**2)
+
+    x = np.arange(32, dtype=np.float32)
+    trainer = jd.execute(
+        jd.all_reduce(optax.sgd(RATE)), center_each_shard, mesh=make_mesh("explicit", data=8)
+    )
+    _, metrics = trainer.step(trainer.init(np.float32(1)), x)
+    assert metrics["loss"] == pytest.approx(x.reshape(8, 4).var(1).mean())
+
+
+@pytest.mark.parametrize("is_mean", [False, True])
+def test_a_sum_along_the_axis_of_the_workers_gets_a_warning_and_a_mean_gets_none(is_mean):
+    mesh = make_mesh(data=8)
+
+    @jax.shard_map(mesh=mesh, in_specs=(P(), P("data")), out_specs=P())
+    def loss_fn(w, x):
+        if is_mean:
+            return lax.pmean(jnp.mean(w * x), "data")
+        return lax.psum(jnp.mean(w * x), "data") / mesh.shape["data"]
+
+    algorithm = jd.local_sgd(optax.sgd(RATE), period=1)
+    trainer = jd.execute(algorithm, lambda w, x: loss_fn(w, x), mesh=mesh, worker_axis="data")
+    with contextlib.nullcontext() if is_mean else pytest.warns(jd.ResultWarning, match="lax.pmean"):
+        trainer.check(trainer.abstract_state(np.float32(1)), BATCH["x"])
+
+
+def test_a_step_with_nested_maps_runs_inside_the_users_jit():
+    with jax.set_mesh(make_mesh()):
+        algorithm = jd.local_sgd(optax.sgd(RATE), period=1)
+        trainer = jd.execute(algorithm, lambda w, x: jnp.mean(w[None] * x), worker_axis="data")
+        w = np.zeros((64, 64), np.float32)  # The devices of a worker each send a share of it.
+        state, _ = jax.jit(trainer.step)(trainer.init(w), np.ones((8, 64, 64), np.float32))
+        np.testing.assert_allclose(trainer.readout(state), -RATE / w.size, rtol=1e-5)
+
+
+def test_a_map_over_a_mesh_that_the_trainer_lacks_is_told_how_to_pass_it():
+    trainer = jd.execute(jd.all_reduce(optax.sgd(RATE)), make_loss(with_shard_map(make_mesh())))
+    with pytest.raises(ValueError, match="mesh as mesh="):
+        trainer.lower(PARAMS, BATCH)
 
 
 def test_a_constraint_is_not_dropped():

@@ -33,10 +33,12 @@ for axis, algorithm in algorithms.items():
     model = process_allgather(trainer.readout(state), tiled=True)
     results[trainer.workers] = jax.tree.map(np.ndarray.tolist, model)
 
-try:
-    trainer.step(state, part)
-except jd.Refused as error:
-    results["part"] = str(error)
+results["refused"] = []
+for batch in (part, jax.tree.map(jax.numpy.asarray, part)):
+    try:
+        trainer.step(state, batch)
+    except jd.Refused as error:
+        results["refused"].append(str(error))
 print("RESULTS", json.dumps(results))
 """
 
@@ -55,6 +57,7 @@ def test_every_process_gets_the_model_of_the_reference(results, workers):
         assert_close(model, take_local_steps(workers, steps=2))
 
 
-def test_parts_on_the_host_are_not_taken_for_the_global_batch(results):
+def test_parts_on_the_host_or_in_replicated_arrays_are_not_taken_for_the_global_batch(results):
     for of_process in results:
-        assert "jax.make_array_from_process_local_data" in of_process["part"]
+        advice = ["make_array_from_process_local_data" in text for text in of_process["refused"]]
+        assert advice == [True, True]

@@ -101,12 +101,17 @@ def with_frozen(state: State, frozen: PyTree) -> State:
     return state._replace(shared=state.shared._replace(frozen=frozen))
 
 
-def read_mutable_tree(state: State) -> PyTree:
-    """This worker's mutable arrays; each worker has random keys of its own."""
+def read_mutable_tree(state: State, *, keeps_streams: bool = False) -> PyTree:
+    """This worker's mutable arrays; each worker has random keys of its own.
+
+    With `keeps_streams`, the streams of `nnx.Rngs` have the keys that the model was given.
+    """
     if not isinstance(state.shared, SharedEntries):
         return {}
     arrays = get_mutable_arrays(state)
     keys = [i for i, x in arrays.items() if is_key(x)]
+    if keeps_streams:
+        keys = [*find_carried_keys(state.shared.layout, arrays)]
     return state.shared.layout.mutable.build(arrays | derive_current_keys(state, only=keys))
 
 

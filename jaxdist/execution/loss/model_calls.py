@@ -105,9 +105,12 @@ def with_exact_teachers(aux: dict[str, Any], stored: Inputs, cast: Inputs) -> di
 
 
 def wrap_loss(
-    loss_fn: Callable[..., Any], axes: WorkerAxes, *, sees_mesh: bool = True
+    loss_fn: Callable[..., Any], axes: WorkerAxes, *, sees_mesh: bool = True, reseeds: bool = True
 ) -> Callable[[Weights, Inputs, jax.Array], Any]:
-    """The loss as a function of `Weights` and `Inputs`; `aux[UPDATED]` has the new mutable arrays."""
+    """The loss as a function of `Weights` and `Inputs`; `aux[UPDATED]` has the new mutable arrays.
+
+    Without `reseeds`, the random streams of NNX draw what they would draw under `nnx.jit`.
+    """
     name = getattr(loss_fn, "__name__", "the loss")
 
     def call_with_model(params: Params, batch_and_step: tuple[PyTree, Any], key: jax.Array) -> Any:
@@ -118,7 +121,7 @@ def wrap_loss(
 
         layout = params.layout
         arrays = params.arrays
-        model = layout.structure.merge(_reseed_streams(layout, arrays, key))
+        model = layout.structure.merge(_reseed_streams(layout, arrays, key) if reseeds else arrays)
         holders = state_updates.find_nnx_holders(model)
         result = _call(function, model, batch, key)
         if not (isinstance(result, tuple) and result and isinstance(result[-1], Mapping)):

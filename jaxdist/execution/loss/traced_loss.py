@@ -5,6 +5,7 @@ is an error. So the jaxpr is kept here, and evaluated wherever the loss is calle
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
@@ -31,10 +32,12 @@ OPTIONS = (
 class TracedLoss:
     """The loss of one worker as a function of `Weights`, `Inputs` and a key."""
 
-    def __init__(self, loss_fn: Callable[..., Any], axes: WorkerAxes) -> None:
-        self._function = wrap_loss(loss_fn, axes)
+    def __init__(
+        self, loss_fn: Callable[..., Any], axes: WorkerAxes, *, reseeds: bool = True
+    ) -> None:
+        self._wrap = partial(wrap_loss, axes=axes, reseeds=reseeds)
+        self._function = self._wrap(loss_fn)
         self._loss_fn = loss_fn
-        self._axes = axes
         self.takes_step = takes_step(loss_fn)
         self._traces: dict[Any, LossTrace] = {}
 
@@ -43,10 +46,10 @@ class TracedLoss:
         key = jax.eval_shape(lambda: new_key(0))
         signature = _signature(weights, inputs, key)
         if signature not in self._traces:
-            loss = wrap_loss(with_warnings(self._loss_fn, inputs.layout), self._axes)
+            loss = self._wrap(with_warnings(self._loss_fn, inputs.layout))
             trace = trace_loss(loss, weights, inputs, key)
             if fails_under_mesh(trace, weights, inputs):
-                self._function = wrap_loss(self._loss_fn, self._axes, sees_mesh=False)
+                self._function = self._wrap(self._loss_fn, sees_mesh=False)
                 trace = trace_loss(self._function, weights, inputs, key)
             self._traces[signature] = trace
         return self._traces[signature]

@@ -13,6 +13,7 @@ from jaxdist.data.example_axes import (
 )
 from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
 from jaxdist.execution.loss.loss_trace import LossTrace, check_loss
+from jaxdist.execution.loss.mesh_use import warn_of_idle_axes, warn_of_sum_within_worker
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
 from jaxdist.execution.loss.overflowing_sums import warn_of_overflowing_sum
@@ -97,6 +98,8 @@ def check(
         raise
 
     trace = loss_trace(spec, mesh, params, rows)
+    warn_of_sum_within_worker(trace, spec.axes)
+    warn_of_idle_axes(trace, spec.axes)
     updated = trace.result[1].get(UPDATED, {})
     weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
     try_trace = partial(_try_trace, spec, mesh, params)

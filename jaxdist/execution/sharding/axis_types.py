@@ -5,6 +5,7 @@ a model that constrains its activations needs a mesh also where it is only expor
 error when it traces such a function, which is then traced again in the context that it needs.
 """
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -16,6 +17,7 @@ from jaxdist.adapter.annotations import restrict_spec
 from jaxdist.adapter.leaves import list_leaves, to_name
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
+from jaxdist.execution.sharding.named_meshes import reject_maps
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import any_mesh, error_texts
@@ -43,8 +45,10 @@ def call_in_mesh(
     """
     if explicit is None:
         explicit = with_explicit_axes(axes, function)
+    hides_types = _hides_explicit_axes(axes)
     try:
-        return function(params, *args)
+        with reject_maps() if hides_types else contextlib.nullcontext():
+            return function(params, *args)
     except Exception as error:
         has_mesh = not get_abstract_mesh().empty
         lacks_mesh = not has_mesh and error_texts.search(error_texts.NO_MESH, error)
@@ -54,9 +58,13 @@ def call_in_mesh(
             raise
         if lacks_axis or (not axes.names and (lacks_mesh or needs_explicit)):
             raise Refused(_describe_lacking_axis(axes, error)) from error
-        if _hides_explicit_axes(axes) and not needs_explicit:
+        if hides_types and not needs_explicit:
             # Such a program may fail in any way on automatic axes. For a bug, both errors are shown.
             return explicit(params, *args)
+        if axes.has_global_batches and error_texts.search(error_texts.OTHER_MESH, error):
+            error.add_note(
+                "Give jd.execute the model's mesh as mesh=, or set it with jax.set_mesh."
+            )
         if not (lacks_mesh or needs_explicit):
             raise
 

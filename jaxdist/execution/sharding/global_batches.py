@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 from jax import lax
+from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.annotations import collect_axes
@@ -19,7 +20,7 @@ from jaxdist.execution.sharding.user_mesh import UserMesh
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.processes import equal_values
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker import layout
+from jaxdist.worker import AXIS, layout
 
 
 class Leaf(NamedTuple):
@@ -57,8 +58,10 @@ def make_worker_shapes(spec: StepSpec, batch: PyTree, *, leading: int) -> PyTree
         )
 
     described = _describe(spec, batch, list_shardings(batch), leading)
-    for (path, _), leaf in zip(leaves, described, strict=True):
-        _check_placement(_get_user_mesh(spec), f"batch{jax.tree_util.keystr(path)}", leaf)
+    for (path, x), leaf in zip(leaves, described, strict=True):
+        name = f"batch{jax.tree_util.keystr(path)}"
+        _check_placement(_get_user_mesh(spec), name, leaf)
+        _check_mesh(_get_user_mesh(spec), name, x)
 
     def to_shape(x: Any) -> jax.ShapeDtypeStruct:
         return jax.ShapeDtypeStruct(x.shape, jax.dtypes.canonicalize_dtype(x.dtype, True))
@@ -79,13 +82,36 @@ def _check_placement(user: UserMesh, name: str, leaf: Leaf) -> None:
             )
 
 
+def _check_mesh(user: UserMesh, name: str, x: Any) -> None:
+    """Rejects an array from another mesh, on which the axis of the workers has another size."""
+    (sharding,) = list_shardings(x)
+    if not isinstance(sharding, NamedSharding) or user.worker_axis not in collect_axes(
+        sharding.spec
+    ):
+        return
+    size = sharding.mesh.shape[user.worker_axis]
+    workers = user.inner.shape[AXIS]
+    if user.is_default and size != workers:
+        raise Refused(
+            f"{name} has {size} slices along {user.worker_axis!r}, but the trainer has no mesh of yours, and "
+            f"has made {workers} workers of all devices; give jd.execute the batch's mesh as mesh="
+        )
+
+
 def check_same_in_all_processes(batch: PyTree, mesh: Mesh) -> None:
-    """Rejects arrays on the host that are each process's own part, of which most rows would be dropped."""
+    """Rejects whole arrays that are each process's own part, of which most rows would be dropped."""
     if not spans_all_processes(mesh):
         return
-    arrays = jax.tree.map(lambda x: None if isinstance(x, jax.ShapeDtypeStruct) else x, batch)
+
+    def read_own_copy(x: Any) -> Any:
+        if isinstance(x, jax.ShapeDtypeStruct | Tracer):
+            return None
+        # `jnp.asarray` under a mesh declares an array replicated, whatever the other processes hold.
+        return x.addressable_data(0) if isinstance(x, jax.Array) and x.is_fully_replicated else x
+
+    arrays = jax.tree.map(read_own_copy, batch)
     advice = (
-        "a batch on the host is the global batch; join the parts of the processes with "
+        "a batch that is not split is the global batch; join the parts of the processes with "
         "jax.make_array_from_process_local_data"
     )
     equal_values.check_close("batch", arrays, advice=advice)
@@ -99,7 +125,7 @@ def note_layout(spec: StepSpec, batch: PyTree, *, leading: int) -> None:
         if leaf.placed is not None and leaf.axis is not None:
             placed_axes += layout.axes_by_dimension(leaf.placed, len(leaf.shape))[leaf.axis]
 
-    spec.axes.placed_axes = tuple(dict.fromkeys(placed_axes))
+    spec.axes.placed_axes = tuple(name for name in dict.fromkeys(placed_axes) if name != AXIS)
     spec.axes.batch_specs = [_choose_spec(spec, leaf) for leaf in leaves]
 
 

@@ -2,15 +2,16 @@
 
 JAX rejects `NamedSharding(mesh, spec)` and `jax.shard_map(mesh=mesh)` under any other mesh. The engine's mesh
 has all axes of the user's, so it can take that mesh's place in the few functions through which JAX reads
-these arguments. The patches have no state, and change nothing outside the engine's mesh.
+these arguments. The patches change nothing outside the engine's mesh.
 """
 
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import jax
-from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec, get_abstract_mesh
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, get_abstract_mesh
 
 from jaxdist.jaxprs import Primitive
 from jaxdist.utils import compat, patches
@@ -21,11 +22,13 @@ MOVES = {"reshard", "sharding_constraint", "jit"}
 
 
 @contextlib.contextmanager
-def accept_user_meshes(*, has_types: bool = False) -> Iterator[None]:
+def accept_user_meshes(inner: Mesh | None = None, *, has_types: bool = False) -> Iterator[None]:
     """The context in which shardings and `shard_map` may name a mesh of the user.
 
-    With `has_types`, so may the types of arrays, such as constants that were made under an explicit mesh.
-    That slows down the tracing of every operation.
+    Args:
+      inner: the engine's mesh, if it was made from one of the user.
+      has_types: whether the types of arrays may name that mesh too, as those of constants that were made
+        under an explicit mesh do. That slows down the tracing of every operation.
     """
     readers = compat.mesh_readers()
     replacements = []
@@ -35,7 +38,7 @@ def accept_user_meshes(*, has_types: bool = False) -> Iterator[None]:
             (readers.pjit, "_get_new_mesh", _change_axis_types),
             (readers.maps, "_shmap_checks", _check_map),
             (readers.maps, "_check_specs_vs_args", _check_map_arguments),
-            (readers.map_primitive, "bind", _bind_map),
+            (readers.map_primitive, "bind", patches.wrapper(partial(_bind_map, inner))),
         ]
         replacements += [(x, "canonicalize_sharding", _canonicalize) for x in readers.operations]
     if has_types:
@@ -162,6 +165,26 @@ def _check_map_arguments(original: Any, function: Any, mesh: Any, *args: Any) ->
     return original(function, _replace_mesh(mesh), *args)
 
 
-@patches.wrapper
-def _bind_map(original: Any, *args: Any, mesh: Any, **options: Any) -> Any:
-    return original(*args, mesh=_replace_mesh(mesh), **options)
+def _bind_map(inner: Mesh | None, original: Any, *args: Any, mesh: Any, **options: Any) -> Any:
+    mesh = _replace_mesh(mesh)
+    if inner is not None and isinstance(mesh, AbstractMesh) and mesh.shape == inner.shape:
+        # JAX would lower a map over an abstract mesh with the mesh that is set, which is the user's.
+        mesh = Mesh(inner.devices, inner.axis_names, mesh.axis_types)
+    return original(*args, mesh=mesh, **options)
+
+
+def reject_maps() -> contextlib.AbstractContextManager[None]:
+    """A context in which a model's own `shard_map` raises an error, because it may need explicit axes.
+
+    Specs that it takes from `jax.typeof` would be empty on automatic axes, and change its result. The maps of
+    jaxdist's own models name their axes and no mesh.
+    """
+
+    def reject(mesh: Any, axis_names: Any, *_: Any) -> None:
+        if mesh is not None or not axis_names:
+            raise ValueError("jax.shard_map is traced again with the explicit axes of its mesh")
+
+    readers = compat.mesh_readers()
+    if readers is None:
+        return contextlib.nullcontext()
+    return patches.spy_on(readers.maps, "_shmap_checks", reject)

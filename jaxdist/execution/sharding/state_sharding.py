@@ -369,10 +369,15 @@ def get_leaf_shardings(
 def _normalize_shardings(
     shardings: tuple[Any, ...], mesh: Mesh
 ) -> tuple[NamedSharding | None, ...]:
-    """Drops the trailing None of each spec. A sharding that is not on the mesh becomes None."""
+    """Drops the trailing None of each spec. A sharding that is not on the mesh becomes None.
+
+    The exception is a replicated array on the same devices, such as the step number on the user's mesh.
+    """
 
     def normalize(sharding: Any) -> NamedSharding | None:
-        if not isinstance(sharding, NamedSharding) or sharding.mesh != mesh:
+        if not isinstance(sharding, NamedSharding):
+            return None
+        if sharding.mesh != mesh and (sharding.spec or not _has_same_devices(sharding.mesh, mesh)):
             return None
         spec = [*sharding.spec]
         while spec and spec[-1] is None:
@@ -380,3 +385,7 @@ def _normalize_shardings(
         return NamedSharding(mesh, PartitionSpec(*spec))
 
     return tuple(map(normalize, shardings))
+
+
+def _has_same_devices(first: Any, second: Mesh) -> bool:
+    return isinstance(first, Mesh) and [*first.devices.flat] == [*second.devices.flat]

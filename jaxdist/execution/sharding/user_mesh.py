@@ -19,10 +19,11 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.leaves import to_name
 from jaxdist.adapter.split_model import SplitModel, list_entries
+from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.annotations import Annotations
 from jaxdist.execution.sharding.device_order import make_mesh
-from jaxdist.execution.sharding.placement import put_global
+from jaxdist.execution.sharding.placement import list_shardings, put_global
 from jaxdist.processes import threads
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import any_mesh
@@ -37,12 +38,14 @@ class UserMesh(NamedTuple):
       worker_axis: the axis whose slices are the workers; None if no axis separates workers.
       inner: the engine's mesh.
       has_global_batches: whether the batches lack an axis of workers.
+      is_default: whether the user has neither given nor set a mesh, so that it has all devices.
     """
 
     mesh: Mesh
     worker_axis: str | None
     inner: Mesh
     has_global_batches: bool
+    is_default: bool = False
 
     def find_spec(self, sharding: Any) -> PartitionSpec | None:
         """The spec of a sharding on the user's mesh; None for any other."""
@@ -62,6 +65,12 @@ class UserMesh(NamedTuple):
         """Undoes `to_inner`."""
         names = {self.worker_axis: None, AXIS: self.worker_axis}
         return NamedSharding(self.mesh, _rename_axes(spec, names))
+
+    def move_step(self, state: State) -> State:
+        """Moves the traced step number to an explicit mesh, under which the user's loop computes with it."""
+        if not self.mesh.explicit_axes:
+            return state
+        return State(self.move_scalars(state.step), state.shared, state.local)
 
     def move_scalars(self, tree: PyTree) -> PyTree:
         """Moves traced scalars to the user's mesh, which saves a transfer of each after every step."""
@@ -105,15 +114,30 @@ class UserMesh(NamedTuple):
         return put_global(x, self.to_outer(getattr(x.sharding, "spec", PartitionSpec())))
 
 
-def choose_mesh(mesh: Mesh | None, worker_axis: str | None) -> Mesh:
+def choose_mesh(mesh: Mesh | None, worker_axis: str | None) -> UserMesh:
     """The mesh of a trainer without `workers=`: the given one, the one that is set, or all devices."""
     if mesh is None:
         mesh = any_mesh.find_current_mesh()
     if mesh is not None:
-        return mesh
+        return translate(mesh, worker_axis, has_global_batches=True)
 
     threads.size_pool()  # This has to happen before JAX initializes its devices.
-    return make_mesh((jax.device_count(),), (worker_axis or layout.EXAMPLES,))
+    mesh = make_mesh((len(jax.devices()),), (worker_axis or layout.EXAMPLES,))
+    return translate(mesh, worker_axis, has_global_batches=True)._replace(is_default=True)
+
+
+def find_mesh_of_model(model: Params, user: UserMesh) -> Mesh | None:
+    """The mesh on which the user has placed a model, if it can replace the default mesh."""
+    shardings = list_shardings(model)
+    meshes = {x.mesh for x in shardings if isinstance(x, NamedSharding) and x.mesh.size > 1}
+    if len(meshes) != 1:
+        return None
+
+    mesh = meshes.pop()
+    # A mesh with the axis "worker" is that of another trainer, from which the model was read.
+    if not isinstance(mesh, Mesh) or mesh == user.mesh or AXIS in mesh.axis_names:
+        return None
+    return mesh if user.worker_axis in (None, *mesh.axis_names) else None
 
 
 def translate(mesh: Mesh, worker_axis: str | None, *, has_global_batches: bool) -> UserMesh:

@@ -1,6 +1,7 @@
 """The mesh axes of one worker, and what a trainer has learned about their use."""
 
 import contextlib
+import copy
 from collections.abc import Iterator, Mapping
 
 import jax
@@ -18,7 +19,7 @@ from jaxdist.execution.sharding.user_mesh import UserMesh
 from jaxdist.worker import AXIS, layout
 
 # By convention these axes split the examples even if they also split the parameters, as in FSDP.
-DATA_AXES = ("fsdp", "data", "batch")
+DATA_AXES = ("fsdp", "data", "dp", "batch")
 
 
 class WorkerAxes:
@@ -83,6 +84,12 @@ class WorkerAxes:
         names = dict.fromkeys((layout.EXAMPLES, *splitting, "fsdp"))
         return layout.ExampleAxes(self.placed_axes or tuple(names), free)
 
+    def make_reproducible(self) -> "WorkerAxes":
+        """A copy whose free axes split nothing, so that a loss is traced alike for any of their sizes."""
+        copied = copy.copy(self)
+        copied.is_reproducible = True
+        return copied
+
     def set_layouts(self, layouts: Annotations) -> None:
         """Notes the layouts of the model, and with them the axes that no parameter uses."""
         self.layouts = layouts
@@ -94,9 +101,11 @@ class WorkerAxes:
     def enter(self) -> Iterator[None]:
         """The context, apart from the mesh, in which the functions of one worker are traced."""
         accept_meshes = contextlib.nullcontext()
-        if self.names:
-            has_types = self.user is not None and bool(self.user.mesh.explicit_axes)
-            accept_meshes = accept_user_meshes(has_types=has_types)
+        if self.user is not None:
+            has_types = bool(self.user.mesh.explicit_axes)
+            accept_meshes = accept_user_meshes(self.user.inner, has_types=has_types)
+        elif self.names:
+            accept_meshes = accept_user_meshes()
         with layout.in_worker(self.example_axes, is_mapped=self.is_mapped), accept_meshes:
             yield
 

@@ -242,10 +242,11 @@ def _of_step(
     trainer = checked.trainer
     rows = worker_traces.without_axes(checked.batch, 1)
     mesh = _make_mesh_without_spreading(trainer)
-    loss = worker_traces.loss_trace(trainer.spec, mesh, checked.params, rows)
+    spec = trainer.spec._replace(axes=trainer.spec.axes.make_reproducible())
+    loss = worker_traces.loss_trace(spec, mesh, checked.params, rows)
     programs = [loss.program]
     if has_custom_derivative(loss.program) is Answer.YES:
-        programs.append(worker_traces.gradient_trace(trainer.spec, mesh, checked.params, rows))
+        programs.append(worker_traces.gradient_trace(spec, mesh, checked.params, rows))
     made: Fingerprint = {}
     trace = partial(_trace_with_stand_in, checked=checked, compares_keys=compares_keys, devices=1)
     try:
