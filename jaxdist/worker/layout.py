@@ -117,7 +117,7 @@ def padded_example_axes(sizes: Mapping[str, int], count: int) -> tuple[str, ...]
     """
     among = get_example_axes()
     names = tuple(name for name in among.names if sizes.get(name, 1) > 1)
-    if count > 1 and set(names) & set(among.free):
+    if set(names) & set(among.free) and count > 1:
         return names
     return example_axes(sizes, count)
 

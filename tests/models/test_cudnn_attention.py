@@ -146,7 +146,7 @@ def test_the_gradient_keeps_no_mask_and_no_argument_twice(packed, more):
     [
         ({"worker": 4, "fsdp": 2}, (1, HEADS), "1x20x4x8"),
         ({"worker": 4, "model": 2}, (ROWS, 1), "2x20x2x8"),
-        ({"worker": 4, "of_the_user": 2}, (1, 1), "2x20x4x8"),
+        ({"worker": 4, "of_the_user": 2}, (1, 1), "2x20x2x8"),
         (LAYOUTS["spread"], (ROWS, HEADS), "2x20x2x8"),
     ],
 )

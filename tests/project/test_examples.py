@@ -48,7 +48,9 @@ def assert_same(printed: str, shown: str) -> None:
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=marks(name)) for name in sorted(SCRIPTS)]
 )
-def test_an_example_prints_what_its_docstring_shows(name, monkeypatch, capsys):
+def test_an_example_prints_what_its_docstring_shows(name, monkeypatch, capsys, request):
+    if name == "your_own_mesh":  # Adam mixes dtypes.
+        request.getfixturevalue("standard_promotion")
     monkeypatch.setattr(sys, "argv", [str(SCRIPTS[name])])
     monkeypatch.setenv("JAX_NUM_CPU_DEVICES", "8")  # an example sets it: undone after the test
     if name not in ON_EIGHT_DEVICES:  # The others run as on a laptop
