@@ -157,13 +157,13 @@ class Trainer:
     def _take_mesh_of(self, params: Params | TracedParams) -> None:
         """Moves a trainer that has no mesh of the user's to the one on which its first model is placed."""
         build = self._build_on_mesh
-        self._build_on_mesh = None
         if build is None or isinstance(params, State) or self.spec.axes.user is None:
             return
         model = params.shapes if isinstance(params, TracedParams) else params
         mesh = find_mesh_of_model(split(model, self.spec.untrained), self.spec.axes.user)
         if mesh is not None:
             vars(self).update(vars(build(mesh)))
+        self._build_on_mesh = None
 
     def _annotate(self, params: Params) -> Annotations:
         """The annotations of a split model; notes its layouts, and warns once of axes that the mesh lacks."""

@@ -418,6 +418,33 @@ def test_a_loop_computes_with_the_step_number_under_explicit_axes(sizes, worker_
         assert state.step % 2 == 1
 
 
+def test_a_split_model_is_not_moved_to_the_default_mesh_for_want_of_the_worker_axis():
+    trainer = jd.execute(LOCAL_STEPS, loss_fn, worker_axis="data")
+    with pytest.raises(jd.Refused, match="worker_axis='dp'"):
+        trainer.init(place(PARAMS, make_mesh(dp=4, model=2), TENSOR_PARALLEL))
+
+
+@pytest.mark.parametrize("worker_axis", [None, "data"])
+def test_steps_and_evaluations_keep_the_types_of_a_placed_batch(worker_axis):
+    def check_types(w, batch):
+        specs = jax.tree.map(lambda x: jax.typeof(x).sharding.spec, batch)
+        assert specs == {"x": P("data", "sequence"), "shared": P(None)}
+        return jnp.mean(w * batch["x"]), (batch["x"], [None])
+
+    mesh = make_mesh("explicit", data=4, sequence=2)
+    batch = place(
+        {"x": BATCH["x"], "shared": np.ones(8)}, mesh, {"x": P("data", "sequence"), "shared": P()}
+    )
+    options = {"worker_axis": "data", "batch_axes": {"shared": None}} if worker_axis else {}
+    trainer = jd.execute(DATA_PARALLEL, check_types, mesh=mesh, **options)
+    state, metrics = trainer.step(trainer.init(np.float32(1)), batch)
+    np.testing.assert_array_equal(metrics["aux"][0], BATCH["x"])
+
+    loss, _ = trainer.evaluate(state, check_types, batch).readout
+    mean = np.float64(BATCH["x"]).mean()
+    np.testing.assert_allclose(loss, (1 - RATE * mean) * mean, rtol=1e-5)
+
+
 def test_an_axis_that_a_placed_batch_leaves_idle_gets_a_warning():
     trainer = jd.execute(DATA_PARALLEL, loss_fn, mesh=make_mesh())
     state = trainer.abstract_state(PARAMS)

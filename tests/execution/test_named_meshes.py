@@ -192,13 +192,13 @@ def test_a_map_that_takes_its_specs_from_a_type_gets_those_of_jit():
 
 @pytest.mark.parametrize("is_mean", [False, True])
 def test_a_sum_along_the_axis_of_the_workers_gets_a_warning_and_a_mean_gets_none(is_mean):
-    mesh = make_mesh(data=8)
+    mesh = make_mesh()
 
-    @jax.shard_map(mesh=mesh, in_specs=(P(), P("data")), out_specs=P())
+    @jax.shard_map(mesh=mesh, in_specs=(P(), HIDDEN), out_specs=P())
     def loss_fn(w, x):
         if is_mean:
-            return lax.pmean(jnp.mean(w * x), "data")
-        return lax.psum(jnp.mean(w * x), "data") / mesh.shape["data"]
+            return lax.pmean(jnp.mean(w * x), ("data", "model"))
+        return lax.psum(jnp.mean(w * x), ("data", "model")) / mesh.size
 
     algorithm = jd.local_sgd(optax.sgd(RATE), period=1)
     trainer = jd.execute(algorithm, lambda w, x: loss_fn(w, x), mesh=mesh, worker_axis="data")

@@ -33,6 +33,7 @@ for axis, algorithm in algorithms.items():
     model = process_allgather(trainer.readout(state), tiled=True)
     results[trainer.workers] = jax.tree.map(np.ndarray.tolist, model)
 
+state, _ = trainer.step(state, jax.tree.map(np.ones_like, part))  # a warm-up
 results["refused"] = []
 for batch in (part, jax.tree.map(jax.numpy.asarray, part)):
     try:

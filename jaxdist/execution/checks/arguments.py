@@ -94,9 +94,9 @@ def check_needs_no_workers(algorithm: Algorithm, mesh: Mesh, *, reproducible: bo
     update = algorithm.update
     if not isinstance(update, MeanUpdate) or update.sharded or algorithm.active is not None:
         raise Refused(
-            f"{algorithm.name} needs workers, as does everything but a plain jd.all_reduce(optimizer); "
-            f"write worker_axis={axis!r} to make the slices along that mesh axis the workers, or workers=N "
-            "to simulate N of them"
+            f"{algorithm.name} needs workers here; only jd.all_reduce without a compressor or a reducer "
+            f"does not; write worker_axis={axis!r} to make the slices along that mesh axis the workers, or "
+            "workers=N to simulate N of them"
         )
     if reproducible:
         raise Refused(

@@ -16,7 +16,6 @@ from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
-from jaxdist.execution.sharding.global_batches import check_same_in_all_processes
 from jaxdist.execution.sharding.placement import (
     local_workers,
     spans_all_processes,
@@ -71,11 +70,9 @@ class TrainerChecks:
                 checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
 
         signature = tree_signature(batch)
-        if signature not in self._checked_evaluation_batches:
-            if self._spec.axes.has_global_batches:
-                check_same_in_all_processes(batch, self._mesh)
-            else:
-                self.check_close("batch", batch)
+        is_compared = self._spec.axes.has_global_batches  # when it is placed
+        if not is_compared and signature not in self._checked_evaluation_batches:
+            self.check_close("batch", batch)
             self._checked_evaluation_batches.add(signature)
 
     def check_close(self, name: str, tree: PyTree) -> None:

@@ -1,7 +1,10 @@
 """Warns of a loss that uses the user's mesh in a way that is probably not meant."""
 
+import math
 import warnings
 from typing import Any
+
+import numpy as np
 
 from jaxdist.adapter.annotations import collect_axes
 from jaxdist.execution.loss.loss_trace import LossTrace
@@ -21,22 +24,24 @@ def warn_of_sum_within_worker(trace: LossTrace, axes: WorkerAxes) -> None:
         return
     axis = axes.user.worker_axis
     workers = axes.user.mesh.shape[axis]
+    sizes = axes.user.inner.shape
+    divisors: dict[int, Any] = {
+        id(x.invars[0]): x.invars[1] for x in equations(trace.program) if name_of(x) == "div"
+    }
+
+    def is_mean(summed: Any) -> bool:
+        """`lax.pmean` divides by the sizes that its axes have within a worker."""
+        count = math.prod(sizes.get(name, 1) for name in summed.params["axes"])
+        found: list[Any] = [divisors.get(id(x)) for x in summed.outvars]
+        return all(is_literal(x) and np.all(x.val == count) for x in found)
+
     sums = [x for x in equations(trace.program) if name_of(x) in SUMS and axis in x.params["axes"]]
-    # `lax.pmean` divides by the size that the axis has within a worker.
-    averaged = {id(x.invars[0]) for x in equations(trace.program) if _divides_by_one(x)}
-    if workers > 1 and any(id(result) not in averaged for x in sums for result in x.outvars):
+    if workers > 1 and not all(map(is_mean, sums)):
         warn(
             f"{trace.name} sums along {axis!r}, which has the size 1 within each of the {workers} workers, "
             f"so the sum covers only one worker's slice; for a mean write jax.lax.pmean, or divide by "
             f"jax.lax.axis_size({axis!r}) and not by mesh.shape[{axis!r}]"
         )
-
-
-def _divides_by_one(equation: Any) -> bool:
-    if name_of(equation) != "div":
-        return False
-    divisor = equation.invars[1]
-    return is_literal(divisor) and not divisor.aval.shape and bool(divisor.val == 1)
 
 
 def warn_of_idle_axes(trace: LossTrace, axes: WorkerAxes) -> None:

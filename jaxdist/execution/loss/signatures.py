@@ -38,9 +38,10 @@ def call_loss(loss_fn: Callable[..., Any], model: Any, batch: PyTree, key: Any, 
 
 
 def _is_arrays(aux: Any) -> bool:
-    """Whether a value is an array, or a tuple or a list of arrays. Anything else may be a model's state."""
-    items = aux if isinstance(aux, tuple | list) else [aux]
-    return all(isinstance(x, jax.Array) for x in items)
+    """Whether a value is an array, or nested tuples and lists of them. Any other may be a model's state."""
+    if isinstance(aux, tuple | list):
+        return all(x is None or _is_arrays(x) for x in aux)
+    return isinstance(aux, jax.Array)
 
 
 def check_loss_signature(loss_fn: Any, *, of: str = "") -> None:

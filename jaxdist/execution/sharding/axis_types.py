@@ -112,11 +112,12 @@ def with_explicit_axes(
         if not axes.has_global_batches or not args:
             return call_with_types(specs, params, *args)
 
-        batch_specs = _look_up_batch_specs(axes, args[0], axes.batch_specs if is_loss else [])
+        known = axes.batch_specs if is_loss else axes.evaluation_specs
+        batch_specs = _look_up_batch_specs(axes, args[0], known)
         try:
             return call_with_types([specs[0], batch_specs, *specs[2:]], params, *args)
         except Exception:
-            if axes.placed_axes:
+            if is_loss and axes.placed_axes:
                 raise
         # `jax.jit` gives a batch from the host replicated types, for which the model may be written.
         return call_with_types(specs, params, *args)
@@ -139,21 +140,15 @@ def _list_explicit_axes(axes: WorkerAxes) -> tuple[str, ...]:
 
 
 def _look_up_batch_specs(axes: WorkerAxes, batch: PyTree, known: list[PartitionSpec]) -> PyTree:
-    """The types of a batch whose first leaves have known ones; the others are split by examples."""
-    assert axes.user is not None
+    """The types of a batch whose first leaves have known ones; the others are replicated."""
     sizes = get_abstract_mesh().shape
     leaves, structure = jax.tree.flatten(batch)
-    specs = []
-    for i, x in enumerate(leaves):
-        spec = PartitionSpec()
-        if i < len(known):
-            spec = known[i]
-        elif x.ndim:
-            names = layout.example_axes(sizes, len(x), axes.example_axes)
-            spec = PartitionSpec(axes.user.with_worker_axis(names))
-        # The devices may be unable to share a microbatch evenly.
+    specs = [PartitionSpec()] * len(leaves)
+    for i, (x, spec) in enumerate(zip(leaves, known, strict=False)):
         spec = restrict_spec(spec, axes.names)
-        specs.append(spec if layout.divides(spec, x.shape, sizes) else PartitionSpec())
+        # The devices may be unable to share a microbatch evenly.
+        if layout.divides(spec, x.shape, sizes):
+            specs[i] = spec
     return structure.unflatten(specs)
 
 

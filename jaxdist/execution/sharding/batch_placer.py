@@ -1,5 +1,6 @@
 """Puts the batches of a trainer on its devices."""
 
+from collections import Counter
 from typing import Any
 
 import jax
@@ -29,6 +30,7 @@ class BatchPlacer:
         self._mesh = mesh
         self._placements: dict[Any, tuple[PyTree, Rows | None]] = {}
         self._worker_shapes: dict[Any, PyTree] = {}
+        self._counts: Counter[Any] = Counter()
 
     def find_worker_shapes(self, batch: PyTree, *, leading: int) -> PyTree:
         """The batch with an axis of workers, or the shapes that a global batch gets inside the step."""
@@ -38,7 +40,6 @@ class BatchPlacer:
         key = batch_layout(batch, leading), self._spec.axes.example_axes.free
         if key not in self._worker_shapes:
             shapes = global_batches.make_worker_shapes(self._spec, batch, leading=leading)
-            global_batches.check_same_in_all_processes(batch, self._mesh)
             global_batches.note_layout(self._spec, batch, leading=leading)
             self._worker_shapes[key] = shapes
         return self._worker_shapes[key]
@@ -51,11 +52,20 @@ class BatchPlacer:
             shardings = self.make_shardings(batch, leading=leading)
             self._placements[key] = shardings, self._find_rows(batch, leading)
 
+        if self._spec.axes.has_global_batches:
+            # The first batch may be zeros for a warm-up, so the 2nd, 4th, 8th and so on are compared too.
+            self._counts[key] += 1
+            if self._counts[key].bit_count() == 1:
+                global_batches.check_same_in_all_processes(batch, self._mesh)
+
         shardings, rows = self._placements[key]
         return put_batch(batch, shardings, rows)
 
     def put_shared(self, batch: PyTree) -> PyTree:
         """Transfers a batch that all workers get whole. The devices of each share its examples."""
+        if self._spec.axes.has_global_batches:
+            global_batches.check_same_in_all_processes(batch, self._mesh)
+            return global_batches.place_for_evaluation(self._spec, batch)
 
         def choose_sharding(x: Any) -> NamedSharding:
             count = np.shape(x)[0] if np.ndim(x) else 0

@@ -1,5 +1,6 @@
 """Places a global batch on the user's mesh, and splits it among the workers inside the step."""
 
+import threading
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -10,12 +11,12 @@ from jax import lax
 from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.annotations import collect_axes
+from jaxdist.adapter.annotations import collect_axes, restrict_spec
 from jaxdist.data.batches import shard_batch
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.loss.batch_axes import find_axes
-from jaxdist.execution.sharding.placement import list_shardings, spans_all_processes
+from jaxdist.execution.sharding.placement import list_shardings, put_batch, spans_all_processes
 from jaxdist.execution.sharding.user_mesh import UserMesh
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.processes import equal_values
@@ -29,7 +30,7 @@ class Leaf(NamedTuple):
     Attributes:
       shape: its shape in one step.
       axis: the axis of its examples; None if it has none.
-      placed: its layout in one step, if the user has split it over the mesh.
+      placed: its layout in one step, if the user has chosen that.
     """
 
     shape: tuple[int, ...]
@@ -100,7 +101,9 @@ def _check_mesh(user: UserMesh, name: str, x: Any) -> None:
 
 def check_same_in_all_processes(batch: PyTree, mesh: Mesh) -> None:
     """Rejects whole arrays that are each process's own part, of which most rows would be dropped."""
-    if not spans_all_processes(mesh):
+    # Checks from several threads could come in another order in each process.
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or not spans_all_processes(mesh):
         return
 
     def read_own_copy(x: Any) -> Any:
@@ -138,7 +141,8 @@ def make_shardings(spec: StepSpec, batch: PyTree, *, leading: int) -> PyTree:
         own_shardings, _describe(spec, batch, own_shardings, leading), strict=True
     ):
         chosen = PartitionSpec(*[None] * leading, *_choose_spec(spec, leaf))
-        shardings.append(NamedSharding(user.mesh, chosen) if leaf.placed is None else own)
+        is_in_place = leaf.placed is not None and user.find_spec(own) is not None
+        shardings.append(own if is_in_place else NamedSharding(user.mesh, chosen))
     return jax.tree.structure(batch).unflatten(shardings)
 
 
@@ -171,26 +175,46 @@ def split_among_workers(spec: StepSpec, batch: PyTree, *, leading: int = 0) -> P
     return jax.vmap(split)(batch) if leading else split(batch)
 
 
+def place_for_evaluation(spec: StepSpec, batch: PyTree) -> PyTree:
+    """Transfers a batch that every worker gets whole, in the layout that a step would give it otherwise."""
+    try:
+        leaves = _describe(spec, batch, list_shardings(batch), 0)
+    except Refused:  # `batch_axes` need not fit a batch of another structure.
+        without_axes = spec._replace(execution=spec.execution._replace(batch_axes=0))
+        leaves = _describe(without_axes, batch, list_shardings(batch), 0)
+
+    # On the engine's mesh the user's axis of the workers has the size 1, and so splits nothing.
+    specs = [restrict_spec(_choose_spec(spec, leaf, workers=1), spec.axes.names) for leaf in leaves]
+    spec.axes.evaluation_specs = specs
+    shardings = [NamedSharding(_get_user_mesh(spec).inner, x) for x in specs]
+    return put_batch(batch, jax.tree.structure(batch).unflatten(shardings))
+
+
 def _describe(spec: StepSpec, batch: PyTree, shardings: Sequence[Any], leading: int) -> list[Leaf]:
+    user = _get_user_mesh(spec)
+    own_specs = [user.find_spec(x) or PartitionSpec() for x in shardings]
+    own_specs = [PartitionSpec(*x[leading:]) for x in own_specs]
+    # Under `jax.set_mesh` every new array is replicated, so that is a choice only beside arrays that are
+    # split. Workers have to split theirs in any case.
+    keeps_replicas = user.worker_axis is None and any(map(collect_axes, own_specs))
+
     axes = find_axes(spec.execution.batch_axes, batch, leading=leading)
     leaves = []
-    for x, axis, sharding in zip(jax.tree.leaves(batch), axes, shardings, strict=True):
-        own = _get_user_mesh(spec).find_spec(sharding) or PartitionSpec()
-        placed = PartitionSpec(*own[leading:])
-        # Under `jax.set_mesh` every new array is replicated, so that is no choice of the user.
-        leaves.append(Leaf(np.shape(x)[leading:], axis, placed if collect_axes(placed) else None))
+    for x, axis, own in zip(jax.tree.leaves(batch), axes, own_specs, strict=True):
+        is_placed = keeps_replicas or bool(collect_axes(own))
+        leaves.append(Leaf(np.shape(x)[leading:], axis, own if is_placed else None))
     return leaves
 
 
-def _choose_spec(spec: StepSpec, leaf: Leaf) -> PartitionSpec:
-    """The layout of an array in one step, on the user's mesh."""
+def _choose_spec(spec: StepSpec, leaf: Leaf, *, workers: int | None = None) -> PartitionSpec:
+    """The layout of an array in one step, on the user's mesh; None means the trainer's workers."""
     if leaf.placed is not None:
         return leaf.placed
     if leaf.axis is None:
         return PartitionSpec()
 
     user = _get_user_mesh(spec)
-    count = leaf.shape[leaf.axis] // spec.workers
+    count = leaf.shape[leaf.axis] // (workers or spec.workers)
     names = layout.example_axes(user.inner.shape, count, spec.axes.example_axes)
     return PartitionSpec(*[None] * leaf.axis, user.with_worker_axis(names))
 

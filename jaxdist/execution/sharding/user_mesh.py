@@ -137,7 +137,9 @@ def find_mesh_of_model(model: Params, user: UserMesh) -> Mesh | None:
     # A mesh with the axis "worker" is that of another trainer, from which the model was read.
     if not isinstance(mesh, Mesh) or mesh == user.mesh or AXIS in mesh.axis_names:
         return None
-    return mesh if user.worker_axis in (None, *mesh.axis_names) else None
+    # A model that is only replicated says nothing about the workers, unless its mesh has their axis.
+    is_split = any(not x.is_fully_replicated for x in shardings if x is not None)
+    return mesh if is_split or user.worker_axis in (None, *mesh.axis_names) else None
 
 
 def translate(mesh: Mesh, worker_axis: str | None, *, has_global_batches: bool) -> UserMesh:

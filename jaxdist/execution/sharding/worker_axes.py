@@ -34,6 +34,7 @@ class WorkerAxes:
       layouts: the final layout of each array of that model, from its annotation or from the sharding rule.
       placed_axes: the axes along which the user has split the examples of the latest global batch.
       batch_specs: the layout of each leaf of that batch. On explicit axes they become types.
+      evaluation_specs: the same for the latest batch of `Trainer.evaluate`.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class WorkerAxes:
         self._unused_axes: tuple[str, ...] = ()
         self.placed_axes: tuple[str, ...] = ()
         self.batch_specs: list[PartitionSpec] = []
+        self.evaluation_specs: list[PartitionSpec] = []
 
     @classmethod
     def of_mesh(
