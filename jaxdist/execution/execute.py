@@ -87,6 +87,7 @@ def execute(
         up to 2^24. A further parameter `step`, without a default, gets the number of steps taken so far.
         The loss may leave out `key`, and may return only the scalar. `jd.metrics` declares sums, maxima,
         weighted means and rows. With `return loss, logits`, `metrics["aux"]` has the rows of all workers.
+        Without workers, `aux` is reported as it is.
       workers: the number of workers, W, for batches `[W, examples, ...]`.
       mesh: the devices, with any names and with automatic or explicit axes. An axis that no parameter uses
         splits the examples, as do "fsdp", "data", "dp" and "batch". None means the mesh that is set, or that

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.execution.checks import batch_checks
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.sharding import global_batches
 from jaxdist.execution.sharding.placement import (
@@ -39,7 +40,7 @@ class BatchPlacer:
 
         key = batch_layout(batch, leading), self._spec.axes.example_axes.free
         if key not in self._worker_shapes:
-            shapes = global_batches.make_worker_shapes(self._spec, batch, leading=leading)
+            shapes = batch_checks.make_worker_shapes(self._spec, batch, leading=leading)
             global_batches.note_layout(self._spec, batch, leading=leading)
             self._worker_shapes[key] = shapes
         return self._worker_shapes[key]
@@ -56,7 +57,7 @@ class BatchPlacer:
             # The first batch may be zeros for a warm-up, so the 2nd, 4th, 8th and so on are compared too.
             self._counts[key] += 1
             if self._counts[key].bit_count() == 1:
-                global_batches.check_same_in_all_processes(batch, self._mesh)
+                batch_checks.check_same_in_all_processes(batch, self._mesh)
 
         shardings, rows = self._placements[key]
         return put_batch(batch, shardings, rows)
@@ -64,7 +65,7 @@ class BatchPlacer:
     def put_shared(self, batch: PyTree) -> PyTree:
         """Transfers a batch that all workers get whole. The devices of each share its examples."""
         if self._spec.axes.has_global_batches:
-            global_batches.check_same_in_all_processes(batch, self._mesh)
+            batch_checks.check_same_in_all_processes(batch, self._mesh)
             return global_batches.place_for_evaluation(self._spec, batch)
 
         def choose_sharding(x: Any) -> NamedSharding:

@@ -1,25 +1,20 @@
 """Places a global batch on the user's mesh, and splits it among the workers inside the step."""
 
-import threading
 from collections.abc import Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 from jax import lax
-from jax.core import Tracer
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.adapter.annotations import collect_axes, restrict_spec
 from jaxdist.data.batches import shard_batch
 from jaxdist.errors import Refused
-from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.loss.batch_axes import find_axes
-from jaxdist.execution.sharding.placement import list_shardings, put_batch, spans_all_processes
+from jaxdist.execution.sharding.placement import list_shardings, put_batch
 from jaxdist.execution.sharding.user_mesh import UserMesh
 from jaxdist.execution.step_spec import StepSpec
-from jaxdist.processes import equal_values
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS, layout
 
@@ -38,91 +33,9 @@ class Leaf(NamedTuple):
     placed: PartitionSpec | None
 
 
-def make_worker_shapes(spec: StepSpec, batch: PyTree, *, leading: int) -> PyTree:
-    """The shapes `[..., workers, examples, ...]` with which the engine gets a global batch.
-
-    Raises:
-      Refused: the batch holds anything but numbers, or the workers cannot share it.
-    """
-    leaves = jax.tree.leaves_with_path(batch)
-    if not leaves:
-        raise Refused(f"the batch {batch!r} holds no arrays: expected leaves [examples, ...]")
-    for path, x in leaves:
-        checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
-
-    step_counts = {np.shape(x)[:leading] for _, x in leaves}
-    if len(step_counts) > 1 or len(step_counts.pop()) < leading:
-        shapes = [np.shape(x) for _, x in leaves]
-        raise Refused(
-            f"the batches have the shapes {shapes}: expected one number of steps; stack every leaf to "
-            "[steps, examples, ...]"
-        )
-
-    described = _describe(spec, batch, list_shardings(batch), leading)
-    for (path, x), leaf in zip(leaves, described, strict=True):
-        name = f"batch{jax.tree_util.keystr(path)}"
-        _check_placement(_get_user_mesh(spec), name, leaf)
-        _check_mesh(_get_user_mesh(spec), name, x)
-
-    def to_shape(x: Any) -> jax.ShapeDtypeStruct:
-        return jax.ShapeDtypeStruct(x.shape, jax.dtypes.canonicalize_dtype(x.dtype, True))
-
-    split = partial(split_among_workers, spec, leading=leading)
-    return jax.eval_shape(split, jax.tree.map(to_shape, batch))
-
-
-def _check_placement(user: UserMesh, name: str, leaf: Leaf) -> None:
-    """Rejects an array that the user has split among the workers along another axis than `batch_axes`."""
-    dimensions = layout.axes_by_dimension(leaf.placed or PartitionSpec(), len(leaf.shape))
-    for dimension, axes in enumerate(dimensions):
-        if user.worker_axis in axes and leaf.axis is not None and dimension != leaf.axis:
-            raise Refused(
-                f"{name} is split over {user.worker_axis!r} along its axis {dimension}, but the workers "
-                f"would share its axis {leaf.axis}; if axis {dimension} has the examples, write "
-                f"batch_axes={dimension}"
-            )
-
-
-def _check_mesh(user: UserMesh, name: str, x: Any) -> None:
-    """Rejects an array from another mesh, on which the axis of the workers has another size."""
-    (sharding,) = list_shardings(x)
-    if not isinstance(sharding, NamedSharding) or user.worker_axis not in collect_axes(
-        sharding.spec
-    ):
-        return
-    size = sharding.mesh.shape[user.worker_axis]
-    workers = user.inner.shape[AXIS]
-    if user.is_default and size != workers:
-        raise Refused(
-            f"{name} has {size} slices along {user.worker_axis!r}, but the trainer has no mesh of yours, and "
-            f"has made {workers} workers of all devices; give jd.execute the batch's mesh as mesh="
-        )
-
-
-def check_same_in_all_processes(batch: PyTree, mesh: Mesh) -> None:
-    """Rejects whole arrays that are each process's own part, of which most rows would be dropped."""
-    # Checks from several threads could come in another order in each process.
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    if not is_main_thread or not spans_all_processes(mesh):
-        return
-
-    def read_own_copy(x: Any) -> Any:
-        if isinstance(x, jax.ShapeDtypeStruct | Tracer):
-            return None
-        # `jnp.asarray` under a mesh declares an array replicated, whatever the other processes hold.
-        return x.addressable_data(0) if isinstance(x, jax.Array) and x.is_fully_replicated else x
-
-    arrays = jax.tree.map(read_own_copy, batch)
-    advice = (
-        "a batch that is not split is the global batch; join the parts of the processes with "
-        "jax.make_array_from_process_local_data"
-    )
-    equal_values.check_close("batch", arrays, advice=advice)
-
-
 def note_layout(spec: StepSpec, batch: PyTree, *, leading: int) -> None:
     """Tells the trainer's `WorkerAxes` how this batch is split, before the loss is traced for it."""
-    leaves = _describe(spec, batch, list_shardings(batch), leading)
+    leaves = describe_leaves(spec, batch, list_shardings(batch), leading)
     placed_axes = []
     for leaf in leaves:
         if leaf.placed is not None and leaf.axis is not None:
@@ -134,12 +47,11 @@ def note_layout(spec: StepSpec, batch: PyTree, *, leading: int) -> None:
 
 def make_shardings(spec: StepSpec, batch: PyTree, *, leading: int) -> PyTree:
     """The sharding of each leaf on the user's mesh. One that the user has split keeps its own."""
-    user = _get_user_mesh(spec)
+    user = get_user_mesh(spec)
     own_shardings = list_shardings(batch)
     shardings = []
-    for own, leaf in zip(
-        own_shardings, _describe(spec, batch, own_shardings, leading), strict=True
-    ):
+    leaves = describe_leaves(spec, batch, own_shardings, leading)
+    for own, leaf in zip(own_shardings, leaves, strict=True):
         chosen = PartitionSpec(*[None] * leading, *_choose_spec(spec, leaf))
         is_in_place = leaf.placed is not None and user.find_spec(own) is not None
         shardings.append(own if is_in_place else NamedSharding(user.mesh, chosen))
@@ -158,9 +70,9 @@ def move_to_inner_mesh(
       leading: 1 if the batch has an axis of steps, else 0.
     """
     arrays, structure = jax.tree.flatten(batch)
-    leaves = _describe(spec, batch, shardings or [None] * len(arrays), leading)
+    leaves = describe_leaves(spec, batch, shardings or [None] * len(arrays), leading)
     specs = [PartitionSpec(*[None] * leading, *_choose_spec(spec, leaf)) for leaf in leaves]
-    targets = [*map(_get_user_mesh(spec).to_inner, specs)]
+    targets = [*map(get_user_mesh(spec).to_inner, specs)]
     return structure.unflatten(lax.with_sharding_constraint(arrays, targets))
 
 
@@ -178,20 +90,23 @@ def split_among_workers(spec: StepSpec, batch: PyTree, *, leading: int = 0) -> P
 def place_for_evaluation(spec: StepSpec, batch: PyTree) -> PyTree:
     """Transfers a batch that every worker gets whole, in the layout that a step would give it otherwise."""
     try:
-        leaves = _describe(spec, batch, list_shardings(batch), 0)
+        leaves = describe_leaves(spec, batch, list_shardings(batch), 0)
     except Refused:  # `batch_axes` need not fit a batch of another structure.
         without_axes = spec._replace(execution=spec.execution._replace(batch_axes=0))
-        leaves = _describe(without_axes, batch, list_shardings(batch), 0)
+        leaves = describe_leaves(without_axes, batch, list_shardings(batch), 0)
 
     # On the engine's mesh the user's axis of the workers has the size 1, and so splits nothing.
     specs = [restrict_spec(_choose_spec(spec, leaf, workers=1), spec.axes.names) for leaf in leaves]
     spec.axes.evaluation_specs = specs
-    shardings = [NamedSharding(_get_user_mesh(spec).inner, x) for x in specs]
+    shardings = [NamedSharding(get_user_mesh(spec).inner, x) for x in specs]
     return put_batch(batch, jax.tree.structure(batch).unflatten(shardings))
 
 
-def _describe(spec: StepSpec, batch: PyTree, shardings: Sequence[Any], leading: int) -> list[Leaf]:
-    user = _get_user_mesh(spec)
+def describe_leaves(
+    spec: StepSpec, batch: PyTree, shardings: Sequence[Any], leading: int
+) -> list[Leaf]:
+    """Each leaf of a batch that has these shardings, and `leading` axes of steps."""
+    user = get_user_mesh(spec)
     own_specs = [user.find_spec(x) or PartitionSpec() for x in shardings]
     own_specs = [PartitionSpec(*x[leading:]) for x in own_specs]
     # Under `jax.set_mesh` every new array is replicated, so that is a choice only beside arrays that are
@@ -213,12 +128,13 @@ def _choose_spec(spec: StepSpec, leaf: Leaf, *, workers: int | None = None) -> P
     if leaf.axis is None:
         return PartitionSpec()
 
-    user = _get_user_mesh(spec)
+    user = get_user_mesh(spec)
     count = leaf.shape[leaf.axis] // (workers or spec.workers)
     names = layout.example_axes(user.inner.shape, count, spec.axes.example_axes)
     return PartitionSpec(*[None] * leaf.axis, user.with_worker_axis(names))
 
 
-def _get_user_mesh(spec: StepSpec) -> UserMesh:
+def get_user_mesh(spec: StepSpec) -> UserMesh:
+    """The mesh of a step that takes global batches."""
     assert spec.axes.user is not None
     return spec.axes.user

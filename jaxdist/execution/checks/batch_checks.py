@@ -1,0 +1,109 @@
+"""Checks of a global batch, whose shapes then pass the checks of any other batch."""
+
+import threading
+from functools import partial
+from typing import Any
+
+import jax
+import numpy as np
+from jax.core import Tracer
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jaxdist.adapter.annotations import collect_axes
+from jaxdist.errors import Refused
+from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.sharding.global_batches import (
+    Leaf,
+    describe_leaves,
+    get_user_mesh,
+    split_among_workers,
+)
+from jaxdist.execution.sharding.placement import list_shardings, spans_all_processes
+from jaxdist.execution.sharding.user_mesh import UserMesh
+from jaxdist.execution.step_spec import StepSpec
+from jaxdist.processes import equal_values
+from jaxdist.type_aliases import PyTree
+from jaxdist.worker import AXIS, layout
+
+
+def make_worker_shapes(spec: StepSpec, batch: PyTree, *, leading: int) -> PyTree:
+    """The shapes `[..., workers, examples, ...]` with which the engine gets a global batch.
+
+    Raises:
+      Refused: the batch holds anything but numbers, or the workers cannot share it.
+    """
+    leaves = jax.tree.leaves_with_path(batch)
+    if not leaves:
+        raise Refused(f"the batch {batch!r} holds no arrays: expected leaves [examples, ...]")
+    for path, x in leaves:
+        checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
+
+    step_counts = {np.shape(x)[:leading] for _, x in leaves}
+    if len(step_counts) > 1 or len(step_counts.pop()) < leading:
+        shapes = [np.shape(x) for _, x in leaves]
+        raise Refused(
+            f"the batches have the shapes {shapes}: expected one number of steps; stack every leaf to "
+            "[steps, examples, ...]"
+        )
+
+    described = describe_leaves(spec, batch, list_shardings(batch), leading)
+    for (path, x), leaf in zip(leaves, described, strict=True):
+        name = f"batch{jax.tree_util.keystr(path)}"
+        _check_placement(get_user_mesh(spec), name, leaf)
+        _check_mesh(get_user_mesh(spec), name, x)
+
+    def to_shape(x: Any) -> jax.ShapeDtypeStruct:
+        return jax.ShapeDtypeStruct(x.shape, jax.dtypes.canonicalize_dtype(x.dtype, True))
+
+    split = partial(split_among_workers, spec, leading=leading)
+    return jax.eval_shape(split, jax.tree.map(to_shape, batch))
+
+
+def _check_placement(user: UserMesh, name: str, leaf: Leaf) -> None:
+    """Rejects an array that the user has split among the workers along another axis than `batch_axes`."""
+    dimensions = layout.axes_by_dimension(leaf.placed or PartitionSpec(), len(leaf.shape))
+    for dimension, axes in enumerate(dimensions):
+        if user.worker_axis in axes and leaf.axis is not None and dimension != leaf.axis:
+            raise Refused(
+                f"{name} is split over {user.worker_axis!r} along its axis {dimension}, but the workers "
+                f"would share its axis {leaf.axis}; if axis {dimension} has the examples, write "
+                f"batch_axes={dimension}"
+            )
+
+
+def _check_mesh(user: UserMesh, name: str, x: Any) -> None:
+    """Rejects an array from another mesh, on which the axis of the workers has another size."""
+    (sharding,) = list_shardings(x)
+    if not user.is_default or not isinstance(sharding, NamedSharding):
+        return
+    if user.worker_axis not in collect_axes(sharding.spec):
+        return
+
+    size = sharding.mesh.shape[user.worker_axis]
+    workers = user.inner.shape[AXIS]
+    if size != workers:
+        raise Refused(
+            f"{name} has {size} slices along {user.worker_axis!r}, but the trainer has no mesh of yours, and "
+            f"has made {workers} workers of all devices; give jd.execute the batch's mesh as mesh="
+        )
+
+
+def check_same_in_all_processes(batch: PyTree, mesh: Mesh) -> None:
+    """Rejects whole arrays that are each process's own part, of which most rows would be dropped."""
+    # Checks from several threads could come in another order in each process.
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or not spans_all_processes(mesh):
+        return
+
+    def read_own_copy(x: Any) -> Any:
+        if isinstance(x, jax.ShapeDtypeStruct | Tracer):
+            return None
+        # `jnp.asarray` under a mesh declares an array replicated, whatever the other processes hold.
+        return x.addressable_data(0) if isinstance(x, jax.Array) and x.is_fully_replicated else x
+
+    arrays = jax.tree.map(read_own_copy, batch)
+    advice = (
+        "a batch that is not split is the global batch; join the parts of the processes with "
+        "jax.make_array_from_process_local_data"
+    )
+    equal_values.check_close("batch", arrays, advice=advice)
