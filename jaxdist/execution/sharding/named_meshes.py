@@ -182,7 +182,7 @@ def reject_maps() -> contextlib.AbstractContextManager[None]:
 
     def reject(mesh: Any, axis_names: Any, *_: Any) -> None:
         if mesh is not None or not axis_names:
-            raise ValueError("jax.shard_map is traced again with the explicit axes of its mesh")
+            raise NotImplementedError("this jax.shard_map needs the explicit axes of its mesh")
 
     readers = compat.mesh_readers()
     if readers is None:
