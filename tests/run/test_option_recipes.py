@@ -110,11 +110,11 @@ def test_unknown_names_are_rejected(path):
         jd.options.flatten(lambda *, steps=1: None, recipes={"long": {"steps": 9}})
 
 
-@pytest.mark.filterwarnings("always::jaxdist.ResultWarning")
 def test_the_default_number_of_steps_is_not_ignored_silently(path):
     assert not config_file.read(str(path), ["--epochs", "2"]).warnings
     words = ["--steps", "300", "--epochs", "2"]
-    (warning,) = config_file.read(str(path), words).warnings
+    with pytest.warns(jd.ResultWarning, match="--steps 300 is ignored"):
+        (warning,) = config_file.read(str(path), words).warnings
     assert "--steps 300 is ignored" in warning
     advice = warning.partition("write ")[2].split()
     assert config_file.read(str(path), [*words, *advice]).experiment.steps == 300

@@ -1,13 +1,14 @@
 """The files of this repository as its checks read them: paths, texts, imports and names."""
 
 import ast
+import fnmatch
 import functools
+import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("jaxdist", "tests", "examples", "benchmarks", "configs")
 
 
 @functools.cache
@@ -62,23 +63,33 @@ def python_files(*folders: str) -> dict[str, str]:
     return files
 
 
+def list_files(root: Path = ROOT) -> list[str]:
+    """The paths of all that is or will be committed, also in an unpacked archive."""
+    if (root / ".git").exists():
+        command = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
+        names = subprocess.check_output(command, cwd=root, text=True).splitlines()
+        return [name for name in names if (root / name).is_file()]
+
+    lines = (root / ".gitignore").read_text("utf-8").splitlines()
+    patterns = [line.removesuffix("/") for line in lines if not line.startswith("#")]
+
+    def is_ignored(path: Path) -> bool:
+        is_environment = (path / "pyvenv.cfg").exists()
+        return is_environment or any(fnmatch.fnmatch(path.name, pattern) for pattern in patterns)
+
+    paths = []
+    for folder, subfolders, files in os.walk(root):
+        subfolders[:] = [name for name in subfolders if not is_ignored(Path(folder, name))]
+        paths += [Path(folder, name) for name in files if not is_ignored(Path(folder, name))]
+    return sorted(path.relative_to(root).as_posix() for path in paths)
+
+
 def tracked_files() -> dict[str, str]:
-    """Path to text of all that is or will be committed; outside a checkout, of the Python files."""
-    listing = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if listing.returncode:
-        return python_files(*FOLDERS)
-    files = {}
-    for name in listing.stdout.splitlines():
-        path = ROOT / name
-        if path.is_file() and b"\0" not in path.read_bytes()[:8192]:
-            files[name] = path.read_text("utf-8", errors="replace")
-    return files
+    """Path to text of all text files that are or will be committed."""
+    contents = {name: (ROOT / name).read_bytes() for name in list_files()}
+    return {
+        name: x.decode(errors="replace") for name, x in contents.items() if b"\0" not in x[:8192]
+    }
 
 
 def report(complaints: list[str]) -> None:
