@@ -5,6 +5,7 @@ It stands at the root of the tree so that the doctests in `jaxdist/` run under i
 
 import gc
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -34,11 +35,12 @@ if not os.environ.get("PYTEST_XDIST_WORKER"):
 
 import jax
 import pytest
-from harness import blank_plots, forking
+from harness import blank_plots, caches, durations, executed_lines, forking, mlir_contexts
 from hypothesis import settings
 from jax.extend.backend import get_backend
 
-collect_ignore = ["tests/harness/fork_server.py"]  # It is a script that imports its neighbors.
+# These are not imported to look for doctests. Only .ci/mutations installs what the last two need.
+collect_ignore = ["tests/fresh/programs", "tests/mutations/__main__.py", "tests/mutations/draw.py"]
 QUICK_TESTS = "not medium and not slow"  # what pyproject.toml selects by default
 
 # With the thresholds of Python, collecting garbage took 7 % of the time of all tests: JAX keeps many objects.
@@ -53,7 +55,7 @@ jax.config.update("jax_numpy_dtype_promotion", "strict")
 CACHE = os.environ.get("TESTS_CACHE_DIR", f"{os.environ['XDG_STATE_HOME']}/compiled")
 jax.config.update("jax_compilation_cache_dir", CACHE)
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
-MAX_CACHED_PROGRAMS = 600
+MAX_CACHED_PROGRAMS = 2000
 PROGRAMS_IN_USE = pytest.StashKey[int]()
 
 # There is no deadline, because the first example compiles. Fixed examples make a failure repeatable.
@@ -64,6 +66,10 @@ settings.load_profile("jaxdist")
 def pytest_addoption(parser):
     parser.addoption(
         "--no-fork", action="store_true", help="start every process as a new interpreter"
+    )
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="run the cases in a random order")
+    parser.addoption(
+        "--record-lines", metavar="FOLDER", help="write the lines that each test executes"
     )
 
 
@@ -89,10 +95,14 @@ def pytest_terminal_summary(terminalreporter, exitstatus, config):
         )
 
 
-def pytest_unconfigure():
+def pytest_unconfigure(config):
     forking.stop_servers()
+    has_stored = config.option.store_durations and not hasattr(config, "workerinput")
+    if has_stored and config.option.durations_path == str(durations.FILE):
+        durations.drop_short_cases()
 
 
+@pytest.hookimpl(tryfirst=True)  # before pytest-split reads the durations
 def pytest_configure(config):
     """Sets the flags that make XLA compile faster; it reads them when it compiles its first program."""
     flags = "--xla_cpu_parallel_codegen_split_count=1"
@@ -105,6 +115,12 @@ def pytest_configure(config):
     elif signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
         # A closed terminal then removes the compilation cache, as a Ctrl-C does.
         signal.signal(signal.SIGHUP, signal.default_int_handler)
+
+    if config.option.durations_path.endswith(".test_durations"):  # the default
+        config.option.durations_path = str(durations.FILE)
+    if config.option.record_lines:
+        executed_lines.watch_imports()
+        os.environ["TESTS_RECORD_LINES"] = "1"  # for the servers that fork processes
 
     if config.getoption("lf", False) and config.option.markexpr == QUICK_TESTS:
         config.option.markexpr = ""  # The test that has failed may be a slow one.
@@ -128,13 +144,30 @@ def pytest_itemcollected(item):
         item.add_marker(pytest.mark.medium)
 
 
+@pytest.hookimpl(wrapper=True)  # after pytest-split, which must see the same order in every part
+def pytest_collection_modifyitems(config, items):
+    """Shuffles the files, and the cases of each. A file stays together, because its cases share fixtures."""
+    yield
+    if config.option.shuffle is not None:
+        draw = random.Random(config.option.shuffle)
+        draw.shuffle(items)
+        places = {path: draw.random() for path in sorted({item.path for item in items})}
+        items.sort(key=lambda item: places[item.path])
+
+
 @pytest.hookimpl(tryfirst=True)  # before the fixtures
 def pytest_runtest_setup(item):
     """Chooses by the marks of a test how it compiles, and how it starts Python processes.
 
     Compiling is faster without LLVM's optimizations. Processes get the choice from their environment.
     """
+    caches.clear()
+    mlir_contexts.renew()
     _free_earlier_programs(item.config)
+    if folder := item.config.option.record_lines:
+        file = executed_lines.name_file(folder, item.nodeid)
+        file.write_text(f"{item.nodeid}\n")
+        executed_lines.record_in(file)
     marks = {mark.name for mark in item.iter_markers()}
     jax.config.update("jax_disable_most_optimizations", "optimized" not in marks)
     os.environ["JAX_DISABLE_MOST_OPTIMIZATIONS"] = str(int("optimized" not in marks))
@@ -144,9 +177,9 @@ def pytest_runtest_setup(item):
 
 
 def _free_earlier_programs(config):
-    """Clears JAX's caches after every few hundred programs.
+    """Clears JAX's caches after every few thousand programs.
 
-    A cached program keeps its MLIR context, which takes over a megabyte and slows every later lowering.
+    A cached program keeps its code and its MLIR context in memory.
     """
     live_programs = get_backend().live_executables
     if len(live_programs()) > config.stash.get(PROGRAMS_IN_USE, 0) + MAX_CACHED_PROGRAMS:

@@ -1,4 +1,4 @@
-# What .ci/run and .ci/full share: a temporary folder, fresh environments, and the list of results.
+# What the scripts here share: a temporary folder, fresh environments, and the list of results.
 set -euo pipefail
 
 unset CDPATH
@@ -27,6 +27,8 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_QUIET=1 NO_GCE_CHECK=true
 # Python compiles only the files that it imports, which is faster than letting pip compile them all.
 export PIP_COMPILE=0
 
+# The cases of .ci/run.
+fixed_set='not slow or essential'
 # Many tests wait for processes or threads, so a third worker keeps two cores busy.
 pytest=(python -m pytest -n 3 --dist worksteal -ra)
 
@@ -84,8 +86,7 @@ make_pinned_environment() {
   make_environment pinned 3.11 && inside pinned pip install --upgrade pip
 }
 
-# These libraries come after the other tests, which have to pass without them.
-# The import makes sure that no test is skipped for want of them.
+# The import makes sure that no test is skipped for want of these libraries.
 install_interop() {
   inside pinned pip install '.[interop]' &&
     inside pinned python -c 'import datasets, equinox, haiku, opacus, torch, transformers'

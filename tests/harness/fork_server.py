@@ -1,6 +1,6 @@
 """A server that has imported JAX and forks Python processes on request; `forking.py` is its client.
 
-python tests/harness/fork_server.py DESCRIPTOR_OF_A_SOCKET
+cd tests && python -m harness.fork_server DESCRIPTOR_OF_A_SOCKET
 """
 
 import contextlib
@@ -18,8 +18,7 @@ import sys
 import time
 import types
 
-import blank_plots
-import forking
+from harness import blank_plots, executed_lines, forking, mlir_contexts
 
 JAX_OPTIONS = {
     "JAX_NUM_CPU_DEVICES": int,
@@ -96,6 +95,9 @@ def become(request, descriptors, channel):
     if request["blank_plots"]:
         forking.blank_plots = True  # for the processes of a supervisor
         blank_plots.patch().start()
+    if request["executed_lines"]:
+        executed_lines.record_in(request["executed_lines"])
+    mlir_contexts.renew()
     reopen_streams()
     sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     sys.modules["numpy"].random.seed()
@@ -159,5 +161,7 @@ def main(channel):
 
 
 if __name__ == "__main__":
+    if os.environ.get("TESTS_RECORD_LINES"):
+        executed_lines.watch_imports()
     preload()
     main(socket.socket(fileno=int(sys.argv[1])))

@@ -19,6 +19,8 @@ import sys
 import threading
 from pathlib import Path
 
+from harness import executed_lines
+
 ROOT = Path(__file__).resolve().parents[2]
 USUAL = subprocess.Popen
 # Two servers take turns, so that the processes of a job hash strings differently, as on two hosts.
@@ -27,6 +29,7 @@ LOCK = threading.Lock()
 MESSAGE_BYTES, PR_SET_CHILD_SUBREAPER = 2**17, 36
 blank_plots = False  # whether forked processes skip what `blank_plots.py` says
 GC_THRESHOLDS = 100_000, 10, 50
+INHERITED_BY_SERVERS = "PATH", "HOME", "TESTS_RECORD_LINES"
 # Python or a library reads these variables when it starts; the second pattern lists harmless exceptions.
 READ_AT_START = re.compile(r"PYTHON|JAX_|FLAX_|LD_|LC_|OMP_|OPENBLAS_")
 READ_LATER = re.compile(
@@ -77,6 +80,7 @@ class Popen(USUAL):
             "parent": os.getpid(),
             "numbers": [0, 1, 2, *given["pass_fds"]],
             "blank_plots": blank_plots,
+            "executed_lines": executed_lines.file,
             "ignored": [x for x in signal.valid_signals() if signal.getsignal(x) is signal.SIG_IGN],
             "blocked": [*signal.pthread_sigmask(signal.SIG_BLOCK, [])],
         }
@@ -106,15 +110,18 @@ def fork(request, descriptors):
 def start_server():
     """Starts a server, and returns the socket to it. The server ends when that is closed."""
     client, channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    kept = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
+    kept = {name: os.environ[name] for name in INHERITED_BY_SERVERS if name in os.environ}
+    ours = {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu", "OPENBLAS_NUM_THREADS": "1"}
     with channel:
         server = USUAL(
             [
                 sys.executable,
-                str(ROOT / "tests" / "harness" / "fork_server.py"),
+                "-m",
+                "harness.fork_server",
                 str(channel.fileno()),
             ],
-            env={**kept, "JAX_PLATFORMS": "cpu", "OPENBLAS_NUM_THREADS": "1"},
+            cwd=ROOT / "tests",
+            env=kept | ours,
             pass_fds=[channel.fileno()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,

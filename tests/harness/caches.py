@@ -1,0 +1,35 @@
+"""Empties the caches of the package, so that no test profits from what an earlier one has computed."""
+
+import functools
+import sys
+from types import ModuleType
+
+CACHED_FUNCTION = type(functools.cache(print))
+# `tests/project/test_caches.py` shows that these hold only constants. Each takes a second or more to fill.
+KEPT = ("jaxdist.data.digits.load", "jaxdist.tasks.signal_classification.mnist1d._generate")
+
+
+@functools.cache
+def find_caches(module: ModuleType) -> dict:
+    """The cached functions and methods of a module, by their full names."""
+    found = {}
+    for name, value in vars(module).items():
+        if isinstance(value, type) and value.__module__ == module.__name__:
+            found |= {f"{name}.{key}": getattr(x, "__func__", x) for key, x in vars(value).items()}
+        else:
+            found[name] = value
+    return {
+        f"{module.__name__}.{name}": x for name, x in found.items() if type(x) is CACHED_FUNCTION
+    }
+
+
+def list_caches() -> dict:
+    """The caches of all modules of the package that have been imported."""
+    modules = [x for name, x in sys.modules.copy().items() if name.startswith("jaxdist.") and x]
+    return {name: cache for module in modules for name, cache in find_caches(module).items()}
+
+
+def clear():
+    for cache in list_caches().values():
+        if f"{cache.__module__}.{cache.__name__}" not in KEPT:
+            cache.cache_clear()
