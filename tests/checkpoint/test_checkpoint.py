@@ -112,6 +112,7 @@ def test_an_empty_folder_restores_none(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_target_decides_on_which_devices_a_state_is_placed(tmp_path):
     state = state_of()
     checkpoint.save(tmp_path, 1, placed(state, jax.devices()[:8]))
@@ -281,6 +282,11 @@ def test_a_step_is_never_overwritten_and_a_broken_one_is_set_aside(two_steps, tm
     checkpoint.save(root, 2, two_steps[1])
     assert checkpoint.restore(root, two_steps[1]).refused == ()
     assert (root / "2.refused-1" / "about" / "metadata").read_bytes() == broken
+
+    (root / "2" / "about" / "metadata").write_bytes(b"broken again")
+    checkpoint.save(root, 2, two_steps[1])
+    kept = [(root / f"2.refused-{n}" / "about" / "metadata").read_bytes() for n in (1, 2)]
+    assert kept == [broken, b"broken again"]
 
 
 @pytest.mark.parametrize(

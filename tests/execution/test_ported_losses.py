@@ -111,6 +111,19 @@ def test_a_legacy_key_is_named_if_all_workers_draw_the_same_from_it():
     check(jax.random.PRNGKey(0), lambda rng, key: jax.random.fold_in(rng, jax.random.bits(key)))
 
 
+@pytest.mark.parametrize("read", [jnp.sum, jax.jit(jnp.sum)], ids=["directly", "under jit"])
+def test_a_carried_legacy_key_that_is_also_read_as_numbers_keeps_its_bits(read):
+    def loss(model, x, key):
+        later, now = jax.random.split(model["rng"])
+        total = jnp.float32(read(model["rng"]))
+        return model["w"] * jax.random.normal(now), {"rng": later, "total": total}
+
+    trainer = jd.execute(SGD, loss, workers=2, mutable="rng", metrics="workers")
+    with pytest.warns(UserWarning, match="all workers draw the same"):
+        _, metrics = trainer.step(trainer.init({"w": 1.0, "rng": jax.random.PRNGKey(3)}), X)
+    np.testing.assert_array_equal(metrics["workers"]["total"], [3, 3])
+
+
 @pytest.mark.slow
 @pytest.mark.interop
 @pytest.mark.parametrize("devices", [1, 2, 4])
