@@ -18,10 +18,17 @@ from jaxdist.execution.sharding.state_sharding import default_mesh
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("name", model_kinds.CASES),
     pytest.mark.usefixtures("standard_promotion", "free_ranks"),
     pytest.mark.filterwarnings("ignore:the model's sharding annotations name the axes"),
 ]
+each_kind = pytest.mark.parametrize("name", model_kinds.CASES)
+IN_CI = [("nnx with all", True), ("equinox", False), ("haiku", False)]
+
+
+def case_of(kind, frozen):
+    (name,) = kind.values
+    marks = [*kind.marks, pytest.mark.essential] if (name, frozen) in IN_CI else kind.marks
+    return pytest.param(name, frozen, marks=marks)
 
 
 @pytest.fixture
@@ -40,6 +47,7 @@ def trained(name, start, *, frozen=False, **options):
     return trainer, state
 
 
+@each_kind
 def test_any_model_trains_and_is_evaluated(name):
     kind = kind_of(name)
     start = kind.init(model_kinds.key())
@@ -51,6 +59,7 @@ def test_any_model_trains_and_is_evaluated(name):
     np.testing.assert_equal(model_kinds.arrays(start), before)
 
 
+@each_kind
 def test_any_model_takes_mixed_precision_and_accumulation_without_a_warning(name):
     kind, options = kind_of(name), {"compute_dtype": jax.numpy.bfloat16, "accumulate": 2}
     trainer = jd.execute(
@@ -62,6 +71,7 @@ def test_any_model_takes_mixed_precision_and_accumulation_without_a_warning(name
     assert [x.dtype for x in jax.tree.leaves(new)] == [x.dtype for x in jax.tree.leaves(state)]
 
 
+@each_kind
 def test_a_subtree_is_frozen_while_it_is_sharded(name):
     def optimizer(path, shape):
         return PartitionSpec("fsdp") if shape == (model_kinds.D,) * 2 else PartitionSpec()
@@ -78,7 +88,10 @@ def test_a_subtree_is_frozen_while_it_is_sharded(name):
     assert all(2 * x.addressable_shards[0].data.size == x.size for x in matrices)
 
 
-@pytest.mark.parametrize("frozen", [False, True])
+@pytest.mark.parametrize(
+    ("name", "frozen"),
+    [case_of(kind, frozen) for kind in model_kinds.CASES for frozen in (False, True)],
+)
 def test_a_run_is_resumed_loaded_and_exported(name, frozen, tmp_path):
     run, lines, init = tmp_path / "run", [], kind_of(name).init
     jd.train(model_kinds.experiment(name, frozen=frozen, steps=STEPS // 2), run, log=str)
@@ -105,6 +118,7 @@ def test_a_run_is_resumed_loaded_and_exported(name, frozen, tmp_path):
     )
 
 
+@each_kind
 def test_two_sites_train_any_model(name, tmp_path):
     def site(job):
         made = model_kinds.experiment(name, joint=jd.Joint(tmp_path / "joint", site=job, sites=2))
@@ -135,6 +149,7 @@ np.savez(f"{folder}/{jax.process_index()}.npz", **model_kinds.arrays(model))
 
 
 @pytest.mark.processes
+@each_kind
 def test_two_processes_train_any_model_and_both_get_the_result(name, tmp_path):
     kind_of(name)  # skips it if its library is missing
     (script := tmp_path / "train.py").write_text(SCRIPT)

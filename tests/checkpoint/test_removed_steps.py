@@ -157,6 +157,7 @@ print("step", jd.checkpoint.restore(folder, like).step)
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.essential
 def test_all_processes_give_up_a_step_that_one_could_not_read(tmp_path):
     for step in (1, 2):
         jd.checkpoint.save(tmp_path, step, state_of(step))

@@ -26,6 +26,7 @@ STATE = {"w": jnp.ones(3)}
     scores=st.dictionaries(st.integers(1, 60), st.floats(-9, 9)),
     better=st.sampled_from(["higher", "lower"]),
 )
+@pytest.mark.essential
 def test_only_the_newest_periodic_and_best_steps_are_kept(steps, newest, every, scores, better):
     keep = Keep(newest=newest, every=every, best="test/x")
     stay = retention.select_steps(keep, steps, scores=scores, better=better)
@@ -83,7 +84,9 @@ def made(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("metrics", ["whole", "missing", "damaged"])
+@pytest.mark.parametrize(
+    "metrics", [pytest.param("whole", marks=pytest.mark.essential), "missing", "damaged"]
+)
 def test_a_run_keeps_its_best_across_a_restart(tmp_path, made, metrics):
     """By a metric that falls and rises again: the distance from a step, which no run knows."""
     values = {4: 5.0, 8: 1.0, 12: 4.0, 16: 3.0, 20: 2.0, 24: 6.0}

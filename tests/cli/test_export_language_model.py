@@ -64,6 +64,7 @@ def small_pieces(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces", "standard_promotion")
+@pytest.mark.essential
 def test_a_run_with_lora_leaves_as_a_model_or_as_an_adapter(tmp_path):
     options = {
         "lora_rank": 2,

@@ -410,6 +410,7 @@ def test_data_is_prepared_and_listed(shell, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_compare_shows_runs_side_by_side(finished, tmp_path, shell):
     config, folder = finished
     other, picture = tmp_path / "other", tmp_path / "both.png"

@@ -196,6 +196,7 @@ def test_iterating_continues_forever_and_from_anywhere():
 
 @pytest.mark.slow
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=5), st.integers(1, 12), st.integers(0, 100))
+@pytest.mark.essential
 def test_every_epoch_of_every_worker_sees_each_example_exactly_once(sizes, batch_size, seed):
     ends = np.cumsum(sizes)
     shards = [np.arange(end - size, end) for end, size in zip(ends, sizes, strict=True)]

@@ -238,7 +238,9 @@ def test_the_released_order_fetches_several_shards_at_a_time(bucket, monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("file_format", ["tfrecord", "array_record"])
+@pytest.mark.parametrize(
+    "file_format", [pytest.param("tfrecord", marks=pytest.mark.essential), "array_record"]
+)
 def test_an_epoch_from_s3_survives_dropped_connections(sets, monkeypatch, file_format):
     """Other processes download, and read what this one has planned, while the cache evicts."""
     traffic = object_stores.Traffic()

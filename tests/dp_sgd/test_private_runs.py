@@ -243,6 +243,7 @@ def test_packed_documents_are_rejected():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_gradient_whose_norm_overflows_gets_a_warning(tmp_path):
     with pytest.warns(jd.ResultWarning, match="not finite|loss is zero"):
         train(

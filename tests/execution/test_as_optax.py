@@ -73,6 +73,7 @@ def test_as_optax_takes_the_steps_of_the_trainer(x64, name, label):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_as_optax_draws_what_the_trainer_draws(x64):
     algorithm, data = (
         jd.all_reduce(optax.sgd(0.1), compressor=jd.compress.random_k(0.4)),

@@ -52,6 +52,7 @@ def linen_step(params, loss, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_linen_loss_returns_them_or_is_told_to(standard_promotion):
     variables = NORM.init(jax.random.key(0), BATCH[0])
 

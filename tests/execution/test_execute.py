@@ -296,6 +296,7 @@ def test_an_idle_worker_with_a_device_to_itself_computes_nothing(devices, inside
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_every_worker_and_step_has_a_key_of_its_own_on_any_layout():
     def noisy(x, batch, key):
         return jnp.sum(x * jax.random.normal(key, (3,))), {"bits": jax.random.uniform(key)}

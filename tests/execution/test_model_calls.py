@@ -177,6 +177,7 @@ def test_a_model_for_explicit_axes_trains_with_its_own_layout(devices, options):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("size", [1, 2])
 def test_a_run_of_such_a_model_is_evaluated_sampled_and_exported(size, tmp_path):
     class Batches:

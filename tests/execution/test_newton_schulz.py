@@ -129,7 +129,9 @@ def test_zero_divides_the_layers_of_a_worker_among_its_devices(first):
     assert inspected(ours, model).flops <= inspected(ours, (*model[:3], {})).flops / 4
 
 
-@pytest.mark.parametrize(("count", "shape"), [(1, (30, 64, 96)), (30, (64, 96))])
+@pytest.mark.parametrize(
+    ("count", "shape"), [pytest.param(1, (30, 64, 96), marks=pytest.mark.essential), (30, (64, 96))]
+)
 def test_four_times_the_devices_need_a_third_of_the_memory_and_of_the_work(count, shape):
     few, many = (
         inspected(local(muon()), (count, shape, P(None, "fsdp"), {"fsdp": n}), rows=1, workers=1)
@@ -139,6 +141,7 @@ def test_four_times_the_devices_need_a_third_of_the_memory_and_of_the_work(count
     assert many.flops <= few.flops / 3
 
 
+@pytest.mark.essential
 def test_a_matrix_that_is_larger_than_a_share_of_the_model_gets_a_warning():
     trainer, _, batch = setup(local(muon()), MODELS["alone"])
     with pytest.warns(UserWarning, match=r"Muon, for a matrix of shape \[8192, 8192\].* 0.81 GB"):

@@ -45,7 +45,7 @@ def batches(data, first, steps):
     return {k: np.stack([row[k] for row in rows]) for k in rows[0]}
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "label", "workers"), CHANGES)
 def test_the_readout_is_kept_and_training_continues(x64, name, label, workers):
     case = cases.case(name, label)

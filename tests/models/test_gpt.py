@@ -175,6 +175,7 @@ def test_the_program_does_not_grow_with_the_number_of_layers():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_step_over_fsdp_and_model_axes_equals_that_of_one_device():
     devices = np.array(jax.devices()).reshape(2, 2, 2)
     trainer = jd.execute(

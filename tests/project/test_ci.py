@@ -7,13 +7,16 @@ import subprocess
 import sys
 
 import pytest
+from promises import PROMISES
 from runs import ROOT, alive, environment
 
 ALWAYS = [
     "tests/project/test_readme.py",
     "tests/project/test_tutorial.py",
     "tests/project/test_guides.py",
-    "tests/project/test_examples.py",
+    "tests/project/test_examples.py::test_an_example_prints_what_its_docstring_shows",
+    "tests/project/test_examples.py::test_a_notebook_prints_what_it_shows",
+    "tests/fresh",
     "tests/project/test_tpu_vm.py",
     "tests/processes/test_two_sites.py",
     "tests/tasks/tables/test_table_sites.py",
@@ -21,7 +24,9 @@ ALWAYS = [
     "tests/catalogue/test_conformance.py::test_a_method_equals_its_dense_matrix_recursion",
     "tests/releases/test_interface.py",
 ]
-FIXED_SET = re.search(r"^fixed_set='(.*)'$", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)[1]
+FIXED_SET = re.search(
+    r"^fixed_set='(.*)'$", (ROOT / ".ci" / "common.sh").read_text(), re.MULTILINE
+)[1]
 
 
 def collect_cases(marks, *paths):
@@ -37,12 +42,26 @@ def test_no_guide_example_or_numpy_reference_is_left_out():
 
 
 @pytest.mark.medium
-def test_runs_of_every_release_are_resumed():
-    selected = collect_cases(FIXED_SET, "tests/releases/stored")
+def test_every_promise_has_a_case_and_runs_of_every_release_are_resumed():
+    tests = {promise: f"tests/{file}::{name}" for promise, (file, name) in PROMISES.items()}
+    selected = collect_cases(FIXED_SET, "tests/releases/stored", *tests.values())
+    functions = {case.partition("[")[0] for case in selected}
+    assert [promise for promise, test in tests.items() if test not in functions] == []
+
     releases = [file.stem for file in (ROOT / "tests/releases/interface").glob("*.json")]
     assert releases
     for release in releases:
         assert any(release in case and "resumes" in case for case in selected), release
+
+
+@pytest.mark.slow
+def test_parts_that_are_shuffled_with_different_seeds_have_each_case_once():
+    files = "tests/project/test_source_tree.py", "tests/mutations", "tests/project/test_caches.py"
+    split = "--splits", "2", "--splitting-algorithm", "least_duration"
+    whole = collect_cases("", *files)
+    first, second = (collect_cases("", *files, *split, "--group", x, "--shuffle", x) for x in "12")
+    assert sorted(first + second) == sorted(whole)
+    assert [first, second] != [[x for x in whole if x in part] for part in (first, second)]
 
 
 @pytest.mark.parametrize("part", ["", "3", "0/8", "9/8", "--help"])

@@ -68,18 +68,26 @@ for script in SCRIPTS:
     runpy.run_path(script, run_name="__main__")
 """
 # The devices of a process are fixed when it starts, and some examples ask for eight.
-GROUPS = {
-    2: [*sorted(SCRIPTS.keys() - {*ON_EIGHT_DEVICES}), "digits_gossip"],
-    8: ON_EIGHT_DEVICES,
-}
+SMALL = ["quickstart", "resume_and_resize"]
+OTHERS = [*sorted(SCRIPTS.keys() - {*SMALL, *ON_EIGHT_DEVICES}), "digits_gossip"]
+GROUPS = [
+    pytest.param(SMALL, 2, id="small", marks=pytest.mark.essential),
+    pytest.param(OTHERS, 2, id="others"),
+    pytest.param(ON_EIGHT_DEVICES, 8, id="eight devices"),
+]
 
 
-@pytest.mark.essential
+@pytest.mark.parametrize("name", [*sorted(SCRIPTS), "digits_gossip"])
+def test_an_example_connects_the_hosts_of_a_slice_and_lets_one_of_them_print(name):
+    source = (EXAMPLES / f"{name}.py").read_text()
+    assert "jd.processes.initialize()" in source
+    assert not re.search(r"\bprint\(", source)
+
+
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("devices", GROUPS)
-def test_on_all_hosts_of_a_slice_the_examples_print_their_results_once(devices, tmp_path):
-    names = GROUPS[devices]
+@pytest.mark.parametrize(("names", "devices"), GROUPS)
+def test_on_all_hosts_of_a_slice_the_examples_print_their_results_once(names, devices, tmp_path):
     scripts = [str(EXAMPLES / f"{name}.py") for name in names]
     program = f"SCRIPTS = {scripts}{ON_A_SLICE}"
     (first, _), (second, _) = tpu_slice.run(program, tmp_path, devices=devices)

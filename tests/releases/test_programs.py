@@ -10,12 +10,14 @@ import sys
 from pathlib import Path
 
 import pytest
+from cases import essential_if
 from interface import STORED
 
 HERE = Path(__file__).parent
 PROGRAMS = [
     x for x in sorted(HERE.glob("programs/*/*.py")) if 'print("OK")' in x.read_text("utf-8")
 ]
+IN_CI = ("checkpoints", "own_algorithms")
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
@@ -35,7 +37,11 @@ def output(*command, folder, program=sys.executable):
 
 
 @pytest.mark.fresh_interpreter  # Some programs set JAX's environment variables before they import it.
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda x: f"{x.parent.name}-{x.stem}")
+@pytest.mark.parametrize(
+    "program",
+    [essential_if(x.stem in IN_CI, x) for x in PROGRAMS],
+    ids=lambda x: f"{x.parent.name}-{x.stem}",
+)
 def test_a_program_runs_as_it_did(program, tmp_path):
     assert output(program, folder=tmp_path).endswith("OK\n")
 

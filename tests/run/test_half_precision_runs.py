@@ -20,6 +20,7 @@ make_experiment = partial(joint_jobs.experiment, execution=HALF)
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_survives_overflows_and_resumes_with_its_scale(tmp_path, standard_promotion):
     schedule = optax.linear_schedule(0.1, 0.0, 10)
     make = partial(

@@ -191,6 +191,7 @@ def test_gossip_waits_for_its_neighbors_and_nobody_else(name, order):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_stragglers_hold_up_all_reduce_more_than_neighbors_or_local_steps():
     clock = jd.clock.lognormal(8, sigma=1.0, seed=0)
     together = ends(jd.all_reduce(SGD), clock, None, 32)[-1].max()

@@ -89,7 +89,7 @@ def nobody_left(pids, *, seconds=5.0):
     "plan",
     [
         "kill:1@step=17,kill:0@compile=*/1",
-        "kill:0@step=23",
+        pytest.param("kill:0@step=23", marks=pytest.mark.essential),
         "kill:1@read=0,kill:0@init=0/1,kill:1@compile=0/2",
         "kill:1@step=17,kill:0@restore=0/1,kill:1@save=28/2,kill:0@start=0/3",
     ],
@@ -223,7 +223,7 @@ def test_a_config_that_ends_one_process_ends_all_and_is_reported(tmp_path, given
     assert runs.events(folder)[-1]["time"] - float(gone.read_text()) < 7
 
 
-@pytest.mark.parametrize("victims", [(1,), (0, 1)])
+@pytest.mark.parametrize("victims", [pytest.param((1,), marks=pytest.mark.essential), (0, 1)])
 def test_sigterm_to_one_or_all_processes_saves_one_common_step(whole, tmp_path, victims):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     process = runs.launch(config, folder, *SLOWLY)
@@ -412,6 +412,7 @@ def test_one_supervised_process_is_started_again_too(tmp_path):
 
 
 @pytest.mark.optimized
+@pytest.mark.essential
 def test_reproducible_losses_are_those_of_one_process_with_one_device(tmp_path):
     config = tmp_path / "fixed.py"
     config.write_text(runs.REPRODUCIBLE)

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import sys
 
 import jax
 import pytest
@@ -27,7 +28,11 @@ from stored_runs import (
 import jaxdist as jd
 
 # Since release 0.5.0 a checkpoint tells that its run is unfinished, which these runs are.
-pytestmark = pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")
+pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
+if sys.version_info[:2] != (3, 11):  # The runs have recorded the bytecode of this Python.
+    pytestmark += [
+        pytest.mark.filterwarnings(r"ignore:the run is kept, .*\(the code of the stream\)")
+    ]
 
 JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}
 STOPPED = [
@@ -37,6 +42,8 @@ STOPPED = [
     if "model" in then and name not in JOBS
 ]
 JOINT = sorted({(x, JOBS[name]) for x in RELEASES for name in expected(x) if name in JOBS})
+# Every release once, and the sites with a message in flight of one.
+JOINT_IN_CI = {(release, "sites") for release, _ in JOINT} | {("031aeef", "in_flight")}
 LATER = sorted({release for release, _ in STOPPED})
 # These sites count the bytes that they write, and a restart does not count a message that is there already.
 STOPPED_AFTER_SENDING = ("in_flight", "sealed")
@@ -93,7 +100,7 @@ def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
 
 @pytest.mark.parametrize(
     ("release", "folder"),
-    [essential_if(folder in ("sites", "in_flight"), release, folder) for release, folder in JOINT],
+    [essential_if((release, folder) in JOINT_IN_CI, release, folder) for release, folder in JOINT],
 )
 @pytest.mark.slow
 def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tmp_path):

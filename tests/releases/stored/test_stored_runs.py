@@ -1,5 +1,6 @@
 """Runs that earlier releases have stored open whole: evaluated, exported, compared, resumed, begun from."""
 
+import itertools
 import json
 import re
 import time
@@ -31,6 +32,7 @@ from jaxdist.run.restore import restored
 from jaxdist.storage import manifest, paths
 
 LATER = [release for release in RELEASES if release != "bf92eb5"]  # with jd.train, sweeps, exports
+IN_CI = [*zip(itertools.cycle(["sharded", "federated"]), RELEASES)]
 
 
 @pytest.fixture(autouse=True)
@@ -50,9 +52,9 @@ def test_a_checkpoint_holds_the_parameters_that_it_held(release, place, tmp_path
     assert_same(expected(release)["gossip"]["params"], jax.tree.map(np.asarray, params))
 
 
-@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize(
-    "family", [essential_if(x in ("sharded", "federated"), x) for x in FAMILIES]
+    ("family", "release"),
+    [essential_if((x, y) in IN_CI, x, y) for x in FAMILIES for y in RELEASES],
 )
 @pytest.mark.slow
 def test_a_killed_run_resumes_like_an_uninterrupted_run(release, family, tmp_path):

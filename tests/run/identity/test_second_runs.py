@@ -254,6 +254,7 @@ def with_test_loader(count, fails=False, later=1):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_another_test_loader_does_not_get_the_old_metrics():
     jd.train(with_test_loader(3), "run")
     with pytest.raises(jd.Refused, match="the data of the evaluations"):

@@ -81,6 +81,7 @@ def test_a_stream_may_draw_every_batch_into_the_same_array():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_steps_with_batches_of_other_shapes_run_one_by_one(made, tmp_path):
     class Shrinking:
         workers = made.workers
@@ -98,6 +99,7 @@ def test_steps_with_batches_of_other_shapes_run_one_by_one(made, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_long_steps_go_one_by_one(made):
     images = jd.tasks.digits(4)
     experiment = jd.Experiment(

@@ -39,6 +39,7 @@ def experiment(steps, better="lower", **options):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_callback_gets_the_model_every_n_steps_also_after_a_resume(tmp_path):
     seen = []
     callbacks = [

@@ -66,6 +66,7 @@ def test_frozen_arrays_are_shared_only_on_request_and_survive_steps(share):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_sharded_run_evaluates_microbatches_on_its_mesh_with_the_tasks_own_weights(tmp_path):
     mesh = jd.make_mesh((2, 2), ("worker", "fsdp"), devices=jax.devices()[:4])
     base = jax.device_put(BASE, jax.NamedSharding(mesh, jax.P("fsdp", None)))
@@ -100,6 +101,7 @@ def test_a_sharded_run_evaluates_microbatches_on_its_mesh_with_the_tasks_own_wei
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_an_evaluation_without_memory_costs_no_step(tmp_path, monkeypatch):
     has_memory = [False]
 

@@ -86,6 +86,7 @@ def test_a_start_that_fails_removes_nothing(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("variable", ["JAXDIST_RESTARTS", "SLURM_RESTART_COUNT"])
+@pytest.mark.essential
 def test_a_restart_does_not_overwrite_again(variable, monkeypatch):
     with killed_at_first_save():
         jd.train(make_experiment(), RUN, resume="overwrite")
@@ -207,6 +208,7 @@ def test_a_warning_that_is_an_error_comes_before_the_removal():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_an_earlier_outcome_does_not_return_the_metrics_of_a_new_run_of_another_length():
     earlier = jd.train(make_experiment(steps=8), RUN)
     later = jd.train(make_other(), RUN, resume="overwrite")

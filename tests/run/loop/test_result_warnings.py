@@ -127,12 +127,14 @@ def test_saving_before_a_later_step_warns(tmp_path):
 @pytest.mark.parametrize(
     "optimizer", [optax.MultiSteps(SGD, 3), optax.chain(SGD, optax.apply_every(3))]
 )
+@pytest.mark.essential
 def test_gradients_that_optax_has_only_accumulated_are_counted(optimizer, tmp_path):
     with pytest.warns(jd.ResultWarning, match="the last 2 steps never reach the model"):
         jd.train(make_experiment(optimizer), tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_stopping_between_outer_steps_gets_a_warning(tmp_path):
     stop = jd.early_stopping("test/error", patience=1)
     with pytest.warns(jd.ResultWarning, match="evaluate at multiples of 8 steps"):

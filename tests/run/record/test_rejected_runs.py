@@ -74,6 +74,7 @@ def test_a_trace_behind_a_url_is_rejected_before_the_run_has_a_record(tmp_path, 
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_that_cannot_resume_from_another_leaves_no_record(tmp_path, capsys):
     """`--init-from` first puts the state of the other run into the folder."""
     once = """

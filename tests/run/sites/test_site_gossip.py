@@ -47,9 +47,12 @@ def expected(members, topology):
     return gossip_with_absences(PROBLEM, members, np.zeros(2), matrix=topology.matrix, **given)
 
 
-@pytest.mark.essential
 @pytest.mark.slow
-@pytest.mark.parametrize("topology", [jd.topology.ring(JOBS), PAIRS], ids=lambda graph: graph.name)
+@pytest.mark.parametrize(
+    "topology",
+    [jd.topology.ring(JOBS), pytest.param(PAIRS, marks=pytest.mark.essential)],
+    ids=lambda graph: graph.name,
+)
 def test_training_with_absent_sites_equals_the_reference_recursion(
     tmp_path, x64, standard_promotion, topology
 ):

@@ -1,0 +1,102 @@
+"""What the README promises, and the test of each promise, of which `.ci/run` must have a case."""
+
+PROMISES = {
+    "a killed process restarts bit for bit": (
+        "processes/supervise/test_launched.py",
+        "test_a_killed_process_is_started_again_and_the_run_ends_bit_for_bit_the_same",
+    ),
+    "a killed run resumes bit for bit": (
+        "run/loop/test_killed_runs.py",
+        "test_a_run_killed_at_random_steps_ends_bit_identical",
+    ),
+    "reproducible=True gives the same bits in other processes": (
+        "processes/supervise/test_launched.py",
+        "test_reproducible_losses_are_those_of_one_process_with_one_device",
+    ),
+    "SIGTERM saves one step in all processes": (
+        "processes/supervise/test_launched.py",
+        "test_sigterm_to_one_or_all_processes_saves_one_common_step",
+    ),
+    "two processes are one run": (
+        "processes/test_joined_processes.py",
+        "test_two_processes_are_one_run_with_the_same_examples",
+    ),
+    "a run keeps its best step across a restart": (
+        "checkpoint/test_retention.py",
+        "test_a_run_keeps_its_best_across_a_restart",
+    ),
+    "float16 resumes with its scale": (
+        "run/test_half_precision_runs.py",
+        "test_a_run_survives_overflows_and_resumes_with_its_scale",
+    ),
+    "streaming survives a dropped connection": (
+        "data/test_streamed_tfds.py",
+        "test_an_epoch_from_s3_survives_dropped_connections",
+    ),
+    "a resize keeps the model": (
+        "execution/test_resize.py",
+        "test_the_readout_is_kept_and_training_continues",
+    ),
+    "an export equals the readout, for a model of any library": (
+        "adapter/test_contract.py",
+        "test_a_run_is_resumed_loaded_and_exported",
+    ),
+    "a released program runs": ("releases/test_programs.py", "test_a_program_runs_as_it_did"),
+    "data parallelism costs what plain jit does": (
+        "execution/test_global_batches.py",
+        "test_a_step_has_the_arithmetic_and_the_traffic_of_plain_jit",
+    ),
+    "an axis of the user's mesh separates workers": (
+        "catalogue/test_conformance.py",
+        "test_a_method_equals_its_recursion_along_an_axis_of_the_users_mesh",
+    ),
+    "ZeRO-1 equals data parallelism": (
+        "algorithms/test_sharded.py",
+        "test_sharded_all_reduce_equals_all_reduce_for_optimizers_that_see_more_than_an_element",
+    ),
+    "FSDP and tensor parallelism equal one device": (
+        "models/test_gpt.py",
+        "test_a_step_over_fsdp_and_model_axes_equals_that_of_one_device",
+    ),
+    "a model goes from Hugging Face and back": (
+        "tasks/language_modeling/test_language_guide.py",
+        "test_one_host_goes_from_chats_to_a_model_that_transformers_opens",
+    ),
+    "LoRA is trained and exported": (
+        "cli/test_export_language_model.py",
+        "test_a_run_with_lora_leaves_as_a_model_or_as_an_adapter",
+    ),
+    "two sites equal one run": (
+        "run/sites/test_site_training.py",
+        "test_two_sites_equal_one_run_with_all_workers",
+    ),
+    "a quorum does not wait for a slow site": (
+        "run/sites/test_site_quorum.py",
+        "test_a_site_that_is_sixty_rounds_late_counts_again_from_its_next_update",
+    ),
+    "processes use a bucket": (
+        "processes/test_buckets.py",
+        "test_each_process_sends_and_fetches_its_shards_only",
+    ),
+    "differential privacy stays below its epsilon": (
+        "dp_sgd/test_private_step.py",
+        "test_an_audit_stays_below_epsilon_only_with_clipping_and_noise",
+    ),
+    "stragglers are simulated": (
+        "algorithms/features/test_simulated_time.py",
+        "test_stragglers_hold_up_all_reduce_more_than_neighbors_or_local_steps",
+    ),
+    "runs are compared": ("cli/test_shell.py", "test_compare_shows_runs_side_by_side"),
+    "the status names stragglers and restarts": (
+        "processes/supervise/test_status.py",
+        "test_status_names_the_straggler_the_checkpoint_and_why_there_were_restarts",
+    ),
+    "a step is inspected and planned": (
+        "plan/test_job.py",
+        "test_a_step_is_compiled_for_the_mesh_of_the_run",
+    ),
+    "a pair of features that does not work is rejected": (
+        "algorithms/features/test_pairs.py",
+        "test_any_other_pair_is_rejected_with_its_reason",
+    ),
+}
