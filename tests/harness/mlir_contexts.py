@@ -7,6 +7,7 @@ takes a third of the time of lowering, and over a megabyte for as long as the pr
 import threading
 
 from jax._src.interpreters import mlir
+from jaxlib.mlir import ir
 
 MAKE_CONTEXT = mlir.make_ir_context
 
@@ -16,6 +17,10 @@ def renew():
     local = threading.local()
 
     def get_context():
+        # A program that is lowered while another one is would be inserted into that one.
+        if ir.Context.current is not None:
+            return MAKE_CONTEXT()
+
         if not hasattr(local, "context"):
             local.context = MAKE_CONTEXT()
         return local.context
