@@ -86,10 +86,12 @@ def list_files(root: Path = ROOT) -> list[str]:
 
 def tracked_files() -> dict[str, str]:
     """Path to text of all text files that are or will be committed."""
-    contents = {name: (ROOT / name).read_bytes() for name in list_files()}
-    return {
-        name: x.decode(errors="replace") for name, x in contents.items() if b"\0" not in x[:8192]
-    }
+    files = {}
+    for name in list_files():
+        path = ROOT / name
+        if b"\0" not in path.read_bytes()[:8192]:
+            files[name] = path.read_text("utf-8", errors="replace")
+    return files
 
 
 def report(complaints: list[str]) -> None:

@@ -112,8 +112,9 @@ def with_explicit_axes(
         if not axes.has_global_batches or not args:
             return call_with_types(specs, params, *args)
 
-        known = axes.batch_specs if is_loss else axes.evaluation_specs
-        batch_specs = _look_up_batch_specs(axes, args[0], known)
+        # The loss gets the batch of a step, and any other function that of an evaluation.
+        specs_of_latest_batch = axes.batch_specs if is_loss else axes.evaluation_specs
+        batch_specs = _look_up_batch_specs(axes, args[0], specs_of_latest_batch)
         try:
             return call_with_types([specs[0], batch_specs, *specs[2:]], params, *args)
         except Exception:
