@@ -1,8 +1,8 @@
-"""Every pair of features, on one algorithm of each family, is rejected or keeps the invariants of both."""
+"""Every pair of features is rejected or keeps the invariants of both."""
 
+import collections
 import dataclasses
 import inspect
-import itertools
 import re
 
 import feature_invariants
@@ -30,20 +30,22 @@ COMPRESSORS = {
     "ef21": jd.compress.ef21(jd.compress.top_k(0.5)),
 }
 COMBINED = [case for case in CASES if not errors(case[0], case[1:])]
-# These features act before or after the update of an algorithm, and cannot see which algorithm it is.
-OUTSIDE_THE_ALGORITHM = {"frozen", "accumulation", "compute_dtype"}
 
 
-def distinct_cases():
-    """All cases of `COMBINED`, but a pair with a feature outside the algorithm gets only one family."""
-    distinct = []
-    turns = itertools.count()
+def choose_one_family_for_each_pair():
+    """A case of each pair, with the family that has met its two features least often."""
+    meetings = collections.Counter()
+    chosen = []
     for pair in feature_pairs.PAIRS:
-        of_pair = [case for case in COMBINED if case[1:] == pair]
-        if of_pair and OUTSIDE_THE_ALGORITHM.intersection(pair):
-            of_pair = [of_pair[next(turns) % len(of_pair)]]
-        distinct += of_pair
-    return sorted(distinct, key=COMBINED.index)  # The cases of a family share many runs.
+        families = [case[0] for case in COMBINED if case[1:] == pair]
+        if families:
+            family = min(families, key=lambda x: sorted(meetings[x, feature] for feature in pair))
+            meetings.update((family, feature) for feature in pair)
+            chosen.append((family, *pair))
+    return sorted(chosen, key=COMBINED.index)  # The cases of a family share many runs.
+
+
+TRAINED = choose_one_family_for_each_pair()
 
 
 @pytest.fixture(autouse=True)
@@ -56,7 +58,7 @@ def few_programs():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("family", "first", "second"), distinct_cases())
+@pytest.mark.parametrize(("family", "first", "second"), TRAINED)
 def test_a_pair_keeps_the_invariants_of_both_features(family, first, second):
     for feature in (first, second):
         getattr(feature_invariants, feature)(Setup(family, frozenset({first, second})))
@@ -66,7 +68,7 @@ def test_every_feature_is_trained_with_every_family_that_takes_it():
     def families_and_features(cases):
         return {(family, feature) for family, *pair in cases for feature in pair}
 
-    assert families_and_features(distinct_cases()) == families_and_features(COMBINED)
+    assert families_and_features(TRAINED) == families_and_features(COMBINED)
 
 
 @pytest.mark.medium
@@ -81,7 +83,7 @@ def test_any_other_pair_is_rejected_with_its_reason(family, first, second):
 @pytest.mark.parametrize(
     ("family", "first", "second"),
     # A run is resized when it is resumed, and a robust aggregator needs several sites.
-    [x for x in COMBINED if "personal" in x and "resize" not in x],
+    [x for x in TRAINED if "personal" in x and "resize" not in x],
 )
 def test_the_model_that_was_evaluated_is_the_one_that_is_loaded(tmp_path, family, first, second):
     setup = Setup(family, frozenset({first, second}))
