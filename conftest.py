@@ -139,9 +139,11 @@ def _inherit_no_ignored_signal():
 
 
 def pytest_itemcollected(item):
-    """Marks the doctests that make models or train runs, because a doctest has no decorator."""
+    """Adds the marks that a decorator cannot: to a doctest, and to the first case of a table."""
     if item.nodeid.startswith(("jaxdist/tasks/", "jaxdist/models/", "jaxdist/run/")):
-        item.add_marker(pytest.mark.medium)
+        item.add_marker(pytest.mark.medium)  # These make models or train runs.
+    if item.get_closest_marker("essential_first") and not any(item.callspec.indices.values()):
+        item.add_marker(pytest.mark.essential)
 
 
 @pytest.hookimpl(wrapper=True)  # after pytest-split, which must see the same order in every part

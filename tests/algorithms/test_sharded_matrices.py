@@ -209,6 +209,7 @@ def test_the_learning_rate_may_be_traced(unit):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_no_collective_is_inside_a_branch_if_a_worker_has_several_devices():
     """Workers take different branches, and would wait for each other for ever."""
     mesh = jax.make_mesh((4, 2), ("worker", "fsdp"))

@@ -181,6 +181,7 @@ def test_a_folder_that_is_removed_while_a_run_writes_to_it_ends_the_run(tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_every_bit_that_is_flipped_in_any_file_is_detected(tmp_path):
     """One bit of every byte of every file of a step."""
     checkpoint.save(tmp_path, 1, {"w": jnp.arange(3.0), "n": jnp.int32(1)})
@@ -246,6 +247,7 @@ MESHES = {
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize(
     ("saved", "restored"),
     [("workers first", "workers last"), ("workers last", "other devices")],
@@ -282,6 +284,7 @@ def test_a_state_is_restored_bit_for_bit_on_a_mesh_of_another_order(tmp_path, sa
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_checkpoints_leave_the_configuration_of_logging_to_the_user(tmp_path):
     program = """import logging, jax.numpy as jnp, jaxdist as jd, sys
 jd.checkpoint.save(sys.argv[1], 1, {"w": jnp.ones(3)})

@@ -109,3 +109,17 @@ def test_the_free_memory_is_that_of_the_job_without_its_cached_files(
     monkeypatch.setattr(host_memory, "GROUPS", tmp_path)
     monkeypatch.setattr(host_memory, "MEMBERSHIPS", tmp_path / "self")
     assert host_memory.available_bytes() == 400
+
+
+@pytest.mark.parametrize(("neighbors", "fits"), [(1, True), (2, True), (3, False)])
+def test_the_processes_of_a_host_share_its_free_memory(neighbors, fits, monkeypatch):
+    def gather_hosts(name, hostname):
+        return [hostname] * neighbors + ["another host"] * (4 - neighbors)
+
+    share = 2 * host_copies.SMALL_BYTES
+    free = 2.5 * share / host_copies.MAX_FREE_MEMORY_FRACTION
+    monkeypatch.setattr(jax, "process_count", lambda: 4)
+    monkeypatch.setattr(host_copies.coordinator, "rank_and_size", lambda: (0, 4))
+    monkeypatch.setattr(host_copies.coordinator, "all_gather_json", gather_hosts)
+    monkeypatch.setattr(host_memory, "available_bytes", lambda: free)
+    assert host_copies.has_room(4 * share) == fits

@@ -7,6 +7,7 @@ import optax
 import pytest
 
 import jaxdist as jd
+from jaxdist.execution.sent_bytes import sent_bytes
 
 GRADIENTS = np.float32([[8, 0], [0, 2]])
 
@@ -54,3 +55,15 @@ def test_a_payload_that_cannot_be_summed_gets_a_warning_whose_fix_gives_the_mean
 @pytest.mark.parametrize("name", SUMMABLE)
 def test_a_payload_that_can_be_summed_gives_the_mean_without_a_warning(name):
     np.testing.assert_allclose(mean_of(trainer_of(*SUMMABLE[name])), [4, 1], rtol=1e-6)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("compressor", "expected"),
+    [(jd.compress.cast(jnp.bfloat16, summed=True), 2 * 40), (jd.compress.random_k(0.25), 4 * 10)],
+    ids=["cast", "random_k"],
+)
+def test_only_the_summed_values_count_as_sent(compressor, expected):
+    algorithm = jd.all_reduce(optax.sgd(1.0), compressor=compressor)
+    trainer = jd.execute(algorithm, lambda w, x, key: (-w @ x, {}), workers=2)
+    assert sent_bytes(trainer, jnp.zeros(40))([0]) == [expected]

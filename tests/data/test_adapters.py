@@ -46,6 +46,7 @@ def xs(stream, steps):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_step_is_the_same_however_it_is_reached(name):
     whole = xs(STREAMS[name](), range(14))
     resumed = STREAMS[name]()

@@ -81,6 +81,7 @@ def test_an_iterator_that_rejects_a_state_reads_from_the_start_and_warns():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.filterwarnings("ignore:steps 31 to 40 have left the model as it was")
 def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path, monkeypatch):
     # The comparison of the data with those of the run would read some, for a fixed time.

@@ -105,6 +105,7 @@ def test_augmentations_depend_on_the_seed_the_step_and_the_row_alone(config, tor
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.fresh_interpreter
 def test_spawned_processes_load_the_same_batches(config):
     def read_step(context):

@@ -108,6 +108,7 @@ def limit_cache(monkeypatch, folder, *, shards):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("bucket", ["tfrecord", "array_record"], indirect=True)
 def test_two_epochs_pass_through_a_small_cache_and_equal_those_of_a_disk(
     sets, bucket, cache, monkeypatch, request

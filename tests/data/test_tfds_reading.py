@@ -203,6 +203,7 @@ def test_a_cache_that_cannot_be_written_does_no_harm(wines, cache):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize(("scheme", "file_format"), [("s3", "tfrecord"), ("gs", "array_record")])
 def test_only_the_files_of_a_split_are_downloaded_and_only_once(sets, cache, scheme, file_format):
     with object_stores.serving(scheme):

@@ -1,5 +1,6 @@
 """The step of DP-SGD against NumPy and Opacus, and an audit with a planted record."""
 
+import itertools
 import warnings
 from collections import Counter
 
@@ -8,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from flax import nnx
 from private_runs import EXAMPLES, NORM, START, TASK, clipped_sum, experiment, privacy, stream
 
@@ -39,8 +41,11 @@ def poisson(records, noise=0.0, *, shares_noise=False, secret=b"seed"):
     )
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("name", ALGORITHMS)
+PAIRS = [*itertools.product(ALGORITHMS, LAYOUTS)]
+EACH_ONCE = [*zip(ALGORITHMS, itertools.cycle(LAYOUTS))]
+
+
+@pytest.mark.parametrize(("name", "layout"), sample(PAIRS, EACH_ONCE))
 def test_without_noise_the_steps_are_those_of_numpy(name, layout):
     (algorithm, period, outer), (shape, accumulate) = ALGORITHMS[name], LAYOUTS[layout]
     mesh = jd.make_mesh(
@@ -69,8 +74,8 @@ def test_each_record_is_drawn_independently_at_one_rate_and_by_the_secret():
     batches, drawn = poisson(records), np.zeros((2000, 80))
     every = [batches.batch(step) for step in range(2000)]
     for row, batch in zip(drawn, every, strict=True):
-        for sample, size in zip(batch.examples, batch.size, strict=True):
-            np.add.at(row, sample[:size], 1)
+        for examples, size in zip(batch.examples, batch.size, strict=True):
+            np.add.at(row, examples[:size], 1)
     assert drawn.max() == 1
     np.testing.assert_allclose(drawn.mean(0), 0.2, atol=0.035)
     assert drawn.sum(1).var() == pytest.approx(80 * 0.2 * 0.8, rel=0.1)

@@ -44,6 +44,7 @@ def everything(mesh=None):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("axes", AXES.values(), ids=AXES)
 def test_every_call_of_a_trainer_gives_the_same_bits(axes, kind):
@@ -53,6 +54,7 @@ def test_every_call_of_a_trainer_gives_the_same_bits(axes, kind):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("kind", TYPES)
 def test_the_mesh_that_is_set_may_be_that_of_the_trainer(kind):
     mesh = mesh_with(("worker",), kind, devices=W)
@@ -62,6 +64,7 @@ def test_the_mesh_that_is_set_may_be_that_of_the_trainer(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("kind", TYPES)
 def test_a_run_is_the_same_under_any_mesh(kind, tmp_path):
     def params(folder):

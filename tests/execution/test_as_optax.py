@@ -62,6 +62,7 @@ def trainers(trainer, data, steps, *, parts=()):
 
 # Those who do not deliver have a gradient all the same in a loop of one's own: it may not be pushed.
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize(("name", "label"), [("downpour", "sums"), *cases.FIRST_OF_FAMILIES])
 def test_as_optax_takes_the_steps_of_the_trainer(x64, name, label):
     case, data = cases.case(name, label), problem(W)
@@ -85,6 +86,7 @@ def test_as_optax_draws_what_the_trainer_draws(x64):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_as_optax_of_faulty_leaves_out_absent_workers(x64):
     lost = jd.faults.workers_lost([2, 5], stop=10**6)
     algorithm, data = jd.faulty(jd.local_sgd(optax.sgd(0.1), period=2), lost), problem(W)
@@ -154,6 +156,7 @@ def test_a_change_of_the_parameters_lasts_and_reaches_the_readout(x64, name):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_weights_that_are_loaded_after_init_are_the_initial_model(x64):
     algorithm = jd.averaged(jd.diloco(SGD, optax.sgd(0.7, momentum=0.9), period=2), decay=0.9)
     optimizer = jd.as_optax(algorithm, axis_name="batch")
@@ -209,6 +212,7 @@ def test_a_reduced_gradient_gets_a_warning_and_each_fix_gives_the_mean_step():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_both_ways_to_a_loss_over_all_devices_equal_pmap(standard_promotion):
     x = np.random.default_rng(0).normal(size=(4, 2, 3)).astype(np.float32)
 

@@ -41,6 +41,7 @@ def trained(batch, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("parts", [2, 4])
 def test_class_weights_are_whole_in_every_microbatch(parts):
     expected = trained(examples())
@@ -91,6 +92,7 @@ def test_a_time_major_batch_gives_the_gradient_of_one_device(workers):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_takes_time_major_batches_if_its_stream_and_its_step_agree(tmp_path):
     stream = jd.data.from_iterable(lambda epoch: [SEQUENCES], workers=2, batch_axes=TIME_MAJOR)
 
@@ -216,6 +218,7 @@ def running_mean(*, features=5, steps=400, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("options", [{"compute_dtype": jnp.bfloat16}, {"accumulate": 4}])
 def test_running_statistics_are_neither_cast_nor_split(standard_promotion, options):
     expected = 100.0 * (1.0 - 0.99**400)  # 98.2; in bfloat16 it stands still at 64.5

@@ -74,6 +74,7 @@ def test_a_scan_counts_only_the_workers_of_each_step(reproducible):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("is_private", [False, True])
 def test_a_run_records_the_metrics_of_the_whole_batch(tmp_path, standard_promotion, is_private):
     # With all records in a batch, a private run samples each of them.
@@ -172,3 +173,13 @@ def test_an_evaluation_merges_uneven_batches_and_warns_of_a_nan(tmp_path, per_wo
 def test_sites_do_not_add_up_declared_metrics():
     evaluation = jd.tasks.Evaluation(lambda: [BATCH], measure, dict)
     assert pooling_of(evaluation, measure(0.0, BATCH)) is None
+
+
+@pytest.mark.medium
+def test_narrow_integers_neither_overflow_in_a_sum_nor_round_in_a_mean():
+    def count(w, x):
+        return w**2, {"sum": jd.metrics.Sum(x[0]), "mean": jd.metrics.Mean(x[0])}
+
+    trainer = jd.execute(jd.all_reduce(SGD), count, workers=2)
+    _, metrics = trainer.step(trainer.init(np.float32(0)), np.int8([[100], [101]]))
+    assert (metrics["sum"], metrics["mean"]) == (201, 100.5)

@@ -238,6 +238,7 @@ def test_idle_workers_deliver_nothing(devices):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("devices", [2, 8])
 def test_metrics_of_workers_are_their_own_and_cost_no_message(devices):
     def loss(x, batch, key):
@@ -266,6 +267,7 @@ def test_metrics_of_workers_are_their_own_and_cost_no_message(devices):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("devices", [1, 2, 8])
 def test_a_scan_of_steps_reports_the_means_of_those_that_deliver(devices):
     def loss(x, batch, key):

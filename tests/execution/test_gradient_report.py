@@ -9,6 +9,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.execution import gradient_report
+from jaxdist.worker import scope
 
 pytestmark = pytest.mark.medium
 
@@ -43,3 +44,19 @@ def test_every_worker_reports_whether_its_gradient_is_finite(devices):
     of_a, of_b = metrics["finite"][:, 1], metrics["finite"][:, 2]
     assert of_a.tolist() == [True, True, True, False]
     assert of_b.tolist() == [True, True, False, True]
+
+
+@pytest.mark.parametrize("number", [complex(np.nan, 0), complex(0, np.inf)])
+def test_either_part_of_a_complex_number_may_be_the_one_that_is_not_finite(number):
+    flags = gradient_report.finite(jnp.float32(1), [jnp.array([1, number]), jnp.array([1j])])
+    assert flags.tolist() == [True, False, True]
+
+
+def test_the_flags_that_move_into_a_backward_pass_are_the_same_and_need_no_conditional():
+    def find_flags(grads):
+        with scope.enter(jnp.int32(0), workers=1, lanes=1, mapped=False, sums_by_layer=True):
+            return gradient_report.finite(jnp.float32(1), grads)
+
+    grads = [np.float32([[3e38, 3e38]]), np.float32([[1], [np.inf]])]
+    assert find_flags(grads).tolist() == [True, True, False]
+    assert "cond" not in str(jax.make_jaxpr(find_flags)(grads))

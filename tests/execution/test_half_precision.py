@@ -46,6 +46,7 @@ def test_gradients_summed_over_all_tokens_lose_no_terms(workers, dtype):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_pooling_windows_lose_no_terms(standard_promotion):
     def pooled(params, batch, key):
         mean = flax.linen.avg_pool((params * batch)[None, :, :, None], (32, 32))

@@ -132,6 +132,7 @@ SEARCHING = {"lbfgs": jd.lbfgs, "all_reduce": lambda: jd.all_reduce(optax.lbfgs(
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("name", sample(SEARCHING, ["lbfgs"]))
 @pytest.mark.parametrize("devices", sample([2, 4], [2]))
 def test_a_line_search_differentiates_such_a_loss(standard_promotion, devices, name):
@@ -147,6 +148,7 @@ def test_a_line_search_differentiates_such_a_loss(standard_promotion, devices, n
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("devices", sample([1, 2], [2]))
 def test_gradients_of_gradients_are_those_of_jax(x64, devices):
     """An algorithm may differentiate `objective` twice, in reverse mode."""
@@ -201,6 +203,7 @@ def test_remat_and_the_scopes_of_a_loss_stay_in_the_program(devices):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize(
     "options", sample([{}, {"accumulate": 2}, {"reproducible": True}], [{"accumulate": 2}])
 )

@@ -153,6 +153,7 @@ def by_hand():
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize(("devices", "options"), [(2, {}), (1, {}), (1, {"accumulate": 2})])
 def test_a_model_for_explicit_axes_trains_with_its_own_layout(devices, options):
     mesh = jax.make_mesh((devices, 2), ("worker", "tp"), axis_types=(AxisType.Explicit,) * 2)

@@ -79,6 +79,7 @@ def assert_as_unsharded(algorithm, model, **options):
     np.testing.assert_allclose(trained(algorithm, model, **options), expected, atol=1e-5)
 
 
+@pytest.mark.essential_first
 @pytest.mark.parametrize("workers", [2, 4])
 @pytest.mark.parametrize("name", MODELS)
 def test_any_layout_has_the_unsharded_results_and_sends_a_matrix_at_most_once(name, workers):
@@ -104,6 +105,7 @@ ALGORITHMS = {
 }
 
 
+@pytest.mark.essential_first
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_the_iterations_are_divided_wherever_muon_stands(name, monkeypatch):
     algorithm, model = ALGORITHMS[name](), MODELS["short stacks"]

@@ -141,6 +141,7 @@ def test_a_metric_sees_a_module_without_dropout_and_with_running_statistics():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_module_state_goes_through_a_checkpoint(tmp_path):
     trainer, state = trained(Net(nnx.Rngs(0), dropout=0.5), "gossip", batches=X[:3])
     jd.checkpoint.save(tmp_path, 3, state)
@@ -236,6 +237,7 @@ def test_a_loss_that_draws_without_its_key_is_named():
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("with_function", [False, True])
 def test_a_sweep_over_a_setting_of_the_module_trains_each_with_its_own(with_function, tmp_path):
     class Scaled(nnx.Module):

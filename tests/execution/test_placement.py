@@ -55,6 +55,7 @@ METHODS = {
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("name", sample(METHODS, ["gossip"]))
 def test_any_default_generator_gives_one_trajectory_on_any_layout(
     standard_promotion, generator, name
@@ -175,6 +176,7 @@ def test_lowering_before_init_puts_parameters_where_init_puts_them(said_by):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_second_init_has_a_layout_of_its_own():
     trainer = jd.execute(momentum(), pull, workers=W, mesh=split_mesh())
     batch = np.ones((W, 2), np.float32)

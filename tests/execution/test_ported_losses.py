@@ -125,6 +125,7 @@ def test_a_carried_legacy_key_that_is_also_read_as_numbers_keeps_its_bits(read):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.interop
 @pytest.mark.parametrize("devices", [1, 2, 4])
 def test_the_default_adjoint_of_diffrax_gives_the_gradient_of_plain_jax(devices):

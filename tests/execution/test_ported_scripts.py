@@ -117,6 +117,7 @@ def test_the_bundles_of_flax_get_the_line_to_write():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_line_for_a_compressor_in_federated_gives_fedavg():
     compressor = jd.compress.cast(jnp.float32)
     line = r"jd\.diloco\(inner, optax\.sgd\(1\.0\), period=2, compressor=\.\.\.\)"

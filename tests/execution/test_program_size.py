@@ -26,6 +26,7 @@ def text_of(algorithm, leaves, devices):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("devices", sample([1, W], [W]))
 def test_a_program_does_not_grow_with_leaves_times_rounds(devices):
     def growth(leaves):

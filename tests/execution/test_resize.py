@@ -164,6 +164,7 @@ for donate in (True, False):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_donated_state_frees_memory_for_the_new_one():
     """Old and new leaves are never all in memory together."""
     places = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
@@ -244,6 +245,7 @@ def test_the_compression_residual_keeps_its_mean(x64, name):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_unsent_update_of_a_sharded_server_keeps_its_sum(x64):
     def trainer(workers):
         clock = jd.clock.speeds([1.0 + i / 7 for i in range(workers)])
@@ -370,6 +372,7 @@ def test_two_methods_that_keep_alike_arrays_are_rejected_by_name(first, other):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_one_method_with_other_arguments_or_wrappers_is_accepted():
     def under_faults(made):
         return jd.faulty(made, jd.faults.link_loss(0.1, seed=0))
@@ -410,6 +413,7 @@ def test_a_method_without_a_resize_function_restarts_from_its_parameters():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_from_one_method_to_the_next_the_parameters_are_carried(x64):
     """A pair is a readout and an init, so that one way through all of them sees every half."""
     params = jnp.linspace(1.0, 2.0, 5)

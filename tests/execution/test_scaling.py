@@ -72,6 +72,7 @@ def test_an_algorithm_scales_or_warns(name, layout):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.processes
 @each_of(scaling_cases.COMPRESSORS, variants_take_turns=True)
 def test_a_compressor_scales_or_warns(name, layout):
@@ -86,6 +87,7 @@ def test_an_aggregator_scales_or_warns(name, layout):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.processes
 @each_of(scaling_cases.FEATURES, variants_take_turns=False)
 def test_a_feature_scales_or_warns(name, layout):

@@ -114,6 +114,7 @@ def test_an_array_keeps_its_values_on_any_other_mesh(workers, fsdp):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("workers", [2, 4])
 @pytest.mark.parametrize(
     "spec", [P("model", "fsdp"), P(("fsdp", "model")), P("fsdp"), P(None, "model")], ids=str
@@ -170,6 +171,7 @@ def test_a_small_state_takes_the_layout_of_the_new_mesh_in_a_resize(old):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize(("workers", "rows"), [(2, 4), (4, 2), (2, 1)])
 def test_a_loss_takes_its_labels_from_the_logits_of_a_tied_table(workers, rows):
     def tied(table, tokens, key):

@@ -20,13 +20,15 @@ def choose(lines, executed, durations, *, seconds):
     """The tests that execute one of these lines of a file, the nearest first, as many as fit into the time.
 
     A test is near if it is fast, and executes lines of the file that few others do. The further cases of a
-    test function come later than its first.
+    test function come later than its first. The processes of a pool are not recorded, so for lines that no
+    test is known to execute, all tests of the file are candidates.
     """
     tests_of_line = Counter(line for covered in executed.values() for line in covered)
+    is_recorded = any(tests_of_line[line] for line in lines)
     nearness = {
         test: sum(1 / tests_of_line[line] for line in covered) / (durations[test] + 0.5)
         for test, covered in executed.items()
-        if test in durations and not covered.isdisjoint(lines)
+        if test in durations and not (is_recorded and covered.isdisjoint(lines))
     }
     cases = Counter()
     for test in sorted(nearness, key=nearness.get, reverse=True):

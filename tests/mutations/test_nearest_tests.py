@@ -17,6 +17,11 @@ def test_the_nearest_tests_come_first_and_others_never():
     assert tests == ["specific[a]", "specific[b]", "broad", "slow"]
 
 
+def test_a_line_that_no_test_is_known_to_execute_gets_all_tests_of_its_file():
+    tests, _ = nearest_tests.choose(range(7, 8), EXECUTED, DURATIONS, seconds=100)
+    assert sorted(tests) == sorted(EXECUTED)
+
+
 def test_tests_that_do_not_fit_into_the_time_are_only_counted():
     chosen = nearest_tests.choose(range(2, 4), EXECUTED, DURATIONS, seconds=1)
     assert chosen == (["specific[a]", "specific[b]"], 4)

@@ -115,6 +115,7 @@ def folder(tmp_path_factory):
     return made
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("process", [0, 1])
 @pytest.mark.parametrize("kind", ["arrays", "grain"])
 def test_a_process_reads_the_examples_of_its_own_workers(folder, kind, process):
@@ -125,6 +126,7 @@ def test_a_process_reads_the_examples_of_its_own_workers(folder, kind, process):
     assert {index // 12 for index in read[6:]} == {process}
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("kind", ["spread", "examples"])
 def test_of_a_worker_that_spans_processes_each_reads_its_share(folder, kind):
     reads = [
@@ -139,6 +141,7 @@ def test_of_a_worker_that_spans_processes_each_reads_its_share(folder, kind):
         assert (np.sort(steps) == np.arange(24)).all()
 
 
+@pytest.mark.essential
 def test_every_kind_of_source_trains_the_model_of_one_process(folder):
     """By position, each example has another weight: a row in the wrong place changes the loss."""
     for kind in KINDS:

@@ -223,6 +223,7 @@ def test_processes_behind_a_url_are_one_run_and_one_writer(tmp_path):
     assert "already complete: step 20 of 20" in finished([start(0, 1, port, *arguments)])[0][0]
 
 
+@pytest.mark.essential
 def test_workers_that_leave_a_process_without_any_are_rejected(tmp_path):
     config, port = runs.small(tmp_path), runs.free_port()
     together = [start(i, 3, port, "train", config, "--workdir", tmp_path / "run") for i in range(3)]

@@ -28,6 +28,7 @@ print(json.dumps(np.asarray(after.readout(state).layers[0].kernel[...]).ravel().
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("before", ["other axes", "other devices"])
 def test_a_model_with_random_keys_is_resized_from_another_mesh(before):
     for out, _ in runs.together(RESIZE, BEFORE=before, JAX_NUM_CPU_DEVICES="2"):

@@ -94,6 +94,7 @@ def assert_steps(model, **steps):
         np.testing.assert_allclose(model[name], w, atol=1e-6, err_msg=name)
 
 
+@pytest.mark.essential_first
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_other_selectors_keep_weights_and_momentum_also_after_a_crash(name, tmp_path, monkeypatch):
     algorithm = ALGORITHMS[name](MOMENTUM)

@@ -263,6 +263,7 @@ def test_a_last_step_whose_evaluation_had_failed_competes_for_the_best(
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_new_initial_rate_keeps_the_reductions_so_far(tmp_path):
     jd.train(make_experiment(algorithm=jd.all_reduce(inject()), plateau=PLATEAU), tmp_path)
     slower = make_experiment(algorithm=jd.all_reduce(inject(0.02)), plateau=PLATEAU, steps=26)
@@ -311,6 +312,7 @@ def test_a_plateau_with_a_tiny_factor_halts_any_algorithm(name, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.filterwarnings("ignore:changed after step")
 @pytest.mark.parametrize(("target", "last_step"), [(0.5, 12), (5.0, 24)])
 def test_early_stopping_compares_only_scores_of_the_present_evaluation(target, last_step, tmp_path):

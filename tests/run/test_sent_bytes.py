@@ -75,6 +75,7 @@ def test_a_run_that_an_earlier_release_recorded_with_0_bytes_resumes_with_all_of
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_bytes_that_cannot_be_known_enter_no_comparison(tmp_path):
     algorithm = jd.local_sgd(optax.sgd(0.1), period=2)
     known, _ = train(tmp_path / "known", algorithm)

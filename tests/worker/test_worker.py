@@ -219,3 +219,16 @@ def test_a_custom_vmap_around_communication_is_rejected():
 
 def test_vary_outside_the_axis_is_the_identity():
     assert worker.vary({"a": 1.0}) == {"a": 1.0}
+
+
+def test_a_mean_in_half_precision_is_divided_in_full_precision():
+    got = run(lambda i: worker.mean((i == 0).astype(jnp.float32), jnp.bfloat16), 4)
+    np.testing.assert_allclose(got, 1 / W, rtol=1e-6)
+
+
+@pytest.mark.parametrize("reproducible", [False, True])
+def test_a_group_mean_has_only_the_workers_of_the_group(reproducible):
+    values = table(2)
+    got = run(lambda i: worker.group_mean(jnp.asarray(values)[i], 3), 4, reproducible=reproducible)
+    means = values.reshape(3, W // 3, 2).mean(1)
+    np.testing.assert_allclose(got, np.repeat(means, W // 3, 0), atol=1e-6)

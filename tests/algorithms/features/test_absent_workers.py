@@ -45,12 +45,13 @@ REFUSED = {
 # The others alone would be in other groups: see test_groups.py.
 GOES_ON = [case for case in cases.ALL if case not in [*REFUSED, ("local_sgd", "in groups")]]
 # Of the ways in which a method can count who is not there: a number of workers in a formula, draws of
-# clients, messages to neighbors, gathered payloads.
+# clients, messages to neighbors, gathered payloads, votes.
 BY_DEFAULT = [
     ("all_reduce", "top_k"),
     ("block_momentum", "the paper's momentum"),
     ("federated", "prox, by weight"),
     ("push_sum", "one way"),
+    ("sign_majority", "momentum"),
 ]
 
 

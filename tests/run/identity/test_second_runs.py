@@ -405,6 +405,7 @@ def test_another_metric_of_the_loss_is_harmless_and_another_loss_beside_it_is_no
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_finished_run_takes_another_batch_size_of_its_evaluation_but_no_other_examples():
     def with_test(examples, batch_size):
         def measure(w, x):

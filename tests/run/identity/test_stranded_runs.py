@@ -172,6 +172,7 @@ UNSEEDED = {
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("is_same_object", [False, True])
 @pytest.mark.parametrize("name", UNSEEDED)
 def test_an_unseeded_loader_continues_and_says_so_once(name, is_same_object):
@@ -219,6 +220,7 @@ def test_a_source_is_known_by_its_checkpoint_and_not_by_its_name(capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_same_command_returns_a_finished_run_whose_source_has_trained_further():
     assert train("--workdir base") == 0
     assert train("--init-from base") == 0

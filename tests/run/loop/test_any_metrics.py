@@ -104,6 +104,7 @@ def at(lines, prefix):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_negative_loss_is_trained_on_and_its_metrics_have_their_cadences(density):
     _, fast, _ = density
     lines = runs.lines(fast)
@@ -121,6 +122,7 @@ def test_a_negative_loss_is_trained_on_and_its_metrics_have_their_cadences(densi
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_resumed_run_keeps_its_cadences_and_its_numbers(density, tmp_path, monkeypatch):
     config, fast, _ = density
     folder = tmp_path / "run"
@@ -142,6 +144,7 @@ def test_a_resumed_run_keeps_its_cadences_and_its_numbers(density, tmp_path, mon
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_that_is_stopped_before_its_first_step_claims_no_checkpoint(
     density, tmp_path, monkeypatch, capsys
 ):
@@ -157,6 +160,7 @@ def test_a_run_that_is_stopped_before_its_first_step_claims_no_checkpoint(
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_train_and_eval_print_every_metric(density, capsys):
     config, fast, _ = density
     assert main.main(["train", str(config), "--workdir", str(fast)]) == 0
@@ -200,6 +204,7 @@ def test_compare_marks_the_best_by_the_recorded_direction(density, tmp_path, cap
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_negative_loss_has_no_logarithmic_axis(density, tmp_path, monkeypatch):
     _, fast, _ = density
     drawn = []
@@ -266,6 +271,7 @@ def test_a_task_looks_at_its_first_batch_before_anything_is_written(tmp_path, ca
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_without_evaluations_has_a_loss_and_a_distance(tmp_path, capsys):
     config, folder = tmp_path / "bare.py", tmp_path / "run"
     start = DENSITY.index("            evaluations={")
@@ -296,6 +302,7 @@ def test_samples_of_the_model_are_kept_in_the_folder(density):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_number_that_is_not_finite_is_reported_and_the_record_stays_json(
     density, tmp_path, capsys
 ):

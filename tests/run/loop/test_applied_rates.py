@@ -63,6 +63,7 @@ def test_all_pushes_of_a_step_get_its_rate(make, sgd):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_schedule_that_stalls_a_server_gets_a_warning_whose_fix_works(tmp_path):
     downpour = partial(jd.downpour, optax.sgd(SCHEDULE), clock=CLOCK)
     with pytest.warns(jd.ResultWarning, match='schedule_unit="steps"'):
@@ -75,6 +76,7 @@ def test_a_schedule_that_stalls_a_server_gets_a_warning_whose_fix_works(tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_warning_needs_no_recorded_schedule(tmp_path):
     optimizer = optax.adamw(optax.warmup_cosine_decay_schedule(0, 0.1, 2, STEPS))
     with pytest.warns(jd.ResultWarning, match="stops learning"):
@@ -82,6 +84,7 @@ def test_the_warning_needs_no_recorded_schedule(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_schedule_over_all_pushes_gets_no_warning(tmp_path):
     schedule = optax.linear_schedule(1.0, 0.0, WORKERS * STEPS)
     outcome = train(tmp_path, jd.downpour(optax.sgd(schedule), clock=CLOCK), schedule)
@@ -89,6 +92,7 @@ def test_a_schedule_over_all_pushes_gets_no_warning(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize(
     "make", [jd.all_reduce, jd.sharded_all_reduce, partial(jd.sharded_all_reduce, unit="leaf")]
 )
@@ -108,6 +112,7 @@ def test_an_inner_and_an_outer_rate_together_explain_the_model(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_an_optimizer_that_evaluates_its_schedule_itself_records_its_own_count(tmp_path):
     optimizer = optax.MultiSteps(optax.contrib.prodigy(SCHEDULE), 3)
     history = train(tmp_path, jd.all_reduce(optimizer), SCHEDULE).history

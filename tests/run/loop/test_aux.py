@@ -51,6 +51,7 @@ def test_a_name_of_the_record_gets_a_prefix_and_a_value_that_is_not_finite_is_le
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_numbers_deeper_in_aux_are_recorded_and_arrays_are_not(tmp_path):
     aux = {"heads": {"left": 1.0, "map": jnp.ones(3)}, "pair": (2.0, 3.0), "nothing": None}
     line = lines_with(aux, tmp_path)[0][0]
@@ -59,6 +60,7 @@ def test_numbers_deeper_in_aux_are_recorded_and_arrays_are_not(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_complex_number_is_recorded_as_its_real_and_imaginary_part(tmp_path):
     aux = {"wave": jnp.complex64(2 - 3j), "a": 1.0, "z": 5.0}
     for line in lines_with(aux, tmp_path)[0]:

@@ -101,6 +101,7 @@ def test_a_leaf_that_is_no_array_of_numbers_is_rejected_with_a_suggested_fix(nam
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_an_evaluation_takes_and_rejects_the_same_forms(tmp_path):
     def evaluated(examples, folder):
         def measure(params, batch, key):

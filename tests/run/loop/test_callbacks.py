@@ -58,6 +58,7 @@ def test_a_callback_gets_the_model_every_n_steps_also_after_a_resume(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("better", ["lower", "higher"])
 def test_the_best_checkpoint_is_loaded(better, tmp_path):
     keep = jd.checkpoint.Keep(newest=3, best="test/distance")
@@ -67,6 +68,7 @@ def test_the_best_checkpoint_is_loaded(better, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.filterwarnings("ignore:changed after step 4. the evaluations")
 def test_scores_of_an_earlier_evaluation_do_not_compete(tmp_path):
     first, lines = experiment(4, keep=jd.checkpoint.Keep(newest=1, best="test/distance")), []
@@ -94,3 +96,22 @@ def test_two_callbacks_cannot_share_the_name_of_a_metric(tmp_path):
     callbacks = [jd.Callback(lambda w, step: {"w": w}, 1)] * 2
     with pytest.raises(jd.Refused, match=r"callbacks\[1\] both return the metric 'callback.w'"):
         jd.train(experiment(1, callbacks=callbacks), tmp_path, log=str)
+
+
+@pytest.mark.medium
+def test_each_callback_is_called_at_its_own_steps(tmp_path):
+    callbacks = [
+        jd.Callback(lambda w, step: {"a/b": step}, 3),
+        jd.Callback(lambda w, step: {"c": -step}, 2),
+    ]
+    jd.train(experiment(6, callbacks=callbacks), tmp_path, log=str)
+    records = [*stream_metrics(tmp_path)]
+    assert [x["callback.a.b"] for x in records if "callback.a.b" in x] == [3, 6]
+    assert [x["callback.c"] for x in records if "callback.c" in x] == [-2, -4, -6]
+
+
+@pytest.mark.medium
+def test_a_callback_that_returns_a_model_is_told_how_to_change_one(tmp_path):
+    callbacks = [jd.Callback(lambda w, step: [w], 2)]
+    with pytest.raises(jd.Refused, match=r"^a callback returned a list: .*after_update="):
+        jd.train(experiment(2, callbacks=callbacks), tmp_path, log=str)

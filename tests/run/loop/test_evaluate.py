@@ -184,6 +184,7 @@ def noisy(better="higher"):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_key_depends_on_the_seed_and_the_batch_alone(layout):
     first = measured({"a": noisy()})

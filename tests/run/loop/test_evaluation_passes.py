@@ -366,6 +366,7 @@ def test_of_a_lazy_sequence_only_the_first_and_the_needed_batches_are_loaded():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_can_leave_out_the_workers_own_models(tmp_path):
     counter = Counter(16, 8)
     task = jd.tasks.Task(

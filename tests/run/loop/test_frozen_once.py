@@ -126,6 +126,7 @@ def test_an_evaluation_without_memory_costs_no_step(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("is_same", [True, False])
 @pytest.mark.filterwarnings("ignore:changed after step 2. the initial parameters")
 @pytest.mark.filterwarnings("ignore:the frozen weights come from")

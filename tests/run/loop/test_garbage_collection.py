@@ -23,6 +23,7 @@ def is_visited(value):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_hides_older_objects_until_it_ends(tmp_path):
     gc.unfreeze()  # conftest.py has frozen them.
     older = Cycle()

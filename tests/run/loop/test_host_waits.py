@@ -102,6 +102,7 @@ def test_a_report_reads_one_array(tmp_path, steps_per_call):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_save_reads_three_arrays_besides_those_that_it_stores(tmp_path):
     """These are the metrics, whether the parameters are finite, and whether the state has a NaN."""
     assert count_reads(tmp_path, arrays=5, report_every=6, save_every=6) == 2 * 3

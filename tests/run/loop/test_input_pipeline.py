@@ -88,6 +88,7 @@ def test_a_stream_without_a_table_is_rejected():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_resident_and_host_batches_give_the_same_run(tmp_path):
     text = (runs.CONFIGS / "digits_all_reduce.py").read_text()
     text = text.replace("seed: int = 0,\n)", "seed: int = 0,\n    resident: bool = False,\n)")

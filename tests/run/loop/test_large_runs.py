@@ -16,6 +16,7 @@ def errors(w, x):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_large_run_evaluates_like_a_small_one_and_announces_its_memory(tmp_path, monkeypatch):
     task = jd.tasks.Task(
         init=lambda key: jnp.zeros(250),

@@ -29,6 +29,7 @@ def folder(s3):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_folder_of_an_object_store_is_empty_until_there_is_an_object_in_it(folder):
     paths.make(folder)
     assert not folder.exists()

@@ -30,6 +30,7 @@ def make_other():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_folder_has_the_new_run_and_the_files_of_the_user():
     task = make_task()._replace(samples=lambda params, key: {"old": "text"})
     jd.train(make_experiment(task=task, writers=(jd.writers.tensorboard(),)), RUN)
@@ -51,6 +52,7 @@ def test_the_folder_has_the_new_run_and_the_files_of_the_user():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_in_object_storage_is_replaced(tmp_path):
     url = f"memory://{tmp_path.name}/run"
     jd.train(make_experiment(), url)
@@ -60,6 +62,7 @@ def test_a_run_in_object_storage_is_replaced(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_each_call_without_a_folder_trains_in_a_new_one():
     folders = {jd.train(make_experiment()).folder for _ in range(2)}
     assert len(folders) == 2
@@ -186,6 +189,7 @@ def test_a_sweep_trains_only_its_changed_runs_again():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_an_earlier_outcome_does_not_return_the_new_model():
     earlier = jd.train(make_experiment(), RUN)
     jd.train(make_experiment(optax.sgd(0.3)), RUN, resume="overwrite")
@@ -194,6 +198,7 @@ def test_an_earlier_outcome_does_not_return_the_new_model():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.filterwarnings("error::jaxdist.ResultWarning")
 def test_a_warning_that_is_an_error_comes_before_the_removal():
     jd.train(make_experiment(), RUN)
@@ -219,6 +224,7 @@ def test_an_earlier_outcome_does_not_return_the_metrics_of_a_new_run_of_another_
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_an_outcome_keeps_its_history_when_a_resumed_run_removes_its_checkpoint():
     keep = jd.checkpoint.Keep(newest=1)
     earlier = jd.train(make_experiment(steps=4, keep=keep), RUN)

@@ -36,6 +36,7 @@ def rates(folder):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_rate_of_an_optimizer_is_in_every_record_however_seldom_records_are_gathered(
     tmp_path, made, standard_promotion
 ):
@@ -50,6 +51,7 @@ def test_the_rate_of_an_optimizer_is_in_every_record_however_seldom_records_are_
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_schedule_that_is_given_by_name_is_in_every_record(tmp_path, made, standard_promotion):
     schedules = {"learning_rate": SCHEDULE, "decay": lambda count: 0.5}
     algorithm = jd.gossip(optax.sgd(SCHEDULE), jd.topology.ring(4))
@@ -112,6 +114,7 @@ def test_the_recorded_rate_is_the_applied_one_after_a_nan(tmp_path, standard_pro
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_an_injected_rate_is_the_applied_one_after_a_nan(tmp_path, standard_promotion):
     optimizer = optax.apply_if_finite(optax.inject_hyperparams(optax.sgd)(SCHEDULE), 3)
     train_with_a_bad_step(tmp_path, optimizer, np.nan, schedules={})
@@ -210,6 +213,7 @@ def test_utilization_is_of_all_workers_over_all_devices(made, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_trace_of_some_steps_is_kept(tmp_path, made):
     variant = dataclasses.replace(made, profile=(4, 6))
     calls, real = [], (jax.profiler.start_trace, jax.profiler.stop_trace)

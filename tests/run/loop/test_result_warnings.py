@@ -29,6 +29,7 @@ def make_diloco(period=3, **fields):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_verbose_false_leaves_only_the_warning_which_points_to_the_caller(tmp_path, capfd):
     for _ in range(2):
         with pytest.warns(jd.ResultWarning, match=UNUSED) as caught:
@@ -49,6 +50,7 @@ def test_a_quiet_sweep_warns_if_it_is_interrupted(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_record_and_the_last_line_have_a_warning_for_as_long_as_it_holds(tmp_path):
     lines = []
     with warnings.catch_warnings(action="ignore"):

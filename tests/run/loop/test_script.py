@@ -39,6 +39,7 @@ def made(tmp_path_factory):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_value_trains_as_its_config_file_does(tmp_path, made):
     config = runs.small(tmp_path)
     given = ["train", config, "--workdir", str(tmp_path / "file"), "--steps", str(STEPS)]
@@ -53,6 +54,7 @@ def test_a_value_trains_as_its_config_file_does(tmp_path, made):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, made):
     jd.train(made(), tmp_path / "whole", log=quiet)
     experiment = made()
@@ -257,6 +259,7 @@ def test_an_invalid_experiment_is_rejected(tmp_path, made):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_resumes_with_another_size_of_fsdp(made, tmp_path):
     whole, messages = made(), []
     sharded = jd.Execution(model_axes=(("fsdp", 2),))

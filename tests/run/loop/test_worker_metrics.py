@@ -41,6 +41,7 @@ def drawn(steps):
 
 
 @pytest.mark.slow
+@pytest.mark.essential_first
 @pytest.mark.parametrize("capacity", sample([5, 8], [5]))
 @pytest.mark.parametrize("devices", sample([1, 2, 8], [2]))
 def test_records_are_the_means_that_a_step_reports(devices, capacity):
@@ -101,6 +102,7 @@ def test_integers_are_recorded_exactly(place):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.optimized
 def test_a_run_records_the_same_however_seldom_it_gathers(tmp_path):
     recorded = {}

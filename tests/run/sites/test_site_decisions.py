@@ -114,6 +114,7 @@ def test_without_shared_metrics_sites_stop_when_all_want_to(tmp_path):
     assert sum("examples are fewer than min_examples=31" in line for line in lines) == 2
 
 
+@pytest.mark.essential_first
 @pytest.mark.parametrize("fault", ["leaves", "has new examples", "has no finite metric"])
 @pytest.mark.filterwarnings("ignore:.*the (data of the )?evaluation")
 @pytest.mark.filterwarnings("ignore:the sites vote on when to stop")

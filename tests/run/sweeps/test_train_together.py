@@ -84,6 +84,7 @@ def check_equal(folder, other):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_two_rates_with_two_seeds_equal_runs_one_by_one(config, tmp_path):
     chosen, messages = sweep.members(["rate=0.05,0.1"], seeds=2), []
     assert sweep.run_all(config, [], tmp_path / "all", chosen, log=messages.append)
@@ -96,6 +97,7 @@ def test_two_rates_with_two_seeds_equal_runs_one_by_one(config, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_run_that_diverges_ends_and_the_others_continue(config, tmp_path):
     chosen, messages = sweep.members(["rate=0.05,1e30"], seeds=0), []
     assert sweep.run_all(config, [], tmp_path, chosen, log=messages.append)
@@ -122,6 +124,7 @@ def test_a_run_that_stops_early_has_no_later_records(config, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_an_interrupted_group_resumes_each_run_from_its_newest_checkpoint(
     config, tmp_path, monkeypatch
 ):
