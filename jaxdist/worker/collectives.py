@@ -12,7 +12,7 @@ from jaxdist.topology import permutations
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import devices, lane_permutes
 from jaxdist.worker.lanes import communicate
-from jaxdist.worker.scope import count, current
+from jaxdist.worker.scope import count, current, require_communication
 
 
 def shift(tree: PyTree, by: int) -> PyTree:
@@ -68,6 +68,7 @@ def permute(tree: PyTree, source: Sequence[int] | np.ndarray) -> PyTree:
       Refused: `source` is not a permutation of all workers.
     """
     senders = np.asarray(source)
+    require_communication("permute")
     workers = count()
     if senders.shape != (workers,) or not np.array_equal(np.sort(senders), np.arange(workers)):
         raise Refused(
@@ -144,6 +145,7 @@ def all_to_all(tree: PyTree) -> PyTree:
 
 
 def _all_to_all(x: jax.Array) -> jax.Array:
+    require_communication("all_to_all")
     workers = count()
     x = jnp.asarray(x)
     if x.ndim == 0 or x.shape[0] != workers:

@@ -14,7 +14,15 @@ from jaxdist.worker import devices
 from jaxdist.worker.collectives import all_to_all, gather
 from jaxdist.worker.lanes import communicate
 from jaxdist.worker.precision import accumulation_dtype
-from jaxdist.worker.scope import alive, count, current, index, present, present_count
+from jaxdist.worker.scope import (
+    alive,
+    count,
+    current,
+    index,
+    present,
+    present_count,
+    require_communication,
+)
 
 
 def mean(tree: PyTree, dtype: Any = None) -> PyTree:
@@ -27,6 +35,7 @@ def mean(tree: PyTree, dtype: Any = None) -> PyTree:
       tree: this worker's arrays.
       dtype: the floating-point type in which they are sent and summed. None means at least float32.
     """
+    require_communication("mean")
     workers = present_count()
 
     def result_dtype(x: jax.Array) -> Any:
@@ -55,6 +64,7 @@ def group_mean(tree: PyTree, groups: int) -> PyTree:
       tree: this worker's floating-point arrays.
       groups: the number of equal groups of workers with neighboring indices; it divides `count()`.
     """
+    require_communication("group_mean")
     size = count() // groups
     group = index() // size
 
@@ -210,6 +220,7 @@ def reduce_scatter(tree: PyTree, dtype: Any = None, *, axis: int = 0) -> PyTree:
 
 
 def _reduce_scatter(x: jax.Array, dtype: Any, axis: int) -> jax.Array:
+    require_communication("reduce_scatter")
     workers = count()
     x = _upcast_integers(jnp.asarray(x))
     if not -x.ndim <= axis < x.ndim or x.shape[axis] % workers:

@@ -198,10 +198,25 @@ def test_a_shift_with_several_workers_per_device_sends_only_the_rows_that_cross(
     assert sent == {("case 0",): (1, 5), ("case 1",): (2, 5), ("case 2",): (4, 5)}
 
 
-@pytest.mark.parametrize("name", ["mean", "sum", "all_gather", "reduce_scatter", "all_to_all"])
-def test_communication_outside_the_axis_is_rejected(name):
-    with pytest.raises(ValueError, match=r"outside a worker axis"):
-        getattr(worker, name)(jnp.ones(8))
+CALLS = [
+    ("mean", {}),
+    ("sum", {}),
+    ("all_gather", {}),
+    ("all_gather", {"axis": 0}),
+    ("reduce_scatter", {}),
+    ("all_to_all", {}),
+    ("shift", {"by": 1}),
+    ("permute", {"source": [1, 0]}),
+    ("group_mean", {"groups": 1}),
+]
+
+
+@pytest.mark.parametrize(("name", "options"), CALLS, ids=str)
+def test_communication_outside_the_axis_is_rejected(name, options):
+    with pytest.raises(
+        ValueError, match=rf"^jaxdist\.worker\.{name} was called outside a worker axis"
+    ):
+        getattr(worker, name)(jnp.ones(8), **options)
 
 
 def test_a_partial_permutation_is_rejected():
