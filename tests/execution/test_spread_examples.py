@@ -187,6 +187,13 @@ def test_every_one_of_four_hosts_takes_part(platform, workers, batch_size):
     assert {chip.process_index for chip in mesh.devices.flat} == {0, 1, 2, 3}
 
 
+def test_a_worker_with_model_axes_spreads_its_examples_over_all_hosts():
+    chips = [Chip(id=i, process_index=i // 4, platform="gpu") for i in range(16)]
+    execution = jd.Execution(spread_examples="auto", model_axes=(("model", 2),))
+    mesh = execution.make_mesh(1, batch_size=32, devices=chips)
+    assert dict(mesh.shape) == {"worker": 1, "examples": 8, "model": 2}
+
+
 def test_a_worker_stays_in_the_process_that_has_its_data():
     chips = [Chip(id=i, process_index=i // 4, platform="gpu") for i in range(8)]
     execution = jd.Execution(spread_examples="auto")

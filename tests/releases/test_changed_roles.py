@@ -115,6 +115,13 @@ def test_other_selectors_keep_weights_and_momentum_also_after_a_crash(name, tmp_
 
 
 @pytest.mark.essential
+def test_an_array_whose_role_stays_keeps_its_momentum(tmp_path):
+    algorithm = jd.all_reduce(MOMENTUM)
+    trained(tmp_path, algorithm, 2, frozen="a")
+    assert_steps(trained(tmp_path, algorithm, 4, frozen="b"), a=2, b=2, c=4)
+
+
+@pytest.mark.essential
 def test_a_run_that_falls_back_to_an_earlier_step_gets_the_frozen_arrays_of_that_step(tmp_path):
     algorithm = jd.all_reduce(MOMENTUM)
     for steps, frozen in [(2, "a"), (3, "b"), (4, "a")]:

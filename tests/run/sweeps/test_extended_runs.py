@@ -36,12 +36,14 @@ def shell(capsys, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_more_steps_give_the_curve_of_a_run_that_had_them_from_the_start(shell, tmp_path):
     runs.small(tmp_path)
     shell("train small.py --steps 10 --workdir grown")
     out = shell("train small.py --steps 20 --workdir grown")
     assert "adjusted after step 10: --steps was 10 and is 20\n" in out
     assert "resuming: step 10 of 20" in out
+    assert "a schedule that depends on the steps jumps" not in out
     shell("train small.py --steps 20 --workdir whole")
     assert runs.recorded(tmp_path / "grown") == runs.recorded(tmp_path / "whole")
     assert "20 of 20" in shell("eval grown")
