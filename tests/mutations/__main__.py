@@ -1,6 +1,5 @@
 """Plants random faults in copies of the checkout, one at a time, and runs the nearest tests of each."""
 
-import argparse
 import json
 import os
 import queue
@@ -17,20 +16,9 @@ import pytest
 from support.source_tree import ROOT, list_files
 
 from mutations import draw, nearest_tests
+from mutations.options import parse
 
 JOBS = 2
-
-
-def parse_arguments():
-    parser = argparse.ArgumentParser(prog=".ci/mutations", description=__doc__)
-    add = parser.add_argument
-    add("--record", type=Path, required=True, help=argparse.SUPPRESS)
-    add("--seed", type=int, default=0)
-    add("--count", type=int, default=60, help="how many faults to plant")
-    add("--subtle", action="store_true", help="leave out the operators that mostly crash")
-    add("--seconds", type=float, default=120, help="how long the tests of one fault may take")
-    add("--only", type=int, nargs="+", metavar="NUMBER", help="repeat these faults of the sample")
-    return parser.parse_args()
 
 
 def copy_checkout(folder):
@@ -117,4 +105,4 @@ def main(options, folder):
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
-        main(parse_arguments(), Path(folder))
+        main(parse(), Path(folder))

@@ -71,6 +71,16 @@ def test_a_wrong_part_is_rejected_before_anything_is_installed(part):
     assert done.stderr.startswith("usage: .ci/full PART/PARTS")
 
 
+@pytest.mark.parametrize(("words", "code"), [("--help", 0), ("--sead 1", 2), ("--only 61", 2)])
+def test_the_options_of_mutations_are_checked_before_anything_is_installed(words, code):
+    if subprocess.run([ROOT / ".ci" / "python", "3.12"], capture_output=True).returncode:
+        pytest.skip("Python 3.12 is not installed")
+    command = [ROOT / ".ci" / "mutations", *words.split()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30)
+    assert done.returncode == code
+    assert (done.stdout + done.stderr).startswith("usage: .ci/mutations")
+
+
 # The check catches the signal and exits normally, as pytest does.
 INTERRUPTED_SCRIPT = """
 source .ci/common.sh
