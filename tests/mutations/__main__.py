@@ -43,7 +43,7 @@ def find_first_failure(checkout, tests, *, seconds):
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-            return f"the tests did not end within {seconds:.0f} s"
+            raise
         output.seek(0)
         text = output.read()
 
@@ -84,14 +84,18 @@ def main(options, folder):
             mutation.lines, executed[mutation.file], durations, seconds=options.seconds
         )
         checkout = checkouts.get()
+        failure = None
+        verdict = f"MISSED by {len(tests)} of {candidates} tests"
         try:
             failure = tests and plant(mutation, checkout, tests, seconds=3 * options.seconds + 120)
+        except subprocess.TimeoutExpired as error:
+            # The fault may cause an endless loop, but the machine may also be busy.
+            verdict = f"UNDECIDED: the tests did not end within {error.timeout:.0f} s"
         finally:
             checkouts.put(checkout)
 
-        verdict = (
-            f"caught: {failure}" if failure else f"MISSED by {len(tests)} of {candidates} tests"
-        )
+        if failure:
+            verdict = f"caught: {failure}"
         place = f"jaxdist/{mutation.file}:{mutation.lines.start}"
         print(f"\n{number}. {place}\n{mutation.describe()}\n{verdict}", flush=True)
         return bool(failure)
@@ -100,7 +104,7 @@ def main(options, folder):
         caught = dict(zip(sample, pool.map(is_caught, sample), strict=True))
     subtle = [caught[number] for number, x in sample.items() if x.operator not in draw.COARSE]
     print(f"\nCaught {sum(caught.values())} of {len(caught)}; of the subtle ones,", end=" ")
-    print(f"{sum(subtle)} of {len(subtle)}. Missed:", *(x for x in caught if not caught[x]))
+    print(f"{sum(subtle)} of {len(subtle)}. Not caught:", *(x for x in caught if not caught[x]))
 
 
 if __name__ == "__main__":
