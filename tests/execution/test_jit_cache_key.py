@@ -58,6 +58,14 @@ def test_a_function_that_reads_another_value_has_another_key(monkeypatch):
     assert before != scaled(2.0)
 
 
+def test_arrays_of_numpy_are_compared_by_their_content():
+    def weighted(*weights):
+        array = np.float32(weights)
+        return as_static_function(lambda p, b: jnp.sum(p * array), jnp.ones(2), 1.0)
+
+    assert weighted(1, 2) == weighted(1, 2) != weighted(1, 3)
+
+
 class Scaled:
     """A model with a metric that reads one of its attributes."""
 
