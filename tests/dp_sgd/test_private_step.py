@@ -194,3 +194,13 @@ def test_a_worker_has_its_own_noise_in_whichever_process_it_runs():
     keys = batches.batch(7).keys
     for worker in range(2):
         np.testing.assert_array_equal(batches.batch(7, workers=[worker]).keys[0], keys[worker])
+
+
+def test_an_algorithm_cannot_read_the_loss_which_has_no_noise():
+    def step_by_loss(grads, state, params, *, value, **_):
+        return jax.tree.map(lambda x: value * x, grads), state
+
+    optimizer = optax.GradientTransformationExtraArgs(optax.init_empty_state, step_by_loss)
+    trainer = trainer_of(experiment(algorithm=jd.all_reduce(optimizer)))
+    state, _ = trainer.step(trainer.init(START), poisson(stream(), shares_noise=True).batch(0))
+    assert np.isnan(trainer.readout(state)["w"]).all()

@@ -8,6 +8,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.errors import NoMemory
+from jaxdist.execution.frozen import has_other_frozen
 from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.models.attention import attend
 from jaxdist.run import memory
@@ -166,3 +167,18 @@ def test_a_transformer_that_cannot_be_evaluated_on_its_mesh_says_what_it_loses()
     trace(2, 1)
     with pytest.warns(UserWarning, match="without sharded activations.* it calls the host"):
         trace(1, 2)
+
+
+def test_frozen_keys_and_empty_arrays_do_not_make_a_model_another_one():
+    def make(*, weight, seed):
+        frozen = {
+            "empty": jnp.zeros((0, 2)),
+            "key": jax.random.key(seed),
+            "weight": jnp.full(2, weight),
+        }
+        return {"base": frozen, "w": jnp.zeros(2)}
+
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2, frozen="base")
+    state = trainer.init(make(weight=1.0, seed=0))
+    assert not has_other_frozen(jax.tree.leaves(make(weight=1.0, seed=1)["base"]), state)
+    assert has_other_frozen(jax.tree.leaves(make(weight=2.0, seed=0)["base"]), state)
