@@ -110,7 +110,9 @@ def folder(tmp_path_factory):
     config = made / "mean.py"
     config.write_text(CONFIG.format(folder=str(made)))
     for kind in (*KINDS, "hospitals"):
-        code, _, err = runs.ended(runs.launch(str(config), made / kind, "--kind", kind))
+        # A run whose loader fails saves its step, so with restarts it would reach its end all the same.
+        job = runs.launch(str(config), made / kind, "--kind", kind, restarts=0)
+        code, _, err = runs.ended(job)
         assert code == 0, err
     return made
 
