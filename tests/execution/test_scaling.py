@@ -23,7 +23,23 @@ IN_EVERY_LAYOUT = {
     "personal: a pool",
     "ema: gossip",
 }
+# Of the further variants of an algorithm, these keep another kind of state than the first.
+WITH_OTHER_STATE = {
+    "sharded_all_reduce: leaves",
+    "sharded_all_reduce: matrices",
+    "streaming_diloco: spread",
+    "federated: a pool",
+    "downpour: sharded",
+    "push_sum: one-way rounds, delay 3",
+}
 ESSENTIAL = {("diloco: nesterov", "annotated"), ("sharded_all_reduce: momentum", "tensor")}
+
+
+def list_algorithms():
+    """The first variant of each algorithm, and the variants that keep other state."""
+    first = {name.partition(":")[0]: name for name in reversed([*scaling_cases.ALGORITHMS])}
+    kept = {*first.values(), *WITH_OTHER_STATE, *IN_EVERY_LAYOUT}
+    return [name for name in scaling_cases.ALGORITHMS if name in kept]
 
 
 def each_of(cases, *, variants_take_turns):
@@ -66,7 +82,7 @@ def check(name, layout):
 
 @pytest.mark.slow
 @pytest.mark.processes
-@each_of(scaling_cases.ALGORITHMS, variants_take_turns=True)
+@each_of(list_algorithms(), variants_take_turns=True)
 def test_an_algorithm_scales_or_warns(name, layout):
     check(name, layout)
 
