@@ -202,12 +202,17 @@ def launch(
     folder: Path,
     *arguments: str,
     processes: int = 2,
-    restarts: int = 3,
+    restarts: int | None = None,
     plan: str = "",
     terminal: int | None = None,
     **more: str,
 ) -> subprocess.Popen[str]:
-    """`jaxdist launch` of a config, with a fault plan, perhaps on a terminal of its own."""
+    """`jaxdist launch` of a config, with a fault plan, perhaps on a terminal of its own.
+
+    Without a plan it does not restart unless it is told to, because a restart would hide a crash.
+    """
+    if restarts is None:
+        restarts = 3 if plan else 0
     faults = {"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": plan}
     given = ("--", "train", config, "--workdir", str(folder), *arguments)
     numbers = ("--processes", str(processes), "--max-restarts", str(restarts))

@@ -305,7 +305,7 @@ def test_a_host_callback_that_raises_in_one_process_is_a_restart_with_the_same_b
     tmp_path, callback
 ):
     config = called_back(tmp_path, callback)
-    code, _, err = runs.ended(runs.launch(str(config), tmp_path / "two"))
+    code, _, err = runs.ended(runs.launch(str(config), tmp_path / "two", restarts=3))
     assert code == 0, err
     assert (tmp_path / "gone").exists()
     assert [e["event"] for e in runs.events(tmp_path / "two")] == [

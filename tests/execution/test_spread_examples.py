@@ -1,5 +1,6 @@
 """With `spread_examples`, the devices that the workers leave idle share the examples of each worker."""
 
+import re
 from types import SimpleNamespace
 
 import jax
@@ -245,3 +246,25 @@ def test_options_that_rule_out_spreading_are_named():
     mesh = jd.make_mesh((1,), ("worker",))
     with pytest.warns(UserWarning, match="does not change the mesh"):
         jd.execute(algorithm, masked_loss, workers=1, spread_examples=True, mesh=mesh)
+
+
+@pytest.mark.parametrize(
+    ("workers", "options", "batch_size", "advice"),
+    [
+        (2, {"model_axes": [("model", 3)]}, 4, "2 of 8 devices .* model axes whose sizes divide 8"),
+        (
+            3,
+            {"reproducible": True},
+            8,
+            "5 of 8 devices .* write workers=8 for a larger global batch",
+        ),
+        (2, {}, 3, "6 of 8 .* write spread_examples=True with batch_size=4, or workers=8 for .*"),
+        (2, {"spread_examples": True}, 2, "4 of 8 .* write batch_size=4, or workers=8 for .*"),
+    ],
+)
+def test_the_advice_for_idle_devices_fits_the_options(workers, options, batch_size, advice):
+    execution = jd.Execution(**options)
+    mesh = execution.make_mesh(workers)
+    assert re.fullmatch(
+        advice, describe_idle_devices(mesh, workers, execution, batch_size=batch_size)
+    )

@@ -154,14 +154,24 @@ def test_the_condition_and_the_body_of_a_loop_get_their_own_operands():
     assert seen == {"lt": ["x", "limit"], "add": ["x", "step"]}
 
 
-def test_a_sum_inside_a_call_is_rewritten_or_there_is_a_warning():
+@pytest.fixture(params=[False, True], ids=["usual", "upgraded"])
+def is_upgraded(request):
+    before = {flag: jax.config.values[flag] for flag in ("jax_custom_vjp3", "jax_remat3")}
+    for flag in before:
+        jax.config.update(flag, request.param)
+    yield request.param
+    for flag, value in before.items():
+        jax.config.update(flag, value)
+
+
+def test_a_sum_inside_a_call_is_rewritten_or_there_is_a_warning(is_upgraded):
     def total(wrap):
         wide = rules(lanes=1, on_cpu=True, spread=False, reproducible=False)
         function = rewritten(wrap(lambda x: lax.reduce_sum(x, (0, 1))), wide)
         return float(function(np.ones((64, 64), jnp.bfloat16)))
 
     assert total(jax.checkpoint) == 4096
-    if jax.config.values["jax_custom_vjp3"]:
+    if is_upgraded:
         with pytest.warns(UserWarning, match="cannot rewrite"):
             total(with_vjp)
     else:

@@ -28,7 +28,7 @@ def test_launched_processes_are_killed_while_they_upload_and_resume(tmp_path, mo
 def killed_while_they_upload(config, url, environment):
     folder = paths.folder(url)
     checkpoints = folder / "checkpoints"
-    job = runs.launch(config, url, "--slow", "0.2", **environment)
+    job = runs.launch(config, url, "--slow", "0.2", restarts=3, **environment)
     try:
         for process in (1, 0):
             saved = manifest.list_saved_steps(checkpoints)

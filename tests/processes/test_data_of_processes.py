@@ -111,7 +111,7 @@ def folder(tmp_path_factory):
     config.write_text(CONFIG.format(folder=str(made)))
     for kind in (*KINDS, "hospitals"):
         # A run whose loader fails saves its step, so with restarts it would reach its end all the same.
-        job = runs.launch(str(config), made / kind, "--kind", kind, restarts=0)
+        job = runs.launch(str(config), made / kind, "--kind", kind)
         code, _, err = runs.ended(job)
         assert code == 0, err
     return made

@@ -88,7 +88,9 @@ def test_differing_evaluation_data_are_rejected_before_they_are_mixed(tmp_path, 
     data = DATA.replace("SIZE", str(batch_size))
     text = runs.SMALL.replace("\n    return jd.Experiment(", data)
     config.write_text(text.replace("evaluations={", 'evaluations={"same": same, '))
-    code, _, err = runs.ended(runs.launch(str(config), tmp_path / "run", "--steps", "12"))
+    code, _, err = runs.ended(
+        runs.launch(str(config), tmp_path / "run", "--steps", "12", restarts=3)
+    )
     assert code == 2, err
     assert "the evaluation 'same' has data " in err
     assert len(runs.lines(tmp_path / "run")) <= steps

@@ -41,7 +41,7 @@ def test_a_second_launch_continues_the_plateau_and_names_a_harmful_option(tmp_pa
     folder = tmp_path / "run"
 
     def launch(options, expected_code):
-        code, out, err = runs.ended(runs.launch(str(config), folder, *options.split(), restarts=0))
+        code, out, err = runs.ended(runs.launch(str(config), folder, *options.split()))
         assert code == expected_code, err
         return out + err
 

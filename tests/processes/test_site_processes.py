@@ -75,7 +75,9 @@ def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(config, tmp
                 "train", config, *options, *given, JAX_NUM_CPU_DEVICES="4", **environment
             )
 
-        first = runs.launch(config, tmp_path / "0", *options, "--job", "0", **environment)
+        first = runs.launch(
+            config, tmp_path / "0", *options, "--job", "0", restarts=3, **environment
+        )
         killed = second()
         runs.until(
             lambda: (

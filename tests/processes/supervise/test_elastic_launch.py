@@ -17,7 +17,7 @@ def calm(tmp_path_factory):
     assert "reproducible=True" in runs.REPRODUCIBLE
     config = folder / "config.py"
     config.write_text(runs.REPRODUCIBLE)
-    process = runs.launch(str(config), folder / "run", "--steps", "300", processes=1)
+    process = runs.launch(str(config), folder / "run", "--steps", "300", processes=1, restarts=3)
     code, _, err = runs.ended(process)
     assert code == 0, err
     return str(config), [line["loss"] for line in runs.lines(folder / "run")]
@@ -167,7 +167,7 @@ def test_only_launchers_with_the_same_numbers_share_a_folder(calm, tmp_path):
     code, _, err = runs.ended(runs.launch(config, folder))
     assert (code, f"has a supervisor: process {first.pid} on " in err) == (2, True), err
     stopped(folder, first)
-    plain = runs.launch(config, folder, *SLOWLY)
+    plain = runs.launch(config, folder, *SLOWLY, restarts=3)
     runs.stepping(folder, 2)
     code, _, err = runs.ended(join(config, folder))
     assert (code, f"has a supervisor: process {plain.pid} on " in err) == (2, True), err

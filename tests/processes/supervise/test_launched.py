@@ -119,7 +119,7 @@ def test_after_any_kill_all_processes_restart_at_once_without_compiling(tmp_path
     """How long it takes until the next step depends on the machine: `benchmarks.soak` measures it."""
     config, folder = runs.small(tmp_path), tmp_path / "run"
     workers = ("--workers", "6", "--topology", "6")
-    process = runs.launch(config, folder, *SLOWLY, *workers, processes=3)
+    process = runs.launch(config, folder, *SLOWLY, *workers, processes=3, restarts=3)
     for attempt, victim in enumerate((1, 0)):
         before = max(step_folders.steps(folder / "checkpoints"), default=0)
         # With a new checkpoint, after which there is no pause.
@@ -147,7 +147,7 @@ def test_after_any_kill_all_processes_restart_at_once_without_compiling(tmp_path
 def test_a_kill_during_a_save_restores_the_previous_step(whole, tmp_path):
     config, _ = whole
     folder = tmp_path / "run"
-    process = runs.launch(config, folder, "--slow", "0.1")
+    process = runs.launch(config, folder, "--slow", "0.1", restarts=3)
     saves = folder / "checkpoints"
 
     def unfinished():
@@ -213,7 +213,7 @@ def test_a_config_that_ends_one_process_ends_all_and_is_reported(tmp_path, given
 """
     text = runs.SMALL.replace("    draw = np", body + "    draw = np", 1)
     (tmp_path / "small.py").write_text(text)
-    ended, _, err = runs.ended(runs.launch(config, folder))
+    ended, _, err = runs.ended(runs.launch(config, folder, restarts=3))
     assert ended == code, err
     line = text[: text.index("sys.exit")].count("\n") + 1
     assert message.format(line=line) in err
@@ -226,7 +226,7 @@ def test_a_config_that_ends_one_process_ends_all_and_is_reported(tmp_path, given
 @pytest.mark.parametrize("victims", [pytest.param((1,), marks=pytest.mark.essential), (0, 1)])
 def test_sigterm_to_one_or_all_processes_saves_one_common_step(whole, tmp_path, victims):
     config, folder = runs.small(tmp_path), tmp_path / "run"
-    process = runs.launch(config, folder, *SLOWLY)
+    process = runs.launch(config, folder, *SLOWLY, restarts=3)
     runs.until(step_reached(folder, 7))
     pids = {s["process"]: s["pid"] for s in runs.statuses(folder)}
     asked, began = when_asked(folder), time.monotonic()
@@ -253,7 +253,7 @@ def test_sigterm_to_one_or_all_processes_saves_one_common_step(whole, tmp_path, 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
 def test_a_signal_to_the_supervisor_is_passed_on_once_and_leaves_no_process(tmp_path, number):
     config, folder = runs.small(tmp_path), tmp_path / "run"
-    process = runs.launch(config, folder, *SLOWLY)
+    process = runs.launch(config, folder, *SLOWLY, restarts=3)
     runs.until(step_reached(folder, 7))
     pids = [s["pid"] for s in runs.statuses(folder)]
     asked = when_asked(folder)
@@ -270,7 +270,7 @@ def test_a_signal_to_the_supervisor_is_passed_on_once_and_leaves_no_process(tmp_
 
 def test_a_signal_to_every_process_saves_as_at_a_time_limit_of_slurm(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
-    process = runs.launch(config, folder, *SLOWLY)
+    process = runs.launch(config, folder, *SLOWLY, restarts=3)
     runs.until(step_reached(folder, 7))
     supervisor = psutil.Process(process.pid)
     for member in (supervisor, *supervisor.children(recursive=True)):
@@ -308,7 +308,7 @@ def test_the_error_of_the_process_that_ends_a_run_is_printed_below_the_stacks_of
     ends = f"if step == 9 and os.environ['JAX_PROCESS_ID'] == '{process}': {ending}"
     body = f"import os, sys\n            {ends}\n            time.sleep(slow)"
     (tmp_path / "small.py").write_text(runs.SMALL.replace("time.sleep(slow)", body))
-    started = runs.launch(str(tmp_path / "small.py"), tmp_path / "run")
+    started = runs.launch(str(tmp_path / "small.py"), tmp_path / "run", restarts=3)
     code, _, err = runs.ended(started, seconds=60)
     sentence = err.strip().split("\n")[-1]
     assert code == (74 if process else 2), err
@@ -320,7 +320,7 @@ def test_the_error_of_the_process_that_ends_a_run_is_printed_below_the_stacks_of
 def test_sigquit_leaves_no_process_and_no_folder(tmp_path):
     config, folder, temporary = runs.small(tmp_path), tmp_path / "run", tmp_path / "temporary"
     temporary.mkdir()
-    process = runs.launch(config, folder, *SLOWLY, TMPDIR=str(temporary))
+    process = runs.launch(config, folder, *SLOWLY, TMPDIR=str(temporary), restarts=3)
     runs.until(step_reached(folder, 3))
     pids = [s["pid"] for s in runs.statuses(folder)]
     assert [*temporary.glob("jaxdist-*")]
@@ -350,7 +350,7 @@ def test_a_second_sigterm_to_a_process_ends_it_at_once(tmp_path):
 def test_a_killed_supervisor_takes_its_processes_along_and_a_new_one_resumes(whole, tmp_path):
     config, folder, temporary = whole[0], tmp_path / "run", tmp_path / "temporary"
     temporary.mkdir()
-    process = runs.launch(config, folder, TMPDIR=str(temporary))
+    process = runs.launch(config, folder, TMPDIR=str(temporary), restarts=3)
     runs.until(lambda: step_folders.steps(folder / "checkpoints"))
     pids = [s["pid"] for s in runs.statuses(folder)]
     assert len(pids) == 2
@@ -393,7 +393,7 @@ def test_a_folder_has_one_supervisor_and_names_it(tmp_path):
     first = runs.launch(config, folder, plan="hang:0@read=0")
     try:
         runs.until(lambda: (folder / "status" / "supervisor.jsonl").exists())
-        code, _, err = runs.ended(runs.launch(config, folder))
+        code, _, err = runs.ended(runs.launch(config, folder, restarts=3))
         assert code == 2
         assert f"has a supervisor: process {first.pid} on " in err
     finally:

@@ -44,7 +44,7 @@ def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_no_p
     late = f"{13 * runs.crowd()} if step == 11 and {MINE} == 1 else slow"
     config = config_with(tmp_path, "time.sleep(slow)", f"time.sleep({late})")
     folder, (keyboard, terminal) = tmp_path / "run", os.openpty()
-    process = runs.launch(config, folder, "--slow", "0.3", terminal=terminal)
+    process = runs.launch(config, folder, "--slow", "0.3", terminal=terminal, restarts=3)
 
     def row(name, *words):
         """Waits for words in a row of `jaxdist status`."""
@@ -94,7 +94,7 @@ def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_no_p
 def test_a_loader_that_dies_is_an_error_and_the_run_resumes(tmp_path):
     config, folder = config_with(tmp_path, "time.sleep(slow)", LOADER), tmp_path / "run"
     died = tmp_path / "died"
-    code, _, err = runs.ended(runs.launch(config, folder, DIED=str(died)))
+    code, _, err = runs.ended(runs.launch(config, folder, DIED=str(died), restarts=3))
     assert code == 0, err
     # All have ended, so soon after its worker.
     (failed,) = [e for e in runs.events(folder) if e["event"] == "failed"]
@@ -130,7 +130,7 @@ def test_a_process_that_does_not_come_to_an_evaluation_is_named_with_its_place(t
 
 def test_processes_that_save_at_other_steps_are_rejected_before_the_first(tmp_path):
     config = config_with(tmp_path, "save_every=7", f"save_every=7 + {MINE}")
-    code, _, err = runs.ended(runs.launch(config, tmp_path / "run"))
+    code, _, err = runs.ended(runs.launch(config, tmp_path / "run", restarts=3))
     assert code == 2, err
     assert "the processes differ in save_every" in err
 
@@ -139,7 +139,7 @@ def test_a_busy_host_is_not_taken_for_a_lost_process(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     hogs = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(4)]
     try:
-        code, _, err = runs.ended(runs.launch(config, folder, processes=4), seconds=280)
+        code, _, err = runs.ended(runs.launch(config, folder, processes=4, restarts=3), seconds=280)
     finally:
         for hog in hogs:
             hog.kill()

@@ -182,7 +182,7 @@ if step == 17 and os.environ["JAX_PROCESS_ID"] == "1":
     time.sleep({watchdog.FROZEN_SECONDS + 3})
     os.unlink({str(disk / "fill")!r})"""
     config = hooked(tmp_path, body, HOOK.replace("save_every=7", "save_every=100"))
-    job = runs.launch(str(config), disk / "run", "--steps", "18")
+    job = runs.launch(str(config), disk / "run", "--steps", "18", restarts=3)
     code, _, err = runs.ended(job)
     assert code == 0, err
     assert [event["event"] for event in runs.events(disk / "run")] == ["start", "done"]
