@@ -11,7 +11,8 @@ import jax
 
 from jaxdist.checkpoint import root_logger
 from jaxdist.errors import Refused
-from jaxdist.processes import coordinator, host_memory
+from jaxdist.processes import coordinator
+from jaxdist.utils import host_memory
 
 with root_logger.leave_unconfigured():
     import orbax.checkpoint as ocp

@@ -10,7 +10,8 @@ import numpy as np
 import tensorstore as ts
 
 from jaxdist.checkpoint import orbax_arrays, orbax_folders
-from jaxdist.processes import coordinator, host_memory
+from jaxdist.processes import coordinator
+from jaxdist.utils import host_memory
 
 
 def open_arrays(root: Path, step: int, names: Iterable[str]) -> Iterator[tuple[str, Any]]:

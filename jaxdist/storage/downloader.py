@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.storage import paths, retries, transfers
-from jaxdist.utils.host_cores import count_cores
+from jaxdist.utils.host_cores import count_cores, count_fitting_processes
 from jaxdist.utils.process_pool import ProcessPool
 
 DOWNLOADS_AT_ONCE = 8
@@ -37,7 +37,7 @@ class Downloader:
     def _get_pool(self) -> ProcessPool:
         with self._lock:
             if self._pool is None or self._pool.is_broken:
-                processes = min(DOWNLOADS_AT_ONCE, 2 * count_cores())
+                processes = min(DOWNLOADS_AT_ONCE, 2 * count_cores(), count_fitting_processes())
                 self._pool = ProcessPool(_download, processes=processes)
             return self._pool
 

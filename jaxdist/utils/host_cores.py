@@ -1,12 +1,15 @@
-"""Counts the cores for work on data, and divides them among the training processes of a host."""
+"""Sizes the pools that work on data, by the cores and the memory that the job may use."""
 
 import math
 import os
 
 from jaxdist.errors import Refused
+from jaxdist.utils import host_memory
 
 DATA_PROCESSES = "JAXDIST_DATA_PROCESSES"
 MOST_PROCESSES = 96
+# What a process of a pool needs for itself. With JAX imported, it has up to 86 MiB before any data.
+PROCESS_BYTES = 128 << 20
 LOOPBACK = ("127.", "localhost", "[::1]")
 # The variables for the number of processes on this host, and for the rank of this one among them.
 ON_HOST = (
@@ -36,6 +39,15 @@ def count_own_cores() -> int:
     # The cores of the whole host are divided, because a scheduler may have bound this process to its share.
     share = math.ceil((os.cpu_count() or 1) / _count_processes_on_host())
     return min(count_cores(), share)
+
+
+def count_fitting_processes(function_bytes: int = 0) -> int:
+    """How many processes of a pool fit into half of this process's share of the free memory; at least one.
+
+    A process needs twice the size of its function while it loads its copy.
+    """
+    share = host_memory.available_bytes() // _count_processes_on_host()
+    return max(share // 2 // (PROCESS_BYTES + 2 * function_bytes), 1)
 
 
 def _count_processes_on_host() -> int:

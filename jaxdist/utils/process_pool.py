@@ -21,7 +21,7 @@ from jaxdist.utils import compat
 from jaxdist.utils.host_cores import DATA_PROCESSES
 from jaxdist.utils.job_signals import block_job_signals
 from jaxdist.utils.result_warnings import ResultWarning, warn
-from jaxdist.utils.sent_functions import register_reducers
+from jaxdist.utils.sent_functions import SentFunction
 
 POLL_SECONDS = 0.2
 CHILD_ENVIRONMENT = {
@@ -77,6 +77,8 @@ class ProcessPool:
     Args:
       function: any callable, also a closure or a function of a notebook. Each process gets it once.
       processes: their number.
+      inherited: the first arguments of every call. A process gets them while it starts, so they may hold open
+        files. They must be small, because the next process starts only after this one has read them.
 
     Example:
       >>> with ProcessPool(pow, processes=2) as pool:
@@ -85,10 +87,12 @@ class ProcessPool:
       [1, 2, 4, 8]
     """
 
-    def __init__(self, function: Callable[..., Any], *, processes: int) -> None:
+    def __init__(
+        self, function: Callable[..., Any], *, processes: int, inherited: tuple[Any, ...] = ()
+    ) -> None:
         import loky
 
-        register_reducers()
+        sent_function = SentFunction.store(function)
         self._has_died = threading.Event()
         self._parent_id = os.getpid()
         # A process imports these first, which lets it find the functions of configs.
@@ -97,7 +101,7 @@ class ProcessPool:
             self._executor = loky.ProcessPoolExecutor(
                 processes,
                 initializer=_initialize,
-                initargs=(os.getpid(), finders, function),
+                initargs=(os.getpid(), finders, sent_function, inherited),
                 env=CHILD_ENVIRONMENT,
             )
             # This unblocks two of the signals, so it may not happen when the processes start.
@@ -160,9 +164,11 @@ def _silence_trackers() -> Iterator[None]:
             sys.warnoptions.remove(option)
 
 
-def _initialize(parent_id: int, finders: list[type], function: Callable[..., Any]) -> None:
-    _functions.append(function)
+def _initialize(
+    parent_id: int, finders: list[type], function: SentFunction, inherited: tuple[Any, ...]
+) -> None:
     threading.Thread(target=_exit_with_parent, args=(parent_id,), daemon=True).start()
+    _functions.append(functools.partial(function.load(), *inherited))
 
 
 def _exit_with_parent(parent_id: int) -> None:

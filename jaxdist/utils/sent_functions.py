@@ -2,11 +2,16 @@
 
 import functools
 import hashlib
+import mmap
 import os
+import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from multiprocessing.reduction import DupFd
+from typing import Any, NamedTuple, Self
 
 import numpy as np
+
+from jaxdist.utils import linux
 
 LARGE_ARRAY_BYTES = 1 << 20
 
@@ -16,6 +21,43 @@ class Snapshot(NamedTuple):
 
     size_bytes: int
     digest: bytes
+
+
+class SentFunction:
+    """A function in a file without a name, which a process inherits while it starts.
+
+    The pipe to a new process holds 64 kB. With a larger function in it, the parent would wait for the imports
+    of each process before it starts the next one.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        weakref.finalize(self, os.close, descriptor).atexit = False
+
+    @classmethod
+    def store(cls, function: Callable[..., Any]) -> Self:
+        """Writes the function with all that it refers to."""
+        from loky.backend import reduction
+
+        _register_reducers()
+        sent = cls(linux.open_anonymous_file("jaxdist-function"))
+        with open(sent._descriptor, "wb", closefd=False) as file:
+            reduction.dump(function, file)
+        return sent
+
+    def load(self) -> Callable[..., Any]:
+        """A copy of the function. The file is mapped, because all processes share its position."""
+        from loky.backend import reduction
+
+        with mmap.mmap(self._descriptor, 0, access=mmap.ACCESS_READ) as content:
+            return reduction.loads(content)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _inherit_function, (DupFd(self._descriptor),)
+
+
+def _inherit_function(inherited: Any) -> SentFunction:
+    return SentFunction(inherited.detach())
 
 
 class _HashingFile:
@@ -32,20 +74,20 @@ def take_snapshot(function: Callable[..., Any]) -> Snapshot:
     """Measures what a process would get now; it raises if the function cannot be sent."""
     from loky.backend import reduction
 
-    register_reducers()
+    _register_reducers()
     file = _HashingFile()
     reduction.dump(function, file)
     return Snapshot(file.size_bytes, file.hash.digest())
 
 
 @functools.cache
-def register_reducers() -> None:
+def _register_reducers() -> None:
     """Lets loky send memory maps by the name of their file, and the cached functions of a script."""
     from loky.backend import reduction
 
     reduction.register(np.ndarray, _reduce_array)
     reduction.register(np.memmap, _reduce_array)
-    reduction.register(type(register_reducers), _reduce_cached_function)
+    reduction.register(type(_register_reducers), _reduce_cached_function)
 
 
 def _reduce_array(array: np.ndarray) -> Any:

@@ -11,7 +11,7 @@ import pytest
 import jaxdist as jd
 from jaxdist.checkpoint import async_save, checkpoint, host_copies, orbax_arrays, step_folders
 from jaxdist.checkpoint.async_save import open_saver
-from jaxdist.processes import host_memory
+from jaxdist.utils import host_memory
 
 
 def state():

@@ -7,13 +7,11 @@ import random
 import signal
 import textwrap
 import threading
-import types
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import psutil
 import pytest
 from support.data_processes import list_processes, use_processes
 
@@ -23,6 +21,7 @@ from jaxdist.data.parallel.batch_pool import BatchPool, Plan
 from jaxdist.data.parallel.read_ahead import ReadAhead
 from jaxdist.run import batch_loading
 from jaxdist.run.config import config_module
+from jaxdist.utils import host_cores, host_memory
 from jaxdist.utils.sent_functions import take_snapshot
 
 
@@ -333,12 +332,23 @@ def test_processes_map_the_file_of_a_memory_map_themselves(monkeypatch, tmp_path
 
 def test_a_function_whose_copies_do_not_fit_in_memory_runs_here_with_a_warning(monkeypatch):
     use_processes(monkeypatch)
-    monkeypatch.setattr(
-        psutil, "virtual_memory", lambda: types.SimpleNamespace(available=4_000_000)
-    )
+    # Half of it holds two processes, but not with their copies.
+    monkeypatch.setattr(host_memory, "available_bytes", lambda: 4 * host_cores.PROCESS_BYTES)
     values = np.arange(100_000)
     load, _ = make_loader(lambda indices: {"by": values[indices] * 0 + os.getpid()})
     with pytest.warns(UserWarning, match="on only 1 of the cores, .* 0.0008.* GB"):
+        assert os.getpid() in load(0)["by"]
+
+
+def test_a_pool_fits_into_the_memory_of_its_container(monkeypatch, tmp_path):
+    use_processes(monkeypatch)
+    (tmp_path / "self").write_text("0::/")
+    for name, text in {"max": 300 << 20, "current": 0, "stat": ""}.items():
+        (tmp_path / f"memory.{name}").write_text(str(text))
+    monkeypatch.setattr(host_memory, "GROUPS", tmp_path)
+    monkeypatch.setattr(host_memory, "MEMBERSHIPS", tmp_path / "self")
+    load, _ = make_loader(lambda indices: {"by": indices * 0 + os.getpid()})
+    with pytest.warns(UserWarning, match="on only 1 of the cores, .*JAXDIST_DATA_PROCESSES=1$"):
         assert os.getpid() in load(0)["by"]
 
 

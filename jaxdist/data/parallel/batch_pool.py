@@ -9,8 +9,6 @@ from concurrent.futures import BrokenExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
-import psutil
-
 from jaxdist.data.parallel.function_checks import FunctionChecker
 from jaxdist.data.parallel.layouts import (
     Arrays,
@@ -23,7 +21,7 @@ from jaxdist.data.parallel.layouts import (
 )
 from jaxdist.data.parallel.shared_memory import Buffer, SharedMemory, Writer
 from jaxdist.errors import Refused
-from jaxdist.utils.host_cores import count_own_cores
+from jaxdist.utils.host_cores import DATA_PROCESSES, count_fitting_processes, count_own_cores
 from jaxdist.utils.process_pool import Call, ProcessPool
 from jaxdist.utils.sent_functions import Snapshot, take_snapshot
 
@@ -212,12 +210,12 @@ class BatchPool:
             return None
         try:
             snapshot = take_snapshot(self._function)
-            self._fit_copies(snapshot.size_bytes)
+            self._fit_into_memory(snapshot.size_bytes)
             if self.process_count < 2:
                 return None
             memory = SharedMemory()
-            run_job = partial(_run_job, self._function, memory.writer)
-            pool = ProcessPool(run_job, processes=self.process_count)
+            run_job = partial(_run_job, self._function)
+            pool = ProcessPool(run_job, processes=self.process_count, inherited=(memory.writer,))
             pool.submit(None, {}, {}).result()
         except (BrokenExecutor, BrokenPipeError):
             self._stay_here("they cannot load the function; see their error above")
@@ -227,17 +225,23 @@ class BatchPool:
             return Processes(pool, memory, snapshot)
         return None
 
-    def _fit_copies(self, size_bytes: int) -> None:
-        """Leaves half of the free memory. A process needs twice the size while it receives its copy."""
-        fitting = psutil.virtual_memory().available // (4 * size_bytes)
-        if fitting < self.process_count:
-            self.process_count = max(fitting, 1)
-            warnings.warn(
-                f"batches are loaded on only {self.process_count} of the cores, because each process needs a "
-                f"copy of the {size_bytes / 1e9:.3g} GB that the function refers to; open large arrays with "
-                'np.load(file, mmap_mode="r")',
-                stacklevel=2,
+    def _fit_into_memory(self, function_bytes: int) -> None:
+        fitting = count_fitting_processes(function_bytes)
+        if fitting >= self.process_count:
+            return
+
+        advice = f"give the job more memory, or set {DATA_PROCESSES}={fitting}"
+        if count_fitting_processes() > fitting:
+            advice = (
+                f"each needs a copy of the {function_bytes / 1e9:.3g} GB that the function refers to, so "
+                'open large arrays with np.load(file, mmap_mode="r")'
             )
+        self.process_count = fitting
+        warnings.warn(
+            f"batches are loaded on only {fitting} of the cores, because the free memory holds no more "
+            f"processes; {advice}",
+            stacklevel=2,
+        )
 
     def _compare_results(self, pool: ProcessPool, plan: Plan) -> None:
         def compute_in_process(job: Any) -> Arrays:

@@ -11,7 +11,7 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.errors import NotFinite
 from jaxdist.execution.private_gradient import NON_FINITE
-from jaxdist.processes import coordinator, host_memory
+from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import stream_extra
@@ -40,6 +40,7 @@ from jaxdist.run.state import saved_state
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE, stream_metrics
 from jaxdist.storage.run_files import END, IS_LAST
+from jaxdist.utils import host_memory
 from jaxdist.utils.arguments import log_nothing
 
 # A step, its metrics, and the bytes that a worker sent in it.

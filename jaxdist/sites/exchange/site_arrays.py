@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite, Refused
-from jaxdist.processes import coordinator, host_memory
+from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.sites.exchange.mailbox import Mailbox
@@ -25,6 +25,7 @@ from jaxdist.sites.protocol.requests import Summed
 from jaxdist.storage import manifest
 from jaxdist.storage.run_files import CHECKPOINTS
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils import host_memory
 from jaxdist.worker.shapes import size_bytes
 
 # After a larger message, the allocator would keep the buffers of every thread that has carried a part of it.

@@ -9,12 +9,12 @@ import jax
 import numpy as np
 
 from jaxdist.checkpoint.host_copies import SMALL_BYTES
-from jaxdist.processes import host_memory
 from jaxdist.sites.folder import host_arrays, pieces
 from jaxdist.sites.folder.host_arrays import HostArray, HostArrays
 from jaxdist.sites.folder.pieces import Box, Leaf, Piece
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.storage import paths, transfers
+from jaxdist.utils import host_memory
 
 ZSTD = "zstd"
 

@@ -149,6 +149,7 @@ def encode_blocks(
 
     worker = _Worker(reader.make_part_reader(), encoding.dtypes, encoding.make_encoder)
     cores = host_cores.count_cores() if may_send else 1
+    cores = min(cores, host_cores.count_fitting_processes())
     processes, readable = _count_processes(read_until_error(), cores)
     if processes < 2:
         yield from map(worker.encode, readable)
