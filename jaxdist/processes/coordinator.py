@@ -72,6 +72,8 @@ def join() -> bool:
     process_count, rank = environment.read_size_and_rank()
     if process_count == 1 and not address:
         return False  # JAX would still look for the other hosts of a TPU slice.
+    if environment.is_only_tpu_host():
+        return False  # On Kaggle, JAX would wait for a host with the name "local".
 
     seconds = environment.read_integer(protocol.START_TIMEOUT) or START_SECONDS
     is_loopback = address.startswith(LOOPBACK)

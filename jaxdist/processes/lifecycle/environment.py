@@ -103,6 +103,23 @@ def find_cluster_variable(environment: Mapping[str, str] = os.environ) -> str:
     return ""
 
 
+def is_only_tpu_host(environment: Mapping[str, str] = os.environ) -> bool:
+    """Whether the variables of the TPU runtime list a single process, and no others show more.
+
+    >>> is_only_tpu_host({"TPU_PROCESS_ADDRESSES": "local"})
+    True
+    >>> is_only_tpu_host({"TPU_WORKER_HOSTNAMES": "a,b"}), is_only_tpu_host({})
+    (False, False)
+    """
+    if find_cluster_variable(environment) or environment.get("TPU_PROCESS_ADDRESSES_PATH"):
+        return False
+    if any(name.startswith("MEGASCALE_") for name in environment):  # There may be other slices.
+        return False
+    # This is the order in which JAX reads them.
+    hosts = environment.get("TPU_PROCESS_ADDRESSES") or environment.get("TPU_WORKER_HOSTNAMES", "")
+    return bool(hosts) and "," not in hosts
+
+
 def choose_local_devices(environment: Mapping[str, str] = os.environ) -> list[int] | None:
     """The `local_device_ids` for JAX: [] for all visible GPUs, None for JAX's default.
 
