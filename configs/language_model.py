@@ -104,6 +104,7 @@ def experiment(
     spread_examples: bool | Literal["auto"] = "auto",
     evaluate_workers: bool = True,
     restart_schedule: bool = False,
+    float16: bool = False,
 ) -> jd.Experiment:
     """Pre-trains or fine-tunes a language model on texts, chats or token shards.
 
@@ -141,6 +142,7 @@ def experiment(
       fsdp: the devices over which each worker is spread
       accumulate: the microbatches of a step
       bfloat16: compute in bfloat16; the weights stay float32
+      float16: compute in float16 with loss scaling, for GPUs without bfloat16 such as the T4
       remat: activation checkpointing, which saves memory
       remat_policy: what activation checkpointing keeps; dots keeps the matrix products, and implies --remat
     """
@@ -177,6 +179,8 @@ def experiment(
         raise jd.Refused(
             "Muon does not train LoRA, or matrices that zero splits: write --inner adamw"
         )
+    if bfloat16 and float16:
+        raise jd.Refused("--bfloat16 with --float16: write one of them")
     if not 0 <= momentum < 1:
         raise jd.Refused(f"--momentum {momentum}: expected at least 0 and less than 1")
     if model is not None and (layers, width, vocabulary) != (None, None, None):
@@ -187,6 +191,10 @@ def experiment(
     execution = jd.Execution(
         accumulate=accumulate, overlap=is_delayed, spread_examples=spread_examples
     )
+    dtype = jnp.bfloat16 if bfloat16 else None
+    if float16:
+        dtype = jnp.float16
+        execution = execution._replace(compute_dtype=dtype)  # This brings the loss scaling.
     if fsdp != 1:
         sharding = jd.models.gpt_sharding(fsdp=fsdp)
         execution = execution._replace(model_axes=(("fsdp", fsdp),), sharding=sharding)
@@ -206,7 +214,6 @@ def experiment(
         network, pretrained = load_model(
             model, lora, mesh=mesh, needs_weights=needs_weights, from_scratch=from_scratch
         )
-    dtype = jnp.bfloat16 if bfloat16 else None
     task = jd.tasks.text(
         workers,
         model=network.clone(dtype=dtype, remat=remat, remat_policy=remat_policy),

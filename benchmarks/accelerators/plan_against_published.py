@@ -54,12 +54,14 @@ jaxdist plan configs/gpt_sharded.py --size 1B --fsdp 8 --target v5e:16x16 --work
 |---|---|
 | `v5e:16x16`, `v5p:2x2x4`, `v6e:4x4`, `tpu7x:4x4x4` | a TPU and its slice; `inspect` also has `v4` |
 | `v5litepod-8`, `v5p-32`, `v6e-16` | one slice, by Google's name |
-| `a100:4` | a host with four GPUs: `a100` (80 GB), `a100-40gb`, `l4`, `l40s`, `h100`, `h200`, `b200` |
+| `a100:4` | a host with four GPUs: `t4`, `a100` (80 GB), `a100-40gb`, `l4`, `l40s`, `h100`, `h200`, `b200` |
 | `'h100:8*4'` or `h100:32`, `'v5e:4x4*2'` | four hosts, or two slices |
 
 More workers use more slices or hosts. [chips.py](../../jaxdist/plan/chips.py) has the figures of each chip
 and their sources. Each GPU has its own link to other hosts: InfiniBand, or 100 Gb/s Ethernet for the L40S.
-Eight L4 share one such link. A TPU7x chip is two devices, and counts as two chips.
+Eight L4 or four T4 share one such link.
+The peak of a T4 is that of float16, because it has no bfloat16.
+A TPU7x chip is two devices, and counts as two chips.
 
 `plan` and `inspect` need only the shapes of a pretrained language model, and do not download its weights.
 In your own config, write `jd.models.load_pretrained(name, weights=jd.models.needs_weights())` for that.

@@ -7,6 +7,7 @@ Plain data parallelism has one worker on all devices, and needs neither: it is t
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
@@ -19,11 +20,17 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite
-from jaxdist.execution.rewrites import cpu_products, overlap_exchange, xla_rewrites
+from jaxdist.execution.rewrites import (
+    cpu_products,
+    overlap_exchange,
+    product_algorithms,
+    xla_rewrites,
+)
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.any_mesh import tracing_without_mesh
+from jaxdist.utils.gpu_generations import lacks_bfloat16
 from jaxdist.worker import scope
 
 # The worker axis of each field of a `State`; None: one copy for all workers.
@@ -66,7 +73,8 @@ def over_workers(
       axis: the name of the worker axis in the mesh.
       first: the index of worker 0 among the workers of all sites.
       layouts: returns the layouts of the parameters, which are known only when a program is traced.
-      tuned: whether to apply the rewrites that only make a training step on CPUs faster.
+      tuned: whether to apply the rewrites that only make a training step on CPUs faster, and to warn of a
+        dtype that slows it down.
       sums_by_layer: whether the all-reduce of a scan over layers moves into the backward pass.
       pairs_exchange: whether messages that do not depend on the gradient are tied to its scans.
       axes: the mesh axes over which a worker is spread.
@@ -105,7 +113,8 @@ def over_workers(
 
     one_device = many_blocks if scan else block
     if xla_rewrites.enabled(reproducible=reproducible):
-        on_cpu = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
+        device = mesh.devices.flat[0] if isinstance(mesh, Mesh) else None
+        on_cpu = device is not None and device.platform == "cpu"
         spread = mesh.size > mesh.shape[axis]
         rules = xla_rewrites.rules(
             lanes=lanes,
@@ -114,11 +123,14 @@ def over_workers(
             reproducible=reproducible,
             layouts=layouts,
             is_mapped=axes.is_mapped,
+            device=device,
         )
         passes: list[xla_rewrites.Pass] = []
         # The form of a product depends on its shape, and so on the number of lanes.
         if tuned and cpu_products.IS_NEEDED and on_cpu and not spread and not reproducible:
             passes.append(cpu_products.arrange_products)
+        if tuned and lacks_bfloat16(device):
+            passes.append(partial(product_algorithms.warn_of_bfloat16, device))
         if pairs_exchange:
             passes.append(overlap_exchange.pair_with_loops)
         one_device = xla_rewrites.rewritten(

@@ -13,7 +13,9 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.models.fold_vmap import fold_vmap
+from jaxdist.models.xla_attention import attend_by_xla
 from jaxdist.utils import compat
+from jaxdist.utils.gpu_generations import AMPERE, read_generation
 
 # XLA declares each document slot of the packed layout as a whole row, and for each row cuDNN's gradient has a
 # float32 buffer like the queries. So the slots of a row are limited, and so are the buffers of one call.
@@ -36,11 +38,9 @@ def kernel(*, causal: bool, packed: bool) -> Callable[..., jax.Array]:
 
 def obstacle(*given: jax.Array) -> str:
     """Why cuDNN cannot compute this attention and its gradient, as a key of `audit.attention`; else empty."""
-    if jax.default_backend() == "gpu":
-        # cuDNN needs Ampere (8.0), but tracing does not check that. AMD's capabilities are names.
-        major = str(getattr(jax.local_devices()[0], "compute_capability", "")).split(".")[0]
-        if not major.isdigit() or int(major) < 8:
-            return "old_gpu"
+    # cuDNN needs Ampere, but tracing does not check that.
+    if jax.default_backend() == "gpu" and read_generation(jax.local_devices()[0]) < AMPERE:
+        return "old_gpu"
     if {x.dtype.name for x in given[:3]} not in ({"bfloat16"}, {"float16"}):
         return "not_16_bits"
     try:
@@ -87,8 +87,10 @@ def masked(
 ) -> jax.Array:
     """JAX's attention, with a dense mask between segments."""
     mask = None if segments is None else segments[:, None, :, None] == segments[:, None, None, :]
+    if implementation == "xla":
+        return attend_by_xla(query, key, value, mask=mask, is_causal=causal)
     return jax.nn.dot_product_attention(
-        query, key, value, mask=mask, is_causal=causal, implementation=implementation
+        query, key, value, mask=mask, is_causal=causal, implementation="cudnn"
     )
 
 

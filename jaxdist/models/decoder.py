@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec
 from jaxdist.errors import Refused
 from jaxdist.models.attention import Attention, attend
 from jaxdist.models.fold_vmap import fold_forward
+from jaxdist.models.xla_attention import attend_by_xla
 from jaxdist.worker import layout
 
 RematPolicy = Literal["nothing", "dots"] | Callable[..., Any]
@@ -122,7 +123,7 @@ def attend_with_cache(
             implementation="xla" if implementation == "xla" else None,
         )
     seen = jnp.arange(context)[None, :] <= places[:, None]
-    return jax.nn.dot_product_attention(query, keys.value, values.value, mask=seen[None, None])
+    return attend_by_xla(query, keys.value, values.value, mask=seen[None, None])
 
 
 def positions_in(segments: jax.Array) -> jax.Array:

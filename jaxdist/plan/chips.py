@@ -90,6 +90,7 @@ MIB = 2**20
 _TPU = "specification, cloud.google.com/tpu/docs"
 _DGX = "specification, nvidia.com DGX"
 _G2 = "specification, cloud.google.com/compute/docs/accelerator-optimized-machines, G2"
+_N1 = "specification, cloud.google.com/compute/docs/gpus, N1 with T4"
 _NVLINK5 = replace(
     PRESETS["nvlink4"],
     name="nvlink5",
@@ -145,6 +146,30 @@ _H100 = Gpu(
     gigahertz=1.98,
 )
 GPUS: dict[str, Gpu] = {
+    "t4": Gpu(
+        kind="Tesla T4",
+        sheet="T4, in float16",  # It has no bfloat16.
+        peak=65e12,
+        memory_bytes=15095 * MIB,  # of 16 GB
+        memory_bytes_per_second=320e9,
+        inside=replace(
+            PRESETS["pcie4"],
+            name="pcie3",
+            bytes_per_second=PRESETS["pcie4"].bytes_per_second / 2,
+            source="bandwidth: specification, PCIe 3.0 with 16 lanes; latency: assumed",
+        ),
+        across=replace(
+            PRESETS["ethernet_100g"],
+            name="n1_ethernet",
+            bytes_per_second=100e9 / 8 / 4,
+            source=f"bandwidth: {_N1}: 100 Gb/s for 4 GPUs; latency: assumed",
+        ),
+        host=Host(4, 624e9, _N1),
+        capability=(7, 5),
+        cores=40,
+        cache_bytes=4 * MIB,
+        gigahertz=1.59,
+    ),
     "a100": _A100,
     "a100-40gb": _A100._replace(
         kind="NVIDIA A100-SXM4-40GB",

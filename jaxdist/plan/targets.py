@@ -15,6 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.plan import target_names
 from jaxdist.plan.chips import CHIPS, GPUS, Gpu
 from jaxdist.plan.target_names import Target
+from jaxdist.utils.gpu_generations import AMPERE
 
 EXAMPLES = "cpu, cpu:8, v4:2x2x1, v5e:4x4, v5p:2x2x4, v6e:4x4, tpu7x:2x2x1, v5litepod-8, h100:8"
 # Set before libtpu is loaded, so that it does not look for a real TPU and several processes can compile.
@@ -27,6 +28,7 @@ ENVIRONMENT = {
 }
 # By compute capability, a core's threads, FP32 units and KiB of shared memory (CUDA's programming guide).
 CORES = {
+    (7, 5): (1024, 64, 64),
     (8, 0): (2048, 64, 164),
     (8, 9): (1536, 128, 100),
     (9, 0): (2048, 128, 228),
@@ -41,7 +43,7 @@ def devices(target: str) -> list[Any]:
       target: `cpu` (the devices of this machine), `cpu:8` (eight simulated devices), a TPU generation and the
         shape of its slice (`v5e:4x4`; several slices as `v5p:2x2x2*4`), Google's name of a slice
         (`v5litepod-8`, `v5p-32`), or a GPU and how many a host has (`h100:8`; several hosts as `h100:8*4` or
-        `h100:32`). GPUs are `a100`, `a100-40gb`, `l4`, `l40s`, `h100`, `h200` and `b200`.
+        `h100:32`). GPUs are `t4`, `a100`, `a100-40gb`, `l4`, `l40s`, `h100`, `h200` and `b200`.
 
     Returns:
       JAX devices. Those of a TPU or GPU are for compilation only.
@@ -94,10 +96,11 @@ def _description(gpu: Gpu) -> str:
     """A GPU in the format of XLA's compiler."""
     threads, units, shared = CORES[gpu.capability]
     major, minor = gpu.capability
+    reserved = 1 if major >= AMPERE else 0  # KiB of the shared memory of a block
     return f"""
 gpu_device_info {{
   threads_per_block_limit: 1024  threads_per_warp: 32  shared_memory_per_block: 49152
-  shared_memory_per_core: {shared * 1024}  shared_memory_per_block_optin: {(shared - 1) * 1024}
+  shared_memory_per_core: {shared * 1024}  shared_memory_per_block_optin: {(shared - reserved) * 1024}
   threads_per_core_limit: {threads}  core_count: {gpu.cores}  fpus_per_core: {units}
   block_dim_limit_x: 2147483647  block_dim_limit_y: 65535  block_dim_limit_z: 65535
   memory_bandwidth: {gpu.memory_bytes_per_second:.0f}  l2_cache_size: {gpu.cache_bytes}

@@ -343,6 +343,7 @@ def test_a_model_that_does_not_fit_reports_it_with_the_numbers():
 @pytest.mark.parametrize(
     ("target", "kind", "devices", "hosts"),
     [
+        ("t4:2", "T4", 2, 1),
         ("a100:4", "A100-SXM4-80GB", 4, 1),
         ("a100-40gb:2*2", "A100-SXM4-40GB", 4, 2),
         ("l40s:4", "L40S", 4, 1),

@@ -33,7 +33,7 @@ def test_a_cloud_tpu_name_maps_to_its_slice(name, same):
         ("a100", "a100:4 or 'h100:8\\*2' for two hosts"),
         ("a100:0", "there is no target"),
         ("a100:8*0", "there is no target"),
-        ("k80:8", "a100, a100-40gb, l4, l40s, h100, h200, b200"),
+        ("k80:8", "t4, a100, a100-40gb, l4, l40s, h100, h200, b200"),
     ],
 )
 def test_a_name_that_cannot_be_planned_for_suggests_a_fix(name, words):

@@ -10,7 +10,7 @@
   out of bounds.
 - Matrix products that contract adjacent axes contract one merged axis instead. For the gradient of a dense
   layer with examples `[workers, examples, features]` XLA on CPU would first copy an operand.
-- JAX's attention in float16 asks for an algorithm that XLA lacks on CPU, and gets the default one there.
+- JAX's attention asks for algorithms that some devices lack; see `product_algorithms`.
 - Large matrix products on CPU get the layout of XLA's fast kernels; see `cpu_products`.
 - Where results must not depend on the layout of the workers, products and quotients are rounded before
   anything else is done with them. XLA turns `a * b + c` into one operation that rounds once, and `a / b`
@@ -47,6 +47,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.rewrites import (
     bfloat16_slices,
     newton_schulz,
+    product_algorithms,
     sharded_cudnn,
     sharded_lookup,
     spread_constraints,
@@ -98,6 +99,7 @@ def rules(
     reproducible: bool,
     layouts: Callable[[], Layouts] = tuple,
     is_mapped: bool = True,
+    device: Any = None,
 ) -> dict[Primitive, Rule]:
     """The rules for the step of a trainer.
 
@@ -108,9 +110,11 @@ def rules(
       reproducible: whether results must not depend on the layout of the workers.
       layouts: returns the layouts of the parameters.
       is_mapped: whether a `shard_map` surrounds the workers. If not, JAX partitions all kernels itself.
+      device: one of the devices, if they are known.
     """
     sums = primitives.reduce_sum_p, primitives.reduce_window_sum_p, primitives.scatter_add_p
     chosen: dict[Primitive, Rule] = {sum: partial(_sum_in_float32, sum) for sum in sums}
+    chosen |= product_algorithms.rules(device)
     if is_mapped:
         chosen[_callback_primitive()] = _callback_on_each_device
     if is_mapped and (spread or not on_cpu):  # an automatic axis of size 1 needs it too
@@ -119,10 +123,10 @@ def rules(
         # With `reproducible` the workers of a device are computed one after the other.
         split = partial(_convolution, 1 if reproducible else lanes)
         chosen[primitives.conv_general_dilated_p] = split
-        chosen[primitives.dot_general_p] = _float16_product
+        chosen[primitives.dot_general_p] = product_algorithms.replace_float16
     if on_cpu and not spread:
         chosen[primitives.dot_general_p] = lambda *given: (
-            _float16_product(*given) or _product_over_one_axis(*given)
+            product_algorithms.replace_float16(*given) or _product_over_one_axis(*given)
         )
         chosen |= bfloat16_slices.rules()
     if spread:
@@ -257,12 +261,6 @@ def _warn_of_ravel(layouts: Layouts, options: dict[str, Any], x: Any) -> None:
                 x.size * x.dtype.itemsize,
                 "leave out optax.flatten, and in your own code write jd.worker.flatten(x)",
             )
-
-
-def _float16_product(options: dict[str, Any], *_: Any) -> Any:
-    if options["precision"] != lax.DotAlgorithmPreset.F16_F16_F32:
-        return None
-    return partial(primitives.dot_general_p.bind, **{**options, "precision": None})
 
 
 def _product_over_one_axis(options: dict[str, Any], *_: Any) -> Any:

@@ -15,6 +15,7 @@ from flax import linen as nn
 from jax.ad_checkpoint import checkpoint_name
 
 from jaxdist.errors import Refused
+from jaxdist.models.xla_attention import attend_by_xla
 
 # Keys and values of a layer, each [batch, positions, heads, width / heads].
 Pair = tuple[jax.Array, jax.Array]
@@ -42,7 +43,7 @@ class Attention(nn.Module):
         """Attends from `x` to the keys and values in `pair`. `mask` is bool [batch or 1, 1, length, keys]."""
         width = x.shape[-1]
         query = nn.DenseGeneral((self.heads, width // self.heads), name="query")(x)
-        attended = jax.nn.dot_product_attention(checkpoint_name(query, "query"), *pair, mask=mask)
+        attended = attend_by_xla(checkpoint_name(query, "query"), *pair, mask=mask)
         out = nn.DenseGeneral(width, axis=(-2, -1), name="out")(attended)
         return checkpoint_name(out, "attention_out")
 

@@ -1,0 +1,28 @@
+"""Tells which NVIDIA GPUs are older than Ampere, such as the T4 and the V100. They lack bfloat16."""
+
+from typing import Any
+
+import jax
+
+AMPERE = 8  # the major number of its compute capability
+
+
+def read_generation(device: Any) -> int:
+    """The major number of the compute capability of an NVIDIA GPU; 0 for any other device."""
+    # The capabilities of AMD's GPUs are names.
+    major = str(getattr(device, "compute_capability", "")).partition(".")[0]
+    return int(major) if major.isdigit() else 0
+
+
+def lacks_bfloat16(device: Any) -> bool:
+    """Whether a device is an NVIDIA GPU from before Ampere.
+
+    >>> lacks_bfloat16(jax.devices("cpu")[0])
+    False
+    """
+    return 0 < read_generation(device) < AMPERE
+
+
+def default_device_lacks_bfloat16() -> bool:
+    """Whether the programs of this process run on such a GPU."""
+    return jax.default_backend() == "gpu" and lacks_bfloat16(jax.local_devices()[0])
