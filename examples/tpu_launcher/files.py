@@ -2,8 +2,11 @@
 
 import argparse
 import hashlib
+import io
 import os
 import re
+import runpy
+import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -66,6 +69,15 @@ def list_files_to_send(options: argparse.Namespace) -> dict[str, Path]:
     for file in list_own_code(program):
         by_name[(place / file.relative_to(program.parent)).as_posix()] = file
     return by_name
+
+
+def add_commit(archive: tarfile.TarFile) -> None:
+    """Adds the file from which `jaxdist doctor` reads the commit, because the hosts get no repository."""
+    module = runpy.run_path(str(ROOT / "jaxdist" / "utils" / "source_commit.py"))
+    commit = module["find_commit"]().encode()
+    entry = tarfile.TarInfo(module["STAMP"])
+    entry.size = len(commit)
+    archive.addfile(entry, io.BytesIO(commit))
 
 
 def list_own_code(program: Path) -> list[Path]:

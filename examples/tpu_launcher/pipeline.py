@@ -20,6 +20,7 @@ from tpu_launcher.files import (
     CHECKOUT,
     ROOT,
     TOKEN,
+    add_commit,
     choose_remote_folder,
     digest_files,
     is_url,
@@ -103,7 +104,7 @@ class Pipeline:
         self._send_code()
         python = shlex.quote(self.options.python)
         packages = shlex.join(["-e", ".[tpu,stores,pretrained]", "gcsfs", *self.options.packages])
-        # The Python 3.11 of Ubuntu 22.04 is a release candidate, so uv downloads a current one.
+        # The Python of Ubuntu 22.04 is too old, so uv downloads a current one.
         steps = (
             f"cd {CHECKOUT} && python3 -m pip install --quiet --upgrade --target .uv uv && "
             f".uv/bin/uv venv --seed --clear --managed-python --python {python} .venv && "
@@ -330,6 +331,7 @@ class Pipeline:
                 with tarfile.open(Path(folder, ARCHIVE), "w:gz", dereference=True) as archive:
                     for name, file in self.files.items():
                         archive.add(file, name)
+                    add_commit(archive)
             self.tpu.upload(Path(folder, ARCHIVE), "")
         unpack = f"mkdir -p {CHECKOUT} && tar --touch -xzf {ARCHIVE} -C {CHECKOUT}"
         self.tpu.run_on_hosts(unpack)

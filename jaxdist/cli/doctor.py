@@ -31,9 +31,10 @@ def run(
     Args:
       workdir: the run folder to check; it does not need to exist yet
       network: also try to connect to storage.googleapis.com, which hosts most data sets
-      train: also compare each family of algorithms with NumPy, save and resume a run, compare the attention
-        kernel and a small Llama in bfloat16 with XLA's attention, and measure the bandwidth between the
-        devices; this takes a minute or two, and must run on every host of a job
+      train: also compare each family of algorithms and the usual layouts with NumPy, save and resume a run,
+        compare the attention kernel and a small Llama in bfloat16 and float16 with XLA's attention, and
+        measure the bandwidth between the devices; this takes a few minutes, and must run on every host of a
+        job
       checkpoints: a folder or URL that all hosts share, in which --train makes a run and removes it (default:
         the temporary folder)
       use_accelerators: open TPUs, and GPUs that are in use, as --train does; on a TPU slice, run the command

@@ -11,7 +11,10 @@ from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
 
+import psutil
+
 from jaxdist.errors import Refused
+from jaxdist.utils import host_memory, source_commit
 
 # The host of most TFDS data sets.
 HOST = "storage.googleapis.com"
@@ -39,11 +42,15 @@ def examine(workdir: Path, *, network: bool = False) -> Iterator[tuple[str, str]
 
     yield "python", f"{platform.python_version()} on {platform.platform()}"
     yield from run_folder.versions().items()
+    yield "commit", source_commit.find_commit() or "unknown"
     yield from _list_accelerator_packages()
     yield from _list_gpu_driver()
     yield from _devices()
     yield "processor", _name_processor()
     yield "cpu cores", str(os.cpu_count())
+    total_bytes = psutil.virtual_memory().total
+    free_bytes = host_memory.available_bytes()
+    yield "host memory", f"{_size(total_bytes)}, of which {_size(free_bytes)} are free for this job"
     yield from ((name, os.environ[name]) for name in VARIABLES if name in os.environ)
     yield "port", _port()
     existing = next(p for p in (workdir, *workdir.absolute().parents) if p.exists())
@@ -89,6 +96,8 @@ def _name_processor() -> str:
 def _devices() -> Iterator[tuple[str, str]]:
     import jax
 
+    from jaxdist.utils.gpu_generations import lacks_bfloat16
+
     try:
         first = jax.local_devices()[0]
     except RuntimeError as error:
@@ -98,6 +107,8 @@ def _devices() -> Iterator[tuple[str, str]]:
     yield "backend", first.platform
     if first.platform != "cpu":
         yield "runtime", " ".join(first.client.platform_version.split())
+    if lacks_bfloat16(first):
+        yield "bfloat16", "these GPUs lack it, and multiply such numbers in float32"
     yield "processes", str(jax.process_count())
     if memory := first.memory_stats():
         yield "memory of a device", _size(memory.get("bytes_limit", 0))

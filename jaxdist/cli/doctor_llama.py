@@ -17,6 +17,7 @@ from jaxdist import models, tasks, worker
 from jaxdist.algorithms.synchronous.all_reduce import all_reduce
 from jaxdist.audit.attention import kernels
 from jaxdist.execution.execute import execute
+from jaxdist.execution.loss.mixed_precision import MixedPrecision
 from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.models.attention import BLOCK, attend
@@ -30,6 +31,7 @@ from jaxdist.run.metrics.throughput import attention_of
 TOLERANCE = 0.05
 HEADS, KV_HEADS, HEAD_SIZE, VOCABULARY = 4, 2, 64, 64
 STEPS, LEARNING_RATE = 2, 0.05
+LOSS_SCALE = 1024.0  # With the usual one, the first steps may overflow and be skipped.
 
 
 class Comparison(NamedTuple):
@@ -71,8 +73,8 @@ def _with_gradients(function: Callable[..., jax.Array], drawn: jax.Array) -> lis
     return [result, *pullback(cotangent)]
 
 
-def llama(*, workers: int, fsdp: int = 1) -> Comparison:
-    """Trains and evaluates a Llama on packed rows in bfloat16, and compares it with a loop on one device.
+def llama(*, workers: int, fsdp: int = 1, dtype: Any = jnp.bfloat16) -> Comparison:
+    """Trains and evaluates a Llama on packed rows in 16 bits, and compares it with a loop on one device.
 
     Raises:
       RuntimeError: the evaluation has another kernel than the step.
@@ -84,18 +86,22 @@ def llama(*, workers: int, fsdp: int = 1) -> Comparison:
         path = Path(folder, "tokens.npy")
         np.save(path, _tokens(rows * (STEPS * workers + 20) * 2 * _length()))
         data: Any = {"tokens": path, "end_token": 0, "batch_size": rows, "test_windows": rows}
-        task = tasks.text(workers, model=model.clone(dtype=jnp.bfloat16), **data)
+        task = tasks.text(workers, model=model.clone(dtype=dtype), **data)
         batches = [task.stream.batch(step) for step in range(STEPS)]
     draw = np.random.default_rng(0).normal
     start = jax.tree.map_with_path(
         lambda path, x: draw(path[-1].key == "scale", 0.07, x.shape).astype(np.float32),
         jax.eval_shape(task.init, jax.random.key(0)),
     )
-    spread: Any = {}
+    options: Any = {}
     if fsdp > 1:
         mesh = make_mesh((workers, fsdp), (worker.AXIS, "fsdp"))
-        spread = {"mesh": mesh, "sharding": models.gpt_sharding(fsdp=fsdp)}
-    trainer = execute(all_reduce(optax.sgd(LEARNING_RATE)), task.loss_fn, workers=workers, **spread)
+        options = {"mesh": mesh, "sharding": models.gpt_sharding(fsdp=fsdp)}
+    if dtype == jnp.float16:
+        options["compute_dtype"] = MixedPrecision(dtype, loss_scale=LOSS_SCALE)
+    trainer = execute(
+        all_reduce(optax.sgd(LEARNING_RATE)), task.loss_fn, workers=workers, **options
+    )
     state = trainer.init(start)
     for batch in batches:
         state, _ = trainer.step(state, batch)

@@ -6,6 +6,7 @@ import resource
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -23,11 +24,12 @@ from jaxdist.testing.speed import workloads
 from jaxdist.testing.speed.baselines import PERIOD
 from jaxdist.testing.speed.comparison import Program, Training
 from jaxdist.testing.speed.workloads import Workload
+from jaxdist.utils.gpu_generations import default_device_lacks_bfloat16
 
 ROUNDS = 5
 # A hand-written step could not split other attention kernels over devices.
 CPU_GPT = GPT(vocabulary=256, context=64, layers=2, heads=2, width=128, attention="xla")
-ACCELERATOR_GPT = GPT(vocabulary=16384, context=512, layers=6, dtype=jnp.bfloat16, attention="xla")
+ACCELERATOR_GPT = GPT(vocabulary=16384, context=512, layers=6, attention="xla")
 FSDP = "FSDP"
 LEGEND = (
     f"Rates are medians of {ROUNDS} rounds of {PERIOD} steps, for all devices together; a ratio has its "
@@ -51,23 +53,30 @@ def list_checks() -> Iterator[Check]:
     yield "peak memory", _describe_peak_memory
 
 
+def _choose_dtype() -> np.dtype[Any]:
+    """The dtype in which the devices multiply fastest."""
+    if jax.default_backend() == "cpu":
+        return jnp.dtype(jnp.float32)
+    return jnp.dtype(jnp.float16 if default_device_lacks_bfloat16() else jnp.bfloat16)
+
+
 def _make_transformer() -> Workload:
     if jax.default_backend() == "cpu":
         return workloads.make_transformer(CPU_GPT, batch_size=2)
-    return workloads.make_transformer(ACCELERATOR_GPT, batch_size=8)
+    return workloads.make_transformer(ACCELERATOR_GPT.clone(dtype=_choose_dtype()), batch_size=8)
 
 
 def _make_convnet() -> Workload:
     if jax.default_backend() == "cpu":
         return workloads.make_convnet((32, 32, 64, 64), side=32, batch_size=8, dtype=jnp.float32)
     channels = (64, 64, 128, 128, 256, 256, 512, 512)
-    return workloads.make_convnet(channels, side=128, batch_size=128, dtype=jnp.bfloat16)
+    return workloads.make_convnet(channels, side=128, batch_size=128, dtype=_choose_dtype())
 
 
 def _describe_workload(workload: Workload) -> str:
     size = sum(x.size for x in jax.tree.leaves(workload.params))
     units = workload.batch_size * workload.units_per_example * _count_workers()
-    dtype = "float32" if jax.default_backend() == "cpu" else "bfloat16"
+    dtype = _choose_dtype().name
     return f"{size:,} parameters, {units:,} {workload.unit} a step, in {dtype}, with AdamW"
 
 

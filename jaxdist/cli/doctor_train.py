@@ -15,7 +15,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist import worker
-from jaxdist.cli import doctor_llama
+from jaxdist.cli import doctor_layouts, doctor_llama
 from jaxdist.cli.doctor_report import FAILED, NOT_TRIED, Check
 from jaxdist.execution.program import detect_link
 from jaxdist.execution.sharding.device_order import make_mesh
@@ -45,15 +45,32 @@ def list_checks(parent: Path) -> Iterator[Check]:
     for name, case in cases.items():
         yield name, lambda case=case: _compared(case.error(workers))
     yield "save and resume", partial(_resumed, cases["diloco"], workers, parent)
+    yield from _list_layouts()
     yield from _language_model()
     for name in ("all-reduce", "ring"):
         yield f"bandwidth, {name}", partial(_bandwidth, name)
+
+
+def _list_layouts() -> Iterator[Check]:
+    layouts = {
+        "own mesh": doctor_layouts.train_on_own_mesh,
+        "own mesh, workers": partial(doctor_layouts.train_on_own_mesh, worker_axis="data"),
+        "spread examples": doctor_layouts.train_with_spread_examples,
+        "accumulate, embedding": doctor_layouts.train_with_microbatches,
+    }
+    for name, measure_error in layouts.items():
+        if name == "spread examples" and jax.device_count() == 1:
+            yield name, lambda: f"{NOT_TRIED}: there is one device"
+        else:
+            yield name, lambda measure_error=measure_error: _compared(measure_error())
 
 
 def _language_model() -> Iterator[Check]:
     count = jax.device_count()
     yield "attention", lambda: _like_xla(doctor_llama.attention())
     yield "Llama, 2 per device", lambda: _like_xla(doctor_llama.llama(workers=2 * count))
+    in_float16 = partial(doctor_llama.llama, workers=count, dtype=jnp.float16)
+    yield "Llama in float16", lambda: _like_xla(in_float16())
     if count == 1:
         yield "Llama with FSDP", lambda: f"{NOT_TRIED}: there is one device"
         return

@@ -1,10 +1,12 @@
 """`jaxdist doctor` connects to no other host unless it is asked to, and `--train` finds what is broken."""
 
+import jax
+import jax.numpy as jnp
 import pytest
 import runs
 from stand_ins import emulated_cudnn
 
-from jaxdist.cli import doctor_host, doctor_llama, doctor_train, main
+from jaxdist.cli import doctor_host, doctor_layouts, doctor_llama, doctor_train, main
 from jaxdist.data import preparing
 from jaxdist.models import cudnn_attention
 from jaxdist.testing import references
@@ -35,7 +37,7 @@ def test_two_processes_pass_every_check_and_leave_nothing(tmp_path):
     shorter = "from jaxdist.cli import doctor_train; doctor_train._language_model = tuple; "
     shorter += "doctor_train.CPU_BYTES = 1 << 18; "
     (first, _), (second, _) = runs.together(shorter + program)
-    assert first.count("ok: differs from NumPy") == len(references.cases(4)) + 1
+    assert first.count("ok: differs from NumPy") == len(references.cases(4)) + 5
     assert first.count("GB/s from each device") == 2
     assert first.endswith("all checks passed. For an issue, add --report FILE.\n")
     assert "NumPy" not in second
@@ -48,14 +50,15 @@ def test_a_wrong_result_and_an_error_fail_their_own_checks(monkeypatch, capsys, 
     wrong = {"diloco": cases["diloco"]._replace(algorithm=cases["all_reduce"].algorithm)}
     monkeypatch.setattr(references, "cases", lambda workers: wrong)
     monkeypatch.setattr(doctor_train, "CPU_BYTES", 1 << 20)
-    errors = {(16, 1): 0.01, (4, 2): 0.1}  # by the workers and the devices of each
+    monkeypatch.setattr(doctor_train, "_list_layouts", tuple)
+    errors = {(16, 1): 0.01, (8, 1): 0.01, (4, 2): 0.1}  # by the workers and the devices of each
     monkeypatch.setattr(
         doctor_llama, "attention", lambda: doctor_llama.Comparison(float("nan"), "")
     )
     monkeypatch.setattr(
         doctor_llama,
         "llama",
-        lambda workers, fsdp=1: doctor_llama.Comparison(errors[workers, fsdp], ""),
+        lambda workers, fsdp=1, dtype=None: doctor_llama.Comparison(errors[workers, fsdp], ""),
     )
     (tmp_path / "file").touch()
     assert main.main(["doctor", "--train", "--checkpoints", str(tmp_path / "file" / "x")]) == 1
@@ -65,10 +68,34 @@ def test_a_wrong_result_and_an_error_fail_their_own_checks(monkeypatch, capsys, 
     assert out.count("GB/s from each device") == 2
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("name", ["own mesh", "own mesh, workers", "spread examples"])
+def test_each_layout_equals_numpy(name):
+    assert dict(doctor_train._list_layouts())[name]().startswith("ok: ")
+
+
+@pytest.mark.medium
+def test_an_embedding_that_gets_too_little_gradient_fails(monkeypatch):
+    check = dict(doctor_train._list_layouts())["accumulate, embedding"]
+    assert check().startswith("ok: ")
+
+    def lose_last_row(params, batch):
+        table = params["table"]
+        is_lost = jnp.arange(len(table))[:, None] == batch["tokens"][-1, -1]
+        return loss(
+            {**params, "table": jnp.where(is_lost, jax.lax.stop_gradient(table), table)}, batch
+        )
+
+    loss = doctor_layouts._loss
+    monkeypatch.setattr(doctor_layouts, "_loss", lose_last_row)
+    assert check().startswith("FAILED: ")
+
+
 CHECKS = {
     "attention": doctor_llama.attention,
     "two workers on a device": lambda: doctor_llama.llama(workers=16),
     "fsdp": lambda: doctor_llama.llama(workers=4, fsdp=2),
+    "float16": lambda: doctor_llama.llama(workers=8, dtype=jnp.float16),
 }
 
 

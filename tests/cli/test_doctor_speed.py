@@ -4,7 +4,9 @@ import getpass
 import os
 import socket
 
+import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 import runs
@@ -13,6 +15,7 @@ import jaxdist as jd
 from jaxdist.cli import doctor_speed, doctor_train, main
 from jaxdist.execution import compiler_options
 from jaxdist.testing.speed import baselines, workloads
+from jaxdist.utils import host_memory, source_commit
 
 
 def report_of(checks, monkeypatch, tmp_path, *options):
@@ -48,6 +51,27 @@ def test_a_report_has_every_check_and_nothing_private(monkeypatch, tmp_path):
     assert "| --dump_to=[removed] --fast=true |" in text
     for private in ("zq", "77.77", "fd00", tmp_path.name, os.getcwd(), "tensorflow_datasets"):
         assert private not in text
+
+
+def test_a_report_names_the_commit_and_the_memory_of_the_job(monkeypatch, tmp_path):
+    monkeypatch.setattr(source_commit, "find_commit", lambda: "0123456789ab-dirty")
+    monkeypatch.setattr(host_memory, "available_bytes", lambda: 3 << 29)
+    _, text = report_of({}, monkeypatch, tmp_path)
+    assert "| commit | 0123456789ab-dirty |" in text
+    assert " GiB, of which 1.5 GiB are free for this job |" in text
+
+
+def test_a_loss_in_float16_has_its_value_and_a_scaled_gradient(standard_promotion):
+    def differentiate(dtype):
+        workload = workloads.make_convnet((8,), side=4, batch_size=4, dtype=dtype)
+        step = jax.jit(jax.value_and_grad(workload.loss_fn))
+        loss, gradient = step(workload.params, workload.make_examples((4,)))
+        return loss, gradient["head"]
+
+    loss, gradient = differentiate(jnp.float16)
+    exact_loss, exact_gradient = differentiate(jnp.float32)
+    np.testing.assert_allclose(loss, exact_loss, rtol=1e-3)
+    np.testing.assert_allclose(gradient / 1024, exact_gradient, atol=1e-3)
 
 
 def test_an_unfinished_report_has_the_earlier_results_and_the_driver(monkeypatch, tmp_path):

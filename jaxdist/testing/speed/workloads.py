@@ -14,6 +14,7 @@ from jaxdist.testing.speed.baselines import MeanLoss
 from jaxdist.type_aliases import PyTree
 
 CLASSES = 100
+LOSS_SCALE = 1024.0
 
 
 class Workload(NamedTuple):
@@ -39,7 +40,8 @@ class Workload(NamedTuple):
 def next_token_loss(model: GPT, params: PyTree, tokens: jax.Array) -> jax.Array:
     """The mean cross entropy of the next token; `tokens` is [batch, context + 1]."""
     logits: Any = model.apply({"params": params}, tokens[:, :-1])
-    return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:]).mean()
+    loss = optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:]).mean()
+    return _scale_gradient(loss, model.dtype)
 
 
 def make_transformer(model: GPT, *, batch_size: int) -> Workload:
@@ -73,7 +75,8 @@ def make_convnet(channels: Sequence[int], *, side: int, batch_size: int, dtype: 
             )
             x = jax.nn.relu(x)
         logits = x.mean((1, 2), jnp.float32) @ params["head"]
-        return optax.softmax_cross_entropy_with_integer_labels(logits, examples["label"]).mean()
+        loss = optax.softmax_cross_entropy_with_integer_labels(logits, examples["label"]).mean()
+        return _scale_gradient(loss, dtype)
 
     def make_examples(shape: tuple[int, ...]) -> PyTree:
         # The images repeat, so that a host needs no more memory for a large slice.
@@ -83,6 +86,14 @@ def make_convnet(channels: Sequence[int], *, side: int, batch_size: int, dtype: 
 
     params = {"kernels": kernels, "head": head}
     return Workload(loss_fn, params, make_examples, batch_size, "images", units_per_example=1)
+
+
+def _scale_gradient(loss: jax.Array, dtype: Any) -> jax.Array:
+    """The same loss, whose gradient does not round to zero in float16. AdamW ignores its scale."""
+    if dtype != jnp.float16:
+        return loss
+    value = jax.lax.stop_gradient(loss)
+    return value + LOSS_SCALE * (loss - value)
 
 
 def _draw_labels(shape: tuple[int, ...], classes: int) -> np.ndarray:
