@@ -14,7 +14,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import Mesh, SingleDeviceSharding
+from jax.sharding import Mesh, make_single_device_sharding
 
 from jaxdist.errors import Refused
 from jaxdist.execution.options import Execution
@@ -51,7 +51,9 @@ GPU_DEFAULTS: tuple[Options, ...] = (
     {"xla_gpu_all_reduce_combine_threshold_bytes": 128 << 20},
 )
 # By default one collective is in flight at a time, so only one of several could span a layer or a scan.
-SEVERAL_IN_FLIGHT: Options = {"xla_gpu_experimental_parallel_collective_overlap_limit": 64}
+# The option is experimental, so this is the least that hides all of the exchange in docs/scale/overlap.md.
+# That has 18 all-to-alls: the codes and the scales of nine arrays.
+SEVERAL_IN_FLIGHT: Options = {"xla_gpu_experimental_parallel_collective_overlap_limit": 18}
 
 
 def check_options(options: Any) -> None:
@@ -162,7 +164,7 @@ def _check_is_accepted(name: str, value: Any, device: Any) -> None:
 @under_any_mesh
 def _try_option(name: str, value: Any, device: Any) -> str:
     """Compiles a trivial program with an option, and returns the error message; empty if there is none."""
-    scalar = jax.ShapeDtypeStruct((), jnp.float32, sharding=SingleDeviceSharding(device))
+    scalar = jax.ShapeDtypeStruct((), jnp.float32, sharding=make_single_device_sharding(device))
     try:
         jax.jit(lambda x: x).lower(scalar).compile({name: value})
     except jax.errors.JaxRuntimeError as error:
