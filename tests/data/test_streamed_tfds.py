@@ -3,6 +3,7 @@
 import io
 import threading
 from collections import Counter
+from http.server import BaseHTTPRequestHandler
 
 import numpy as np
 import pytest
@@ -268,6 +269,31 @@ def test_an_epoch_from_s3_survives_dropped_connections(sets, monkeypatch, file_f
     local = make_stream(sets / file_format, open_shards=8)
     np.testing.assert_array_equal(numbers, read_numbers(local, range(32)))
     assert min(len(set(batch // SHARD_SIZE)) for step in numbers for batch in step) >= 3
+
+
+@pytest.mark.slow
+@pytest.mark.essential_first
+@pytest.mark.parametrize(("scheme", "value"), [("gs", "my-project"), ("s3", "true")])
+def test_the_variable_of_the_guide_makes_the_requester_pay_for_every_read(
+    sets, monkeypatch, scheme, value
+):
+    def record(handler):
+        is_parsed = parse_request(handler)
+        names_project = "userProject=my-project" in handler.path
+        pays.append(names_project or handler.headers["x-amz-request-payer"] == "requester")
+        return is_parsed
+
+    pays = []
+    parse_request = BaseHTTPRequestHandler.parse_request
+    monkeypatch.setenv(f"FSSPEC_{scheme.upper()}_REQUESTER_PAYS", value)
+    with object_stores.serving(scheme, object_stores.Traffic()):
+        url = object_stores.fresh(scheme)
+        counted_bucket.upload(sets / "tfrecord", url)
+        monkeypatch.setattr(BaseHTTPRequestHandler, "parse_request", record)
+        make_stream(url, open_shards=8).batch(0)
+        counted_bucket.wait_for_downloads()
+        monkeypatch.delenv(f"FSSPEC_{scheme.upper()}_REQUESTER_PAYS")
+    assert set(pays) == {True}
 
 
 CONFIG = '''"""One worker streams photographs; each start of each process has a cache of its own."""
