@@ -204,6 +204,15 @@ def test_omniscient_byzantine_workers_pass_the_conformance_checks():
             ),
             "at least 4 clients in a round",
         ),
+        (lambda: jd.robust.clipped(0.0), r"^clip=0.0: expected a finite number above 0"),
+        (
+            lambda: jd.robust.centered_clipping(0.0, 1),
+            r"^radius=0.0: expected a finite number above 0",
+        ),
+        (
+            lambda: jd.robust.geometric_median(4, epsilon=0.0),
+            r"^epsilon=0.0: expected a finite number above 0",
+        ),
         (lambda: jd.byzantine(jd.all_reduce(SGD), [4], jd.attacks.sign_flip()), "names worker 4"),
         (lambda: jd.byzantine(jd.all_reduce(SGD), [0], jd.attacks.sign_flip), "is not an attack"),
         (
