@@ -81,9 +81,10 @@ make_environment() {
   "$python" -m venv "$work/$1" && inside "$1" python -VV
 }
 
-# The environment for the versions of constraints.txt. The newest pip installs them in two thirds of the time.
+# The environment for the versions of constraints.txt: make_pinned_environment PYTHON_VERSION
+# The newest pip installs them in two thirds of the time.
 make_pinned_environment() {
-  make_environment pinned 3.11 && inside pinned pip install --upgrade pip
+  make_environment pinned "$1" && inside pinned pip install --upgrade pip
 }
 
 # The import makes sure that no test is skipped for want of these libraries.

@@ -26,8 +26,13 @@ jobs:
       matrix:
         include:
           - name: Lint and types
+            python: "3.11"
             command: ruff check . && ruff format --check . && lint-imports && pyright
-          - name: Tests
+          - name: Tests with the older JAX
+            python: "3.11"
+            command: python -m pytest -n 2
+          - name: Tests with the newer JAX
+            python: "3.13"
             command: python -m pytest -n 2
     steps:
       - uses: actions/checkout@v5
@@ -35,7 +40,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: |
             constraints.txt
@@ -92,6 +97,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.13"
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/full ${{ matrix.part }}/${{ strategy.job-total }}
