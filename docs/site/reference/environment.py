@@ -92,6 +92,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "PMI_LOCAL_SIZE PMI_LOCAL_RANK": "The same on one host. The local rank selects the GPU.",
         "JOB_COMPLETION_INDEX KUBERNETES_SERVICE_HOST": "Mark a Kubernetes pod. Only the pods of an Indexed "
         "Job connect to each other.",
+        "TPU_PROCESS_ADDRESSES TPU_PROCESS_ADDRESSES_PATH": "The processes of a TPU slice. If the first, or "
+        "else `TPU_WORKER_HOSTNAMES`, lists only one, as on Kaggle and Colab, jaxdist starts no coordinator.",
     },
     "Set by jaxdist for its own processes": {
         "JAXDIST_RESTARTER": "The scheduler that restarts the run: `slurm` or `gke-jobset`. With it, a run "
