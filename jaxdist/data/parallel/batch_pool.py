@@ -231,7 +231,7 @@ class BatchPool:
             return
 
         advice = f"give the job more memory, or set {DATA_PROCESSES}={fitting}"
-        if count_fitting_processes() > fitting:
+        if count_fitting_processes() >= 2 * fitting:  # The copies take most of the memory.
             advice = (
                 f"each needs a copy of the {function_bytes / 1e9:.3g} GB that the function refers to, so "
                 'open large arrays with np.load(file, mmap_mode="r")'
