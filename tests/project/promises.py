@@ -50,6 +50,18 @@ PROMISES = {
         "catalogue/test_conformance.py",
         "test_a_method_equals_its_recursion_along_an_axis_of_the_users_mesh",
     ),
+    "results agree on any layout": (
+        "catalogue/test_conformance.py",
+        "test_layouts_agree_in_float32",
+    ),
+    "the doctor finds a wrong result": (
+        "cli/test_doctor.py",
+        "test_a_wrong_result_and_an_error_fail_their_own_checks",
+    ),
+    "the doctor compares with hand-written JAX": (
+        "cli/test_doctor_speed.py",
+        "test_a_step_that_learns_something_else_fails",
+    ),
     "ZeRO-1 equals data parallelism": (
         "algorithms/test_sharded.py",
         "test_sharded_all_reduce_equals_all_reduce_for_optimizers_that_see_more_than_an_element",
@@ -86,6 +98,7 @@ PROMISES = {
         "algorithms/features/test_simulated_time.py",
         "test_stragglers_hold_up_all_reduce_more_than_neighbors_or_local_steps",
     ),
+    "a run is evaluated": ("cli/test_shell.py", "test_a_finished_run_reports_it_and_is_evaluated"),
     "runs are compared": ("cli/test_shell.py", "test_compare_shows_runs_side_by_side"),
     "the status names stragglers and restarts": (
         "processes/supervise/test_status.py",

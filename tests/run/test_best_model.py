@@ -148,6 +148,14 @@ def test_a_plateau_lowers_the_rate_of_all_workers_as_a_plain_loop_does(name, tmp
     assert caplog.text.count("Compiling jit(step") == 1
 
 
+def test_the_evaluation_after_an_odd_last_step_uses_up_no_patience_of_a_plateau(tmp_path):
+    for steps in (9, 24):
+        algorithm = ALGORITHMS["all_reduce"]()
+        experiment = make_experiment(algorithm=algorithm, plateau=PLATEAU, steps=steps)
+        outcome = jd.train(experiment, tmp_path, verbose=False)
+    np.testing.assert_allclose(outcome.history["learning_rate"], train_plain_loop()[1], rtol=1e-6)
+
+
 class Killed(BaseException):
     pass
 
