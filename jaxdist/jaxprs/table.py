@@ -19,6 +19,8 @@ CALLS = _names("jit closed_call eval_jaxpr remat2 custom_jvp_call custom_vjp_cal
 ANY_CALLS = CALLS | {"shard_map", "custom_vmap_call"}
 CONTROL_FLOW = _names("cond scan while")
 HOST_CALLS = _names("pure_callback io_callback debug_callback debug_print")
+# These turn their first operand, a key, into random numbers.
+DRAWS = _names("random_bits random_gamma random_poisson")
 # These only say where a value is stored.
 PLACEMENTS = _names("pvary reshard sharding_constraint")
 # These only rearrange elements, so an array of equal elements stays one.

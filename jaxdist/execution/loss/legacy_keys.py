@@ -15,7 +15,7 @@ from jaxdist import worker
 from jaxdist.adapter.leaves import format_path
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.jaxprs.editing import pruned
-from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.table import DRAWS, name_of
 from jaxdist.jaxprs.traversal import Sources, equations, nested, uses_of
 from jaxdist.utils import keys
 from jaxdist.utils.keys import is_key, may_be_raw_key
@@ -120,7 +120,7 @@ def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -
 
 def _find_drawn_sources(program: Any, arguments: Sequence[Sources]) -> set[int]:
     uses = uses_of(program, arguments)
-    return {i for x, sources in uses if x.primitive.name == "random_bits" for i in sources}
+    return {i for x, sources in uses if name_of(x) in DRAWS for i in sources}
 
 
 def _find_returned_sources(program: Any, arguments: Sequence[Sources]) -> set[int]:

@@ -18,7 +18,7 @@ from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
-from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.table import DRAWS, name_of
 from jaxdist.jaxprs.traversal import equations, uses_of, variables_read
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import error_texts, keys
@@ -187,14 +187,14 @@ def _warn_of_constant_randomness(name: str, program: Any, weights: Weights, inpu
     """Warns of a loss that draws the same random numbers at each step."""
     *others, key = program.jaxpr.invars
     has_key = key in variables_read(program) or any(keys.is_key(x.aval) for x in others)
-    if has_key or "random_bits" not in map(name_of, equations(program)):
+    if has_key or DRAWS.isdisjoint(map(name_of, equations(program))):
         return
 
     # The loss may make its own keys from the step, or from seeds in the batch or in its state.
     # A frozen seed gives the same numbers on purpose, as for random features.
     sources = [frozenset[int]() for _ in jax.tree.leaves(weights.trained)]
     sources += [frozenset([0]) for _ in (*jax.tree.leaves((weights.frozen, inputs)), key)]
-    if not any(name_of(equation) == "random_bits" for equation, _ in uses_of(program, sources)):
+    if not any(name_of(equation) in DRAWS for equation, _ in uses_of(program, sources)):
         warn(
             f"{name} draws random numbers without its key: every worker draws the same at every step, and "
             'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
