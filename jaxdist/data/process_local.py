@@ -1,12 +1,13 @@
 """A stream from data that only this process has."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import jax
 
 from jaxdist.errors import Refused
+from jaxdist.storage.file_versions import FileVersion
 from jaxdist.utils.arguments import check_count
 
 
@@ -39,6 +40,11 @@ class ProcessLocal:
     def has_state(self) -> bool:
         """Whether the stream has a state for checkpoints, as those of `jd.data.from_grain` may."""
         return getattr(self.stream, "has_state", False)
+
+    @property
+    def file_versions(self) -> Sequence[FileVersion]:
+        """Those of the files that the stream of this process reads, if it tells them."""
+        return getattr(self.stream, "file_versions", ())
 
     def get_state(self, step: int) -> dict[str, Any]:
         """The state of this process's stream, under names that no other process has."""

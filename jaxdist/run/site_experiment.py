@@ -15,6 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.run.experiment import Experiment
 from jaxdist.sites.settings import SUMMARIES, Agreed
 from jaxdist.storage import paths
+from jaxdist.storage.file_versions import FileVersion
 from jaxdist.tasks.base import Evaluation, Site
 from jaxdist.type_aliases import PyTree
 
@@ -28,6 +29,7 @@ class SiteStream(NamedTuple):
       name: the name of the whole stream.
       reads_all: whether the whole stream always reads the rows of all workers.
       batch_size: the examples of a worker in a step, if the whole stream tells them.
+      file_versions: those of the files that the whole stream reads, if it tells them.
       has_state: whether the whole stream has a state for checkpoints.
       get_state: returns that state.
       set_state: restores that state.
@@ -38,6 +40,7 @@ class SiteStream(NamedTuple):
     name: str
     reads_all: bool
     batch_size: int | None
+    file_versions: Sequence[FileVersion] = ()
     has_state: bool = False
     get_state: Any = None
     set_state: Any = None
@@ -111,9 +114,9 @@ def stream_of(stream: Any, mine: range) -> Any:
     state = (
         (True, stream.get_state, stream.set_state) if getattr(stream, "has_state", False) else ()
     )
-    return SiteStream(
-        len(mine), reads, name, reads_all, getattr(stream, "batch_size", None), *state
-    )
+    batch_size = getattr(stream, "batch_size", None)
+    versions = getattr(stream, "file_versions", ())
+    return SiteStream(len(mine), reads, name, reads_all, batch_size, versions, *state)
 
 
 def _of_workers(evaluation: Evaluation, mine: range) -> Evaluation:

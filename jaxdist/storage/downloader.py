@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.storage import paths, retries, transfers
+from jaxdist.storage.file_versions import FileVersion
 from jaxdist.utils.host_cores import count_cores, count_fitting_processes
 from jaxdist.utils.process_pool import ProcessPool
 
@@ -20,19 +21,19 @@ class Downloader:
         self._pool: ProcessPool | None = None
         self._lock = threading.Lock()
 
-    def download(self, file: Path, copy: Path, *, size_bytes: int) -> None:
+    def download(self, file: Path, copy: Path, *, version: FileVersion) -> None:
         """See `transfers.download_listed`."""
         # Other file systems than those of the network, such as memory://, exist only in this process.
         is_network = paths.get_file_system(file).async_impl
-        if is_network and size_bytes >= LARGE_FILE_BYTES and count_cores() > 1:
+        if is_network and version.size_bytes >= LARGE_FILE_BYTES and count_cores() > 1:
             from fsspec.config import conf
 
-            future = self._get_pool().submit(file, copy, size_bytes, conf, retries.SECONDS.get())
+            future = self._get_pool().submit(file, copy, version, conf, retries.SECONDS.get())
             try:
                 return future.result()
             except BrokenExecutor:  # For example, the kernel has killed a process for its memory.
                 pass
-        transfers.download_listed(file, copy, size_bytes=size_bytes)
+        transfers.download_listed(file, copy, version=version)
 
     def _get_pool(self) -> ProcessPool:
         with self._lock:
@@ -43,10 +44,10 @@ class Downloader:
 
 
 def _download(
-    file: Path, copy: Path, size_bytes: int, settings: dict[str, Any], retry_seconds: float
+    file: Path, copy: Path, version: FileVersion, settings: dict[str, Any], retry_seconds: float
 ) -> None:
     from fsspec.config import conf
 
     conf.update(settings)
     retries.SECONDS.set(retry_seconds)
-    transfers.download_listed(file, copy, size_bytes=size_bytes)
+    transfers.download_listed(file, copy, version=version)

@@ -6,7 +6,7 @@ the second process takes the lock over. Clocks of different hosts are never comp
 
 The lock is weaker than `flock`: the owner checks it before each commit, but another process can take it over
 between that check and the commit. What both write is still verified by checksum when it is restored.
-Without the conditional writes of S3, a delayed renewal can also undo a takeover, which stops the new owner.
+In other stores than S3 and GCS, a delayed renewal can also undo a takeover, which stops the new owner.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.storage import paths, retries
+from jaxdist.storage import conditional_writes, paths, retries
 from jaxdist.type_aliases import Log
 from jaxdist.utils import linux
 
@@ -161,14 +161,23 @@ class _Lease:
 
     def _renew(self, beat: int) -> bool:
         """Writes the lock again; returns False if it is lost."""
+        generation = conditional_writes.read_generation(
+            self._file
+        )  # It must not be newer than the lock.
         lock = _read_lock(self._file)
         if not self._owns(lock):
             return False
 
+        # A write may be delayed until after a takeover, and must not replace the new owner's lock then.
         content = self._format_lock(beat)
+        if generation is not None:
+            # An earlier renewal that arrives late also fails the condition. The next one then succeeds.
+            has_written = conditional_writes.write_if_generation(self._file, content, generation)
+            return has_written or self._owns(_read_lock(self._file))
         if paths.is_in_s3(self._file):
-            # A write may be delayed until after a takeover, and must not replace the new owner's lock then.
-            if paths.write_if_unchanged(self._file, content, old_text=json.dumps(lock)):
+            if conditional_writes.write_if_unchanged(
+                self._file, content, old_text=json.dumps(lock)
+            ):
                 return True
             # If the lock is still that of this process, the store cannot check the condition.
             if not self._owns(_read_lock(self._file)):

@@ -8,7 +8,6 @@ each object is written atomically. So a checkpoint is uploaded file by file, wit
 import base64
 import contextlib
 import glob
-import hashlib
 import operator
 import os
 import secrets
@@ -33,7 +32,6 @@ UNSUPPORTED_PATH_PARTS = {
 PRECONDITION_FAILED = 412  # An HTTP status.
 S3_KEYS_PER_REQUEST = 1000
 # What the listings of object stores call the values that change with a file.
-VERSION_FIELDS = ("size", "ETag", "etag", "generation", "md5Hash", "mtime", "created")
 
 
 def folder(text: str | os.PathLike[str]) -> Path:
@@ -156,11 +154,6 @@ def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
         for name, kind in kinds.items()
         if name != root
     }
-
-
-def get_version(details: dict[str, Any]) -> list[Any]:
-    """The values in a listing's entry for a file that change when the file does; the first is its size."""
-    return [details.get(field) for field in VERSION_FIELDS]
 
 
 def files_below(folder: Path) -> list[Path]:
@@ -322,21 +315,10 @@ def is_in_s3(path: Path) -> bool:
     return fs is not None and "s3" in _get_schemes(fs)
 
 
-@retry_requests
-def write_if_unchanged(file: Path, text: str, *, old_text: str) -> bool:
-    """Replaces a small object in S3 if it still has its old content; returns False if the store declines.
-
-    A store also declines if it has no conditional writes, or if its ETags are no MD5 hashes (`read_md5`).
-    """
-    fs = get_file_system(file)
-    data = text.encode()
-    etag = hashlib.md5(old_text.encode(), usedforsecurity=False).hexdigest()
-    time_limit = time_limits.options_for_upload(fs, len(data))
-    try:
-        fs.pipe_file(_strip_scheme(file), data, IfMatch=f'"{etag}"', **time_limit)
-    except OSError:  # Stores reject a condition with many different statuses.
-        return False
-    return True
+def is_in_gcs(path: Path) -> bool:
+    """Whether a path is in Google Cloud Storage."""
+    fs = get_file_system(path)
+    return fs is not None and "gs" in _get_schemes(fs)
 
 
 @retry_requests

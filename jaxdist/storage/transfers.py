@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, TypeVar, cast
 
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import atomic, path_parsing, paths, scratch, time_limits
+from jaxdist.storage.file_versions import FileVersion, check_unchanged
 
 Item = TypeVar("Item")
 
@@ -81,16 +82,15 @@ def download(
     for_each(copy, names)
 
 
-def download_listed(file: Path, copy: Path, *, size_bytes: int) -> None:
-    """Copies one file from object storage, and checks that it still has the size that a listing gave.
+def download_listed(file: Path, copy: Path, *, version: FileVersion) -> None:
+    """Copies one file from object storage, and checks that it still has the version that a listing gave.
 
     Raises:
       Refused: the file has changed or is gone, or may not be read.
     """
     with explain_read_errors(file):
         _download_file(file, copy, _make_progress_callback(lambda: None))
-    if copy.stat().st_size != size_bytes:
-        raise Refused(f"{file} has changed since the run began: restore it")
+        check_unchanged(file, version, is_complete=copy.stat().st_size == version.size_bytes)
 
 
 @contextlib.contextmanager

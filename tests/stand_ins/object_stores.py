@@ -10,6 +10,8 @@ import socket
 import warnings
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
+from http import HTTPStatus
 from http.server import HTTPServer
 from unittest import mock
 
@@ -97,6 +99,7 @@ def fresh(scheme: str) -> str:
 @contextlib.contextmanager
 def _gs() -> Iterator[dict[str, str]]:
     from gcp_storage_emulator import server as emulator
+    from gcp_storage_emulator.handlers import objects
 
     logging.getLogger("gcp_storage_emulator").setLevel(logging.CRITICAL)
     with socket.socket() as probe:
@@ -109,7 +112,12 @@ def _gs() -> Iterator[dict[str, str]]:
         server.start()
     decode = emulator._decode_raw_data
     try:
-        with mock.patch.object(emulator, "_decode_raw_data", lambda *x: _with_crlf(decode(*x))):
+        with (
+            mock.patch.object(emulator, "_decode_raw_data", lambda *x: _with_crlf(decode(*x))),
+            mock.patch.object(
+                objects, "_media_upload", partial(_check_generation, objects._media_upload)
+            ),
+        ):
             yield {
                 "STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}",
                 "FSSPEC_GS_TOKEN": "anon",
@@ -117,6 +125,16 @@ def _gs() -> Iterator[dict[str, str]]:
             }
     finally:
         server.stop()
+
+
+def _check_generation(upload, request, response, storage):
+    """Adds the precondition `ifGenerationMatch` to an upload of the emulator, which ignores it."""
+    for generation in request.query.get("ifGenerationMatch", ()):
+        stored = storage.get_file_obj(request.params["bucket_name"], request.query["name"][0])
+        if stored["generation"] != generation:
+            response.status = HTTPStatus.PRECONDITION_FAILED
+            return
+    upload(request, response, storage)
 
 
 def _with_crlf(body: bytes | None) -> bytes | None:

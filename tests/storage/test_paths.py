@@ -365,7 +365,7 @@ def test_a_writer_whose_lock_was_taken_over_commits_nothing(url, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("url", ["s3"], indirect=True)
+@pytest.mark.parametrize("url", ["s3", "gs"], indirect=True)
 def test_a_delayed_renewal_does_not_overwrite_the_lock_of_a_new_owner(url, quick):
     folder = paths.folder(url)
     taken_over = threading.Event()
@@ -402,6 +402,24 @@ def test_a_lock_is_renewed_with_or_without_conditional_writes(
     monkeypatch.setattr(fs, "pipe_file", upload)
     with lease.hold_lease(folder):
         assert [renewals.get(timeout=60) for _ in range(2)] == [has_conditional_writes] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["gs"], indirect=True)
+def test_a_lock_in_gcs_is_still_renewed_after_a_late_write_of_its_owner(url, quick):
+    folder = paths.folder(url)
+    seen_beats = queue.SimpleQueue()
+    late_writes = [True]
+
+    def write_between_read_and_write():
+        if threading.current_thread().name == "lease":
+            seen_beats.put(lease.read_lease(folder)["beat"])
+            if late_writes and late_writes.pop():
+                paths.write(folder / "lock", paths.read(folder / "lock"))
+        return "step", 0
+
+    with lease.hold_lease(folder, get_progress=write_between_read_and_write):
+        assert [seen_beats.get(timeout=60) for _ in range(4)] == [0, 0, 2, 3]
 
 
 @pytest.mark.slow

@@ -24,6 +24,7 @@ MapExample = Callable[[PyTree, np.random.Generator], PyTree]
 # What a run asks a stream besides its batches.
 FORWARDED = (
     "batch_size",
+    "file_versions",
     "get_state",
     "has_fresh_batches",
     "has_state",

@@ -24,6 +24,7 @@ class ExampleStream:
       workers: the number of workers.
       batch_size: examples per worker and step.
       epoch_steps: the steps in which each example comes once.
+      file_versions: those of the shards, which a run compares when it resumes.
     """
 
     is_streaming = True
@@ -39,6 +40,7 @@ class ExampleStream:
         self.workers = batches.order.workers
         self.batch_size = batches.order.batch_size
         self.epoch_steps = len(source) / (self.workers * self.batch_size)
+        self.file_versions = batches.records.file_versions
         self._batches = batches
         self._seed = seed
         features = source.dataset_info.features

@@ -4,20 +4,25 @@ import contextlib
 import hashlib
 import json
 import os
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from jaxdist.data.readers.file_search import SIDE_FILE
 from jaxdist.data.tfds_reading.progress import Progress
 from jaxdist.errors import Refused
 from jaxdist.storage import array_cache, home, paths, transfers
 from jaxdist.storage.downloader import DOWNLOADS_AT_ONCE, Downloader
+from jaxdist.storage.file_versions import FileVersion, list_versions
 from jaxdist.storage.shard_cache import Entry
 
 FORMAT = 1  # increase it when anything in the cache is made differently
 # Those of the description, the names of classes, and vocabularies.
 METADATA_SUFFIXES = (".json", ".txt", ".subwords", ".tokens", ".bytes")
+DESCRIPTION_FILES = ("dataset_info.json", "features.json", "metadata.json")
+SHARD_NAME = re.compile(r"-\d+-of-\d+|\.(tfrecord|array_record|parquet|riegeli)")
 
 
 class Folder:
@@ -26,30 +31,30 @@ class Folder:
     Attributes:
       path: the folder that has `dataset_info.json`.
       name: the name of the data set, for messages.
-      cache: a local folder for whatever is derived from the files. It is another one if any of them changes.
+      cache: a local folder for whatever is derived from the files. It is another one if a file of the data
+        set changes.
     """
 
     def __init__(self, path: Path, name: str) -> None:
         self.path = path
         self.name = name
-        self._versions = _list_file_versions(path)
+        self._versions = list_versions(path)
         self._downloader = Downloader()
-        key = make_key(str(path), self._versions, FORMAT)
-        self.cache = home.cache_or_temporary_folder() / "tfds" / f"{path.parent.name}-{key}"
+        self.cache = _find_cache(path, self._versions)
 
-    def get_size(self, name: str) -> int:
-        """The bytes of a file; rejects one that is missing."""
+    def get_version(self, name: str) -> FileVersion:
+        """What the listing says of a file; rejects one that is missing."""
         if name not in self._versions:
             raise Refused(f"{self.path} lacks the file {name}: copy the whole folder again")
-        return self._versions[name][0]
+        return self._versions[name]
 
     def locate_shard(self, name: str) -> Entry | Path:
         """The path of a local file, or the entry of a remote one for the cache of shards."""
-        size_bytes = self.get_size(name)
+        version = self.get_version(name)
         if not paths.is_remote(self.path):
             return self.path / name
-        download = partial(self._downloader.download, self.path / name, size_bytes=size_bytes)
-        return Entry(make_key(self.cache.name, name), size_bytes, download)
+        download = partial(self._downloader.download, self.path / name, version=version)
+        return Entry(make_key(self.cache.name, name), version.size_bytes, download)
 
     def fetch_file(self, name: str) -> Path:
         """Returns the local path of a file; one in object storage is downloaded once, and kept."""
@@ -75,7 +80,7 @@ class Folder:
         Raises:
           Refused: they would not fit on the disk.
         """
-        sizes = {name: self.get_size(name) for name in names}
+        sizes = {name: self.get_version(name).size_bytes for name in names}
         if not paths.is_remote(self.path):
             return
         self._check_room(sizes)
@@ -89,7 +94,7 @@ class Folder:
 
     def fetch_metadata(self) -> Path:
         """Returns a local folder with the files that describe the data set."""
-        self.fetch_files(name for name in self._versions if name.endswith(METADATA_SUFFIXES))
+        self.fetch_files(filter(_is_metadata, self._versions))
         return self.fetch_file("dataset_info.json").parent
 
     def _check_room(self, sizes: dict[str, int]) -> None:
@@ -117,17 +122,31 @@ def make_key(*values: Any) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-@paths.retry_requests
-def _list_file_versions(path: Path) -> dict[str, list[Any]]:
-    """Maps the name of each file in a folder to values that change when the file does."""
-    versions = {}
-    store = paths.get_file_system(path)
-    if store:
-        for entry in store.ls(str(path), detail=True):
-            if entry["type"] == "file":
-                versions[Path(entry["name"]).name] = paths.get_version(entry)
-    else:
-        for file in filter(Path.is_file, path.iterdir()):
-            status = file.stat()
-            versions[file.name] = [status.st_size, status.st_mtime_ns]
-    return versions
+def _find_cache(path: Path, versions: Mapping[str, FileVersion]) -> Path:
+    """The cache of the files that are read. A README or a checksum file beside them does not change it."""
+
+    def name_cache(names: Iterable[str]) -> Path:
+        key = make_key(str(path), {name: versions[name].listed for name in names}, FORMAT)
+        return home.cache_or_temporary_folder() / "tfds" / f"{path.parent.name}-{key}"
+
+    shards = [name for name in versions if SHARD_NAME.search(name)]
+    # A data set may have its own pattern for the names of its shards.
+    names = [*(shards or versions), *filter(_is_metadata, versions)]
+    cache = name_cache(name for name in names if not SIDE_FILE.match(name))
+
+    # Up to release 0.6.0, every file of the folder was part of the key.
+    earlier_cache = name_cache(versions)
+    if not os.path.lexists(cache) and earlier_cache.is_dir():
+        with contextlib.suppress(
+            OSError
+        ):  # Another process may be first, or the cache is read-only.
+            cache.symlink_to(earlier_cache.name)
+        return earlier_cache
+    return cache.with_name(cache.readlink().name) if cache.is_symlink() else cache
+
+
+def _is_metadata(name: str) -> bool:
+    """Whether TFDS may read a file. Those of features have names such as `label.labels.txt`."""
+    if SIDE_FILE.match(name):
+        return False
+    return name in DESCRIPTION_FILES or (name.endswith(METADATA_SUFFIXES) and name.count(".") > 1)

@@ -20,6 +20,7 @@ from jaxdist.data.tfds_reading.selection import (
 from jaxdist.errors import Refused
 from jaxdist.storage import atomic, paths
 from jaxdist.storage.array_cache import Arrays, load_or_create
+from jaxdist.storage.file_versions import FileVersion
 
 
 class Shard(NamedTuple):
@@ -42,9 +43,14 @@ class Shard(NamedTuple):
 
 
 class IndexedRecords:
-    """The records of several local shards. It holds no open file, so processes can share it."""
+    """The records of several local shards. It holds no open file, so processes can share it.
 
-    def __init__(self, shards: Sequence[Shard]) -> None:
+    Attributes:
+      file_versions: those of the shards, if they were downloaded from object storage.
+    """
+
+    def __init__(self, shards: Sequence[Shard], file_versions: Sequence[FileVersion] = ()) -> None:
+        self.file_versions = file_versions
         self._shards = shards
         self._bounds = np.cumsum([0, *(len(shard.indices) for shard in shards)])
 
@@ -87,12 +93,14 @@ def open_records(folder: Folder, instructions: Sequence[Any], *, file_format: st
             'it, and prepare a copy in another folder with file_format="array_record"'
         )
 
-    folder.fetch_files(Path(instruction.filename).name for instruction in instructions)
+    names = [Path(instruction.filename).name for instruction in instructions]
+    folder.fetch_files(names)
     shards = []
     for instruction in track(instructions, f"reading the files of {folder.name}"):
         file = folder.fetch_file(Path(instruction.filename).name)
         shards.append(_open_shard(file, instruction, folder, file_format=file_format))
-    return IndexedRecords(shards)
+    versions = [folder.get_version(name) for name in names if paths.is_remote(folder.path)]
+    return IndexedRecords(shards, versions)
 
 
 def _open_shard(file: Path, instruction: Any, folder: Folder, *, file_format: str) -> Shard:

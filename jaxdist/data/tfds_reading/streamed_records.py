@@ -27,7 +27,8 @@ class StreamedRecords:
 
     Attributes:
       sizes: the number of examples in each shard.
-      digest: a hash of the names and sizes of the shards, for which none is read.
+      file_versions: those of the shards.
+      digest: a hash of their names and sizes, which is all that a run of release 0.6.0 has recorded.
     """
 
     def __init__(self, folder: Folder, instructions: Sequence[Any], *, file_format: str) -> None:
@@ -44,7 +45,8 @@ class StreamedRecords:
 
         names = [Path(instruction.filename).name for instruction in instructions]
         parts = [(instruction.skip, instruction.take) for instruction in instructions]
-        self.digest = make_key(names, [folder.get_size(name) for name in names], parts)
+        self.file_versions = [folder.get_version(name) for name in names]
+        self.digest = make_key(names, [x.size_bytes for x in self.file_versions], parts)
         self._fetcher = ShardFetcher(
             folder.name,
             [folder.locate_shard(name) for name in names].__getitem__,

@@ -17,6 +17,7 @@ from jaxdist.run.identity.fingerprint import (
     DEFAULT_REMAT,
     EARLY_STOPPING,
     EVALUATION_ROWS,
+    FILES,
     HYPERPARAMETERS,
     NAMED_ARRAYS,
     WITHOUT_METRICS,
@@ -45,6 +46,8 @@ def compare_fingerprints(old: Fingerprint, new: Fingerprint, config: Config) -> 
     """The parts that differ. Each is certain and of unrecorded origin, until more is known about it."""
     parts = differences("fingerprint", old, new)
     remarks = []
+    if "data" not in parts and fingerprint.compare_files(old, new.get(FILES, {})) == "changed":
+        parts.append("data")
     if is_resharded(old, new) and "parameters" in parts:
         parts.remove("parameters")
 
@@ -124,6 +127,8 @@ def weigh_evidence(
     if distance is not None and distance <= sketches.ROUNDING:
         return of_machine
     if not is_upgraded(old, new) or part.name in (HYPERPARAMETERS, MORE_PATIENCE.name):
+        return part
+    if part.name == "data" and fingerprint.compare_files(old, new.get(FILES, {})) == "changed":
         return part
     if part.name in (OTHER_REMAT.name, OTHER_METRICS.name):
         return None

@@ -16,8 +16,10 @@ from jaxdist.run.identity.fingerprint import (
     ALL_EXAMPLES,
     BATCH_PARTS,
     BATCH_SIZE,
+    FILES,
     SAMPLED_ONLY,
     Fingerprint,
+    compare_files,
 )
 from jaxdist.run.record import provenance
 from jaxdist.utils.result_warnings import ignore_warnings
@@ -99,6 +101,14 @@ def list_uncompared_data(config: Config, stored: StoredRun, new: Fingerprint) ->
             "finished run; if you have edited single examples, train in another folder"
         )
         differences.append(Difference("sampled", Kind.UNCOMPARED, description))
+
+    if compare_files(stored.fingerprint, new.get(FILES, {})) == "unknown":
+        description = (
+            "the files of the training data were copied or written again; their sizes are the same, but the "
+            "storage has no checksum that shows whether their content is; if you have changed it, train in "
+            "another folder"
+        )
+        differences.append(Difference("file_versions", Kind.RESULT, description, is_certain=False))
 
     files = {name: x for name, x in config.modules.items() if name.startswith("./")}
     edits = provenance.edits(stored.record, {"source": stored.source, "modules": files})

@@ -48,9 +48,12 @@ class Start(NamedTuple):
 
     @property
     def is_unchanged_restart(self) -> bool:
-        """Whether a launcher has restarted the same command, which the first attempt has compared."""
-        is_comparable = bool(self.stored.fingerprint and self.config.source)
-        return is_comparable and retries.is_restarted() and not any(self.settings)
+        """Whether a launcher has restarted the command on the files that its first attempt has compared."""
+        recorded = self.stored.fingerprint
+        if not (recorded and self.config.source and retries.is_restarted()) or any(self.settings):
+            return False
+        files = fingerprint.identify_files(self.config.experiment.task.stream)
+        return fingerprint.compare_files(recorded, files) == "same"
 
 
 class Comparison(NamedTuple):

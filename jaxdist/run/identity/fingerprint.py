@@ -33,7 +33,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import ClosedJaxpr, digests
 from jaxdist.jaxprs.digests import versions
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
-from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.table import DRAWS, name_of
 from jaxdist.jaxprs.traversal import equations, propagate
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
@@ -42,6 +42,7 @@ from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity.changed_step import describe_step
 from jaxdist.run.identity.sketches import SKETCHES, sketch_tree
 from jaxdist.run.record.as_json import as_json
+from jaxdist.storage import file_versions
 from jaxdist.tasks import evaluation as evaluations_of
 from jaxdist.utils import compat
 from jaxdist.utils.keys import is_key
@@ -64,6 +65,7 @@ EVALUATION_ROWS = "evaluation_rows"  # The size of the first batch of each evalu
 # It stands for the checksum of examples that are too large to be read whole.
 SAMPLED_ONLY = "sampled"
 EARLY_STOPPING = "early_stopping"  # Its metric, its patience and its `min_delta`.
+FILES = "files"  # The identity of the files that a stream reads from a bucket, or shard by shard.
 BATCH_PARTS = {"batch", "batch_of_worker_0"}
 DATA_PARTS = {*BATCH_PARTS, "examples", "evaluation_data"}
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
@@ -96,6 +98,8 @@ def of(config: Config, checked: Checked) -> Fingerprint:
         made |= _of_large_arrays(ALL_EXAMPLES, stream.examples)
     if experiment.task.data_digest:
         made["data"] = experiment.task.data_digest()
+    if files := identify_files(stream):
+        made[FILES] = files
     # A process may read the rows of its own workers only. What it has not read is not compared.
     if has_all:
         arrays["batch"] = checked.loaded
@@ -126,6 +130,17 @@ def of(config: Config, checked: Checked) -> Fingerprint:
     if synchronization is not None:
         made["period"] = synchronization.period
     return made | trace_step(experiment, checked)
+
+
+def identify_files(stream: Any) -> file_versions.Identity:
+    """Sums up the versions of the files of a stream; empty if it tells none."""
+    versions = getattr(stream, "file_versions", ())
+    return file_versions.identify(versions) if versions else {}
+
+
+def compare_files(old: Mapping[str, Any], files: file_versions.Identity) -> str:
+    """See `file_versions.compare`. Files are taken to be the same if one side has no versions."""
+    return file_versions.compare(old[FILES], files) if FILES in old and files else "same"
 
 
 def count_examples(batch: Any) -> int | None:
@@ -181,6 +196,8 @@ def describe_part(part: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> 
     details = ""
     if part == "step":
         details = describe_step(old, new)
+    elif part == "data" and compare_files(old, new.get(FILES, {})) == "changed":
+        details = "its files have other sizes or checksums"
     elif part == HYPERPARAMETERS:
         values = [
             f"{path.rpartition('/')[2]} was {old[HYPERPARAMETERS][path]:g} and is {value:g}"
@@ -206,13 +223,17 @@ def explain_microbatch_effect(checked: Checked) -> str:
         return ""
     rows = worker_traces.without_axes(checked.batch, 1)
     loss = worker_traces.loss_trace(trainer.spec, trainer.mesh, checked.params, rows)
-    if "random_bits" in map(name_of, equations(loss.program)):
+    if _draws_numbers(loss.program):
         return "the loss draws other random numbers in each microbatch"
     if any(entry.role is Role.MUTABLE for entry, _ in list_entries(checked.params)):
         return "the statistics of the model are computed for each microbatch"
     if _divides_by_total(loss.program):
         return "the loss divides by a total of each microbatch, such as the sum of its weights"
     return ""
+
+
+def _draws_numbers(loss: ClosedJaxpr) -> bool:
+    return any(name_of(equation) in DRAWS for equation in equations(loss))
 
 
 def _divides_by_total(loss: ClosedJaxpr) -> bool:
@@ -270,7 +291,7 @@ def _of_step(
         # Activation checkpointing changes the jaxpr of a gradient, but not the digest of the loss.
         "forward": digests.of_texts([parts[0], parts[-1]]),
         "operations": sorted(operations),
-        "is_random": "random_bits" in map(name_of, equations(loss.program)),
+        "is_random": _draws_numbers(loss.program),
         "remat": _describe_remat(loss.program),
         DEFAULT_REMAT: any(map(_is_default_policy, _list_policies(loss.program))),
         NAMED_ARRAYS: "name" in map(name_of, equations(loss.program)),

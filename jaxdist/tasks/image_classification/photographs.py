@@ -19,6 +19,7 @@ from jaxdist.data.stream import Stream
 from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches, begin_test_batch
 from jaxdist.data.tfds_reading.streamed_records import StreamedRecords
 from jaxdist.errors import Refused
+from jaxdist.storage.file_versions import FileVersion
 from jaxdist.tasks.image_classification import decoding, decoding_jobs
 from jaxdist.tasks.image_classification.crops import AREA
 from jaxdist.tasks.image_classification.crops import central_box as central_box
@@ -125,6 +126,11 @@ class PhotographStream:
     def is_streaming(self) -> bool:
         """Whether the source fetches its shards while they are read."""
         return _is_streamed(self.source)
+
+    @property
+    def file_versions(self) -> Sequence[FileVersion]:
+        """Those of streamed or downloaded shards, which a run compares when it resumes."""
+        return getattr(getattr(self.source, "data_source", None), "file_versions", ())
 
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None

@@ -10,6 +10,7 @@ import numpy as np
 from jaxdist.data.readers.file_search import SIDE_FILE, describe_braces, list_names
 from jaxdist.errors import Refused
 from jaxdist.storage import paths, transfers
+from jaxdist.storage.file_versions import FileVersion, check_unchanged, read_version
 from jaxdist.tasks.language_modeling.shard_formats import Layout
 from jaxdist.utils.result_warnings import warn
 
@@ -21,30 +22,30 @@ class RemoteFile(NamedTuple):
 
     Attributes:
       path: its URL.
-      size_bytes: its size.
-      checksum: the hash that the store has of it, or else its URL.
-      version: changes with its content.
+      version: the rest of the listing's entry.
     """
 
     path: Path
-    size_bytes: int
-    checksum: str
-    version: str
+    version: FileVersion
+
+    @property
+    def size_bytes(self) -> int:
+        """Its size."""
+        return self.version.size_bytes
 
     def read(self, start: int, end: int) -> bytes:
-        """Reads the bytes between two offsets with one request."""
+        """Reads the bytes between two offsets, and checks that the file still has its version."""
         end = min(end, self.size_bytes)
         if start >= end:
             return b""
         with transfers.explain_read_errors(self.path):
             content = paths.read(self.path, start=start, end=end)
-        if len(content) != end - start:
-            raise Refused(f"{self.path} has changed since the run began: restore it")
+            check_unchanged(self.path, self.version, is_complete=len(content) == end - start)
         return content
 
 
 class RemoteTokens:
-    """The tokens of a remote file; each slice of them is one request."""
+    """The tokens of a remote file; each slice of them is one download."""
 
     def __init__(self, file: RemoteFile, layout: Layout) -> None:
         self._file = file
@@ -93,10 +94,7 @@ def _match(pattern: Path) -> list[RemoteFile]:
     for name, details in sorted(matches.items()):
         is_wanted = not glob.has_magic(remote.path) or not SIDE_FILE.match(Path(name).name)
         if details["type"] == "file" and is_wanted:
-            path = remote.with_segments(name)
-            checksum = str(details.get("md5Hash") or details.get("ETag") or path)
-            version = repr(paths.get_version(details))
-            files.append(RemoteFile(path, details["size"], checksum, version))
+            files.append(RemoteFile(remote.with_segments(name), read_version(details)))
     if not files:
         folder = pattern.parent if glob.has_magic(remote.path) or pattern.suffix else pattern
         advice = describe_braces(str(pattern)) or f"write a pattern such as '{folder}/*.bin'"

@@ -33,7 +33,7 @@ class Shard(NamedTuple):
       size: the number of tokens.
       tokens: `tokens()` -> all of them, mapped into memory or as `RemoteTokens`.
       kind: the name of the format, for the log.
-      checksum: of a file in object storage; empty for others.
+      checksum: of a file in object storage, or else its URL; empty for others.
       sampled_blocks: how many blocks of it a check may read.
     """
 
@@ -116,7 +116,7 @@ def _open_remote(files: Sequence[RemoteFile], vocabulary: int) -> list[Shard]:
             size=layout.count_tokens(file.size_bytes),
             tokens=partial(open_tokens, file, layout),
             kind=layout.kind,
-            checksum=file.checksum,
+            checksum=file.version.tag or str(file.path),
             sampled_blocks=REMOTE_BLOCKS if file in checked else 0,
         )
         shards.append(shard)

@@ -50,6 +50,7 @@ class StreamedRowStream:
             _Blocks(rows, pattern, context=context, vocabulary=vocabulary)
             for rows, pattern in zip(stream.sources, patterns, strict=True)
         ]
+        self.file_versions = [file.version for source in self._sources for file in source.files]
         self._get_orders = cache(self._make_orders)
 
     def batch(
@@ -110,6 +111,7 @@ class _Blocks:
 
     Attributes:
       sizes: the number of rows in each block.
+      files: those in object storage.
     """
 
     def __init__(self, rows: Rows, pattern: Any, *, context: int, vocabulary: int) -> None:
@@ -121,8 +123,10 @@ class _Blocks:
         self._row_bytes = self._row_tokens * self._dtype.itemsize
 
         self._fetcher = None
-        if urls := remote_shards.list_urls(pattern):
-            versions = [(str(file.path), file.version) for file in remote_shards.find_files(urls)]
+        urls = remote_shards.list_urls(pattern)
+        self.files = remote_shards.find_files(urls)
+        if urls:
+            versions = [(str(file.path), repr(list(file.version.listed))) for file in self.files]
             self._key = make_key(versions, rows.size, self._block_rows, context, vocabulary)
             self._fetcher = ShardFetcher(
                 urls[0], self._make_entry, lambda block, file: file, is_remote=True
