@@ -105,8 +105,9 @@ def compare_terms(root: Path, recorded: Identity, facts: Identity, *, is_member:
     message = f"this site's consortium file is not that of the training in {root} ({difference})"
     if fixed:
         raise Refused(
-            f"{message}: get the file of the other sites; if all agree on the change, choose a new shared "
-            "folder and new workdirs, and add continue_from= only if this training has finished a round"
+            f"{message}: get the file of the other sites; if all agree on the change, start the first site "
+            "again with it while that is alone, or else choose a new shared folder and new workdirs, and "
+            "add continue_from= only if this training has finished a round"
         )
     return (
         f"the consortium file has changed since the training in {root} began ({difference}), which is "

@@ -10,12 +10,16 @@ from jaxdist.errors import Refused
 from jaxdist.storage import paths
 
 FILE = "differential_privacy.txt"  # In an exported folder.
+MOST_NAMED_SITES = 5
 TITLE = "Differential privacy (DP-SGD)"
+ALL_SITES = "all_sites"  # The key in a status for what the sites of its training have declared.
 
 
 def format_statement(status: Mapping[str, Any]) -> str:
     """The statement for a run's `privacy.json`. It has nothing of the data but their number."""
     guarantee = f"epsilon {round_up(status['epsilon'])} at delta {status['delta']:g}"
+    if ALL_SITES in status:
+        guarantee += " for the records of this site"
     if status["ledger_epsilon"] > status["epsilon"]:
         total = round_up(status["ledger_epsilon"])
         if status.get("has_mixed_units"):
@@ -34,6 +38,7 @@ def format_statement(status: Mapping[str, Any]) -> str:
 
     rows = [
         ("guarantee", guarantee),
+        *[("all sites", text) for text in _describe_all_sites(status.get(ALL_SITES))],
         ("unit", unit),
         (
             "adjacency",
@@ -50,7 +55,11 @@ def format_statement(status: Mapping[str, Any]) -> str:
         ("", "settings, encodings or initial weights that were chosen by looking at these data"),
         ("", "attacks on the floating-point noise or its generator"),
     ]
-    if status.get("is_site", True):
+    if ALL_SITES in status:
+        rows.append(
+            ("", "the records of a site that does not do as it declares, which nobody can check")
+        )
+    elif status.get("is_site", True):
         rows.append(("", "the records of any other site, which has its own statement or none"))
     if status.get("has_short_tails", True):
         rows.append(
@@ -60,6 +69,21 @@ def format_statement(status: Mapping[str, Any]) -> str:
             )
         )
     return "\n".join([TITLE, *(f"  {name:15}{text}" for name, text in rows)])
+
+
+def _describe_all_sites(summary: Mapping[str, Any] | None) -> Iterator[str]:
+    if summary is None:
+        return
+    bound = f"at most epsilon {round_up(summary['epsilon'])} at delta {summary['delta']:g}"
+    unprotected = [f"site {site}" for site in summary.get("undeclared", ())]
+    if len(unprotected) > MOST_NAMED_SITES:
+        unprotected = [f"{len(unprotected)} sites"]
+    if summary.get("was_incomplete"):
+        unprotected.append("a site of the earlier training")
+    if unprotected:
+        yield f"no guarantee: none was declared by {', '.join(unprotected)}; the others declare {bound}"
+    else:
+        yield f"{bound}, the weakest guarantee that a site has declared"
 
 
 def _describe_mechanism(mechanism: Mapping[str, Any], clip_norm: float) -> str:

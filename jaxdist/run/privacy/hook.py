@@ -3,7 +3,8 @@
 import contextlib
 import json
 import math
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -22,9 +23,17 @@ from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop import call_sizes, input_pipeline
 from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.privacy import clipping_bias, earlier_steps, model_checks, own_limits, planning
+from jaxdist.run.privacy import (
+    all_sites,
+    clipping_bias,
+    earlier_steps,
+    model_checks,
+    own_limits,
+    planning,
+)
 from jaxdist.run.restore.warm_start import InitFrom
 from jaxdist.storage import paths
+from jaxdist.storage.privacy_statement import ALL_SITES
 from jaxdist.storage.privacy_status import PRIVACY, STATUS_FILE, describe
 from jaxdist.tasks.record_losses import is_marked_as_mean
 from jaxdist.type_aliases import PyTree, StopRequested
@@ -75,6 +84,7 @@ class PrivacyHook:
         self._ledger_file: ledger.LedgerFile | None = None
         self._on_first_process = partial(on_first_process, context.heartbeat)
         self._status: dict[str, Any] = {}
+        self._status_lock = threading.Lock()  # A site spends in another thread.
         self._has_warned_of_shortfall = False
 
     def open_ledger(self, stack: contextlib.ExitStack) -> None:
@@ -104,6 +114,12 @@ class PrivacyHook:
         self._config = run.config
         self._terms = planning.inherit_terms(run.config, run.extra)
         self._trainer = run.trainer
+        earlier_summary = run.extra.get(PRIVACY, {}).get(ALL_SITES)
+        if earlier_summary:
+            is_continued = run.origin == "other run"
+            self._terms[ALL_SITES] = all_sites.inherit_summary(
+                earlier_summary, is_continued=is_continued
+            )
 
         task = self._experiment.task
         self._has_intercept = False
@@ -153,6 +169,7 @@ class PrivacyHook:
             log(line)
 
         self._on_first_process(lambda: self._write_ledger(self.budget.ledger))
+        self._note_other_sites()
         if self._status.get("ledger_epsilon"):
             log(
                 f"{describe(self._status)}; the rest covers {max(self.budget.steps_left, 0):,} steps"
@@ -222,7 +239,19 @@ class PrivacyHook:
         """The steps that this state has seen, and those that were in the ledger."""
         if not self._is_site:
             self._on_first_process(self.budget.spend)
+        self._note_other_sites()
         return {PRIVACY: earlier_steps.as_extra(self.budget, self._ledger_path) | self._terms}
+
+    def _note_other_sites(self) -> None:
+        """Adds the weakest guarantee of any site to the status, before a model with its updates is saved."""
+        joint = self._experiment.joint
+        if joint is None or joint.sites == 1:
+            return
+        summary = self._terms.get(ALL_SITES, {})
+        summary = self._on_first_process(partial(all_sites.update_summary, joint, summary))
+        if summary:
+            self._terms = self._terms | {ALL_SITES: summary}
+            self._on_first_process(partial(self._write_status, {}))
 
     def _warn_of_shortfall(self, step: int) -> None:
         """Warns a site that takes every step if its budget ends before the training does."""
@@ -258,6 +287,9 @@ class PrivacyHook:
         if self._ledger_file:
             self._ledger_file.write(new_ledger)
 
-        status = planning.compute_status(self._config, new_ledger, self._entry.training)
-        self._status = status | self._terms
-        paths.replace(self._context.folder / STATUS_FILE, json.dumps(self._status, indent=1))
+        self._write_status(planning.compute_status(self._config, new_ledger, self._entry.training))
+
+    def _write_status(self, changes: Mapping[str, Any]) -> None:
+        with self._status_lock:
+            self._status = {**self._status, **changes, **self._terms}
+            paths.replace(self._context.folder / STATUS_FILE, json.dumps(self._status, indent=1))

@@ -5,7 +5,9 @@ from typing import NamedTuple
 
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.sites.protocol.requests import DECLARATIONS
-from jaxdist.storage import paths
+from jaxdist.storage import paths, transfers
+
+READS_AT_ONCE = 16
 
 
 class Guarantee(NamedTuple):
@@ -30,8 +32,11 @@ def declare(shared: Shared, site: int, guarantee: Guarantee | None) -> None:
 def read_guarantees(shared: Shared) -> dict[int, Guarantee]:
     """The guarantee of each site that has a valid declaration."""
     guarantees = {}
-    for site in shared.list_numbers(DECLARATIONS):
+
+    def read_guarantee(site: int) -> None:
         with contextlib.suppress(Invalid, KeyError, TypeError, ValueError):
             fields = shared.read_json(f"{DECLARATIONS}/{site}")
             guarantees[site] = Guarantee(float(fields["epsilon"]), float(fields["delta"]))
-    return guarantees
+
+    transfers.for_each(read_guarantee, shared.list_numbers(DECLARATIONS), at_once=READS_AT_ONCE)
+    return dict(sorted(guarantees.items()))

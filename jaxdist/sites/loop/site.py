@@ -5,6 +5,7 @@ import itertools
 import os
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any, Self
 
 import jax
@@ -26,7 +27,7 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
 from jaxdist.sites import checks
-from jaxdist.sites.exchange import outer_state_files, protocol_config
+from jaxdist.sites.exchange import draft_terms, outer_state_files, protocol_config
 from jaxdist.sites.exchange.driver import NoEvaluation
 from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, lock_site
 from jaxdist.sites.exchange.site_workers import SiteWorkers
@@ -49,7 +50,7 @@ from jaxdist.sites.loop.schedules import shift_schedules
 from jaxdist.sites.protocol import restart
 from jaxdist.sites.protocol.config import Position
 from jaxdist.sites.protocol.member import Outcome
-from jaxdist.sites.settings import Joint, read_keys
+from jaxdist.sites.settings import RUN_FILES, Joint, read_keys
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log, Params
 from jaxdist.utils import terminal
@@ -463,6 +464,10 @@ class Site:
             self._workdir or presence.lock_folder(joint.root, joint.site), self._log
         )
 
+        if not checkpoint.step and self._workdir is not None:
+            leave = partial(_leave_training, self._workdir)
+            draft_terms.replace_draft(joint, self._config, context, self._workdir, leave)
+
         # These checks need only shapes, and write nothing.
         self._check_shared_folder(checkpoint.step)
         await_earlier_training(joint, context)
@@ -626,3 +631,8 @@ class Site:
                 input_checks.warn_of_counters(model, self._untrained)
             self.step = step
         return model if opt_state is None else (model, opt_state)
+
+
+def _leave_training(workdir: Path) -> None:
+    for name in RUN_FILES:
+        paths.unlink(workdir / name, missing_ok=True)

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+import safetensors
 from runs import CONFIGS, ROOT
 from stand_ins import object_stores
 from support import joint_jobs, pages
@@ -143,6 +144,93 @@ def test_a_site_with_another_file_writes_nothing(old, new, message):
     assert not Path("run/experiment.json").exists()
 
 
+def start_site(name, old="", new="", flags=""):
+    """Returns a function that trains a site with its own edit of the file."""
+    Path(f"{name}.toml").write_text(Path("all.toml").read_text().replace(old, new))
+    words = f"--options {name}.toml --file a.csv --signing-key-file {name} --ledger {name}.ledger {flags}"
+    return partial(train_config, config_file.read(TABLE, words.split()), Path(f"run_{name}"))
+
+
+def leave_draft(old, new):
+    """North waits in vain for a partner, with a draft of the file."""
+    with pytest.raises(jd.Refused, match="min_sites"):
+        start_site("north", old, new, "--deadline-seconds 0")()
+
+
+@pytest.mark.slow
+@pytest.mark.essential_first
+@pytest.mark.usefixtures("_hospitals")
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("epsilon = 3", "epsilon = 8"),
+        ("epsilon = 3", "epsilon = 1\ndelta = 1e-6"),
+        ("max = 80", "max = 90"),
+        ("[members]\n", "[members]\nWEST"),
+    ],
+)
+def test_a_founder_that_is_alone_may_replace_its_terms(old, new):
+    leave_draft(old, new.replace("WEST", Path("west.pub").read_text()))
+    outcomes = joint_jobs.together(start_site("south"), start_site("north"))
+    assert [outcome.step for outcome in outcomes] == [40, 40]
+    status = json.loads(Path("run_north/privacy.json").read_text())
+    assert (status["planned_epsilon"], status["total_epsilon"], status["steps"]) == (3, 3, 40)
+    assert main(["verify", "run_north", "--members-file", "all.toml"]) == 0
+
+    files = set(Path("shared").rglob("*"))
+    with pytest.raises(jd.Refused, match="another value for epsilon"):
+        start_site("north", "epsilon = 3", "epsilon = 8")()
+    assert set(Path("shared").rglob("*")) == files
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_hospitals")
+@pytest.mark.filterwarnings("ignore:the loop has ended after 0")
+def test_a_loop_that_is_alone_may_replace_its_terms():
+    def join(name, study):
+        members = Path("north.pub").read_text() + Path("south.pub").read_text()
+        Path(f"{name}.toml").write_text(f"study = {study}\n[members]\n{members}")
+        keys = {"key_file": "sites.key", "signing_key_file": name, "members_file": f"{name}.toml"}
+        joint = jd.Joint("shared", site=int(name == "south"), sites=2, **keys)
+        diloco = jd.diloco(optax.identity(), optax.sgd(1.0), period=2)
+        with jd.Site(joint, diloco, steps=4, workdir=f"run_{name}") as site:
+            site.join(jnp.zeros(2))
+
+    join("north", study=1)
+    join("north", study=2)
+    join("south", study=2)
+    shutil.rmtree("run_north")
+    with pytest.raises(jd.Refused, match="another value for study"):
+        join("north", study=3)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_hospitals")
+def test_only_the_founder_replaces_terms_and_only_while_it_is_alone():
+    leave_draft("epsilon = 3", "epsilon = 8")
+    record = Path("shared/joint.json").read_text()
+    with pytest.raises(jd.Refused, match="start the first site again with it"):
+        start_site("south", flags="--deadline-seconds 1")()
+    with pytest.raises(jd.Refused, match="min_sites"):
+        start_site("south", "epsilon = 3", "epsilon = 8", "--deadline-seconds 0")()
+    with pytest.raises(jd.Refused, match="another value for epsilon"):
+        start_site("north")()
+    assert Path("shared/joint.json").read_text() == record
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.usefixtures("_hospitals")
+def test_the_model_of_a_stricter_site_states_what_the_others_may_have_spent():
+    joint_jobs.together(start_site("north", flags="--epsilon 1"), start_site("south"))
+    assert main(["export", "run_north", "--to", "model.safetensors"]) == 0
+    with safetensors.safe_open("model.safetensors", "numpy") as file:
+        exported = file.metadata()["privacy"]
+    for statement in (exported, jd.load_model("run_north").privacy):
+        assert "epsilon 1 at delta 1e-05 for the records of this site" in statement
+        assert "all sites      at most epsilon 3 at delta 1e-05" in statement
+
+
 @pytest.mark.usefixtures("_hospitals")
 def test_a_member_may_edit_its_file_but_not_its_privacy():
     joint = begin_training()
@@ -266,6 +354,7 @@ def test_a_private_site_waits_for_a_partner_which_is_told_that_it_has_no_privacy
     assert first.finished
     status = json.loads(Path("run0/privacy.json").read_text())
     assert status["mechanisms"][0]["sampling_rate"] == 4 * 5 / 80
+    assert "no guarantee: none was declared by site 1" in jd.load_model(first.folder).privacy
     kernels = [jd.load_model(x.folder).params["Dense_0"]["kernel"] for x in (first, second)]
     np.testing.assert_allclose(*kernels, rtol=1e-6)
     assert main(["status", "shared"]) == 0
