@@ -60,6 +60,7 @@ def run(
       The exit code.
     """
     with _importing_without_collection():
+        from jaxdist.processes import signals
         from jaxdist.run.sweeps import halving as successive_halving
         from jaxdist.run.sweeps import results_table, sweep
         from jaxdist.storage import metric_records
@@ -78,7 +79,7 @@ def run(
         terminal.print_line(line, sys.stdout)
 
     text = None
-    with sweep.sweep_lock(folder):
+    with signals.forward_signals(), sweep.sweep_lock(folder):
         given = (config, arguments, folder, runs)
         if halving:
             ends = successive_halving.run_all(

@@ -71,7 +71,11 @@ def run(
         # Writes heartbeats before JAX is imported, so that `jaxdist status` shows processes that wait.
         if exits.is_supervised() or (exits.has_scheduler() and not paths.is_remote(folder)):
             watch.follow(folder)
-        from jaxdist.processes import coordinator, threads  # This imports JAX, which can take long.
+        from jaxdist.processes import (  # This imports JAX, which is slow.
+            coordinator,
+            signals,
+            threads,
+        )
 
         rank_sources.append(coordinator.expected_rank_and_size)
         watch.enter("start", 0)
@@ -85,7 +89,7 @@ def run(
             reported = exits.exit_on_error(
                 printing.exit_code, process=coordinator.rank_and_size, now=watch.now, folder=folder
             )
-        with reported, exits.record_refusal(printing.exit_code, folder):
+        with reported, exits.record_refusal(printing.exit_code, folder), signals.forward_signals():
             return train_here(watch)
 
 

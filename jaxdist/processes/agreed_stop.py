@@ -19,10 +19,17 @@ CLOSED = "closed"
 
 
 class Stop(NamedTuple):
-    """The number of steps after which all processes stop, and the process that has asked for it."""
+    """The point at which all processes stop.
+
+    Attributes:
+      step: the number of steps that they take.
+      process: the one that has asked for it.
+      is_wanted: whether the run was asked to stop while that process waited. Otherwise it has failed.
+    """
 
     step: int
     process: int
+    is_wanted: bool = False
 
 
 class StopAgreement:
@@ -34,7 +41,7 @@ class StopAgreement:
         # It guards all fields below, and no step begins while the processes negotiate.
         self._changed = threading.Condition()
         self._begun_steps = step
-        self._requested_step: int | None = None
+        self._requests: list[Stop] = []
         self._round = 0
         self._is_closed = False
         self._stop: Stop | None = None
@@ -50,10 +57,11 @@ class StopAgreement:
             while not self._is_closed:
                 self._start_round(CLOSED)
 
-    def request(self, step: int) -> None:
+    def request(self, step: int, *, is_wanted: bool = False) -> None:
         """Asks all processes to stop after so many steps, and waits for their answers."""
+        rank, _ = coordinator.rank_and_size()
         with self._changed:
-            self._requested_step = step
+            self._requests.append(Stop(step, rank, is_wanted))
             if not self._is_closed:
                 self._start_round(REQUESTED)
 
@@ -97,12 +105,12 @@ class StopAgreement:
 
     def _negotiate(self) -> Stop | None:
         """The earliest request; None if a process is already past it, or does not answer."""
-        position = [self._begun_steps, self._requested_step]
+        position = [self._begun_steps, self._requests]
         positions = coordinator.all_gather_json(self._key, position, seconds=ANSWER_SECONDS)
         if None in positions:
             return None
 
-        stop = min(Stop(step, rank) for rank, (_, step) in enumerate(positions) if step is not None)
+        stop = min(Stop(*request) for _, requests in positions for request in requests)
         if any(begun_steps > stop.step for begun_steps, _ in positions):
             return None
         return stop

@@ -25,6 +25,10 @@ _replaced_handlers: dict[int, Callable[[int, FrameType | None], object] | int | 
 _stop_signals: list[int] = []
 # The signals of the latest run, which the script's own handlers have missed.
 _missed_signals: list[int] = []
+# It is set from a request to stop until the end of the run.
+_is_stopping = threading.Event()
+# During a run in several processes, this has the coordinator's key that tells all of them of a request.
+_notice_keys: list[str] = []
 
 
 def _restore_handlers() -> None:
@@ -39,10 +43,10 @@ os.register_at_fork(after_in_child=_restore_handlers)
 
 
 def _list_signals_to_catch() -> list[int]:
-    """The signals to catch. Scheduler warnings are left alone if a config has its own handler for them."""
+    """The signals to catch. A warning of a scheduler is left alone if the script ignores it."""
     numbers: list[int] = list(protocol.STOPS)
     for number in protocol.WARNINGS:
-        if signal.getsignal(number) == signal.SIG_DFL:
+        if signal.getsignal(number) not in (signal.SIG_IGN, None):
             numbers.append(number)
     if terminal.stops_run():
         numbers.append(terminal.NUMBER)
@@ -67,7 +71,7 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
       ...     before = stop()
       ...     signal.raise_signal(signal.SIGINT)
       ...     after = stop()
-      stopping: this step is saved; repeat the signal to stop at once
+      stopping: saving the finished steps; repeat the signal to stop at once
       >>> before, after
       (False, True)
     """
@@ -75,12 +79,29 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
         yield lambda: False
         return
     if jax.process_count() == 1:
-        with _handle_signals(log, "this step is saved", forward_to_jax=False) as received_signals:
-            yield lambda: bool(received_signals)
+        with _handle_signals(log, "saving the finished steps", forward_to_jax=False) as received:
+            yield lambda: bool(received)
         return
     with _handle_signals(log, "all processes save the same step", forward_to_jax=True):
         sync_points = itertools.count()  # JAX needs consecutive step numbers.
         yield lambda: multihost_utils.reached_preemption_sync_point(next(sync_points))
+
+
+def is_stop_pending() -> bool:
+    """Whether any process of the run was asked to stop. It needs no other process, so a wait can poll it."""
+    if _is_stopping.is_set():
+        return True
+    for key in _notice_keys:
+        with contextlib.suppress(RuntimeError):  # The key is not set.
+            return bool(coordinator.get_client().key_value_try_get(key))
+    return False
+
+
+def _announce_stop() -> None:
+    _is_stopping.set()
+    for key in _notice_keys:
+        with contextlib.suppress(RuntimeError):  # Another process has set it.
+            coordinator.get_client().key_value_set(key, "stop")
 
 
 @contextlib.contextmanager
@@ -102,6 +123,7 @@ def _handle_signals(log: Log, effect: str, *, forward_to_jax: bool) -> Iterator[
     if forward_to_jax:
         # JAX's handler is a C function, which the signal module cannot return; libc.signal does.
         jax_handler = libc.signal(signal.SIGTERM, None)
+        _notice_keys.append(coordinator.make_unique_key("stop notice"))
 
     receiver, sender = socket.socketpair()
     sender.setblocking(False)
@@ -124,19 +146,18 @@ def _handle_signals(log: Log, effect: str, *, forward_to_jax: bool) -> Iterator[
     previous_wakeup_fd = signal.set_wakeup_fd(sender.fileno())
 
     def handle_in_background() -> None:
-        is_stopping = False
-        for number in _receive_stop_requests(receiver, caught_signals, log):
-            if is_stopping:
+        for number in _receive_stop_requests(receiver, caught_signals):
+            if _is_stopping.is_set():
                 if raises_interrupt and number == signal.SIGINT:
                     continue  # The main thread raises KeyboardInterrupt.
                 libc.signal(number, None)  # The default action ends the process.
                 os.kill(os.getpid(), number)
 
-            is_stopping = True
             log(f"stopping: {effect}; repeat the signal to stop at once")
             if jax_handler:
                 call_jax_handler = ctypes.CFUNCTYPE(None, ctypes.c_int)(jax_handler)
                 call_jax_handler(signal.SIGTERM)
+            _announce_stop()
 
     thread = threading.Thread(target=handle_in_background, name="stopping", daemon=True)
     thread.start()
@@ -154,28 +175,21 @@ def _handle_signals(log: Log, effect: str, *, forward_to_jax: bool) -> Iterator[
         sender.close()
         thread.join()
         receiver.close()
+        _is_stopping.clear()
+        _notice_keys.clear()
         _missed_signals[:] = dict.fromkeys(received_signals)
         _stop_signals.extend(
             number for number in received_signals if previous_handlers[number] == signal.SIG_DFL
         )
 
 
-def _receive_stop_requests(
-    receiver: socket.socket, caught_signals: list[int], log: Log
-) -> Iterator[int]:
+def _receive_stop_requests(receiver: socket.socket, caught_signals: list[int]) -> Iterator[int]:
     """Yields the signals that are new requests to stop, until Python's wakeup socket is shut down."""
     request_filter = stop_requests.RequestFilter()
-    unreported_warnings = set(map(int, protocol.WARNINGS)) - set(caught_signals)
     while numbers := receiver.recv(16):  # Each byte is the number of a signal.
         for number in numbers:
             if number in caught_signals and request_filter.is_new_request(number):
                 yield number
-            elif number in unreported_warnings:
-                unreported_warnings.remove(number)
-                log(
-                    f"{signal.Signals(number).name} goes to your own handler; the run saves and stops "
-                    "only if that calls signal.raise_signal(signal.SIGTERM)"
-                )
 
 
 @contextlib.contextmanager
@@ -190,7 +204,21 @@ def forward_signals() -> Iterator[None]:
         number = _missed_signals.pop(0)
         handler = signal.getsignal(number)
         if number != signal.SIGINT and callable(handler):
-            handler(number, inspect.currentframe())
+            with _postpone_sigterm() if number in protocol.WARNINGS else contextlib.nullcontext():
+                handler(number, inspect.currentframe())
+
+
+@contextlib.contextmanager
+def _postpone_sigterm() -> Iterator[None]:
+    """A handler may raise SIGTERM to stop the run. That ends the script only when it begins another."""
+    if signal.getsignal(signal.SIGTERM) != signal.SIG_DFL or jax.process_count() > 1:
+        yield
+        return
+    signal.signal(signal.SIGTERM, lambda number, frame: _stop_signals.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def has_stopped_a_run() -> bool:

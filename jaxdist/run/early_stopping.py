@@ -27,12 +27,13 @@ def early_stopping(metric: str | None = None, *, patience: int, min_delta: float
 
     The run is saved at that step and counts as finished. For another stopping criterion, write a function
     `stop(records, better)` -> bool. It is called after each evaluation with the metrics records of all
-    evaluations so far, each with its `step`, and must depend only on its arguments.
+    that have counted, each with its `step`, and must depend only on its arguments.
 
     Args:
       metric: a metric with a direction, for example `"valid/loss"` or `"valid/worst_accuracy"`. None means
         that of `Keep(best=...)`. A run without `Keep(best=...)` keeps its best checkpoint by this metric.
-      patience: the number of evaluations without improvement after which the run ends.
+      patience: the number of evaluations without improvement after which the run ends. Only the regular ones
+        count, and only if the readout has changed since the last that counted.
       min_delta: the smallest change that counts as an improvement.
 
     Raises:

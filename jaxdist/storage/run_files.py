@@ -19,3 +19,5 @@ END = "end"
 
 # In the `extra` of a checkpoint: whether the run has ended with it.
 IS_LAST = "is_last"
+# Likewise: a stop has broken off the evaluation of its step, which the next start repeats.
+INTERRUPTED_EVALUATION = "interrupted_evaluation"

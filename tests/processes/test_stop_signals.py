@@ -66,7 +66,7 @@ def test_a_signal_in_the_middle_of_a_print_stops_the_run_and_breaks_nothing():
         assert not stop()
         log("step 1")
         assert stop()
-    assert raw.text.startswith(b"> step 1\nstopping: this step is saved")
+    assert raw.text.startswith(b"> step 1\nstopping: saving the finished steps")
 
 
 @pytest.mark.medium

@@ -13,6 +13,7 @@ import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.loop.tracker import Tracker
+from jaxdist.run.reports import plots
 from jaxdist.run.sweeps import halving, sweep
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
@@ -310,7 +311,6 @@ OTHER_ALGORITHMS = {
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.* updates the model only every")
 @pytest.mark.parametrize("name", OTHER_ALGORITHMS)
 def test_a_plateau_with_a_tiny_factor_halts_any_algorithm(name, tmp_path):
     plateau = jd.Plateau(patience=2, factor=1e-9, min_delta=100)
@@ -343,3 +343,36 @@ def test_a_sweep_continues_with_more_patience(tmp_path, monkeypatch):
     for patience, step in (("1", 8), ("3", 12), ("3", 12)):
         assert main.main(["sweep", "study.py", "--seeds", "1", "--patience", patience]) == 0
         assert jd.load_model("runs/study_sweep/seed=0").step == step
+
+
+@pytest.mark.parametrize("later_interval", [None, pytest.param(5, marks=pytest.mark.slow)])
+def test_no_later_start_removes_a_checkpoint_that_an_interval_has_kept(later_interval, tmp_path):
+    for steps, every in [(4, None), (7, 4), (12, later_interval), (19, None)]:
+        keep = jd.checkpoint.Keep(newest=1, every=every)
+        jd.train(make_experiment(steps=steps, keep=keep, save_every=1), tmp_path, verbose=False)
+    assert jd.checkpoint.steps(tmp_path / "checkpoints") == (
+        [4, 10, 19] if later_interval else [4, 19]
+    )
+
+
+def test_the_plot_marks_the_best_step_and_the_lowered_rates(tmp_path, monkeypatch):
+    figures = []
+    monkeypatch.setattr(
+        plots.Figure, "savefig", lambda figure, *args, **options: figures.append(figure)
+    )
+    for steps in (12, 16):
+        plateau = jd.Plateau(patience=2, factor=0.5)
+        experiment = make_experiment(
+            algorithm=jd.all_reduce(inject()), plateau=plateau, steps=steps
+        )
+        jd.train(experiment, tmp_path)
+
+    loss, *metrics = figures[-1].axes
+    assert [x.get_text() for x in loss.get_legend().texts] == [
+        "learning rate lowered",
+        "best step 6",
+    ]
+    for axes in (loss, *metrics):
+        assert [line.get_xdata()[0] for line in axes.lines[-3:]] == [10, 14, 6]
+    # The workers hold the same model.
+    assert {x.get_text() for axes in metrics for x in axes.get_legend().texts} == {"test", "valid"}

@@ -123,55 +123,58 @@ def test_a_run_stays_finished_without_its_checkpoints_but_its_metrics_do_not_fin
     assert StoredRun.read(tmp_path).state == "finished"
 
 
-@pytest.mark.parametrize("is_sweep", [False, True])
-def test_the_handler_of_a_script_gets_sigterm_once_the_run_is_saved(
-    is_sweep, tmp_path, monkeypatch
-):
-    reach = Tracker.reach
-
-    def preempt(tracker, step, **options):
-        reach(tracker, step, **options)
-        signal.raise_signal(signal.SIGTERM)
-
-    folder = tmp_path / "seed=0" if is_sweep else tmp_path
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+@pytest.mark.parametrize(
+    "start", ["script", *(pytest.param(x, marks=pytest.mark.slow) for x in ("command", "sweep"))]
+)
+def test_the_own_handler_gets_a_signal_once_the_run_is_saved(start, number, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("config.py").write_text(CONFIG.replace("STOP", "None"))
     saved_steps = []
-    monkeypatch.setattr(Tracker, "reach", preempt)
-    previous = signal.signal(
-        signal.SIGTERM, lambda *_: saved_steps.append(jd.checkpoint.steps(folder / "checkpoints"))
-    )
-    try:
-        if is_sweep:
-            result = jd.sweep(lambda seed=0: make_experiment(seed=seed), tmp_path, seeds=1)
-        else:
-            result = jd.train(make_experiment(), tmp_path)
-    finally:
-        signal.signal(signal.SIGTERM, previous)
+    with signal_after_a_step(number, monkeypatch) as handlers:
+        handlers.append(lambda: saved_steps.append(jd.checkpoint.steps("runs/seed=0/checkpoints")))
+        STARTS[start]()
+    assert StoredRun.read(Path("runs/seed=0")).state == "interrupted"
+    assert len(saved_steps) == 1
+    assert 0 < saved_steps[0][-1] < 8
+
+
+def test_the_handler_of_a_script_with_a_sweep_runs_after_the_save(tmp_path, monkeypatch):
+    saved_steps = []
+    with signal_after_a_step(signal.SIGTERM, monkeypatch) as handlers:
+        handlers.append(
+            lambda: saved_steps.append(jd.checkpoint.steps(tmp_path / "seed=0/checkpoints"))
+        )
+        result = jd.sweep(lambda seed=0: make_experiment(seed=seed), tmp_path, seeds=1)
     assert not result.finished
     assert len(saved_steps) == 1
     assert 0 < saved_steps[0][-1] < 8
 
 
-@pytest.mark.parametrize("follows_advice", [False, True])
-def test_a_script_with_a_handler_for_sigusr1_is_told_how_to_save(
-    follows_advice, tmp_path, monkeypatch, capsys
-):
-    reach = Tracker.reach
-
-    def warn_of_time_limit(tracker, step, **options):
-        reach(tracker, step, **options)
-        signal.raise_signal(signal.SIGUSR1)
-
-    def handle(*_):
-        if follows_advice:
-            signal.raise_signal(signal.SIGTERM)
-
-    monkeypatch.setattr(Tracker, "reach", warn_of_time_limit)
+def test_a_handler_that_raises_sigterm_ends_the_script_only_at_its_next_run(tmp_path, monkeypatch):
     monkeypatch.setattr("jaxdist.processes.signals._stop_signals", [])
-    previous = signal.signal(signal.SIGUSR1, handle)
-    try:
+    with signal_after_a_step(signal.SIGUSR1, monkeypatch) as handlers:
+        handlers.append(lambda: signal.raise_signal(signal.SIGTERM))
         outcome = jd.train(make_experiment(), tmp_path)
-    finally:
-        signal.signal(signal.SIGUSR1, previous)
-    assert outcome.finished != follows_advice
+    assert not outcome.finished
     assert outcome.step in jd.checkpoint.steps(tmp_path / "checkpoints")
-    assert capsys.readouterr().out.count("SIGUSR1 goes to your own handler") == 1
+    with pytest.raises(SystemExit, match="143"):
+        jd.train(make_experiment(), tmp_path)
+
+
+@contextlib.contextmanager
+def signal_after_a_step(number, monkeypatch):
+    """Yields the list of functions that the script's own handler calls."""
+    reach = Tracker.reach
+    handlers = []
+
+    def reach_and_signal(tracker, step, **options):
+        reach(tracker, step, **options)
+        signal.raise_signal(number)
+
+    monkeypatch.setattr(Tracker, "reach", reach_and_signal)
+    previous = signal.signal(number, lambda *_: [handle() for handle in handlers])
+    try:
+        yield handlers
+    finally:
+        signal.signal(number, previous)

@@ -61,19 +61,23 @@ def reset_for_round(
 
 
 def _copy_records(new: PyTree, old: PyTree) -> PyTree:
-    """Keeps the pruning masks for the readout, and the numbers of skipped steps for the metrics.
+    """Keeps the pruning masks, the numbers of skipped steps, and injected hyperparameters.
 
-    If the step count restarts, the first step of the round chooses new masks anyway.
+    If the step count restarts, the first step of the round chooses new masks anyway, and computes the
+    hyperparameters that follow a schedule. The others may have been changed, for example by a plateau.
     """
 
     def has_record(node: PyTree) -> bool:
-        return isinstance(node, PrunedState | SkipSpikesState)
+        return isinstance(node, (PrunedState, SkipSpikesState, *INJECTED))
 
     def copy_record(new: PyTree, old: PyTree) -> PyTree:
         if isinstance(new, PrunedState):
             return new._replace(inner=_copy_records(new.inner, old.inner), kept=old.kept)
         if isinstance(new, SkipSpikesState):
             return new._replace(inner=_copy_records(new.inner, old.inner), skipped=old.skipped)
+        if isinstance(new, INJECTED):
+            inner_state = _copy_records(new.inner_state, old.inner_state)
+            return new._replace(inner_state=inner_state, hyperparams=old.hyperparams)
         return new
 
     return jax.tree.map(copy_record, new, old, is_leaf=has_record)

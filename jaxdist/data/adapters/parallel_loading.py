@@ -15,6 +15,7 @@ from jaxdist.data.parallel.global_generators import seed_global_generators
 from jaxdist.data.randomness import generator
 
 Indices = Callable[[int], Sequence[Any]]
+CLOSE_SECONDS = 1.0
 
 
 class Request(NamedTuple):
@@ -110,8 +111,10 @@ class ParallelReader:
             return self._latest_batch
 
     def close(self) -> None:
-        """Ends the processes; the next batch starts new ones."""
-        with self._lock:
+        """Ends the processes, unless another thread still waits for them; the next batch starts new ones."""
+        if not self._lock.acquire(timeout=CLOSE_SECONDS):
+            return
+        try:
             # PyTorch does this when the iterator is collected, but a traceback may still refer to it.
             shut_down = getattr(self._batches, "_shutdown_workers", None)
             self._loader = None
@@ -119,6 +122,8 @@ class ParallelReader:
             self._latest_batch = None
             if shut_down is not None:
                 shut_down()
+        finally:
+            self._lock.release()
 
     def _start_at(self, step: int, share: Share | None) -> None:
         self._sampler.first_step = step

@@ -92,13 +92,19 @@ class Reader:
 
     def stored(self, step: int) -> dict[str, Any] | None:
         """The newest state from which a step can be reached, as JSON; None if there is none."""
-        with self._lock:
-            if step == self._next and self._iterator is not None:
-                self._keep_state()
-            at = max((at for at in self._states if at <= step), default=0)
-            if not at:
-                return None
-            state = self._states[at]
+        # The thread that holds the lock may wait for a stalled source. It has kept the state before that.
+        if self._lock.acquire(blocking=False):
+            try:
+                if step == self._next and self._iterator is not None:
+                    self._keep_state()
+            finally:
+                self._lock.release()
+
+        states = self._states.copy()
+        at = max((at for at in states if at <= step), default=0)
+        if not at:
+            return None
+        state = states[at]
         if isinstance(state, bytes):
             return {"step": at, "bytes": state.decode("latin-1")}
         try:

@@ -199,9 +199,10 @@ class StoredRun:
 
     def ends_at(self, step: int) -> bool | None:
         """Whether a checkpoint is the last of the run. Before its length, those up to 0.4.0 do not say."""
-        if self.steps is not None and step >= self.steps:
-            return True
         end_step, is_last = self.record.get(run_files.END) or (None, None)
+        if self.steps is not None and step >= self.steps:
+            is_confirmed = step == end_step and is_last
+            return is_confirmed or not self.read_extra(step).get(run_files.INTERRUPTED_EVALUATION)
         if step == end_step:
             return is_last
         if step in self.earlier_lengths:

@@ -46,6 +46,7 @@ def train(
 
     SIGTERM, with which schedulers preempt a job, also saves and stops. The next call of `jd.train` or
     `jd.sweep` then ends the script. A script with its own handler gets the signal after the save instead.
+    The same holds for SIGUSR1, SIGUSR2 and SIGXCPU, with which schedulers announce a time limit.
 
     This is `jaxdist train CONFIG` for an `Experiment` built in a script or notebook. The folder has the same
     files: call `jd.train` again to resume a killed run, and compare runs with `jaxdist compare`. Two things

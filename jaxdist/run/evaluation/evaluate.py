@@ -13,6 +13,7 @@ from jaxdist.execution import frozen, program
 from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.equal_values import digest
+from jaxdist.run.evaluation.checksum import checksum_model
 from jaxdist.run.evaluation.consensus import distance
 from jaxdist.run.evaluation.equal_models import ModelComparer, PointsOf
 from jaxdist.run.evaluation.eval_batches import in_microbatches
@@ -40,6 +41,7 @@ def _compile_point_programs(points_of: PointsOf) -> _PointPrograms:
 
 # All runs of a sweep share these.
 _OF_POINTS = _compile_point_programs(lambda points: points)
+_CHECKSUM = jax.jit(checksum_model)
 
 
 class Evaluator:
@@ -69,6 +71,7 @@ class Evaluator:
         self._every = every
         self._points_of = frozen.wrap_to_share_frozen(trainer.programs.evaluated_at)
         self._of_state = _compile_point_programs(self._points_of)
+        self._checksum_of_state = jax.jit(lambda x: checksum_model(trainer.programs.readout(x)))
         self._baselines: dict[str, Callable[[], Params]] = {}
         self._baseline_metrics: dict[str, dict[str, float]] = {}
 
@@ -153,6 +156,12 @@ class Evaluator:
             if merged is not None:
                 merged[name] = results[name].whole
         return {**record, DISTANCE: float(consensus)}
+
+    def checksum_readout(self, state: PyTree) -> int:
+        """A number that changes when the readout does. All processes call this."""
+        if is_large(self._trainer, state):  # There may be no room for the readout.
+            return int(self._checksum_of_state(state))
+        return int(_CHECKSUM(self._trainer.programs.readout(state)))
 
     def rehearse(self, state: PyTree) -> None:
         """Measures the first round of batches of each evaluation, to show that it fits in memory."""

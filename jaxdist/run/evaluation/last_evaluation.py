@@ -1,4 +1,4 @@
-"""Completes a run whose last step was saved after its evaluation had failed."""
+"""Completes the metrics of a step that was saved after its evaluation had failed or was broken off."""
 
 import json
 import math
@@ -17,8 +17,13 @@ def lacks_last_evaluation(experiment: Experiment, folder: Path) -> bool:
     """Whether a run in one process has recorded its last step without an evaluation."""
     if jax.process_count() > 1 or experiment.joint is not None:
         return False
+    return lacks_evaluation(folder, experiment.steps)
+
+
+def lacks_evaluation(folder: Path, step: int) -> bool:
+    """Whether the last record of a run is that of a step, and has no evaluation."""
     last = next(iter(deque(stream_metrics(folder), maxlen=1)), {})
-    return last.get("step") == experiment.steps and DISTANCE not in last
+    return last.get("step") == step and DISTANCE not in last
 
 
 def add_to_last_record(folder: Path, metrics: Mapping[str, float]) -> None:

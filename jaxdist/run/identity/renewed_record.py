@@ -27,7 +27,8 @@ def renew_fields(
     stored = start.stored
     _, had_ended = stored.record.get(run_files.END, (0, False))
     if is_complete and step and not stored.ends_at(step):
-        fields[run_files.END] = [step, True]
+        if not stored.read_extra(step).get(run_files.INTERRUPTED_EVALUATION):
+            fields[run_files.END] = [step, True]
     elif not is_complete and (had_ended or not stored.record or stored.ends_at(step)):
         fields[run_files.END] = [step, False]
     return {name: value for name, value in fields.items() if stored.record.get(name) != value}

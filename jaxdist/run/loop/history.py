@@ -12,6 +12,7 @@ from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.early_stopping import get_settings
 from jaxdist.run.experiment import Experiment, better_of, get_best_metric
+from jaxdist.run.loop.counted_evaluations import EvaluationCounter
 from jaxdist.run.state.best_checkpoint import (
     LATE_EVALUATION,
     comparable_scores,
@@ -23,14 +24,16 @@ from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
 
-KEEP_EVERY = "keep_every"  # The key in the `extra` of a checkpoint.
+# Keys in the `extra` of a checkpoint: `Keep.every`, and the steps that other values of it have kept.
+KEEP_EVERY = "keep_every"
+KEPT_STEPS = "kept_steps"
 
 History = list[dict[str, float]]
 SelectCheckpoints = Callable[[list[int]], Collection[int]]
 
 
 def read_evaluations(experiment: Experiment, folder: Path, step: int) -> History:
-    """The recorded evaluations up to a step; empty if nothing is decided from them.
+    """The evaluations that have counted up to a checkpoint; empty if nothing is decided from them.
 
     Empty in all processes but the first, which decides for all.
     """
@@ -38,18 +41,24 @@ def read_evaluations(experiment: Experiment, folder: Path, step: int) -> History
     if (experiment.stop is None and not votes_on_best) or not coordinator.is_first():
         return []
 
+    history = read_counted_evaluations(experiment, folder, step)
+    settings = get_settings(experiment.stop)
+    if settings is None or experiment.joint is not None:
+        return history
+    return _drop_outdated_scores(history, folder, settings.metric or "")
+
+
+def read_counted_evaluations(experiment: Experiment, folder: Path, step: int) -> History:
+    """The evaluation records up to a checkpoint, which knows those that have not counted."""
+    counter = EvaluationCounter(experiment, manifest.read_extra(folder / CHECKPOINTS / str(step)))
     evaluations = experiment.task.evaluations
     history = []
     for record in stream_metrics(folder, wanted=may_be_evaluated):
         if record["step"] <= step and is_evaluated(record):
             # The loss may return metrics whose names have a slash, too.
             metrics = {name: x for name, x in record.items() if name.split("/")[0] in evaluations}
-            history.append(evaluation_record(record["step"], metrics))
-
-    settings = get_settings(experiment.stop)
-    if settings is None or experiment.joint is not None:
-        return history
-    return _drop_outdated_scores(history, folder, settings.metric or "")
+            history.append(counter.select(evaluation_record(record["step"], metrics)))
+    return list(filter(None, history))
 
 
 def _drop_outdated_scores(history: History, folder: Path, metric: str) -> History:
@@ -108,27 +117,40 @@ def is_run_finished(experiment: Experiment, folder: Path) -> bool:
     return has_stopped_early(experiment, stored.read_extra(step), history)
 
 
-def make_ranking_extra(experiment: Experiment) -> dict[str, Any]:
-    """What a checkpoint stores of `Experiment.keep`, for readers and for starts that lack it."""
+def make_ranking_extra(experiment: Experiment, kept_steps: Collection[int] = ()) -> dict[str, Any]:
+    """What a checkpoint stores of `Experiment.keep` and `find_kept_steps`, for readers and later starts."""
     extra: dict[str, Any] = {}
     best = get_best_metric(experiment)
     if best is not None:
         extra[BEST] = [best, better_of(experiment, best)]
-    if experiment.keep.every is not None:
-        extra[KEEP_EVERY] = experiment.keep.every
+    every = experiment.keep.every
+    if every is not None:
+        extra[KEEP_EVERY] = every
+    other_steps = sorted(step for step in kept_steps if every is None or step % every)
+    if other_steps:
+        extra[KEPT_STEPS] = other_steps
     return extra
 
 
 def find_protected_steps(experiment: Experiment, folder: Path) -> set[int]:
-    """The checkpoints that earlier starts have kept on purpose, and this one would remove."""
+    """The checkpoints that were the best by an earlier metric, which this start would remove."""
+    if experiment.joint is not None:
+        return set()
+    stored = StoredRun.read(folder)
+    return list_earlier_winners(stored, read_extras(folder), get_best_metric(experiment))
+
+
+def find_kept_steps(folder: Path) -> set[int]:
+    """The checkpoints that `Keep.every` has kept in earlier starts. No later start removes them."""
     extras = read_extras(folder)
     steps = set()
-    if experiment.joint is None:
-        steps = list_earlier_winners(StoredRun.read(folder), extras, get_best_metric(experiment))
-    if experiment.keep.every is None:
-        steps |= {
-            step for step, x in extras.items() if KEEP_EVERY in x and step % x[KEEP_EVERY] == 0
-        }
+    # An interval also keeps the multiples that were saved before it was set.
+    intervals = set()
+    for step in sorted(extras, reverse=True):
+        intervals.add(extras[step].get(KEEP_EVERY))
+        steps |= {*extras[step].get(KEPT_STEPS, ())} & extras.keys()
+        if any(every and step % every == 0 for every in intervals):
+            steps.add(step)
     return steps
 
 

@@ -18,7 +18,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.run import batch_loading
 from jaxdist.run.loop import call_sizes
-from jaxdist.run.loop.failed_loading import Parts, prefetch_together
+from jaxdist.run.loop.missing_batches import Parts, prefetch_alone, prefetch_together
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.type_aliases import PyTree
 
@@ -44,7 +44,7 @@ def batches(
         are the same, bit for bit.
       loaded: called with the seconds that each batch took to load.
       observe: called with the batches of each call while they are on the host.
-      common_end: the number of steps of a run whose processes stop together if a loader fails.
+      common_end: the number of steps of a run in several processes, which stop together without a batch.
 
     Yields:
       An iterator over the steps and the batches of each call, see `batch_loading.batches_of`.
@@ -68,7 +68,7 @@ def batches(
     if not resident:
         load_call = partial(load, LocalLoader(stream, trainer, observe).load)
         if common_end is None:
-            prefetcher = data.prefetch(load_call, 0)
+            prefetcher = prefetch_alone(load_call)
         else:
             prefetcher = prefetch_together(load_call, call, end=common_end)
         with prefetcher as placed:
@@ -99,7 +99,7 @@ def batches_of_run(
     experiment = run.experiment
     size = run.cadence.steps_per_call
     stream = stream or experiment.task.stream
-    stops_together = coordinator.rank_and_size()[1] > 1 and experiment.joint is None
+    stops_together = coordinator.rank_and_size()[1] > 1
 
     def observe(parts: Parts) -> None:
         run.batch_digests.add(parts)

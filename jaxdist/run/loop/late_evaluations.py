@@ -11,8 +11,10 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run import memory
+from jaxdist.run.evaluation.evaluate import evaluations_due
+from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_evaluation
 from jaxdist.run.experiment import get_best_metric
-from jaxdist.run.loop.history import read_evaluations
+from jaxdist.run.loop.history import read_evaluations, stops_early
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.record import run_folder
 from jaxdist.run.state import saved_state
@@ -23,6 +25,35 @@ from jaxdist.run.state.best_checkpoint import (
     read_best,
     read_extras,
 )
+from jaxdist.storage.run_files import END, INTERRUPTED_EVALUATION
+
+
+def repeat_interrupted_evaluation(run: PreparedRun, context: RunContext) -> PreparedRun:
+    """Runs the evaluations of the restored step if a stop has broken them off. They may end the run."""
+    if not run.extra.get(INTERRUPTED_EVALUATION):
+        return run
+
+    experiment = run.experiment
+    folder = context.folder
+    step = run.first_step
+    names = evaluations_due(run.evaluator, range(step, step + 1), experiment.steps)
+    is_unrecorded = coordinator.is_first() and lacks_evaluation(folder, step)
+    is_needed = coordinator.broadcast_json("unevaluated", is_unrecorded or not run.is_complete)
+    if names is None or not is_needed:
+        return run
+
+    context.watch.enter("evaluate", step)
+    context.log(f"evaluating step {step}, whose evaluation was interrupted")
+    metrics = run.evaluator.measure(run.state, names)
+    if is_unrecorded:
+        record_late_evaluation(folder, step, metrics)
+        add_to_last_record(folder, metrics)  # This comes last, because it marks the work as done.
+
+    history = read_evaluations(experiment, folder, step)
+    is_complete = run.is_complete or stops_early(experiment, history)
+    if is_complete and coordinator.is_first():
+        run_folder.renew(folder, run_folder.read_record(folder), {END: [step, True]})
+    return run._replace(history=history, is_complete=is_complete, late_metrics=metrics)
 
 
 def evaluate_best_step(run: PreparedRun, context: RunContext, state: State, step: int) -> None:

@@ -27,11 +27,12 @@ from jaxdist.run.identity.fingerprint import list_examples
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.late_evaluations import evaluate_best_step, record_late_evaluation
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.loop.unused_steps import checksum_model, describe_pending_gradients
+from jaxdist.run.loop.unused_steps import describe_pending_gradients
+from jaxdist.run.loop.watched_metric import LOWERED_AT, PLATEAU
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state
-from jaxdist.run.state.best_checkpoint import apply_late_evaluation, best_step
+from jaxdist.run.state.best_checkpoint import apply_late_evaluation, best_step, read_best
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.type_aliases import ModelT
@@ -231,7 +232,17 @@ def _draw_metrics(run: PreparedRun, context: RunContext) -> None:
     title = (run.config.path or context.folder).name
     better = directions(run.experiment.task.evaluations)
     try:
-        plots.draw_run(records, context.folder / PLOT, title=title, better=better)
+        stored = StoredRun.read(context.folder)
+        best = read_best(stored)
+        plateau = stored.read_extra(stored.saved_step or 0).get(PLATEAU, {})
+        plots.draw_run(
+            records,
+            context.folder / PLOT,
+            title=title,
+            better=better,
+            best_step=best.step if best else None,
+            lowered_at=plateau.get(LOWERED_AT, ()),
+        )
     except OSError as error:  # A plot is no reason to fail the run.
         context.log(f"{PLOT} was not drawn: {error}")
 
@@ -303,7 +314,7 @@ def _warn_of_steps_without_effect(run: PreparedRun, state: State, step: int) -> 
 
     if run.model_checksum is None or step == run.first_step:
         return
-    if checksum_model(run.trainer, state) == run.model_checksum:
+    if run.evaluator.checksum_readout(state) == run.model_checksum:
         warn_in_first_process(
             f"steps {run.first_step + 1:,} to {step:,} have left the model as it was; if its learning rate "
             "has decayed to 0, lengthen the schedule too"

@@ -34,13 +34,14 @@ class PreparedRun(NamedTuple):
       cadence: the steps per call and per report.
       bytes_sent: returns the bytes that one worker sends at each of some steps.
       sums: the totals so far.
-      history: the evaluations so far; empty if the experiment has no stopping criterion.
+      history: the evaluations that have counted so far; empty if the experiment has no stopping criterion.
       is_complete: whether no step is left to take.
       batch_digests: remembers the first batches, for the checkpoints.
       batch: the shapes of the first batch.
       model_checksum: that of the model at `first_step`, if the run is being extended.
       loaded_overlap: compares the training batches with those of the evaluations.
       loss_metrics: the names of what the loss reports beside its value.
+      late_metrics: the evaluation of `first_step`, if this start has repeated it after a stop.
     """
 
     config: Config
@@ -59,9 +60,10 @@ class PreparedRun(NamedTuple):
     is_complete: bool
     batch_digests: BatchDigests
     batch: Any = None
-    model_checksum: list[int] | None = None
+    model_checksum: int | None = None
     loaded_overlap: LoadedOverlap | None = None
     loss_metrics: Sequence[str] = ()
+    late_metrics: Mapping[str, float] = {}
 
     @property
     def experiment(self) -> Experiment:

@@ -52,11 +52,12 @@ from jaxdist.run.identity.renewed_record import renew_fields
 from jaxdist.run.loop.call_sizes import Cadence, choose_cadence
 from jaxdist.run.loop.history import has_stopped_early, is_run_finished, read_evaluations
 from jaxdist.run.loop.hooks import Hook
+from jaxdist.run.loop.late_evaluations import repeat_interrupted_evaluation
 from jaxdist.run.loop.overwrite import remove_run
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
 from jaxdist.run.loop.start_messages import log_start, warn_of_settings
-from jaxdist.run.loop.unused_steps import checksum_model, renew_unused_steps
+from jaxdist.run.loop.unused_steps import renew_unused_steps
 from jaxdist.run.loop.watched_metric import check_plateau, find_rates, get_plateau_scale
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
@@ -232,9 +233,10 @@ def prepare(
 
     _log_changes(run, context, start, comparison)
     log_start(run, context, checked, origin, is_swept=bool(compiled))
+    run = repeat_interrupted_evaluation(run, context)
     is_extended = bool(run.first_step) and EXTENDED in renewed_fields
     if coordinator.broadcast_json("extended", is_extended):
-        return run._replace(model_checksum=checksum_model(trainer, run.state))
+        return run._replace(model_checksum=evaluator.checksum_readout(run.state))
     return run
 
 

@@ -8,6 +8,7 @@ import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite
+from jaxdist.processes.interruption import Interrupted
 from jaxdist.run.experiment import get_best_metric
 from jaxdist.run.loop import outcome
 from jaxdist.run.loop.hooks import HookResult
@@ -77,10 +78,17 @@ class StackedTracker:
                 tracker.report(last_step)
 
     def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
-        """Evaluates one run after the other."""
-        for row, tracker in [*self._active.items()]:
-            with self._drop_if_diverged(row):
-                tracker.evaluate(self._unstack(state, row), step, names)
+        """Evaluates one run after the other, until a stop breaks that off."""
+        waiting = dict(self._active)
+        for row in list(waiting):
+            tracker = waiting.pop(row)
+            try:
+                with self._drop_if_diverged(row):
+                    tracker.evaluate(self._unstack(state, row), step, names)
+            except Interrupted:
+                for later_row, later in waiting.items():
+                    later.postpone_evaluation(self._unstack(state, later_row), step, names)
+                raise
 
     def lower_rate(self, state: State, step: int) -> State:
         """Changes nothing, because a run with a plateau is trained by itself."""

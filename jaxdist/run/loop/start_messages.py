@@ -21,7 +21,7 @@ from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import data_summary, flag_names, operational
 from jaxdist.run.experiment import describe_unused_devices
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.loop.unused_steps import describe_stale_evaluations, describe_unused_steps
+from jaxdist.run.loop.unused_steps import describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
 from jaxdist.run.state.saved_state import BEST
 from jaxdist.storage.run_files import IS_LAST
@@ -89,9 +89,6 @@ def warn_of_settings(run: PreparedRun) -> None:
 
 def _list_warnings(run: PreparedRun) -> Iterator[str]:
     yield describe_unused_steps(run.experiment)
-    is_steered = run.config.stop is not None or run.experiment.plateau is not None
-    if is_steered and not run.is_complete:
-        yield describe_stale_evaluations(run.experiment)
     yield _describe_slow_average(run)
     yield _describe_late_metric(run)
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):

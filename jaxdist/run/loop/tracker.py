@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import with_frozen
@@ -11,15 +12,17 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.errors import NotFinite
 from jaxdist.execution.private_gradient import NON_FINITE
-from jaxdist.processes import coordinator
+from jaxdist.processes import coordinator, interruption
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.evaluation.evaluate import drop_non_finite
 from jaxdist.run.experiment import get_best_metric
 from jaxdist.run.export import stablehlo_export
+from jaxdist.run.loop.counted_evaluations import EvaluationCounter
 from jaxdist.run.loop.history import (
     evaluation_record,
+    find_kept_steps,
     find_protected_steps,
     make_ranking_extra,
     make_retention_policy,
@@ -39,7 +42,7 @@ from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE, stream_metrics
-from jaxdist.storage.run_files import END, IS_LAST
+from jaxdist.storage.run_files import END, INTERRUPTED_EVALUATION, IS_LAST
 from jaxdist.utils import host_memory
 from jaxdist.utils.arguments import log_nothing
 
@@ -79,9 +82,11 @@ def open_tracker(
         best_metric=get_best_metric(experiment),
         loss_metrics=tuple(run.loss_metrics),
     )
+    kept_steps = set()
     protected = set()
     if run.first_step and not run.is_complete and coordinator.is_first():
-        protected = find_protected_steps(experiment, folder)
+        kept_steps = find_kept_steps(folder)
+        protected = kept_steps | find_protected_steps(experiment, folder)
     keep = make_retention_policy(experiment, folder / saved_state.CHECKPOINTS, protected)
     with (
         recording(
@@ -99,6 +104,7 @@ def open_tracker(
             hooks,
             recorder=recorder,
             saver=saver,
+            keep_extra=make_ranking_extra(experiment, kept_steps),
             after_report_or_save=after_report_or_save,
         )
         yield tracker
@@ -118,6 +124,7 @@ class Tracker:
         *,
         recorder: Recorder,
         saver: Saver,
+        keep_extra: Mapping[str, Any],
         after_report_or_save: Callable[[], None],
     ) -> None:
         self.run = run
@@ -126,14 +133,20 @@ class Tracker:
         self._hooks = hooks
         self._recorder = recorder
         self._saver = saver
+        self._keep_extra = keep_extra
         self._after_report_or_save = after_report_or_save
 
-        # These three describe the state at the current step.
+        # These four describe the state at the current step.
         self._is_over = run.is_complete
         self._is_best = False
         self._is_saved = False
+        self._is_evaluation_interrupted = False
 
+        self._counter = EvaluationCounter(run.experiment, run.extra)
+        if run.origin != "checkpoint":
+            self._counter.begin(run.first_step, self._checksum_if_needed(run.state))
         self._watched = WatchedMetric(run, context)
+        self._watch(run.first_step, run.late_metrics)
         self._finite_check = worker_metrics.finite_check(run.trainer, run.state)
         evaluations = (f"{name}/" for name in run.experiment.task.evaluations)
         self._reserved_names = {
@@ -175,8 +188,9 @@ class Tracker:
         return self._is_over
 
     def must_save(self) -> bool:
-        """Whether the state is the final one, or the best so far, and is not saved yet."""
-        return (self._is_over or self._is_best) and not self._is_saved
+        """Whether the state is not saved yet, and is final, the best so far, or still to be evaluated."""
+        is_needed = self._is_over or self._is_best or self._is_evaluation_interrupted
+        return is_needed and not self._is_saved
 
     def is_save_due(self, step: int) -> bool:
         """Whether a checkpoint is due after a step."""
@@ -248,17 +262,56 @@ class Tracker:
             self.context.log(f"step {step}, which has no loss to record: {', '.join(results)}")
 
     def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
-        """Runs the evaluations with these names, and applies the stopping criterion."""
+        """Runs the evaluations with these names, and applies the stopping criterion.
+
+        Raises:
+          Interrupted: the run was asked to stop meanwhile. Its next start repeats the evaluations.
+        """
+        if self.run.experiment.joint is not None:
+            self._evaluate_site(state, step, names)
+            return
+
+        self._counter.update(step, names, self._checksum_if_needed(state))
+        metrics: dict[str, float] = {}
+        if not interruption.call_unless_stopped(
+            lambda: metrics.update(self.run.evaluator.measure(state, names)),
+            self.context.stop_requested,
+        ):
+            self._leave_unevaluated()
+            raise interruption.Interrupted
+
+        self._record_evaluation(step, metrics)
+        self._is_best |= self._watch(step, metrics)
+        if not self._is_over:
+            self._is_over = stops_early(self.run.experiment, self.run.history)
+
+    def postpone_evaluation(self, state: State, step: int, names: Sequence[str]) -> None:
+        """Leaves the evaluations with these names to the next start, because the run has to stop."""
+        self._counter.update(step, names, self._checksum_if_needed(state))
+        self._leave_unevaluated()
+
+    def _leave_unevaluated(self) -> None:
+        self._is_evaluation_interrupted = True
+        self._is_over = False
+
+    def _evaluate_site(self, state: State, step: int, names: Sequence[str]) -> None:
+        """Only records the evaluations, because the sites choose their best and last steps together."""
         # A hook that has run the evaluations of this step has measured the consensus distance too.
         hook_metrics = self._newest_evaluation.get(step, {})
         if DISTANCE not in hook_metrics:
             metrics = self.run.evaluator.measure(state, names)
             self._record_evaluation(step, {**metrics, **hook_metrics})
-            self._is_best |= self._watched.update(step, metrics)
 
-        is_site = self.run.experiment.joint is not None  # Sites decide together when to stop.
-        if not is_site and not self._is_over:
-            self._is_over = stops_early(self.run.experiment, self.run.history)
+    def _checksum_if_needed(self, state: State) -> int | None:
+        experiment = self.run.experiment
+        is_steered = experiment.stop is not None or experiment.plateau is not None
+        if is_steered and experiment.joint is None:
+            return self.run.evaluator.checksum_readout(state)
+        return None
+
+    def _watch(self, step: int, metrics: Mapping[str, float]) -> bool:
+        """Follows the metric of the best model and the plateau, and returns whether it is at its best."""
+        return self._watched.update(metrics, self._counter.select(evaluation_record(step, metrics)))
 
     def lower_rate(self, state: State, step: int) -> State:
         """The state with a lower learning rate, if the evaluation of this step has shown a plateau."""
@@ -286,7 +339,9 @@ class Tracker:
         self._pending_evaluations[step] = metrics
         metrics = {name: value for name, value in metrics.items() if math.isfinite(value)}
         self._newest_evaluation = {step: metrics}
-        self.run.history.append(evaluation_record(step, metrics))
+        counted = self._counter.select(evaluation_record(step, metrics))
+        if counted:
+            self.run.history.append(counted)
 
     def save(self, state: State, step: int) -> None:
         """Syncs the metrics to disk, and then writes a checkpoint if the parameters are finite.
@@ -305,11 +360,14 @@ class Tracker:
             saved_state.EVALUATION: self._newest_evaluation.get(step, {}),
             IS_LAST: self._is_over,
         }
+        if self._is_evaluation_interrupted:
+            extra[INTERRUPTED_EVALUATION] = True
         for hook in self._hooks:
             extra |= hook.checkpoint_extra(step)
         extra |= stream_extra(task.stream, step)
+        extra |= self._counter.as_extra()
         extra |= self._watched.as_extra()
-        extra |= make_ranking_extra(self.run.experiment)
+        extra |= self._keep_extra
         extra |= self.run.batch_digests.as_extra(step)
 
         self._saver.save(step, with_frozen(state, {}), extra)

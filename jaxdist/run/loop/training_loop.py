@@ -12,12 +12,13 @@ from jaxdist.errors import NoMemory, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers
 from jaxdist.processes.context import RunContext
+from jaxdist.processes.interruption import Interrupted
 from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.loop import call_sizes
-from jaxdist.run.loop.failed_loading import LoadingStopped
 from jaxdist.run.loop.garbage_collection import freeze_live_objects
 from jaxdist.run.loop.hooks import Hook, HookResult
+from jaxdist.run.loop.missing_batches import LoadingStopped
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker
@@ -61,6 +62,7 @@ class TrainingLoop:
         tracker = self.tracker
         is_report_due = call_sizes.make_report_schedule(self.run.cadence.report_every, self.step)
 
+        self.state = tracker.lower_rate(self.state, self.step)  # The start may have evaluated it.
         for hook in self.hooks:
             self._call_hook(hook, hook.on_start)
             if not self._is_stopped and tracker.must_save():
@@ -78,8 +80,11 @@ class TrainingLoop:
             while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
                 profiler.before_step(self.step, self.state)
                 watch.enter("data", self.step)
-                with self._save_on_error("data", "the next batch could not be loaded"):
-                    steps, batch = next(batches)
+                try:
+                    with self._save_on_error("data", "the next batch could not be loaded"):
+                        steps, batch = next(batches)
+                except Interrupted:
+                    break
 
                 watch.enter("step" if self.step > first_step else "compile", self.step)
                 # The metrics go before the next call, because the report would otherwise wait for its end.
@@ -124,7 +129,7 @@ class TrainingLoop:
         return self.step + experiment.save_every < experiment.steps
 
     def _save_unfinished(self) -> None:
-        # A checkpoint of the last step would make the run look complete.
+        # Without a mark, a checkpoint of the last step would make the run look complete.
         if self.run.first_step < self.step < self.run.experiment.steps:
             self._save()
 
@@ -137,7 +142,8 @@ class TrainingLoop:
         try:
             yield
         except LoadingStopped as stopped:
-            note = self._try_to_save(phase, str(stopped))
+            is_site = self.run.experiment.joint is not None
+            note = "" if is_site else self._try_to_save(phase, str(stopped))
             error = stopped.wait_for_error()
         except Exception as own_error:
             is_alone = jax.process_count() == 1 and self.run.experiment.joint is None
@@ -175,9 +181,14 @@ class TrainingLoop:
         names = evaluations_due(self.run.evaluator, steps, self.run.experiment.steps)
         if names is not None:
             self._barrier("evaluate")
-            with self._save_on_error("evaluate", "its evaluation has failed"):
-                evaluate = partial(self.tracker.evaluate, self.state, self.step, names)
-                reason = memory.shortage(evaluate)
+            try:
+                with self._save_on_error("evaluate", "its evaluation has failed"):
+                    evaluate = partial(self.tracker.evaluate, self.state, self.step, names)
+                    reason = memory.shortage(evaluate)
+            except Interrupted:
+                self._is_stopped = True
+                self._save()
+                return
             if reason:
                 self._save()
                 self.tracker.wait_for_saves()

@@ -2,12 +2,10 @@
 
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.accumulation import pending_counts
-from jaxdist.execution.trainer import Trainer
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record.run_folder import UNUSED_STEPS, WARNINGS, Record
 from jaxdist.run.record.run_warnings import read_warnings
@@ -46,21 +44,6 @@ def renew_unused_steps(experiment: Experiment, record: Record) -> dict[str, Any]
     return {UNUSED_STEPS: count, WARNINGS: warnings}
 
 
-def describe_stale_evaluations(experiment: Experiment) -> str:
-    """A warning if a stopping criterion may end a run between two outer steps; otherwise empty."""
-    period = experiment.algorithm.features.readout_period
-    if experiment.joint is not None:  # Sites stop only after a round.
-        return ""
-    intervals = [x.every or experiment.evaluate_every for x in experiment.task.evaluations.values()]
-    if all(every % period == 0 for every in intervals):
-        return ""
-    return (
-        f"{experiment.algorithm.name} updates the model only every {period:,} steps, so the stopping "
-        "criterion sees an outdated model, and the steps before an early stop may be lost; evaluate at "
-        f"multiples of {period:,} steps"
-    )
-
-
 def describe_pending_gradients(state: State) -> str:
     """A warning if a final state has gradients that optax has not applied yet; otherwise empty."""
     pending = max((int(jnp.max(count)) for count in pending_counts(state)), default=0)
@@ -70,15 +53,3 @@ def describe_pending_gradients(state: State) -> str:
         f"the last {pending:,} {_PHRASE}, because the optimizer has only accumulated their gradients; train "
         "for a multiple of its interval"
     )
-
-
-def checksum_model(trainer: Trainer, state: State) -> list[int]:
-    """A checksum of each floating-point array of the readout. All processes call this."""
-
-    @jax.jit
-    def compute(state: State) -> list[jax.Array]:
-        leaves = jax.tree.leaves(trainer.programs.readout(state))
-        floats = [x.astype(jnp.float32) for x in leaves if jnp.issubdtype(x.dtype, jnp.floating)]
-        return [jax.lax.bitcast_convert_type(x, jnp.uint32).sum() for x in floats]
-
-    return [int(checksum) for checksum in compute(state)]

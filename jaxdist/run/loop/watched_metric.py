@@ -1,7 +1,7 @@
 """Follows the metric that chooses the best model: says when it improves, and lowers the rate if it stalls."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax
@@ -28,6 +28,7 @@ from jaxdist.run.state.best_checkpoint import (
 )
 
 PLATEAU = "plateau"  # The key in the `extra` of a checkpoint.
+LOWERED_AT = "lowered_at"  # Within it, the steps after which the rate was lowered.
 SMALLEST_DELTA = 1e-30  # optax needs a positive tolerance.
 
 
@@ -56,6 +57,7 @@ class WatchedMetric:
         if self._plateau and stored["series"] != self._series:  # Its best value is not comparable.
             self._plateau = {"scale": self._plateau["scale"]}
         self._pending_factor = 1.0
+        self._lowered_at: list[int] = stored.get(LOWERED_AT, [])
 
     def _read_best_cost(self, context: RunContext) -> list[float]:
         """The best cost that has a checkpoint, and the step since which costs are comparable."""
@@ -64,8 +66,11 @@ class WatchedMetric:
         best_cost = min((self._sign * score for score in scores.values()), default=math.inf)
         return [best_cost, evaluations_changed_at(stored)]
 
-    def update(self, step: int, metrics: Mapping[str, float]) -> bool:
-        """Takes the evaluations of a step, and returns whether none so far was better."""
+    def update(self, metrics: Mapping[str, float], counted: Collection[str]) -> bool:
+        """Takes the evaluations of a step, and returns whether none so far was better.
+
+        Only the metrics whose names are in `counted` use up the patience of a plateau.
+        """
         if self._name is None:
             return False
         evaluation_name = self._name.partition("/")[0]
@@ -79,11 +84,9 @@ class WatchedMetric:
         cost = coordinator.broadcast_json("cost", self._sign * metrics[self._name])
         if not math.isfinite(cost):
             cost = math.inf
-        experiment = self._experiment
-        every = experiment.task.evaluations[evaluation_name].every or experiment.evaluate_every
-        # The evaluation after an odd last step would not be part of a longer run.
-        if experiment.plateau is not None and step % every == 0:
-            self._update_plateau(experiment.plateau, cost)
+        plateau = self._experiment.plateau
+        if plateau is not None and self._name in counted:
+            self._update_plateau(plateau, cost)
 
         self._best_cost = min(self._best_cost, cost)
         return math.isfinite(cost) and cost == self._best_cost
@@ -133,6 +136,7 @@ class WatchedMetric:
         if factor == 1:
             return state
 
+        self._lowered_at = [*self._lowered_at, step]
         leaves = find_rates(state)
         rates = {
             path: factor * np.asarray(x.addressable_data(0)).item(0) for path, x in leaves.items()
@@ -143,7 +147,8 @@ class WatchedMetric:
 
     def as_extra(self) -> dict[str, Any]:
         """What a checkpoint stores."""
-        return {PLATEAU: {"series": self._series, "state": self._plateau}} if self._plateau else {}
+        stored = {"series": self._series, "state": self._plateau, LOWERED_AT: self._lowered_at}
+        return {PLATEAU: stored} if self._plateau else {}
 
 
 def find_rates(state: State) -> dict[str, Any]:

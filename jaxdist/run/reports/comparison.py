@@ -22,6 +22,8 @@ from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
 
 BEST_STEP = "best_step"
+# It stands for the metrics of a run that has diverged at its first step.
+NO_FINITE_STEP = {"step": 0, "loss": math.nan, "seconds": 0.0}
 VALIDATION = re.compile(r"(^|_)(val|valid|validation|dev)(_|$)")
 
 
@@ -45,8 +47,14 @@ class Run(NamedTuple):
     best: Best | None = None
 
 
+def is_reportable(stored: StoredRun, lines: Sequence[Mapping[str, Any]]) -> bool:
+    """Whether a run has metrics, or has diverged before it had any."""
+    return bool(lines) or DIVERGED in stored.record
+
+
 def make_run(stored: StoredRun, lines: Sequence[Mapping[str, Any]]) -> Run:
-    """Puts a stored run together with its metrics records."""
+    """Puts a stored run together with its metrics records; see `is_reportable`."""
+    lines = lines or [NO_FINITE_STEP]
     time = read_goodput(stored.folder)
     best = None if stored.state is RunState.DIVERGED else read_best(stored)
     return Run(lines, stored.record, time, stored.is_finished, stored.state, best)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from jaxdist.errors import Refused
 from jaxdist.run.reports import ranking, run_reading
-from jaxdist.run.reports.comparison import BEST_STEP, Run, deviation, final_values
+from jaxdist.run.reports.comparison import BEST_STEP, NO_FINITE_STEP, Run, deviation, final_values
 from jaxdist.run.reports.run_options import SEED, Options, list_options
 from jaxdist.run.reports.seeds import Group, list_shared_options, shorten_paths
 from jaxdist.storage import paths
@@ -75,8 +75,9 @@ def make_history(runs: Mapping[str, Run]) -> "DataFrame":
     labels = _label_runs(runs)
     blocks = []
     owners = []
-    for number, path in enumerate(runs):
-        for block in _read_blocks(path):
+    for number, (path, run) in enumerate(runs.items()):
+        has_no_step = run.lines[-1] is NO_FINITE_STEP
+        for block in [[NO_FINITE_STEP]] if has_no_step else _read_blocks(path):
             blocks.append(pandas.DataFrame(block))
             owners += [number] * len(block)
     if not blocks:

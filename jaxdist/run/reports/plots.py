@@ -24,6 +24,8 @@ def draw_run(
     *,
     title: str,
     better: Mapping[str, Any] | None = None,
+    best_step: int | None = None,
+    lowered_at: Sequence[int] = (),
 ) -> None:
     """Plots loss and metrics against steps.
 
@@ -34,6 +36,8 @@ def draw_run(
       file: the output, a .png or .svg.
       title: the title of the figure. Metrics that do not fit are listed after it.
       better: the direction of each evaluation's metrics, as in the record of a run.
+      best_step: the step of the best model, which is marked.
+      lowered_at: the steps after which a plateau has lowered the learning rate, which are marked too.
     """
     names, record = metric_names(lines), {"better": better or {}}
     panels = list(dict.fromkeys(name.split("/", 1)[1] for name in names))
@@ -44,6 +48,9 @@ def draw_run(
     rows = -(-count // columns)
     figure, (first, *others) = _panels(rows, columns)
     _draw_loss(first, lines)
+    _mark_steps(first, best_step, lowered_at)
+    if best_step is not None or lowered_at:
+        first.legend(fontsize="small")
     for axes, metric in zip(others, panels, strict=False):
         of_metric = [name for name in names if name.split("/", 1)[1] == metric]
         for name in of_metric:
@@ -54,6 +61,7 @@ def draw_run(
         axes.set_xlim(first.get_xlim())
         axes.grid(alpha=0.3)
         axes.legend(fontsize="small")
+        _mark_steps(axes, best_step, lowered_at)  # The first panel has their legend.
     for axes in others[len(panels) :]:
         axes.axis("off")
     figure.suptitle(literal(title + (f"; not shown: {', '.join(hidden)}" if hidden else "")))
@@ -83,17 +91,30 @@ def _panels(rows: int, columns: int) -> tuple[Figure, list[Any]]:
 
 
 def _draw_metric(axes: Any, lines: Sequence[Mapping[str, Any]], name: str) -> None:
-    """Plots a metric of the readout, and that of the worst worker as a dashed line of the same color."""
-    evaluation, color = name.split("/", 1)[0], None
-    for key, label, style in (
-        (name, evaluation, "-"),
-        (add_worst_prefix(name), f"{evaluation}, worst worker", "--"),
-    ):
-        seen = [line for line in lines if key in line]
-        if seen:
-            xs, ys = [line["step"] for line in seen], [line[key] for line in seen]
-            (drawn,) = axes.plot(xs, ys, style, marker=".", color=color, label=literal(label))
-            color = drawn.get_color()
+    """Plots a metric of the readout, and that of the worst worker as a dashed line if it differs."""
+
+    def list_points(key: str) -> list[tuple[int, float]]:
+        return [(line["step"], line[key]) for line in lines if key in line]
+
+    evaluation = name.split("/", 1)[0]
+    points = list_points(name)
+    (drawn,) = axes.plot(*zip(*points, strict=True), marker=".", label=literal(evaluation))
+
+    worst_points = list_points(add_worst_prefix(name))
+    if not set(worst_points) <= set(points):
+        style = {"linestyle": "--", "marker": ".", "color": drawn.get_color()}
+        label = literal(f"{evaluation}, worst worker")
+        axes.plot(*zip(*worst_points, strict=True), label=label, **style)
+
+
+def _mark_steps(axes: Any, best_step: int | None, lowered_at: Sequence[int]) -> None:
+    for step in lowered_at:
+        label = "learning rate lowered" if step == lowered_at[0] else None
+        axes.axvline(step, color="tab:gray", linestyle=":", linewidth=1, label=label)
+    if best_step is not None:
+        axes.axvline(
+            best_step, color="black", linestyle="-.", linewidth=1, label=f"best step {best_step:,}"
+        )
 
 
 def _draw_loss(axes: Any, lines: Sequence[Mapping[str, Any]]) -> None:

@@ -9,7 +9,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.record.run_folder import RECORD
 from jaxdist.run.reports import network_time
-from jaxdist.run.reports.comparison import Run, make_run
+from jaxdist.run.reports.comparison import Run, is_reportable, make_run
 from jaxdist.run.reports.network_time import Link
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.reports.tail_metrics import distinct
@@ -59,14 +59,16 @@ def _list_folders_of_result(result: Any) -> list[Path]:
         return list_paths([result.folder])
     # The folder of a sweep may also hold runs of other calls, and a stopped sweep has not begun all runs.
     folders = [result.folder / name for name in result.runs]
-    begun = [folder for folder in folders if _has_metrics(folder)]
+    begun = [folder for folder in folders if _has_begun(folder)]
     if not begun:
         raise Refused(f"no run of {result.folder} has metrics yet; call jd.sweep again")
     return begun
 
 
-def _has_metrics(folder: Path) -> bool:
-    return paths.exists(folder / METRICS) and paths.size(folder / METRICS) > 0
+def _has_begun(folder: Path) -> bool:
+    if paths.exists(folder / METRICS) and paths.size(folder / METRICS) > 0:
+        return True
+    return is_reportable(StoredRun.observe(folder), [])
 
 
 def expand_folders(folders: Iterable[Path]) -> list[Path]:
@@ -108,7 +110,7 @@ def read_runs(
         stored = StoredRun.read(folder)
         timer = network_time.timer(link) if link else None
         lines = read_sample(folder, target=target, add_fields=timer, log=log)
-        if lines:
+        if is_reportable(stored, lines):
             runs[str(folder)] = make_run(stored, lines)
         elif folder in named:
             raise Refused(f"{folder} has no metrics yet; run jaxdist train first")

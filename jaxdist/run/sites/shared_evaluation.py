@@ -16,6 +16,7 @@ from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.state.best_checkpoint import evaluations_changed_at
+from jaxdist.sites.protocol.evaluation import drop_irregular
 from jaxdist.sites.protocol.records import EvaluationResult, Report
 from jaxdist.sites.settings import Joint
 from jaxdist.storage.metric_records import POOLED
@@ -150,8 +151,10 @@ class SharedEvaluation:
         metrics, sites = self._pool_reports(reports)
         result = EvaluationResult(step, metrics, sites, best=earlier[-1].best if earlier else 0)
         changed_at = max(report.changed_at for report in reports.values())
+        regular = drop_irregular(earlier, list_intervals(self._experiment, self._joint))
+        counted = [x for x in regular if x.step > changed_at]
+        result = result._replace(stop=self._decide_stop(result, reports, counted))
         earlier = [x for x in earlier if x.step > changed_at]
-        result = result._replace(stop=self._decide_stop(result, reports, earlier))
         return self._choose_best(result, reports, earlier, changed_at)
 
     def _pool_reports(

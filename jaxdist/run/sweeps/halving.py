@@ -20,7 +20,7 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.early_stopping import stop_after
 from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.experiment import Experiment, better_of, get_best_metric
-from jaxdist.run.loop.history import evaluation_record
+from jaxdist.run.loop.history import History, read_counted_evaluations
 from jaxdist.run.reports.comparison import is_validation
 from jaxdist.run.sweeps import results_table, sweep
 from jaxdist.run.sweeps.existing_runs import check_folders
@@ -33,6 +33,7 @@ from jaxdist.storage.metric_records import (
     stream_metrics,
 )
 from jaxdist.type_aliases import Log, SweepResume
+from jaxdist.worker.shapes import round_up
 
 
 class Trial(NamedTuple):
@@ -177,6 +178,7 @@ def _comparisons(settings: Mapping[str, Sequence[Trial]], metric: str | None) ->
             "--halving compares settings, and there is only one: write --set learning_rate=0.05,0.1,0.2"
         )
     rhythms = set()
+    longest_period = 1
     for trial in itertools.chain(*settings.values()):
         experiment = trial.config.experiment
         evaluations = experiment.task.evaluations
@@ -187,6 +189,7 @@ def _comparisons(settings: Mapping[str, Sequence[Trial]], metric: str | None) ->
                 'evaluation with better="higher" or "lower"; write --metric test/accuracy'
             )
         rhythms.add((experiment.steps, evaluations[name].every or experiment.evaluate_every))
+        longest_period = max(longest_period, experiment.algorithm.features.readout_period)
     if len(rhythms) > 1:
         raise Refused(
             "--halving compares settings after equal steps: expected the same steps and evaluations for all, "
@@ -198,12 +201,13 @@ def _comparisons(settings: Mapping[str, Sequence[Trial]], metric: str | None) ->
             f"--halving needs an evaluation before the last step {steps}: write "
             f"evaluate_every={steps // 8 or 1} in the config"
         )
-    return budgets(steps, settings=len(settings), every=every)
+    # Before its first outer step, a setting would compete with its untrained model.
+    return budgets(steps, settings=len(settings), every=round_up(longest_period, every))
 
 
 def _train(trials: Sequence[Trial], step: int, *, folder: Path, one_by_one: bool, log: Log) -> bool:
-    """Trains runs up to a step, and skips those that have passed it already."""
-    left = [trial for trial in trials if _saved(trial) < step]
+    """Trains runs up to their first evaluation that counts from a step on, unless they have it already."""
+    left = [trial for trial in trials if not _has_reached(trial, step)]
     configs = []
     for trial in left:
         experiment = trial.config.experiment
@@ -213,6 +217,15 @@ def _train(trials: Sequence[Trial], step: int, *, folder: Path, one_by_one: bool
         configs.append(trial.config._replace(experiment=experiment))
     runs = [trial.member for trial in left]
     return not left or sweep.train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
+
+
+def _has_reached(trial: Trial, step: int) -> bool:
+    """Whether a run has an evaluation that counts at a step or after it."""
+    return any(record["step"] >= step for record in _read_history(trial))
+
+
+def _read_history(trial: Trial) -> History:
+    return read_counted_evaluations(trial.config.experiment, trial.folder, _saved(trial))
 
 
 def _saved(trial: Trial) -> int:
@@ -253,19 +266,22 @@ def _direction(settings: Mapping[str, Sequence[Trial]], metric: str) -> str:
 
 
 def _value(trial: Trial, metric: str, step: int) -> float:
-    """The metric of the model that a run would give if it ended at a step; NaN if it has diverged."""
+    """The metric of the model that a run gives if `_train` ends it at a step; NaN if it has diverged."""
     experiment = trial.config.experiment
-    lines = stream_metrics(trial.folder, wanted=may_be_evaluated)
-    evaluated = [line for line in lines if line["step"] <= step and is_evaluated(line)]
-    history = [evaluation_record(line["step"], line) for line in evaluated]
-    candidates = [line for line in history if metric in line]
+    counted = _read_history(trial)
+    end = next((record["step"] for record in counted if record["step"] >= step), experiment.steps)
+    history = [record for record in counted if record["step"] <= end]
+    has_stopped = bool(experiment.stop and experiment.stop(history, partial(better_of, experiment)))
+    if not has_stopped and _saved(trial) < step:
+        return math.nan
+
+    records = stream_metrics(trial.folder, wanted=may_be_evaluated)
+    candidates = [x for x in records if x["step"] <= end and metric in x and is_evaluated(x)]
     best_metric = get_best_metric(experiment)
     if best_metric:
         sign = 1 if better_of(experiment, best_metric) == "higher" else -1
-        candidates.sort(key=lambda line: sign * line.get(best_metric, -sign * math.inf))
-    values = [line[metric] for line in candidates]
-    over = experiment.stop is not None and experiment.stop(history, partial(better_of, experiment))
-    return values[-1] if values and (over or _saved(trial) >= step) else math.nan
+        candidates.sort(key=lambda record: sign * record.get(best_metric, -sign * math.inf))
+    return candidates[-1][metric] if candidates else math.nan
 
 
 def _ends(

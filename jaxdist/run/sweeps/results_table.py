@@ -17,6 +17,7 @@ from jaxdist.run.reports.comparison import (
     chosen_values,
     describe_chosen_steps,
     direction,
+    is_reportable,
     make_run,
     may_be_starred,
     spread,
@@ -50,7 +51,7 @@ def table(
     stored: dict[str, Run] = {}
     for path, run in members.items():
         lines = read_sample(folder / run.name, target=until)
-        if lines:
+        if is_reportable(StoredRun.observe(folder / run.name), lines):
             stored[path] = make_run(StoredRun.read(folder / run.name), lines)
 
     # Further columns describe the settings of halving, to which each value of `--set seed=` is a setting.

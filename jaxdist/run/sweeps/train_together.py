@@ -14,12 +14,12 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from jaxdist import data
 from jaxdist.processes import folder_lock, signals
 from jaxdist.processes.context import RunContext
 from jaxdist.run import batch_loading
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop import call_sizes, outcome
+from jaxdist.run.loop.missing_batches import prefetch_alone
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.preparing import Compiled, prepare
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
@@ -68,6 +68,12 @@ def train_together(
         for run_warnings in warnings:
             stack.enter_context(run_warnings.recording())
         stack.enter_context(result_warnings.report_to(partial(_add_to_all, warnings)))
+
+        for run, context in zip(runs, contexts, strict=True):
+            if run.is_complete and run.late_metrics:
+                outcome.finish_run(
+                    run, context, run.state, run.first_step, finished=True, draw=False
+                )
 
         waiting = [row for row, run in enumerate(runs) if not run.is_complete]
         # After an interruption between two saves, some runs are a save ahead of the others.
@@ -135,5 +141,5 @@ def _batches(runs: Sequence[PreparedRun], mesh: Mesh) -> Iterator[Iterator[tuple
             for part in parts
         ]
 
-    with data.prefetch(load, 0) as parts:
+    with prefetch_alone(load) as parts:
         yield itertools.chain.from_iterable(parts)

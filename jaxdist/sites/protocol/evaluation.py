@@ -1,5 +1,7 @@
 """After some rounds the sites evaluate their model, and one result tells all whether it is best or final."""
 
+from collections.abc import Sequence
+
 from jaxdist.sites.protocol import requests
 from jaxdist.sites.protocol.config import ProtocolConfig, poll_intervals
 from jaxdist.sites.protocol.open_round import QUIET_SECONDS
@@ -30,7 +32,8 @@ class EvaluationHistory:
         own_report = Report()
         if config.evaluate_every:
             best = max([best, *(result.best for result in earlier)])
-            own_report = yield requests.Evaluate([result.step for result in earlier], best)
+            steps = [result.step for result in drop_irregular(earlier, config.evaluate_every)]
+            own_report = yield requests.Evaluate(steps, best)
         if number in self._results:
             return self._results[number]
 
@@ -90,6 +93,25 @@ class EvaluationHistory:
                 has_logged = True
                 self._log(f"waiting for the evaluation of {format_sites(awaited)}")
             yield from requests.pause(next(pauses))
+
+
+def drop_irregular(
+    results: Sequence[EvaluationResult], intervals: Sequence[int]
+) -> list[EvaluationResult]:
+    """Leaves out the results that exist only because the training ended there, before it was extended.
+
+    >>> results = [EvaluationResult(10, steps=15), EvaluationResult(15, steps=15), EvaluationResult(20)]
+    >>> [result.step for result in drop_irregular(results, [10])]
+    [10, 20]
+    """
+    regular = []
+    previous_step = 0
+    for result in results:
+        is_due = any(previous_step // every < result.step // every for every in intervals)
+        if is_due or not 0 < result.steps <= result.step:
+            regular.append(result)
+        previous_step = result.step
+    return regular
 
 
 def _read_reports(number: int, sites: list[int]) -> Procedure[dict[int, Report]]:

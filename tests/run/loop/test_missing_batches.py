@@ -12,9 +12,9 @@ jd.processes.initialize()
 import jax, numpy as np, optax
 from jaxdist.processes import coordinator
 from jaxdist.processes.agreed_stop import Stop, StopAgreement
-from jaxdist.run.loop import failed_loading
+from jaxdist.run.loop import missing_batches
 
-failed_loading.YIELD_SECONDS = 0
+missing_batches.YIELD_SECONDS = 0
 process, folder = jax.process_index(), os.environ["FOLDER"]
 
 with StopAgreement(0) as agreement:  # A later request for an earlier step wins.

@@ -1,0 +1,134 @@
+"""Ends the batches of a run if one fails, or is late at a request to stop, so that the run can save.
+
+Several processes end them at the same step.
+"""
+
+import contextlib
+import itertools
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from jaxdist.data.prefetching import Prefetcher
+from jaxdist.processes import signals
+from jaxdist.processes.agreed_stop import Stop, StopAgreement
+from jaxdist.processes.interruption import POLL_SECONDS, Interrupted
+from jaxdist.type_aliases import PyTree
+from jaxdist.utils import terminal
+
+Parts = list[tuple[range, PyTree]]  # see `batch_loading.batches_of`
+
+# A process begins a call once the call two before it has ended. If that has a collective, no process can
+# therefore begin a call whose batch another has not loaded.
+RESERVED_CALLS = 2
+# The first error of a launch is reported and decides on a restart, so the other processes wait with theirs.
+YIELD_SECONDS = 10.0
+
+
+class LoadingStopped(Exception):
+    """All processes raise this before the same step, for which one of them has no batch."""
+
+    def __init__(self, stop: Stop, error: Exception | None) -> None:
+        super().__init__(f"process {stop.process} could not load the batch after step {stop.step}")
+        self._error = error
+
+    def wait_for_error(self) -> Exception:
+        """The error with which this process ends, once all have saved."""
+        if self._error is not None:
+            return self._error
+        time.sleep(YIELD_SECONDS)
+        return RuntimeError(f"{self}; its own error says why")
+
+
+@contextlib.contextmanager
+def prefetch_alone(load: Callable[[int], Parts]) -> Iterator[Iterator[Parts]]:
+    """`data.prefetch` for one process, which raises `Interrupted` rather than wait at a request to stop."""
+
+    def hand_out(prefetcher: Prefetcher) -> Iterator[Parts]:
+        while _wait_unless_stopped(prefetcher):
+            yield prefetcher.take()
+        raise Interrupted
+
+    with _open_prefetcher(load) as prefetcher:
+        yield hand_out(prefetcher)
+
+
+@contextlib.contextmanager
+def prefetch_together(
+    load: Callable[[int], Parts], call: Callable[[int], range], *, end: int
+) -> Iterator[Iterator[Parts]]:
+    """`prefetch_alone` for several processes, which raises `LoadingStopped` for an error of any loader.
+
+    Args:
+      load: `load(number)` returns the batches of a call.
+      call: `call(number)` returns its steps.
+      end: the number of steps of the run.
+    """
+    agreement = StopAgreement(call(0).start)
+    errors: dict[int, Exception] = {}
+
+    def load_or_request_stop(number: int) -> Parts:
+        if errors or (number and call(number - 1).stop >= end):
+            return []
+        try:
+            return load(number)
+        except Exception as error:
+            errors[number] = error
+            agreement.request(call(number).start)
+            return []
+
+    def hand_out(prefetcher: Prefetcher) -> Iterator[Parts]:
+        reserve: deque[Parts] = deque()
+        has_given_up = False
+        for number in itertools.count():
+            while len(reserve) <= RESERVED_CALLS and not has_given_up:
+                if _wait_unless_stopped(prefetcher):
+                    reserve.append(prefetcher.take())
+                else:
+                    # The others may have begun the calls in the reserve, so this process takes them too.
+                    has_given_up = True
+                    agreement.request(call(number + len(reserve)).start, is_wanted=True)
+
+            stop = agreement.begin(call(number))
+            if stop is not None:
+                raise Interrupted if stop.is_wanted else LoadingStopped(stop, errors.get(number))
+            if not reserve:  # Between two exchanges, another process may have run further ahead.
+                _report_late_batch(prefetcher, call(number).start)
+            parts = reserve.popleft() if reserve else prefetcher.take()
+            if number in errors:
+                errors[number].add_note(
+                    "This step is not saved: another process is past it, or has ended."
+                )
+                raise errors[number]
+            yield parts
+            if call(number).stop >= end:
+                return
+
+    with agreement, _open_prefetcher(load_or_request_stop) as prefetcher:
+        yield hand_out(prefetcher)
+
+
+@contextlib.contextmanager
+def _open_prefetcher(load: Callable[[int], Parts]) -> Iterator[Prefetcher]:
+    """A run that stops leaves the thread behind, if that still waits for a batch."""
+    prefetcher = Prefetcher(load, 0)
+    try:
+        yield prefetcher
+    finally:
+        while not prefetcher.close(POLL_SECONDS) and not signals.is_stop_pending():
+            pass
+
+
+def _wait_unless_stopped(prefetcher: Prefetcher) -> bool:
+    """Returns True when the next batch is ready, and False if it is late while the run should stop."""
+    while not prefetcher.wait(POLL_SECONDS):
+        if signals.is_stop_pending():
+            return False
+    return True
+
+
+def _report_late_batch(prefetcher: Prefetcher, step: int) -> None:
+    if not prefetcher.wait(POLL_SECONDS):
+        message = f"another process is past step {step}, so the run saves only when this one has its batch"
+        terminal.print_line(message, sys.stderr)

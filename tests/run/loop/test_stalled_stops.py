@@ -1,0 +1,223 @@
+"""A request to stop saves the finished steps while a batch or an evaluation is late, and the run resumes."""
+
+import json
+import os
+import signal
+import threading
+
+import numpy as np
+import optax
+import pytest
+import runs
+
+import jaxdist as jd
+from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.run.loop.tracker import Tracker
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
+
+
+class Stall:
+    """Sends SIGTERM from inside a source of data, which then hangs until the test releases it."""
+
+    def __init__(self):
+        self.released = threading.Event()
+
+    def hang(self):
+        if not self.released.is_set():
+            threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGTERM)).start()
+            assert self.released.wait(60), "the run has waited for its data"
+
+
+@pytest.fixture
+def stall(monkeypatch):
+    monkeypatch.setattr("jaxdist.processes.interruption.GRACE_SECONDS", 0.1)
+    previous = signal.signal(signal.SIGTERM, lambda *_: None)
+    stall = Stall()
+    yield stall
+    stall.released.set()
+    signal.signal(signal.SIGTERM, previous)
+
+
+def make_experiment(
+    before_batch=lambda step: None, before_evaluation=lambda: None, rate=0.05, **fields
+):
+    class Batches:
+        workers = 1
+
+        def batch(self, step):
+            before_batch(step)
+            return np.ones((1, 2), np.float32)
+
+    def read_held_out():
+        yield np.full(2, 0.3, np.float32)
+        before_evaluation()
+        yield np.full(2, 0.3, np.float32)
+
+    valid = jd.tasks.Evaluation(
+        batches=read_held_out,
+        measure=lambda w, x, key: ((w - x) ** 2).sum(),
+        compute=lambda total: {"loss": total / 4},
+        better="lower",
+    )
+    task = jd.tasks.Task(
+        lambda key: np.float32(0), lambda w, x: ((w - x) ** 2).mean(), Batches(), {"valid": valid}
+    )
+    defaults = {"steps": 20, "evaluate_every": 2, "steps_per_call": 1}
+    algorithm = jd.all_reduce(optax.inject_hyperparams(optax.sgd)(rate))
+    return jd.Experiment(algorithm=algorithm, task=task, workers=1, writers=(), **defaults | fields)
+
+
+def read_losses(folder):
+    return [(x["step"], x["loss"], x.get("valid/loss")) for x in runs.lines(folder)]
+
+
+def test_a_late_batch_does_not_hold_up_the_save(stall, tmp_path, capsys):
+    experiment = make_experiment(before_batch=lambda step: step == 13 and stall.hang())
+    outcome = jd.train(experiment, tmp_path)
+    assert not outcome.finished
+    assert jd.checkpoint.steps(tmp_path / "checkpoints") == [outcome.step]
+    assert 10 <= outcome.step <= 13
+    assert "is saved" not in capsys.readouterr().out
+
+    stall.released.set()
+    assert jd.train(experiment, tmp_path).model == pytest.approx(1 - 0.9**20)
+
+
+@pytest.mark.parametrize(
+    ("stalled_step", "steps"),
+    [
+        (8, 20),  # This evaluation lowers the rate.
+        pytest.param(4, 20, marks=pytest.mark.slow),  # This one is the best.
+        pytest.param(10, 20, marks=pytest.mark.slow),  # This one stops the run.
+        pytest.param(6, 6, marks=pytest.mark.slow),
+    ],
+)
+def test_the_next_start_repeats_a_stalled_evaluation(
+    stalled_step, steps, stall, tmp_path, monkeypatch
+):
+    reached = follow_steps(monkeypatch)
+    experiment = make_experiment(
+        before_evaluation=lambda: reached[-1:] == [stalled_step] and stall.hang(),
+        steps=steps,
+        keep=jd.checkpoint.Keep(best="valid/loss"),
+        plateau=jd.Plateau(patience=2, factor=0.5),
+        stop=jd.early_stopping(patience=3),
+    )
+    stopped = jd.train(experiment, tmp_path / "stopped")
+    assert (stopped.step, stopped.finished) == (stalled_step, False)
+    assert StoredRun.read(stopped.folder).state == "interrupted"
+
+    stall.released.set()
+    resumed, whole = (jd.train(experiment, tmp_path / name) for name in ("stopped", "whole"))
+    assert (resumed.step, resumed.finished, resumed.model) == (min(steps, 10), True, whole.model)
+    assert (resumed.best.step, resumed.best.metrics["valid/loss"]) == (
+        4,
+        whole.best.metrics["valid/loss"],
+    )
+    assert read_losses(resumed.folder) == read_losses(whole.folder)
+    assert StoredRun.read(resumed.folder).state == StoredRun.read(whole.folder).state
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stalled_step", [4, 8])
+def test_a_sweep_saves_all_runs_when_an_evaluation_stalls(
+    stalled_step, stall, tmp_path, monkeypatch
+):
+    reached = follow_steps(monkeypatch)
+
+    def experiment(rate=0.05):
+        def before_evaluation():
+            if rate == 0.05 and reached[-1:] == [stalled_step]:
+                stall.hang()
+
+        return make_experiment(before_evaluation=before_evaluation, rate=rate, steps=8)
+
+    def run_sweep(name):
+        return jd.sweep(experiment, tmp_path / name, values={"rate": [0.01, 0.05, 0.1]})
+
+    assert not run_sweep("stopped").finished
+    names = ["rate=0.01", "rate=0.05", "rate=0.1"]
+    assert {StoredRun.read(tmp_path / "stopped" / x).saved_step for x in names} == {stalled_step}
+
+    stall.released.set()
+    assert run_sweep("stopped").finished
+    assert run_sweep("whole").finished
+    for name in names:
+        assert StoredRun.read(tmp_path / "stopped" / name).state == "finished"
+        assert read_losses(tmp_path / "stopped" / name) == read_losses(tmp_path / "whole" / name)
+
+
+def follow_steps(monkeypatch):
+    """A list to which each step is added once it is dispatched."""
+    reached = []
+    reach = Tracker.reach
+
+    def note_step(tracker, step, **options):
+        reached.append(step)
+        reach(tracker, step, **options)
+
+    monkeypatch.setattr(Tracker, "reach", note_step)
+    return reached
+
+
+PROGRAM = """
+import json, os, signal, threading, time
+import jaxdist as jd
+jd.processes.initialize()
+import jax, numpy as np, optax
+
+process, folder = jax.process_index(), os.environ["FOLDER"]
+is_late = os.environ["LATE"] == "batch"
+is_slow = os.environ["LATE"] == "evaluation"
+
+def preempt():
+    threading.Timer(1, os.kill, (os.getpid(), signal.SIGTERM)).start()
+
+class Batches:
+    workers = 2
+
+    def batch(self, step, *, workers=(0, 1)):
+        if is_late and step == 15 and process == 0:
+            preempt()  # The other process is the one that waits.
+        if is_late and step == 15 and process == 1:
+            time.sleep(600)
+        return np.float32([[step + worker] for worker in workers])
+
+def read_held_out():
+    for number in range(600 if is_slow else 2):
+        if is_slow and number == 20 and process == 1:
+            preempt()
+        time.sleep(0.5 * (number > 20))
+        yield np.ones(2, np.float32)
+
+valid = jd.tasks.Evaluation(read_held_out, lambda w, x, key: (w * x).sum(), lambda total: {"w": total / 4})
+task = jd.tasks.Task(lambda key: np.float32(0), lambda w, x: -(w * x).mean(), Batches(), {"valid": valid})
+experiment = jd.Experiment(
+    algorithm=jd.all_reduce(optax.sgd(1.0)), task=task, steps=40, workers=2, writers=[], steps_per_call=1,
+    evaluate_every=20,
+)
+outcome = jd.train(experiment, folder)
+print(json.dumps([outcome.step, jd.checkpoint.steps(f"{folder}/checkpoints")[-1], float(outcome.model)]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.essential_first
+@pytest.mark.processes
+@pytest.mark.parametrize(("late", "steps"), [("batch", range(12, 16)), ("evaluation", [20])])
+def test_two_processes_save_the_same_step(late, steps, tmp_path):
+    def train(late):
+        outputs = runs.together(PROGRAM, FOLDER=str(tmp_path), LATE=late)
+        first, second = (json.loads(out.splitlines()[-1]) for out, _ in outputs)
+        assert first == second
+        return first
+
+    step, saved_step, model = train(late)
+    assert step in steps
+    assert (saved_step, model) == (step, step**2 / 2)
+    assert train("nothing") == [40, 40, 800]
+    assert [(x["step"], x["valid/w"]) for x in runs.lines(tmp_path) if "valid/w" in x] == [
+        (20, 200),
+        (40, 800),
+    ]
