@@ -267,8 +267,8 @@ class Tracker:
         Raises:
           Interrupted: the run was asked to stop meanwhile. Its next start repeats the evaluations.
         """
-        if self.run.experiment.joint is not None:
-            self._evaluate_site(state, step, names)
+        if self.run.experiment.joint is not None or step in self._newest_evaluation:
+            self._evaluate_for_hook(state, step, names)
             return
 
         self._counter.update(step, names, self._checksum_if_needed(state))
@@ -294,8 +294,8 @@ class Tracker:
         self._is_evaluation_interrupted = True
         self._is_over = False
 
-    def _evaluate_site(self, state: State, step: int, names: Sequence[str]) -> None:
-        """Only records the evaluations, because the sites choose their best and last steps together."""
+    def _evaluate_for_hook(self, state: State, step: int, names: Sequence[str]) -> None:
+        """Only records the evaluations, because the hook of a site chooses the best and last steps."""
         # A hook that has run the evaluations of this step has measured the consensus distance too.
         hook_metrics = self._newest_evaluation.get(step, {})
         if DISTANCE not in hook_metrics:

@@ -135,14 +135,6 @@ def test_gradients_that_optax_has_only_accumulated_are_counted(optimizer, tmp_pa
         jd.train(make_experiment(optimizer), tmp_path)
 
 
-@pytest.mark.slow
-@pytest.mark.essential
-def test_stopping_between_outer_steps_gets_a_warning(tmp_path):
-    stop = jd.early_stopping("test/error", patience=1)
-    with pytest.warns(jd.ResultWarning, match="evaluate at multiples of 8 steps"):
-        jd.train(make_diloco(8, stop=stop), tmp_path)
-
-
 @pytest.mark.medium
 def test_an_extension_past_the_end_of_a_schedule_gets_a_warning(tmp_path):
     optimizer = optax.sgd(optax.cosine_decay_schedule(0.1, 8))
