@@ -1,6 +1,8 @@
 """The command line: `jaxdist`, or `python -m jaxdist`."""
 
+import os
 import sys
+import threading
 from collections.abc import Sequence
 
 from jaxdist.cli import accelerators, fork_server
@@ -8,6 +10,7 @@ from jaxdist.processes import huge_pages
 
 # Commands that train or evaluate, themselves or in processes that they start.
 COMPUTING = {"train", "launch", "sweep", "eval"}
+EXIT_SECONDS = 3.0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -18,7 +21,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
         fork_server.serve()
     from jaxdist.cli import main as commands  # This import takes longer than the restart.
 
-    return commands.main(arguments)
+    code = commands.main(arguments)
+    if arguments is None:
+        _end_despite_stalled_loader(code)
+    return code
+
+
+def _end_despite_stalled_loader(code: int) -> None:
+    """A run that stops leaves a stalled loader behind, and Python would wait for the threads of its pool."""
+    if any(thread.name == "jaxdist-prefetch" for thread in threading.enumerate()):
+        sys.stdout.flush()
+        timer = threading.Timer(EXIT_SECONDS, os._exit, [code])
+        timer.daemon = True
+        timer.start()
 
 
 if __name__ == "__main__":

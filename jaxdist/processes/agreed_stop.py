@@ -65,10 +65,15 @@ class StopAgreement:
             if not self._is_closed:
                 self._start_round(REQUESTED)
 
+    def stops_before(self, steps: range) -> bool:
+        """Whether `begin` would return a stop."""
+        with self._changed:
+            return self._stop is not None and self._stop.step == steps.start
+
     def begin(self, steps: range) -> Stop | None:
         """Notes that this process takes these steps, unless it returns the stop that comes before them."""
         with self._changed:
-            if self._stop is not None and self._stop.step == steps.start:
+            if self.stops_before(steps):
                 return self._stop
             self._begun_steps = steps.stop
             return None

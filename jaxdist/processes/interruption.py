@@ -1,15 +1,19 @@
 """Breaks off work that leaves the state intact, such as an evaluation, when the run is asked to stop."""
 
+import contextlib
 import contextvars
+import functools
 import signal
+import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import jax
 
-from jaxdist.processes import signals
+from jaxdist.processes import coordinator, signals
 from jaxdist.type_aliases import StopRequested
+from jaxdist.utils import terminal
 
 POLL_SECONDS = 0.5
 GRACE_SECONDS = 3.0  # Short work is allowed to end.
@@ -32,7 +36,10 @@ def call_unless_stopped(work: Callable[[], object], stop: StopRequested) -> bool
     token = _agreed_stop.set(stop if jax.process_count() > 1 else None)
     try:
         is_main_thread = threading.current_thread() is threading.main_thread()
-        if jax.process_count() == 1 and is_main_thread and signal.getsignal(WAKE_UP) is not None:
+        if jax.process_count() > 1:
+            with _repeat_when_overdue(functools.cache(_report_delay)):
+                work()
+        elif is_main_thread and signal.getsignal(WAKE_UP) is not None:
             _call_with_wake_ups(work)
         else:
             work()
@@ -50,31 +57,49 @@ def pass_stop_points(count: int) -> None:
         raise Interrupted
 
 
+def _report_delay() -> None:
+    if coordinator.is_first():
+        message = "the run can save only when every process has the present batch of its evaluation"
+        terminal.print_line(message, sys.stderr)
+
+
 def _call_with_wake_ups(work: Callable[[], object]) -> None:
     is_working = True
-    has_ended = threading.Event()
-    main_thread_id = threading.get_ident()
 
     def interrupt(*_: object) -> None:
         if is_working:
             raise Interrupted
 
-    def wake_when_overdue() -> None:
+    # It is repeated, because the clean-up of the work may wait for the same download.
+    wake_up = functools.partial(signal.pthread_kill, threading.get_ident(), WAKE_UP)
+    previous_handler = signal.signal(WAKE_UP, interrupt)
+    try:
+        with _repeat_when_overdue(wake_up):
+            try:
+                work()
+            finally:
+                is_working = False
+    finally:
+        signal.signal(WAKE_UP, previous_handler)
+
+
+@contextlib.contextmanager
+def _repeat_when_overdue(action: Callable[[], None]) -> Iterator[None]:
+    """Calls a function again and again in a thread, while a block outlasts a request to stop."""
+    has_ended = threading.Event()
+
+    def watch() -> None:
         deadline = None
         while not has_ended.wait(POLL_SECONDS):
             if deadline is None and signals.is_stop_pending():
                 deadline = time.monotonic() + GRACE_SECONDS
-            # It is repeated, because the clean-up of the work may wait for the same download.
             if deadline is not None and time.monotonic() >= deadline:
-                signal.pthread_kill(main_thread_id, WAKE_UP)
+                action()
 
-    thread = threading.Thread(target=wake_when_overdue, name="jaxdist-wake-up", daemon=True)
-    previous_handler = signal.signal(WAKE_UP, interrupt)
+    thread = threading.Thread(target=watch, name="jaxdist-overdue", daemon=True)
+    thread.start()
     try:
-        thread.start()
-        work()
+        yield
     finally:
-        is_working = False
         has_ended.set()
         thread.join()
-        signal.signal(WAKE_UP, previous_handler)

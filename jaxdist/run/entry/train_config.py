@@ -69,13 +69,17 @@ def train_config(
             folder_lock.lock_folder(folder, log=log, now=watch.now)
         )
         context = RunContext(folder, log, watch, assert_lock_held)
+        joint = config.experiment.joint
+        if joint is not None and resume != "must":
+            from jaxdist.run.sites.hook import replace_draft
+
+            replace_draft(joint, config.experiment, context)
         if resume != "must" and overwrite.is_interrupted(folder):
             resume = "overwrite"
 
         privacy_hook = stack.enter_context(_open_privacy_hook(config, context, init_from, resume))
         hooks: list[Hook] = [privacy_hook] if privacy_hook else []
         site = None
-        joint = config.experiment.joint
         if joint is not None:
             from jaxdist.run.sites.hook import open_site_hook
 

@@ -104,9 +104,8 @@ def list_uncompared_data(config: Config, stored: StoredRun, new: Fingerprint) ->
 
     if compare_files(stored.fingerprint, new.get(FILES, {})) == "unknown":
         description = (
-            "the files of the training data were copied or written again; their sizes are the same, but the "
-            "storage has no checksum that shows whether their content is; if you have changed it, train in "
-            "another folder"
+            "files of the training data were copied or written again with the same sizes, and the storage "
+            "has no reliable checksum, so their content may have changed; if it has, train in another folder"
         )
         differences.append(Difference("file_versions", Kind.RESULT, description, is_certain=False))
 

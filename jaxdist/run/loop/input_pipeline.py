@@ -12,6 +12,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from jaxdist import data
+from jaxdist.algorithms.base import MeanUpdate
 from jaxdist.data import aligned_arrays
 from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
@@ -70,7 +71,8 @@ def batches(
         if common_end is None:
             prefetcher = prefetch_alone(load_call)
         else:
-            prefetcher = prefetch_together(load_call, call, end=common_end)
+            may_drift = not isinstance(trainer.algorithm.update, MeanUpdate)
+            prefetcher = prefetch_together(load_call, call, end=common_end, may_drift=may_drift)
         with prefetcher as placed:
             yield itertools.chain.from_iterable(placed)
         return

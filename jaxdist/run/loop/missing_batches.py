@@ -5,7 +5,6 @@ Several processes end them at the same step.
 
 import contextlib
 import itertools
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -14,14 +13,15 @@ from jaxdist.data.prefetching import Prefetcher
 from jaxdist.processes import signals
 from jaxdist.processes.agreed_stop import Stop, StopAgreement
 from jaxdist.processes.interruption import POLL_SECONDS, Interrupted
+from jaxdist.processes.shared_progress import SharedProgress
 from jaxdist.type_aliases import PyTree
-from jaxdist.utils import terminal
 
 Parts = list[tuple[range, PyTree]]  # see `batch_loading.batches_of`
 
 # A process begins a call once the call two before it has ended. If that has a collective, no process can
 # therefore begin a call whose batch another has not loaded.
 RESERVED_CALLS = 2
+LOOKBACK_CALLS = 16  # This is more than the reserve and the prefetcher hold.
 # The first error of a launch is reported and decides on a restart, so the other processes wait with theirs.
 YIELD_SECONDS = 10.0
 
@@ -56,7 +56,7 @@ def prefetch_alone(load: Callable[[int], Parts]) -> Iterator[Iterator[Parts]]:
 
 @contextlib.contextmanager
 def prefetch_together(
-    load: Callable[[int], Parts], call: Callable[[int], range], *, end: int
+    load: Callable[[int], Parts], call: Callable[[int], range], *, end: int, may_drift: bool
 ) -> Iterator[Iterator[Parts]]:
     """`prefetch_alone` for several processes, which raises `LoadingStopped` for an error of any loader.
 
@@ -64,19 +64,30 @@ def prefetch_together(
       load: `load(number)` returns the batches of a call.
       call: `call(number)` returns its steps.
       end: the number of steps of the run.
+      may_drift: whether a step may lack a collective of all processes. A process then begins a call only
+        when all have loaded its batches.
     """
     agreement = StopAgreement(call(0).start)
+    loaded = SharedProgress("loaded calls", lookback=LOOKBACK_CALLS) if may_drift else None
     errors: dict[int, Exception] = {}
 
     def load_or_request_stop(number: int) -> Parts:
         if errors or (number and call(number - 1).stop >= end):
             return []
         try:
-            return load(number)
+            parts = load(number)
         except Exception as error:
             errors[number] = error
             agreement.request(call(number).start)
-            return []
+            parts = []
+        if loaded is not None:
+            loaded.reach(number)
+        return parts
+
+    def wait_for_other_loaders(number: int) -> None:
+        while loaded is not None and not agreement.stops_before(call(number)):
+            if loaded.wait(number, POLL_SECONDS):
+                return
 
     def hand_out(prefetcher: Prefetcher) -> Iterator[Parts]:
         reserve: deque[Parts] = deque()
@@ -90,11 +101,10 @@ def prefetch_together(
                     has_given_up = True
                     agreement.request(call(number + len(reserve)).start, is_wanted=True)
 
+            wait_for_other_loaders(number)
             stop = agreement.begin(call(number))
             if stop is not None:
                 raise Interrupted if stop.is_wanted else LoadingStopped(stop, errors.get(number))
-            if not reserve:  # Between two exchanges, another process may have run further ahead.
-                _report_late_batch(prefetcher, call(number).start)
             parts = reserve.popleft() if reserve else prefetcher.take()
             if number in errors:
                 errors[number].add_note(
@@ -126,9 +136,3 @@ def _wait_unless_stopped(prefetcher: Prefetcher) -> bool:
         if signals.is_stop_pending():
             return False
     return True
-
-
-def _report_late_batch(prefetcher: Prefetcher, step: int) -> None:
-    if not prefetcher.wait(POLL_SECONDS):
-        message = f"another process is past step {step}, so the run saves only when this one has its batch"
-        terminal.print_line(message, sys.stderr)

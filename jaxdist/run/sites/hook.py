@@ -18,7 +18,6 @@ from jaxdist.run.loop import overwrite
 from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.preparing import EarlierRun
-from jaxdist.run.record import run_folder
 from jaxdist.run.sites import continued_run, input_encoding, protocol_setup, registration
 from jaxdist.run.sites.local_counts import warn_of_local_counts
 from jaxdist.run.sites.shared_evaluation import SharedEvaluation, prefix_pooled
@@ -55,16 +54,12 @@ def open_site_hook(
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
-    protocol = protocol_setup.make_protocol_config(config.experiment, joint)
-    if not first_process.on_first_process(context.heartbeat, partial(_has_rounds, context.folder)):
-        draft_terms.replace_draft(
-            joint, protocol, context, context.folder, partial(_remove_draft, context)
-        )
     check = partial(site_facts.check_consortium, joint, config.experiment.privacy, context.folder)
     first_process.on_first_process(context.heartbeat, check)
     if check_limits is not None:
         check_limits(config)
 
+    protocol = protocol_setup.make_protocol_config(config.experiment, joint)
     choose_step = partial(
         _choose_earlier_step, joint, protocol, context.folder, overwrites=overwrites
     )
@@ -93,6 +88,14 @@ def open_site_hook(
         yield hook
 
 
+def replace_draft(joint: Joint, experiment: Experiment, context: RunContext) -> None:
+    """See `draft_terms.replace_draft`. It marks the site's run as overwritten, like `resume="overwrite"`."""
+    if not first_process.on_first_process(context.heartbeat, partial(_has_rounds, context.folder)):
+        protocol = protocol_setup.make_protocol_config(experiment, joint)
+        remove_run = partial(overwrite.remove_run, context)
+        draft_terms.replace_draft(joint, protocol, context, context.folder, remove_run)
+
+
 def _has_rounds(folder: Path) -> bool:
     """Whether the newest checkpoint of a run has the result of a round, or does not say."""
     steps = manifest.list_saved_steps(folder / CHECKPOINTS)
@@ -100,12 +103,6 @@ def _has_rounds(folder: Path) -> bool:
         return False
     extra = manifest.read_extra(folder / CHECKPOINTS / str(steps[-1]))
     return extra.get(protocol_setup.OUTER_ROUND) != [0, 0]
-
-
-def _remove_draft(context: RunContext) -> None:
-    overwrite.remove_run(context)
-    for name in (*RUN_FILES, run_folder.RECORD):
-        paths.unlink(context.folder / name, missing_ok=True)
 
 
 def describe_start(experiment: Experiment, folder: Path | None) -> str:

@@ -1,9 +1,13 @@
 """Early stopping, plateaus and halving count the evaluations that a plain loop would."""
 
+import dataclasses
+
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from support.second_runs import killed_at_first_save
 
 import jaxdist as jd
@@ -125,6 +129,29 @@ def test_a_round_keeps_the_rate_of_a_plateau(tmp_path):
     assert rate < RATE / 4
     outcome = jd.train(make_experiment(algorithm, 15 * EVERY, stop=None), tmp_path, verbose=False)
     assert outcome.model == pytest.approx(weight, rel=1e-5)
+
+
+def test_statistics_use_up_no_patience_while_gradients_are_accumulated(tmp_path):
+    class Model(nnx.Module):
+        def __init__(self):
+            self.weight = nnx.Param(jnp.zeros(()))
+            self.count = nnx.BatchStat(jnp.zeros(()))
+
+    def loss_fn(model, x):
+        model.count[...] += 1
+        return ((model.weight[...] - x) ** 2).mean()
+
+    def measure(model, x):
+        return {"loss": (model.weight[...] - x) ** 2}
+
+    valid = jd.tasks.evaluation.mean(measure, np.ones(2, np.float32), better="lower")
+    algorithm = jd.all_reduce(optax.MultiSteps(optax.sgd(RATE), 20).gradient_transformation())
+    experiment = make_experiment(algorithm, 60, plateau=None)
+    task = experiment.task._replace(
+        init=lambda key: Model(), loss_fn=loss_fn, evaluations={"valid": valid}
+    )
+    outcome = jd.train(dataclasses.replace(experiment, task=task), tmp_path, verbose=False)
+    assert (outcome.step, outcome.model.count[...]) == (60, 60)
 
 
 def test_a_model_that_no_longer_moves_stops_early(tmp_path):

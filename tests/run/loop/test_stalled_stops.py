@@ -3,6 +3,8 @@
 import json
 import os
 import signal
+import subprocess
+import sys
 import threading
 
 import numpy as np
@@ -169,6 +171,7 @@ import jax, numpy as np, optax
 
 process, folder = jax.process_index(), os.environ["FOLDER"]
 is_late = os.environ["LATE"] == "batch"
+is_local = os.environ["ALGORITHM"] == "local_sgd"
 is_slow = os.environ["LATE"] == "evaluation"
 
 def preempt():
@@ -193,8 +196,9 @@ def read_held_out():
 
 valid = jd.tasks.Evaluation(read_held_out, lambda w, x, key: (w * x).sum(), lambda total: {"w": total / 4})
 task = jd.tasks.Task(lambda key: np.float32(0), lambda w, x: -(w * x).mean(), Batches(), {"valid": valid})
+algorithm = jd.local_sgd(optax.sgd(1.0), period=20) if is_local else jd.all_reduce(optax.sgd(1.0))
 experiment = jd.Experiment(
-    algorithm=jd.all_reduce(optax.sgd(1.0)), task=task, steps=40, workers=2, writers=[], steps_per_call=1,
+    algorithm=algorithm, task=task, steps=40, workers=2, writers=[], steps_per_call=1,
     evaluate_every=20,
 )
 outcome = jd.train(experiment, folder)
@@ -205,10 +209,17 @@ print(json.dumps([outcome.step, jd.checkpoint.steps(f"{folder}/checkpoints")[-1]
 @pytest.mark.slow
 @pytest.mark.essential_first
 @pytest.mark.processes
-@pytest.mark.parametrize(("late", "steps"), [("batch", range(12, 16)), ("evaluation", [20])])
-def test_two_processes_save_the_same_step(late, steps, tmp_path):
+@pytest.mark.parametrize(
+    ("late", "algorithm", "steps"),
+    [
+        ("batch", "local_sgd", range(12, 16)),
+        ("batch", "all_reduce", range(12, 16)),
+        ("evaluation", "all_reduce", [20]),
+    ],
+)
+def test_two_processes_save_the_same_step(late, algorithm, steps, tmp_path):
     def train(late):
-        outputs = runs.together(PROGRAM, FOLDER=str(tmp_path), LATE=late)
+        outputs = runs.together(PROGRAM, FOLDER=str(tmp_path), LATE=late, ALGORITHM=algorithm)
         first, second = (json.loads(out.splitlines()[-1]) for out, _ in outputs)
         assert first == second
         return first
@@ -221,3 +232,39 @@ def test_two_processes_save_the_same_step(late, steps, tmp_path):
         (20, 200),
         (40, 800),
     ]
+
+
+CONFIG = """
+import concurrent.futures, os, signal, time
+import numpy as np, optax, jaxdist as jd
+
+pool = concurrent.futures.ThreadPoolExecutor()
+
+class Batches:
+    workers = 1
+
+    def batch(self, step):
+        if step == 50:
+            time.sleep(3)
+            os.kill(os.getpid(), signal.SIGTERM)
+            pool.submit(time.sleep, 600).result()
+        return np.ones((1, 2), np.float32)
+
+def experiment():
+    task = jd.tasks.Task(lambda key: np.float32(0), lambda w, x: ((w - x) ** 2).mean(), Batches())
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+    return jd.Experiment(algorithm=algorithm, task=task, steps=99, workers=1, steps_per_call=1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
+def test_the_command_ends_although_a_pool_of_threads_waits_for_data(tmp_path):
+    (tmp_path / "config.py").write_text(CONFIG)
+    command = [sys.executable, "-m", "jaxdist", "train", "config.py"]
+    result = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False
+    )
+    assert "; to resume: jaxdist train config.py" in result.stdout
+    assert jd.checkpoint.steps(tmp_path / "runs/config/checkpoints")[-1] >= 47

@@ -155,6 +155,9 @@ def leave_draft(old, new):
     """North waits in vain for a partner, with a draft of the file."""
     with pytest.raises(jd.Refused, match="min_sites"):
         start_site("north", old, new, "--deadline-seconds 0")()
+    Path("run_north/compiled").mkdir(
+        exist_ok=True
+    )  # Outside of the tests, a run keeps its programs.
 
 
 @pytest.mark.slow
