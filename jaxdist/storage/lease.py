@@ -206,6 +206,11 @@ def read_lease(folder: Path) -> dict[str, Any]:
     return _read_lock(folder / LOCK)
 
 
+def has_live_owner(folder: Path, log: Log) -> bool:
+    """Whether a process holds the lock of a folder; it may take `STALE_SECONDS` to find out."""
+    return bool(read_lease(folder)) and not _is_stale(folder / LOCK, log)
+
+
 def _make_in_use_error(folder: Path, lock: dict[str, Any]) -> Refused:
     holder = lock.get("who", "another process")
     return Refused(

@@ -192,18 +192,19 @@ def test_an_interrupted_run_resumes_to_the_same_result(notebook):
 
 @in_kernel
 def test_a_second_interrupt_ends_the_cell_and_not_the_kernel(notebook):
-    code = "jd.train(experiment(), 'twice').finished"
-    notebook.start_held(f"kept = 7\n{code}")
+    callbacks = "[jd.Callback(lambda *_: Held().batch(25), every=5)]"
+    held = f"jd.train(dataclasses.replace(experiment(), callbacks={callbacks}), 'twice')"
+    notebook.start_held(f"import dataclasses\nkept = 7\n{held}")
     notebook.manager.interrupt_kernel()
     time.sleep(2 * REPEAT_SECONDS)
-    # The first interrupt cannot stop a run that waits for its data.
+    # The first interrupt cannot stop a run that waits for a callback.
     notebook.manager.interrupt_kernel()
     time.sleep(REPEAT_SECONDS)
     notebook.release()
     assert notebook.manager.is_alive()
     assert notebook.collect().error.startswith("KeyboardInterrupt")
     assert notebook.run("kept").texts == ["7"]
-    assert notebook.run(code).texts[-1] == "True"
+    assert notebook.run("jd.train(experiment(), 'twice').finished").texts[-1] == "True"
 
 
 def test_a_bar_is_updated_a_few_times_a_second_and_at_its_end(monkeypatch, tmp_path):

@@ -31,7 +31,7 @@ class Series(NamedTuple):
         return checksum is None or checksum != self.checksum
 
 
-def counts(series: Series, step: int, checksum: int | None, *, every: int, period: int) -> bool:
+def counts(series: Series, step: int, checksum: int | None, *, every: int, updated_at: int) -> bool:
     """Whether an evaluation is a regular one, and the readout has changed since the last that counted.
 
     A readout that has stood still for more than twice as long as ever before has converged. Its evaluations
@@ -42,17 +42,17 @@ def counts(series: Series, step: int, checksum: int | None, *, every: int, perio
       step: the step of the evaluation.
       checksum: that of the readout, or None.
       every: the interval of the evaluation. A longer run would not have one after an odd last step.
-      period: the `readout_period` of the algorithm. Between its multiples, an EMA of the readout may move,
-        although it has learned nothing.
+      updated_at: the last step at which the readout can have learned something. After that, an EMA or the
+        rounding of gossip may still move it.
 
     >>> series = Series(counted_at=500, checksum=7, changed_at=500, longest_wait=500)
-    >>> [counts(series, 1000, checksum, every=100, period=1) for checksum in (7, 8)]
+    >>> [counts(series, 1000, checksum, every=100, updated_at=1000) for checksum in (7, 8)]
     [False, True]
     """
     is_regular = step % every == 0
-    has_new_round = step // period > series.counted_at // period
+    has_update = updated_at > series.counted_at
     has_converged = 0 < 2 * series.longest_wait < step - series.changed_at
-    return is_regular and has_new_round and (series.has_changed(checksum) or has_converged)
+    return is_regular and has_update and (series.has_changed(checksum) or has_converged)
 
 
 class EvaluationCounter:
@@ -72,14 +72,21 @@ class EvaluationCounter:
         for name in self._experiment.task.evaluations:
             self._series[name] = Series(step, checksum, changed_at=step)
 
-    def update(self, step: int, names: Sequence[str], checksum: int | None) -> None:
-        """Decides on the evaluations that are due at a step."""
+    def update(
+        self, step: int, names: Sequence[str], checksum: int | None, pending_steps: int
+    ) -> None:
+        """Decides on the evaluations that are due at a step.
+
+        Args:
+          pending_steps: the last steps whose gradients the optimizer has only accumulated.
+        """
         experiment = self._experiment
-        period = experiment.algorithm.features.readout_period
+        steps_since_round = step % experiment.algorithm.features.readout_period
+        updated_at = step - max(steps_since_round, pending_steps)
         for name in names:
             series = self._series.get(name, Series())
             every = experiment.task.evaluations[name].every or experiment.evaluate_every
-            if counts(series, step, checksum, every=every, period=period):
+            if counts(series, step, checksum, every=every, updated_at=updated_at):
                 self._series[name] = _add_counted(series, step, checksum)
             else:
                 self._series[name] = _add_skipped(series, step)

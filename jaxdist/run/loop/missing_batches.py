@@ -21,7 +21,7 @@ Parts = list[tuple[range, PyTree]]  # see `batch_loading.batches_of`
 # A process begins a call once the call two before it has ended. If that has a collective, no process can
 # therefore begin a call whose batch another has not loaded.
 RESERVED_CALLS = 2
-LOOKBACK_CALLS = 16  # This is more than the reserve and the prefetcher hold.
+LOOKBACK_CALLS = 16  # This is more than a prefetcher holds.
 # The first error of a launch is reported and decides on a restart, so the other processes wait with theirs.
 YIELD_SECONDS = 10.0
 
@@ -69,6 +69,7 @@ def prefetch_together(
     """
     agreement = StopAgreement(call(0).start)
     loaded = SharedProgress("loaded calls", lookback=LOOKBACK_CALLS) if may_drift else None
+    reserved_calls = 0 if may_drift else RESERVED_CALLS
     errors: dict[int, Exception] = {}
 
     def load_or_request_stop(number: int) -> Parts:
@@ -93,7 +94,7 @@ def prefetch_together(
         reserve: deque[Parts] = deque()
         has_given_up = False
         for number in itertools.count():
-            while len(reserve) <= RESERVED_CALLS and not has_given_up:
+            while len(reserve) <= reserved_calls and not has_given_up:
                 if _wait_unless_stopped(prefetcher):
                     reserve.append(prefetcher.take())
                 else:

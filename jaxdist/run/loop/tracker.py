@@ -8,6 +8,7 @@ from typing import Any
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import with_frozen
+from jaxdist.algorithms.optax_tools.accumulation import pending_counts
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.errors import NotFinite
@@ -271,7 +272,7 @@ class Tracker:
             self._evaluate_for_hook(state, step, names)
             return
 
-        self._counter.update(step, names, self._checksum_if_needed(state))
+        self._count_evaluations(state, step, names)
         metrics: dict[str, float] = {}
         if not interruption.call_unless_stopped(
             lambda: metrics.update(self.run.evaluator.measure(state, names)),
@@ -287,7 +288,7 @@ class Tracker:
 
     def postpone_evaluation(self, state: State, step: int, names: Sequence[str]) -> None:
         """Leaves the evaluations with these names to the next start, because the run has to stop."""
-        self._counter.update(step, names, self._checksum_if_needed(state))
+        self._count_evaluations(state, step, names)
         self._leave_unevaluated()
 
     def _leave_unevaluated(self) -> None:
@@ -301,6 +302,10 @@ class Tracker:
         if DISTANCE not in hook_metrics:
             metrics = self.run.evaluator.measure(state, names)
             self._record_evaluation(step, {**metrics, **hook_metrics})
+
+    def _count_evaluations(self, state: State, step: int, names: Sequence[str]) -> None:
+        pending_steps = min((int(count.min()) for count in pending_counts(state)), default=0)
+        self._counter.update(step, names, self._checksum_if_needed(state), pending_steps)
 
     def _checksum_if_needed(self, state: State) -> int | None:
         experiment = self.run.experiment

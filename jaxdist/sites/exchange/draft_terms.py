@@ -18,7 +18,8 @@ from jaxdist.sites.folder.summaries import INPUTS
 from jaxdist.sites.protocol import requests
 from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.settings import RECORD, SIGNED_ROUNDS, Joint, read_keys
-from jaxdist.storage import paths
+from jaxdist.storage import lease, paths
+from jaxdist.type_aliases import Log
 from jaxdist.utils.policies import TERMS
 
 # These have a file or a folder for each site that has written any.
@@ -54,7 +55,7 @@ def replace_draft(
     heartbeats = [context.heartbeat]
 
     def decide() -> bool:
-        if _may_replace(joint, workdir):
+        if _may_replace(joint, workdir, context.log):
             return True
         _await_founder(joint, context, heartbeats[0])
         return False
@@ -100,11 +101,11 @@ def _list_sites(root: Path) -> set[int]:
     return {site for name in (*SITE_FOLDERS, requests.LOCKS) for site in shared.list_numbers(name)}
 
 
-def _may_replace(joint: Joint, workdir: Path | None) -> bool:
+def _may_replace(joint: Joint, workdir: Path | None, log: Log) -> bool:
     if not _is_draft(joint) or (workdir and paths.children(workdir / SIGNED_ROUNDS)):
         return False
     sites = _list_sites(joint.root)
-    if len(sites) > 1 or any(_is_running(joint, site) for site in sites - {joint.site}):
+    if len(sites) > 1:
         return False
 
     # What a private site has sent is spent, and only that training can use it.
@@ -115,8 +116,18 @@ def _may_replace(joint: Joint, workdir: Path | None) -> bool:
     has_joined = workdir is not None and agreement.has_joined(joint.root, workdir)
     has_only_terms = not agreement.read(joint.root)
     if _has_other_members(joint):
-        return has_joined or has_only_terms
+        old_numbers = sites - {joint.site}
+        return (has_joined or has_only_terms) and all(
+            _has_ended(joint, x, log) for x in old_numbers
+        )
     return sites == {joint.site} or (not sites and (has_joined or has_only_terms))
+
+
+def _has_ended(joint: Joint, site: int, log: Log) -> bool:
+    """In object storage, a site that was killed has left its lock."""
+    if paths.is_remote(joint.root):
+        return not lease.has_live_owner(presence.lock_folder(joint.root, site), log)
+    return not _is_running(joint, site)
 
 
 def _is_running(joint: Joint, site: int) -> bool:
@@ -158,9 +169,8 @@ def _discard_training(
 ) -> None:
     """The record goes last, so that the next start finishes this after a kill."""
     other_sites = _list_sites(joint.root) - {joint.site}
-    for site in other_sites:
-        if _is_running(joint, site):  # It has come since the decision.
-            return
+    if len(other_sites) > int(_has_other_members(joint)):  # One has come since the decision.
+        return
 
     context.log(
         f"the training in {joint.root} has another consortium file, but neither a round nor another site: "

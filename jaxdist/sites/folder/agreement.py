@@ -153,7 +153,8 @@ def check_members(folder: Path, stored: Mapping[str, Any], signer: Signer | None
         raise Refused(
             f"the training in {folder} has another key for {format_sites(different)} than this file of "
             f"members{first}: if this file is outdated, use the one that the training began with; to change "
-            "the members, write continue_from= with a new shared folder and new workdirs"
+            "the members, start the first site again with this file while it is alone, or else write "
+            "continue_from= with a new shared folder and new workdirs"
         )
 
 

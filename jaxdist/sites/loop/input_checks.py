@@ -37,6 +37,8 @@ STATISTICS = re.compile(
     r"batch_stats|\b(running|moving)_(mean|var)|\b(mean|var)_ema\b|\bvar(iance)?$"
 )
 
+OWNER_FILE = "joint_site.txt"  # In a workdir, it has the number of the site.
+
 
 def check_settings(joint: Joint, algorithm: Algorithm, steps: int) -> None:
     """Rejects settings that concern the local steps or the evaluations, which belong to the loop."""
@@ -136,7 +138,7 @@ def check_folder(root: Path, step: int) -> None:
 
 def claim_workdir(workdir: Path, site: int) -> None:
     """Rejects the folder of another site, whose residuals and records this one would replace."""
-    file = workdir / "joint_site.txt"
+    file = workdir / OWNER_FILE
     paths.create(file, str(site))
     owner = paths.read(file).decode(errors="replace")
     if owner != str(site):

@@ -634,5 +634,5 @@ class Site:
 
 
 def _leave_training(workdir: Path) -> None:
-    for name in RUN_FILES:
+    for name in (*RUN_FILES, input_checks.OWNER_FILE):
         paths.unlink(workdir / name, missing_ok=True)

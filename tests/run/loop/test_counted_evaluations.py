@@ -154,6 +154,19 @@ def test_statistics_use_up_no_patience_while_gradients_are_accumulated(tmp_path)
     assert (outcome.step, outcome.model.count[...]) == (60, 60)
 
 
+def test_an_average_counts_once_for_each_update_of_accumulated_gradients(tmp_path):
+    counted_steps = []
+
+    def note_steps(records, better):
+        counted_steps[:] = [record["step"] for record in records]
+        return False
+
+    optimizer = optax.MultiSteps(optax.sgd(RATE), 7).gradient_transformation()
+    algorithm = jd.averaged(jd.all_reduce(optimizer), decay=0.9, decay_steps=7)
+    jd.train(make_experiment(algorithm, 30, plateau=None, stop=note_steps), tmp_path, verbose=False)
+    assert counted_steps == [8, 14, 22, 28]
+
+
 def test_a_model_that_no_longer_moves_stops_early(tmp_path):
     rate = optax.piecewise_constant_schedule(RATE, {6: 0.0})
     experiment = make_experiment(jd.all_reduce(optax.sgd(rate)), plateau=None)

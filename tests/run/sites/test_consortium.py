@@ -33,6 +33,7 @@ from jaxdist.sites.folder.declarations import Guarantee
 from jaxdist.sites.folder.history_summary import Contribution
 from jaxdist.sites.identity.site_facts import check_consortium
 from jaxdist.sites.settings import read_keys
+from jaxdist.storage import lease, paths
 from jaxdist.utils import data_versions
 
 pytestmark = [
@@ -189,16 +190,21 @@ def test_a_founder_that_is_alone_may_replace_its_terms(old, new):
 @pytest.mark.slow
 @pytest.mark.usefixtures("_hospitals")
 @pytest.mark.filterwarnings("ignore:the loop has ended after 0")
-def test_a_loop_that_is_alone_may_replace_its_terms():
-    def join(name, study):
-        members = Path("north.pub").read_text() + Path("south.pub").read_text()
+@pytest.mark.parametrize("shared", ["shared", "memory://drafts/shared"])
+def test_a_loop_that_is_alone_may_replace_its_terms(shared, monkeypatch):
+    def join(name, study, names=("north", "south")):
+        members = "".join(Path(f"{member}.pub").read_text() for member in names)
         Path(f"{name}.toml").write_text(f"study = {study}\n[members]\n{members}")
         keys = {"key_file": "sites.key", "signing_key_file": name, "members_file": f"{name}.toml"}
-        joint = jd.Joint("shared", site=int(name == "south"), sites=2, **keys)
+        joint = jd.Joint(shared, site=names.index(name), sites=2, **keys)
         diloco = jd.diloco(optax.identity(), optax.sgd(1.0), period=2)
         with jd.Site(joint, diloco, steps=4, workdir=f"run_{name}") as site:
             site.join(jnp.zeros(2))
 
+    join("north", study=1, names=("west", "north"))
+    if "://" in shared:  # It was killed, and has left its lock.
+        monkeypatch.setattr(lease, "STALE_SECONDS", 0.1)
+        paths.write(paths.folder(shared) / "jobs/1/lock", json.dumps({"token": "dead"}))
     join("north", study=1)
     join("north", study=2)
     join("south", study=2)
