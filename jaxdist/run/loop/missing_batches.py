@@ -56,7 +56,12 @@ def prefetch_alone(load: Callable[[int], Parts]) -> Iterator[Iterator[Parts]]:
 
 @contextlib.contextmanager
 def prefetch_together(
-    load: Callable[[int], Parts], call: Callable[[int], range], *, end: int, may_drift: bool
+    load: Callable[[int], Parts],
+    call: Callable[[int], range],
+    *,
+    end: int,
+    may_drift: bool,
+    waits_for_others: Callable[[int], None],
 ) -> Iterator[Iterator[Parts]]:
     """`prefetch_alone` for several processes, which raises `LoadingStopped` for an error of any loader.
 
@@ -66,6 +71,7 @@ def prefetch_together(
       end: the number of steps of the run.
       may_drift: whether a step may lack a collective of all processes. A process then begins a call only
         when all have loaded its batches.
+      waits_for_others: called with the step if that takes a while.
     """
     agreement = StopAgreement(call(0).start)
     loaded = SharedProgress("loaded calls", lookback=LOOKBACK_CALLS) if may_drift else None
@@ -86,9 +92,12 @@ def prefetch_together(
         return parts
 
     def wait_for_other_loaders(number: int) -> None:
-        while loaded is not None and not agreement.stops_before(call(number)):
-            if loaded.wait(number, POLL_SECONDS):
-                return
+        steps = call(number)
+        if loaded is None or agreement.stops_before(steps) or loaded.wait(number, POLL_SECONDS):
+            return
+        waits_for_others(steps.start)
+        while not (agreement.stops_before(steps) or loaded.wait(number, POLL_SECONDS)):
+            pass
 
     def hand_out(prefetcher: Prefetcher) -> Iterator[Parts]:
         reserve: deque[Parts] = deque()

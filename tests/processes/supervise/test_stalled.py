@@ -40,8 +40,7 @@ def config_with(folder, before, after):
 
 def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_no_process(tmp_path):
     # Batches are made ahead, so that the others wait less than that, above all on a busy host.
-    # Two batches are kept in reserve, so step 9 waits for this one.
-    late = f"{13 * runs.crowd()} if step == 11 and {MINE} == 1 else slow"
+    late = f"{13 * runs.crowd()} if step == 9 and {MINE} == 1 else slow"
     config = config_with(tmp_path, "time.sleep(slow)", f"time.sleep({late})")
     folder, (keyboard, terminal) = tmp_path / "run", os.openpty()
     process = runs.launch(config, folder, "--slow", "0.3", terminal=terminal, restarts=3)
