@@ -29,10 +29,9 @@ import jaxdist as jd
 
 # Since release 0.5.0 a checkpoint tells that its run is unfinished, which these runs are.
 pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
-if sys.version_info[:2] != (3, 11):  # The runs have recorded the bytecode of this Python.
-    pytestmark += [
-        pytest.mark.filterwarnings(r"ignore:the run is kept, .*\(the code of the stream\)")
-    ]
+# The runs have recorded the bytecode of this Python, and the equations of its JAX.
+if sys.version_info[:2] != (3, 11):
+    pytestmark += [pytest.mark.filterwarnings("ignore:the run is kept, although it differs")]
 
 JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}
 STOPPED = [
