@@ -176,9 +176,9 @@ def test_the_config_mirrors_images_unless_left_and_right_differ(folder, tmp_path
     for mirror in (True, False):
         with jax.numpy_dtype_promotion("standard"):  # for the schedule of optax
             task = experiment(**options, mirror=mirror).task
-        params = task.init(jax.random.key(0))
-        last = params["logits"]
-        last["kernel"] = np.float32(draw.normal(size=last["kernel"].shape))
+        # With equal weights, the layer norms would hide the image.
+        shapes = jax.eval_shape(task.init, jax.random.key(0))
+        params = jax.tree.map(lambda x: np.float32(0.3 * draw.normal(size=x.shape)), shapes)
         losses = {float(task.loss_fn(params, batch, jax.random.key(i))[0]) for i in range(8)}
         assert len(losses) == 1 + mirror
 
