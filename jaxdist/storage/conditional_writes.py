@@ -40,11 +40,12 @@ def write_if_generation(file: Path, text: str, generation: str) -> bool:
     """Replaces an object in GCS if it still has a generation, and returns whether it had."""
     fs = paths.get_file_system(file)
     bucket, name, _ = fs.split_path(str(file))
+    endpoint = fs.base.removesuffix("/storage/v1/")
     try:
         # The uploads of gcsfs know only the condition that an object does not exist.
         fs.call(
             "POST",
-            f"{fs._location}/upload/storage/v1/b/{quote(bucket)}/o",
+            f"{endpoint}/upload/storage/v1/b/{quote(bucket)}/o",
             uploadType="media",
             name=name,
             ifGenerationMatch=generation,

@@ -20,6 +20,7 @@ LISTS = [x for x in vars(table).values() if isinstance(x, frozenset)]
 LISTS += [sharded_totals.REDUCTIONS, readout_ir.UNCHANGED, readout_ir.STEPS.keys() - {"constant"}]
 # The names that one primitive has in the supported versions of JAX.
 CLOSED_CALL = {"closed_call", "eval_jaxpr"}
+NEWER = {"random_poisson"}  # JAX 0.10 does not have these.
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +35,7 @@ def installed():
 
 
 def test_every_listed_primitive_exists(installed):
-    assert set().union(*LISTS) - CLOSED_CALL <= installed
+    assert set().union(*LISTS) - CLOSED_CALL - NEWER <= installed
 
 
 def test_the_primitives_of_calls_are_listed():
