@@ -12,9 +12,8 @@ from jaxdist.storage import paths
 
 LISTED_FIELDS = ("size", "ETag", "etag", "generation", "md5Hash", "mtime", "created")
 
-Identity = dict[
-    str, str
-]  # For each field of `FileVersion` that all files have, a digest of its values.
+# For each field of `FileVersion` that all files have, a digest of its values.
+Identity = dict[str, str]
 
 
 class FileVersion(NamedTuple):

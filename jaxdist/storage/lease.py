@@ -161,9 +161,8 @@ class _Lease:
 
     def _renew(self, beat: int) -> bool:
         """Writes the lock again; returns False if it is lost."""
-        generation = conditional_writes.read_generation(
-            self._file
-        )  # It must not be newer than the lock.
+        # The generation is read first, because it must not be newer than the lock.
+        generation = conditional_writes.read_generation(self._file)
         lock = _read_lock(self._file)
         if not self._owns(lock):
             return False

@@ -137,9 +137,8 @@ def _find_cache(path: Path, versions: Mapping[str, FileVersion]) -> Path:
     # Up to release 0.6.0, every file of the folder was part of the key.
     earlier_cache = name_cache(versions)
     if not os.path.lexists(cache) and earlier_cache.is_dir():
-        with contextlib.suppress(
-            OSError
-        ):  # Another process may be first, or the cache is read-only.
+        # Another process may be first, or the cache is read-only.
+        with contextlib.suppress(OSError):
             cache.symlink_to(earlier_cache.name)
         return earlier_cache
     return cache.with_name(cache.readlink().name) if cache.is_symlink() else cache

@@ -139,9 +139,8 @@ def _await_founder(joint: Joint, context: RunContext, heartbeat: Callable[[], No
         return
     sites = _list_sites(joint.root)
     if _has_other_members(joint):
-        is_alone = (
-            len(sites) <= 2
-        )  # While it replaces the draft, it has its old and its new number.
+        # While it replaces the draft, the first site has its old and its new number.
+        is_alone = len(sites) <= 2
     else:
         is_alone = len(sites) == 1 and joint.site not in sites
     if not sites or not is_alone:
