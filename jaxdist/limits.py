@@ -51,25 +51,11 @@ PROCESSES = Limit(1_024, "processes")  # On one host.
 DEVICES = Limit(4_096, "devices")  # In one process.
 TEXT_LENGTH = Limit(65_536, "tokens")
 SAMPLE_RATE, AUDIO_SECONDS = Limit(384_000, "samples per second"), Limit(3_600, "seconds")
-# Options of configs, by their names.
-OPTIONS = {
-    "workers": WORKERS,
-    "jobs": Limit(4_096, "sites"),
-    "sites": Limit(4_096, "sites"),
-    "clients": Limit(10_000_000, "clients"),
-    "layers": Limit(1_024, "layers"),
-    "heads": Limit(4_096, "heads"),
-    "width": Limit(65_536, "units"),
-    "hidden": Limit(2**20, "units"),
-    "lora": Limit(65_536, "ranks"),
-    "side": Limit(16_384, "pixels"),
-    "vocabulary": Limit(2**24, "tokens"),
-    "context": Limit(2**24, "tokens"),
-    "classes": Limit(2**24, "classes"),
-    "delay": Limit(10_000, "steps"),
-    "period": Limit(10_000_000, "steps"),
-    "local_steps": Limit(10_000_000, "steps"),
-}
+SITES = Limit(4_096, "sites")
+LAYERS = Limit(1_024, "layers")
+WIDTH = Limit(2**20, "units")
+TOKENS = Limit(2**24, "tokens")
+SIDE = Limit(16_384, "pixels")
 
 
 def check(limit: Limit, count: int, subject: object) -> None:
@@ -135,7 +121,7 @@ def check_nesting(value: Any, name: object) -> None:
 
 
 def too_deep(name: object) -> Refused:
-    """The error for JSON that is nested too deeply."""
+    """The error for JSON or TOML that is nested too deeply."""
     return Refused(
         f"{name} has more than {JSON_DEPTH.most} {JSON_DEPTH.unit}, which is the limit; "
         "see docs/reference/limits.md"

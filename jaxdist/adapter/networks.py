@@ -24,6 +24,7 @@ from jaxdist.utils.result_warnings import warn
 MODES = {"train": True, "training": True, "is_training": True, "deterministic": False}
 MODEL_STREAM = 2**20  # It is folded into the key of a loss, which may split that key for itself.
 BATCH_AXIS = "batch"  # The `axis_name` of an `eqx.nn.BatchNorm`.
+PENALTY = "the penalty of the model"  # The key of the regularizers among the updates of a model.
 
 Inputs = Sequence[jax.ShapeDtypeStruct]
 Updates = dict[Any, Any]
@@ -36,9 +37,10 @@ class Network(NamedTuple):
       init: `init(key)` returns the initial parameters, as `Task.init`.
       predict: `predict(params, *inputs)` returns the output without dropout, and with running statistics.
       train: `train(params, key, *inputs)` returns the output in training, and the new state as the aux of a
-        loss. None means that the model has one mode, and no state.
+        loss, for `add_penalty`. None means that the model has one mode, and no state.
       mutable: the state that `train` returns, as `Task.mutable`.
       compiled_init: a faster `init`, whose last bits may differ, or None.
+      penalize: `penalize(params, *inputs)` returns the regularizers of `predict`; None if it has none.
     """
 
     init: Callable[[jax.Array], Params]
@@ -46,12 +48,21 @@ class Network(NamedTuple):
     train: Callable[..., tuple[Any, Updates]] | None = None
     mutable: tuple[str, ...] = ()
     compiled_init: Callable[[jax.Array], Params] | None = None
+    penalize: Callable[..., jax.Array] | None = None
 
     def call_in_loss(self, params: Params, key: jax.Array, *inputs: Any) -> tuple[Any, Updates]:
         """Calls `train` with a key of its own, or else `predict`."""
         if self.train is None:
             return self.predict(params, *inputs), {}
         return self.train(params, jax.random.fold_in(key, MODEL_STREAM), *inputs)
+
+
+def add_penalty(loss: jax.Array, updates: Updates) -> tuple[jax.Array, Updates]:
+    """A loss with the regularizers that are among the updates of a model, and the other updates."""
+    if PENALTY not in updates:
+        return loss, updates
+    state = {name: x for name, x in updates.items() if name != PENALTY}
+    return loss.astype(updates[PENALTY].dtype) + updates[PENALTY], state
 
 
 def make_network(model: Any, inputs: Inputs, *, overrides: Collection[str] = ()) -> Network:
@@ -352,12 +363,24 @@ def _from_keras(model: Any, inputs: Inputs) -> Network:
         raise Refused("the model of Keras has another backend: set KERAS_BACKEND=jax")
 
     def call(variables: Params, key: jax.Array | None, *inputs: Any) -> tuple[Any, Updates]:
-        output, state = model.stateless_call(
-            variables["params"], variables["state"], *inputs, training=key is not None
+        output, state, losses = model.stateless_call(
+            variables["params"],
+            variables["state"],
+            *inputs,
+            training=key is not None,
+            return_losses=True,
         )
-        return output, {"state": state} if state else {}
+        updates: Updates = {"state": state} if state else {}
+        if losses:
+            updates[PENALTY] = sum(jnp.sum(x, dtype=float) for x in losses)
+        return output, updates
 
-    return _with_state(lambda key: jax.tree.map(jnp.copy, initial), call)
+    def penalize(variables: Params, *inputs: Any) -> jax.Array:
+        return call(variables, None, *inputs)[1][PENALTY]
+
+    network = _with_state(lambda key: jax.tree.map(jnp.copy, initial), call)
+    _, updates = jax.eval_shape(lambda variables, *x: call(variables, None, *x), initial, *inputs)
+    return network._replace(penalize=penalize if PENALTY in updates else None)
 
 
 def _with_state(init: Callable[[jax.Array], Params], call: Callable[..., Any]) -> Network:

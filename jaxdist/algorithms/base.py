@@ -150,7 +150,7 @@ class Features(NamedTuple):
 
     Attributes:
       is_robust: whether it withstands Byzantine workers, so that mutable and personal arrays have to as well.
-      decay: the decay of its outermost EMA, or None.
+      decay: the decay of its outermost EMA, which may be a schedule, or None.
       eval_params: the argument of `jd.with_eval_params`, or None.
       not_joint: why it has no outer step, if there is a particular reason.
       rebuild: `rebuild(change)` -> the same wrappers around `change(algorithm)` of the algorithm inside them.
@@ -160,7 +160,7 @@ class Features(NamedTuple):
     """
 
     is_robust: bool = False
-    decay: float | None = None
+    decay: float | Callable[[jax.Array], Any] | None = None
     eval_params: Callable[[PyTree, Params], Params] | None = None
     not_joint: str = ""
     rebuild: Callable[..., Any] | None = None

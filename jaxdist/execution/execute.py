@@ -13,7 +13,7 @@ from jaxdist.adapter.roles import NOTHING, Untrained, make_untrained
 from jaxdist.adapter.selectors import Selector, as_tuple
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.features.compose import compose
-from jaxdist.execution import program
+from jaxdist.execution import detectors, program
 from jaxdist.execution.cache_guard import guard_compilation_cache
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
@@ -293,7 +293,8 @@ def build_trainer(
 
     axes = WorkerAxes.of_mesh(mesh, user=user, is_reproducible=execution.reproducible)
     # Workers and microbatches start from the same random streams of NNX, and must not draw the same.
-    traced = TracedLoss(loss_fn, axes, reseeds=axes.is_mapped or execution.accumulate > 1)
+    reseeds = axes.is_mapped or execution.accumulate > 1
+    traced = TracedLoss(loss_fn, axes, watch=detectors.watch_loss, reseeds=reseeds)
     private = None
     if clipping is not None:
         clip_norm, expected_batch_size = clipping

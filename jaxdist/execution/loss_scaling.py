@@ -1,7 +1,8 @@
 """Dynamic loss scaling, which keeps small gradients from becoming zero in float16.
 
 The backward pass begins with the scale in place of 1, and its result is divided by the scale in float32. A
-step whose gradient overflows is skipped, and halves the scale.
+step whose gradient overflows is skipped, and halves the scale. A step whose loss itself is not finite is
+skipped too, but leaves the scale alone, which cannot have caused that.
 
 Micikevicius et al., Mixed Precision Training, ICLR 2018. arXiv:1710.03740
 """
@@ -30,6 +31,8 @@ from jaxdist.type_aliases import PyTree
 
 # The scale doubles after so many steps without an overflow.
 GROWTH_STEPS = 2000
+# After so many steps in a row whose loss is not finite, further ones count as overflows.
+MOST_BAD_BATCHES = 15
 # The fixes for overflows that a smaller scale does not end.
 OVERFLOW_FIXES = (
     "float16 ends at 65,504, so standardize large inputs and targets, or keep them and the weights before a "
@@ -73,14 +76,26 @@ def read_scale(state: State, initial: float | None) -> jax.Array | None:
 def detect_overflow(
     algorithm: Algorithm, state: State, loss: jax.Array, grads: PyTree, scale: jax.Array
 ) -> Overflow:
-    """Decides whether to skip a step. At a scale of 1, a gradient that is not finite is a divergence."""
+    """Decides whether to skip a step. Where skipping has not helped, such a gradient is a divergence."""
     # A sum of squares is cheaper than a test of every element.
-    flags = jnp.stack([~jnp.isfinite(norm(grads)) & (scale > 1), ~jnp.isfinite(loss)])
+    has_bad_gradient = ~jnp.isfinite(norm(grads))
+    _, bad_batches = _read_counts(state)
+    can_shrink = has_bad_gradient & (scale > 1)
+    can_wait = has_bad_gradient & (bad_batches < MOST_BAD_BATCHES)
+    flags = jnp.stack([can_shrink, can_wait, ~jnp.isfinite(loss)])
     # The workers of a server have copies of their own, but no optimizer whose step they could skip.
     is_shared = shares_model(algorithm, state) or bool(skips.find_nodes(state, ServedShared))
     if is_shared:
         flags = worker.sum(flags.astype(jnp.int32)) > 0
-    return Overflow(has_occurred=flags[0], is_in_loss=flags[1], is_shared=is_shared, scale=scale)
+    can_shrink, can_wait, is_in_loss = flags
+    return Overflow(can_shrink | (can_wait & is_in_loss), is_in_loss, is_shared, scale)
+
+
+def _read_counts(state: State) -> tuple[jax.Array, jax.Array]:
+    """The steps towards the next growth of the scale, and the bad batches in a row; see `LossScale`."""
+    scale = get_loss_scale(state)
+    assert scale is not None
+    return scale.finite_steps % GROWTH_STEPS, scale.finite_steps // GROWTH_STEPS
 
 
 def zero_gradient(overflow: Overflow, grads: PyTree) -> PyTree:
@@ -116,16 +131,20 @@ def adjust_scale(state: State, overflow: Overflow, active: jax.Array | None) -> 
     """Halves the scale after an overflow, and doubles it after `GROWTH_STEPS` steps without one."""
     scale = get_loss_scale(state)
     assert scale is not None
-    overflows = overflow.has_occurred.astype(jnp.int32)
-    steps = 1 if overflow.is_shared or active is None else active.astype(jnp.int32)
-    finite_steps = jnp.where(overflow.has_occurred, 0, scale.finite_steps + steps)
+    finite_steps, bad_batches = _read_counts(state)
+    takes_part = True if overflow.is_shared or active is None else active
+    is_good = takes_part & ~overflow.is_in_loss
+    shrinks = overflow.has_occurred & (overflow.scale > 1)
+    shrinks &= is_good | (bad_batches >= MOST_BAD_BATCHES)
+
+    finite_steps = jnp.where(shrinks, 0, finite_steps + is_good.astype(jnp.int32))
+    is_skipped = overflow.has_occurred.astype(jnp.int32)
+    bad_batches = jnp.where(is_good, 0, jnp.minimum(bad_batches + is_skipped, MOST_BAD_BATCHES))
 
     grows = (finite_steps == GROWTH_STEPS) & (overflow.scale < LARGEST_SCALE)
-    # One bad batch leaves the scale alone. Many in a row take it to 1, where they are a divergence.
-    is_bad_batch = overflow.is_in_loss & (scale.finite_steps > 0)
-    shrinks = overflow.has_occurred & ~is_bad_batch
     exponent = scale.exponent - shrinks.astype(jnp.int32) + grows.astype(jnp.int32)
-    scale = LossScale(exponent, finite_steps % GROWTH_STEPS, scale.overflows + overflows)
+    counts = finite_steps % GROWTH_STEPS + GROWTH_STEPS * bad_batches
+    scale = LossScale(exponent, counts, scale.overflows + is_skipped)
     return with_loss_scale(state, scale)
 
 

@@ -346,11 +346,7 @@ def _jit_step(spec: StepSpec, mesh: Mesh, *, tuned: bool, scan: bool) -> tuple[A
     @flat_state.accept_flat_state
     @under_any_mesh  # Under an explicit mesh, a constraint would only assert a type.
     def stepped(shardings: Shardings, state: State, batch: PyTree) -> tuple[State, dict[str, Any]]:
-        if spec.axes.has_global_batches:
-            batch = global_batches.move_to_inner_mesh(spec, batch, shardings.batch, leading=leading)
-        if spec.axes.has_global_batches and spec.axes.is_mapped:
-            batch = global_batches.split_among_workers(spec, batch, leading=leading)
-
+        batch = global_batches.give_to_workers(spec, batch, shardings.batch, leading=leading)
         state, (outputs, report) = mapped(state, batch)
         metrics = step_metrics(
             spec, outputs, report, batch, over_workers=over_workers, leading=leading

@@ -89,3 +89,11 @@ def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
 
     axes = batch_axes.find_axes(spec.execution.batch_axes, rows)
     return batch_axes.resize_shapes(rows, axes, parts=spec.execution.accumulate)
+
+
+def name_workers(spec: StepSpec) -> str:
+    """The argument by which the user has asked for the workers, for messages."""
+    user = spec.axes.user
+    if user is not None and user.has_global_batches:
+        return f"worker_axis={user.worker_axis!r}"
+    return f"workers={spec.workers}"

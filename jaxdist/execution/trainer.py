@@ -15,13 +15,14 @@ from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.deprecated import keep_arguments
-from jaxdist.execution import frozen, interrupts, program
+from jaxdist.execution import detectors, frozen, interrupts, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.trainer_checks import TrainerChecks
 from jaxdist.execution.dispatcher import Metrics, StepDispatcher
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import as_static_function
 from jaxdist.execution.loss import declared_metrics
+from jaxdist.execution.loss_probe import Sample
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
@@ -35,6 +36,7 @@ from jaxdist.execution.sharding.placement import (
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.sharding.user_mesh import find_mesh_of_model
 from jaxdist.execution.step_spec import StepSpec
+from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
@@ -314,7 +316,8 @@ class Trainer:
     def check(self, state: State, batch: PyTree, *, leading: int = 0) -> None:
         """Checks the batch and the loss from their shapes; compiles and runs nothing.
 
-        `step` calls this method. Call it yourself to get an error earlier.
+        `step` calls this method. Call it yourself to get an error earlier. Only the first step measures
+        whether splitting the batch changes the loss.
 
         Args:
           state: the current state; not donated.
@@ -466,6 +469,9 @@ class Trainer:
                 batch = self._placer.put(batch, leading=leading)
             if batch is original_batch:
                 self._ready_layouts[layout] = on_host
+            # A run knows whether its code is new, and measures before its first step.
+            if not (self._checks.has_measured or self.spec.is_of_run or is_tracing()):
+                warn_of_split(self, state, batch, leading=leading)
 
         state, metrics = self._dispatcher.run(
             self.programs, state, batch, leading=leading, on_host=on_host, is_newest=is_newest
@@ -476,6 +482,24 @@ class Trainer:
         """Converts tensors and Python numbers; a batch that has none is returned itself."""
         worker_axes = 0 if self.spec.axes.has_global_batches else 1
         return repeat_scalars(convert_tensors(batch), leading_axes=leading + worker_axes)
+
+
+@under_any_mesh
+def measure_split(
+    trainer: Trainer, state: State, batch: PyTree, *, leading: int = 0, is_compared: bool = False
+) -> list[detectors.Finding]:
+    """All findings about a trainer's loss, measured once, on a checked batch that is on the devices.
+
+    Every process has to call this. With `is_compared`, a batch that is not split is measured too.
+    """
+    shapes = trainer._placer.find_worker_shapes(batch, leading=leading)
+    sample = Sample(state, batch, leading)
+    return trainer._checks.measure(sample, shapes, is_compared=is_compared)
+
+
+def warn_of_split(trainer: Trainer, state: State, batch: PyTree, *, leading: int = 0) -> None:
+    """Shows the warnings of `measure_split`."""
+    trainer._checks.show(measure_split(trainer, state, batch, leading=leading))
 
 
 def _leaf_shardings(state: State) -> tuple[NamedSharding, ...]:

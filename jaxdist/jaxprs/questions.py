@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.jaxprs.table import HOST_CALLS, KERNELS, is_known, name_of
+from jaxdist.jaxprs.table import DRAWS, HOST_CALLS, KERNELS, is_known, name_of
 from jaxdist.jaxprs.traversal import equations, nested
 
 JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
@@ -72,6 +72,11 @@ def has_custom_derivative(program: Any, trusted: str = JAX_FOLDER) -> Answer:
 def calls_host(program: Any) -> Answer:
     """Whether a jaxpr has a callback or prints."""
     return contains(program, lambda x: name_of(x) in HOST_CALLS, lambda x: x.effects)
+
+
+def draws_numbers(program: Any) -> bool:
+    """Whether a jaxpr is known to draw random numbers."""
+    return any(name_of(equation) in DRAWS for equation in equations(program))
 
 
 def has_unbounded_time(program: Any) -> Answer:

@@ -25,6 +25,8 @@ DRAWS = _names("random_bits random_gamma random_poisson")
 PLACEMENTS = _names("pvary reshard sharding_constraint")
 # These only rearrange elements, so an array of equal elements stays one.
 MOVES = _names("broadcast_in_dim reshape squeeze transpose slice rev")
+# These keep all values, up to rounding.
+REARRANGEMENTS = MOVES | PLACEMENTS | {"convert_element_type"}
 # These return parts of their first operand.
 PARTS = MOVES | _names("dynamic_slice gather copy unstack")
 WRITES = _names("dynamic_update_slice scatter scatter-add concatenate")

@@ -10,6 +10,7 @@ from flax import linen as nn
 from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import PartitionSpec
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.models.attention import Attention, attend
 from jaxdist.models.fold_vmap import fold_forward
@@ -135,6 +136,15 @@ def positions_in(segments: jax.Array) -> jax.Array:
     places = jnp.arange(segments.shape[1], dtype=jnp.int32)[None]
     begins = segments != jnp.roll(segments, 1, axis=1)
     return places - jax.lax.cummax(jnp.where(begins, places, 0), axis=1)
+
+
+def check_limits(model: Any) -> None:
+    """Rejects a GPT or a Llama whose size can only be a mistyped number."""
+    name = type(model).__name__
+    limits.check(limits.LAYERS, model.layers, name)
+    limits.check(limits.WIDTH, model.width, f"a layer of {name}")
+    limits.check(limits.TOKENS, model.vocabulary, f"the vocabulary of {name}")
+    limits.check(limits.TOKENS, model.context, f"the context of {name}")
 
 
 def check_tokens(name: str, tokens: jax.Array, segments: jax.Array | None, *, context: int) -> None:

@@ -219,6 +219,7 @@ class GPT(nn.Module):
                 f"GPT has width={self.width} and heads={self.heads}: expected a width that is a multiple of "
                 f"the heads; write width={64 * max(self.heads, 1)}"
             )
+        decoder.check_limits(self)
         decoder.check_tokens("GPT", tokens, segments, context=self.context)
 
 

@@ -230,6 +230,7 @@ def check_sizes(model: Llama) -> None:
     for name in names:
         if not isinstance(size := getattr(model, name), int | np.integer) or size < 1:
             raise Refused(f"Llama has {name}={size!r}: expected a positive integer")
+    decoder.check_limits(model)
     if model.heads % model.kv_heads:
         raise Refused(
             f"Llama has heads={model.heads} and kv_heads={model.kv_heads}: expected heads that are a "

@@ -15,6 +15,7 @@ import numpy as np
 from flax import linen as nn
 from flax.typing import Dtype
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.models.decoder import RematPolicy, resolve_policy
 from jaxdist.models.gpt import Block
@@ -77,6 +78,7 @@ class ViT(nn.Module):
                 f"ViT has width={self.width} and heads={self.heads}: expected a width that is a multiple of "
                 f"the heads; write width={64 * max(self.heads, 1)}"
             )
+        limits.check(limits.LAYERS, self.layers, "ViT")
         check_images("ViT", x, factor=self.patch)
         x = nn.Dense(self.width, dtype=self.dtype, name="patch_embedding")(patches(x, self.patch))
         if self.class_token:

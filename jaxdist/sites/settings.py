@@ -5,6 +5,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Literal
 
+from jaxdist import limits
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
@@ -203,6 +204,7 @@ class Joint:
                 'jd.Joint("gs://BUCKET/model", site=0, sites=2)'
             )
         object.__setattr__(self, "sites", check_count("sites", self.sites))
+        limits.check(limits.SITES, self.sites, "jd.Joint")
         if not is_whole(self.site) or not 0 <= self.site < self.sites:
             raise Refused(
                 f"site={self.site!r} of sites={self.sites}: expected a number from 0 to {self.sites - 1}; "

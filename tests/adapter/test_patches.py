@@ -11,8 +11,14 @@ import pytest
 from flax import nnx
 
 from jaxdist.execution import cache_guard
-from jaxdist.execution.loss.batch_stats import written_statistics
 from jaxdist.utils import patches
+
+
+@contextlib.contextmanager
+def written_statistics():
+    written = []
+    with patches.spy_on(nnx.BatchStat, "set_value", lambda _, value, **__: written.append(value)):
+        yield written
 
 
 def test_an_inherited_method_is_inherited_again_after_an_error():

@@ -12,7 +12,7 @@ import jaxdist as jd
 from jaxdist.adapter.leaves import format_path
 from jaxdist.adapter.roles import make_untrained
 from jaxdist.adapter.split_model import list_entries, split
-from jaxdist.execution.checks.masks import warn_of_missed_names
+from jaxdist.algorithms.optax_tools.mask_views import choose_view
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -159,26 +159,40 @@ def test_select_rejects_an_array_without_a_label_and_another_model():
         jd.select(model)
 
 
-@pytest.mark.parametrize(
-    ("stateful", "is_kernel"),
-    [
-        (False, lambda path: "kernel" in str(path[-1])),
-        (True, lambda path: jax.tree_util.keystr(path, simple=True, separator="/") == "out/kernel"),
-    ],
-)
-def test_a_mask_that_misses_its_names_for_their_spelling_is_named(stateful, is_kernel):
+def list_keys(path):
+    return [getattr(entry, "key", None) for entry in path]
+
+
+SPELLINGS = {
+    "has the key": (lambda path: "kernel" in list_keys(path), KERNELS),
+    "lacks the key": (
+        lambda path: not {"bias", "scale", "lora_a", "lora_b"} & {*list_keys(path)},
+        KERNELS,
+    ),
+    "ends with the name": (lambda path: "kernel" in str(path[-1]), KERNELS),
+    "whole path": (
+        lambda path: jax.tree_util.keystr(path, simple=True, separator="/") == "out/kernel",
+        ["out/kernel"],
+    ),
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("stateful", [False, True])
+@pytest.mark.parametrize("name", SPELLINGS)
+def test_a_mask_finds_its_paths_whether_or_not_the_module_has_state(name, stateful):
+    is_decayed, expected = SPELLINGS[name]
+
     def mask(params):
-        return jax.tree.map_with_path(lambda path, _: is_kernel(path), params)
+        return jax.tree.map_with_path(lambda path, _: is_decayed(path), params)
 
-    trainer = jd.execute(jd.all_reduce(decay(mask)), lambda *given: None, workers=2)
-    with pytest.warns(UserWarning, match=r"finds none in this module, .* jd\.select"):
-        trainer.abstract_state(Net(stateful=stateful))
+    assert decayed(decay(mask), Net(stateful=stateful)) == expected
 
 
-def test_an_optimizer_that_reads_no_paths_is_not_traced_for_that_check():
+def test_an_optimizer_that_reads_no_paths_is_not_traced_to_choose_their_spelling():
     adamw, updates = optax.adamw(0.1), []
     counted = adamw._replace(update=lambda *given: updates.append(given) or adamw.update(*given))
-    warn_of_missed_names(counted, nnx.eval_shape(Net))
+    choose_view(counted, nnx.eval_shape(Net))
     assert not updates
 
 

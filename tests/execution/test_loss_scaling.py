@@ -153,8 +153,22 @@ def test_the_scale_grows_up_to_its_limit(monkeypatch):
 
 def test_a_nan_that_no_scale_removes_is_a_divergence():
     trainer = make_trainer(DILOCO, dtype=jd.MixedPrecision(jnp.float16, loss_scale=4), finite=True)
-    _, metrics = train(trainer, np.full((3, 4), np.nan, np.float32))
-    assert metrics["finite"].all((1, 2)).tolist() == [True, True, False]
+    waits = loss_scaling.MOST_BAD_BATCHES
+    _, metrics = train(trainer, np.full((waits + 3, 4), np.nan, np.float32))
+    assert metrics["finite"].all((1, 2)).tolist() == [True] * (waits + 2) + [False]
+
+
+@pytest.mark.parametrize("algorithm", [jd.all_reduce(MOMENTUM), DILOCO], ids=["shared", "local"])
+def test_bad_batches_in_a_row_neither_shrink_the_scale_nor_delay_its_growth(algorithm, monkeypatch):
+    monkeypatch.setattr(loss_scaling, "GROWTH_STEPS", 3)
+    trainer = make_trainer(algorithm, dtype=jd.MixedPrecision(jnp.float16, loss_scale=1))
+    gradients = np.array(
+        [np.nan, np.nan, 1, np.nan, np.nan, 1, np.nan, 1, np.nan, np.nan], np.float32
+    )
+    state, metrics = train(trainer, np.tile(gradients[:, None], 4))
+    assert metrics["loss_scale"].tolist() == [1] * 8 + [2] * 2
+    assert metrics["overflows"][-1] == 7
+    assert np.isfinite(trainer.readout(state))
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A step warns of results that workers or microbatches would change, and of no mean."""
+"""A step warns of sums and rows that workers or microbatches would average, and of no mean."""
 
 import jax
 import jax.numpy as jnp
@@ -40,6 +40,7 @@ SUMS = {
     "doubled": lambda errors, mask: 2 * errors.sum(),
     "squared norm": lambda errors, mask: jnp.linalg.norm(errors) ** 2,
     "halved": lambda errors, mask: 0.5 * errors.mean(1).sum() + 1,
+    "beside a mean": lambda errors, mask: errors.mean() + 1e-3 * jnp.abs(errors).sum(),
     "masked": lambda errors, mask: (errors.sum(1) * mask).sum(),
 }
 MEANS = {
@@ -51,20 +52,11 @@ MEANS = {
     "by the labels": lambda errors, mask: errors.sum() / jax.nn.one_hot(mask.astype(int), 5).sum(),
     "divided first": lambda errors, mask: (errors / errors.size).sum(),
     "weighted": lambda errors, mask: (errors.sum(1) * mask).mean(),
+    "with a penalty": lambda errors, mask: errors.mean() + jnp.ones((6, 6)).sum(),
+    "by a mask": lambda errors, mask: (errors.sum(1) * mask / jnp.clip(mask.sum(), 1)).sum(),
     "of norms": lambda errors, mask: jnp.sqrt(errors.sum(1)).mean(),
     "normalized": lambda errors, mask: (errors / jnp.sqrt(errors.var(0, keepdims=True) + 1)).mean(),
 }
-NONLINEAR = {
-    "divides by a sum": lambda errors, mask: errors.sum() / jnp.maximum(mask.sum(), 1) + 1,
-    "takes the sqrt": lambda errors, mask: jnp.sqrt(errors.mean()),
-}
-
-
-@pytest.mark.parametrize(("message", "reduce_errors"), NONLINEAR.items(), ids=NONLINEAR)
-@pytest.mark.parametrize("accumulate", [1, 2])
-def test_a_masked_mean_and_a_root_mean_square_get_a_warning(message, reduce_errors, accumulate):
-    with pytest.warns(jd.ResultWarning, match=f"{message}.*on global batches.*mask_weights"):
-        check(reduce_errors, accumulate=accumulate)
 
 
 @pytest.mark.parametrize("reduce_errors", SUMS.values(), ids=SUMS)
@@ -85,14 +77,12 @@ def test_a_mean_gets_no_warning(reduce_errors, accumulate):
     check(reduce_errors, accumulate=accumulate)
 
 
-def test_class_weights_in_the_batch_do_not_hide_a_masked_mean():
-    def loss_fn(w, batch):
-        errors = (batch["x"] @ w) ** 2 @ batch["weights"]
-        return (errors * batch["mask"]).sum() / batch["mask"].sum()
-
-    trainer = jd.execute(ALL_REDUCE, loss_fn, workers=2)
+def test_class_weights_in_the_batch_do_not_hide_a_sum():
+    trainer = jd.execute(
+        ALL_REDUCE, lambda w, batch: (batch["x"] @ w @ batch["weights"]).sum(), workers=2
+    )
     batch = BATCH | {"weights": np.ones((2, 5), np.float32)}
-    with pytest.warns(jd.ResultWarning, match="divides by a sum"):
+    with pytest.warns(jd.ResultWarning, match="a sum over its examples as the loss"):
         trainer.check(trainer.abstract_state(jnp.ones((4, 5))), batch)
 
 
@@ -106,7 +96,6 @@ def test_a_batch_without_an_axis_of_examples_gets_no_warning():
     ("metric", "kind"),
     [
         (lambda x: (x.argmax(1) == 0).sum(), jd.metrics.Sum),
-        (lambda x: x.mean(where=x > 0), jd.metrics.Mean),
         (lambda x: x.argmax(1), jd.metrics.Rows),
     ],
 )

@@ -6,8 +6,10 @@ import lzma
 import tracemalloc
 import zipfile
 
+import jax
 import numpy as np
 import openpyxl
+import optax
 import pyarrow as pa
 import pytest
 import runs
@@ -31,9 +33,6 @@ def test_the_page_has_every_limit():
             f" {limit.most / limits.GIB:g} GiB",
         )
         assert any(form in page for form in forms), limit
-    for name, limit in limits.OPTIONS.items():
-        row = next(x for x in page.splitlines() if f"`--{name.replace('_', '-')}`" in x)
-        assert row.endswith(f"| {limit.most:,} |")
 
 
 def zipped(path, content):
@@ -113,6 +112,10 @@ def test_deeply_nested_json_is_rejected(tmp_path, text):
         lambda: jd.topology.random_matching(60_000, 9_000, seed=0),
         lambda: jd.data.Stream(np.ones(4), [np.arange(4)], batch_size=10**9, seed=0),
         lambda: jd.tasks.table({"id": np.arange(70_000), "y": np.ones(70_000)}, label="y", by="id"),
+        lambda: jd.local_sgd(optax.sgd(0.1), period=10**10),
+        lambda: jd.Joint("unused", site=0, sites=10**9),
+        lambda: jd.models.GPT(layers=10**8).init(jax.random.key(0), np.ones((1, 2), int)),
+        lambda: jd.models.Llama(vocabulary=10**10).init(jax.random.key(0), np.ones((1, 2), int)),
         lambda: jd.sweep(print, "unused", seeds=10**9),
     ],
 )
@@ -131,7 +134,7 @@ def test_a_command_reports_a_limit_in_a_one_line_error_and_a_variable_lifts_it(c
     assert main.main(["check", str(runs.CONFIGS / "digits_gossip.py"), "--workers", "1e7"]) == 2
     assert (
         capsys.readouterr().err
-        == "jaxdist: --workers has 10,000,000 workers, and the limit is 65,536; "
+        == "jaxdist: the topology one_peer_exponential has 10,000,000 workers, and the limit is 65,536; "
         "see docs/reference/limits.md\n"
     )
     monkeypatch.setenv(limits.LIFTED, "1")

@@ -6,6 +6,7 @@ import pytest
 import runs
 
 import jaxdist as jd
+from jaxdist import limits
 from jaxdist.run.config import config_file
 
 GROUP = """
@@ -70,16 +71,19 @@ def test_a_flag_replaces_an_entry_in_any_spelling():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("stepps = 3", "a.toml: Unrecognized options: --stepps"),
-        ("steps = 1.5", "a.toml: .*--steps"),
+        ("shuffled = true\nstepps = 3", "the entry stepps of a.toml: Unrecognized"),
+        ("steps = 1.5", "the entry steps of a.toml"),
+        ("steps = [1, 2]", "the entry steps of a.toml"),
+        ("[sgd]\nmomentum = 'high'", "the entry sgd.momentum of a.toml"),
         ("steps = 0", "--steps 0"),
-        ("rate = nan", "not a number"),
-        ('shuffled = "no"', "a.toml: .*(--shuffled|no)"),
-        ('files = ["a", "--steps", "3"]', "no flag"),
+        ('shuffled = "no"', "shuffled = 'no': expected true or false"),
+        ("a = " + "[" * 200 + "]" * 200, "100 levels of nesting"),
+        ("a = " + "[" * 5000 + "]" * 5000, "100 levels of nesting"),
         ("help = true", "the name of an option"),
         ("steps: 3", "is not TOML .*line 1"),
         ("save_every = 1\nsave-every = 2", "twice"),
     ],
+    ids=lambda text: text[:30],
 )
 def test_a_mistake_in_the_file_is_named(text, message):
     with pytest.raises(jd.Refused, match=message):
@@ -89,3 +93,28 @@ def test_a_mistake_in_the_file_is_named(text, message):
 def test_a_config_keeps_its_own_option_of_that_name():
     Path("mine.py").write_text(runs.SMALL.replace("*, ", "*, options: str = '', "))
     assert read("steps = 3").keywords["options"] == "a.toml"
+
+
+@pytest.mark.parametrize(
+    "files", [["--"], ["a", "--steps", "3"], ["-h", "-", "-1", "-x=", ""]], ids=str
+)
+def test_a_text_that_looks_like_a_flag_is_a_value(files):
+    config = read(f"files = {files}\nalgorithm = '--'")
+    assert (config.keywords["files"], config.keywords["method"]) == (files, "--")
+    assert config.keywords == config_file.read("mine.py", config.arguments).keywords
+
+
+def test_an_option_is_not_judged_by_its_name():
+    options = "*, min_learning_rate: float = 0.0, final_momentum: float = 0.9, "
+    options += "context: int = 1, fill: float = 0.0, "
+    Path("mine.py").write_text(runs.SMALL.replace("*, ", options))
+    keywords = read("final_momentum = 1\ncontext = 1e9\nfill = nan").keywords
+    assert [keywords[x] for x in ("final_momentum", "context", "fill")] == [1, 10**9, "nan"]
+
+
+def test_a_file_of_options_and_a_schema_have_a_limited_size(monkeypatch):
+    monkeypatch.setattr(limits, "SMALL_FILE_BYTES", limits.Limit(10_000, "bytes"))
+    with pytest.raises(jd.Refused, match="a.toml has .* bytes, and the limit is"):
+        read("#" * 10_001)
+    with pytest.raises(jd.Refused, match="a.toml has .* bytes, and the limit is"):
+        jd.tasks.table({"x": [1, 2], "y": [0, 1]}, label="y", schema="a.toml")

@@ -13,6 +13,7 @@ from jaxdist.algorithms.asynchronous.parameter_server import ServerState
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.decentralized.gradient_tracking import GradientTrackingLocal
 from jaxdist.algorithms.decentralized.push_sum import CompressedPushSumLocal, PushSumLocal
+from jaxdist.algorithms.features.decays import read_last_decay
 from jaxdist.algorithms.features.ema import Averaged, sends_nothing
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.periodic import when
@@ -173,13 +174,14 @@ def _correct_ema(algorithm: Algorithm, old: State, new: State) -> State:
     decay = algorithm.features.decay
     if decay is None:
         return new
+    rate = 1 - read_last_decay(decay, new.step)
 
     def correct(part: Any, read: Any) -> Any:
         def correct_node(node: Any) -> Any:
             if not isinstance(node, Averaged) or node.average is None:
                 return node
             change = optax.tree.sub(*upcast((read(new), read(old))))
-            return node._replace(average=optax.tree.add_scale(node.average, 1 - decay, change))
+            return node._replace(average=optax.tree.add_scale(node.average, rate, change))
 
         return jax.tree.map(correct_node, part, is_leaf=lambda x: isinstance(x, Averaged))
 

@@ -13,6 +13,14 @@ from jaxdist import worker
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, MeanReadout, OuterStep, State
 from jaxdist.algorithms.features import lags
+from jaxdist.algorithms.features.decays import (
+    Decay,
+    multiply_decays,
+    read_decay,
+    read_last_decay,
+    scale,
+    spread_decay,
+)
 from jaxdist.algorithms.features.wrapping import lift_algorithm, wrapper
 from jaxdist.algorithms.optax_tools.accumulation import accumulates_gradients
 from jaxdist.communication import reduction
@@ -52,7 +60,7 @@ class WithAverages(NamedTuple):
 
 
 @wrapper()
-def averaged(algorithm: Algorithm, *, decay: float, decay_steps: int | None = None) -> Algorithm:
+def averaged(algorithm: Algorithm, *, decay: Decay, decay_steps: int | None = None) -> Algorithm:
     """EMA: evaluates and deploys the exponential moving average of an algorithm's readouts r_t.
 
         a_t = decay a_(t-1) + (1 - decay) r_t,   a_0 = r_0
@@ -71,10 +79,12 @@ def averaged(algorithm: Algorithm, *, decay: float, decay_steps: int | None = No
 
     Args:
       algorithm: any algorithm.
-      decay: at least 0 and below 1, for example 0.999.
+      decay: at least 0 and below 1, for example 0.999. It may also be a schedule, as diffusion models use to
+        warm up their EMA: `lambda step: jnp.minimum(0.9999, (1 + step) / (10 + step))` gets 0 in the first
+        step.
       decay_steps: the number of steps over which `decay` applies once; each of them uses
         `decay ** (1 / decay_steps)`. With `optax.MultiSteps(optimizer, k)`, write k for one decay an update.
-        None means 1, and warns of such an optimizer.
+        A schedule then gets the number of updates. None means 1, and warns of such an optimizer.
 
     Returns:
       An `Algorithm`. Both its shared state and the state of each worker are an `Averaged`.
@@ -99,12 +109,12 @@ def averaged(algorithm: Algorithm, *, decay: float, decay_steps: int | None = No
     """
     _check(algorithm, decay)
     if decay_steps is not None:
-        decay = decay ** (1 / check_count("decay_steps", decay_steps))
+        decay = spread_decay(decay, check_count("decay_steps", decay_steps))
     ema = _Ema(algorithm, decay)
 
     def init(params: Params) -> State:
         state = algorithm.init(params)
-        if decay_steps is None and decay > 0:
+        if decay_steps is None and decay != 0:
             _warn_of_accumulation(algorithm, params)
         return ema.start(state)
 
@@ -137,7 +147,7 @@ class _Ema:
     """
 
     algorithm: Algorithm
-    decay: float
+    decay: Decay
 
     def start(self, inner: State) -> State:
         """a_0 = r_0: one copy if all workers share the readout, and otherwise one for each worker."""
@@ -149,9 +159,10 @@ class _Ema:
 
     def update(self, state: State, inner: State) -> State:
         """a_t = decay a_(t-1) + (1 - decay) r_t, with a_(t-1) from `state` and r_t from `inner`."""
+        rate = 1 - read_decay(self.decay, state.step)
 
         def blend(a: jax.Array, r: jax.Array) -> jax.Array:
-            return a + (1 - self.decay) * (r - a)
+            return a + scale(rate, r - a)
 
         if _is_shared(state):
             r = upcast(self.algorithm.readout(inner))
@@ -199,7 +210,7 @@ class _Ema:
         steps = step - shared.since
 
         def decay_towards(a: jax.Array, r: jax.Array) -> jax.Array:
-            return r + self.decay ** steps.astype(a.dtype) * (a - r)
+            return r + multiply_decays(self.decay, shared.since, steps, a.dtype) * (a - r)
 
         return jax.tree.map(decay_towards, shared.average, self.read_shared(shared))
 
@@ -234,7 +245,8 @@ def _lift_outer_step(ema: _Ema, outer: OuterStep) -> OuterStep:
 
     def remove_last_terms(state: State) -> PyTree:
         terms = ema.compute_terms(_unwrap(state))
-        return optax.tree.add_scale(_get_local_averages(state), ema.decay - 1, terms)
+        decay = read_last_decay(ema.decay, state.step)
+        return optax.tree.add_scale(_get_local_averages(state), decay - 1, terms)
 
     def displacement(state: State) -> PyTree:
         delta = outer.displacement(_unwrap(state))
@@ -260,7 +272,8 @@ def _lift_outer_step(ema: _Ema, outer: OuterStep) -> OuterStep:
         # The term of this step in the EMA is the readout after the outer step.
         new = agreed._replace(algorithm=outer.step(mean, agreed.algorithm))
         change = optax.tree.sub(ema.read_shared(new), ema.read_shared(agreed))
-        return new._replace(average=optax.tree.add_scale(agreed.average, 1 - ema.decay, change))
+        rate = 1 - read_last_decay(ema.decay, agreed.since)
+        return new._replace(average=optax.tree.add_scale(agreed.average, rate, change))
 
     def restart(agreed: Averaged | WithAverages, state: State) -> State:
         inner = outer.restart(agreed.algorithm, _unwrap(state))
@@ -268,7 +281,8 @@ def _lift_outer_step(ema: _Ema, outer: OuterStep) -> OuterStep:
             return _replace_inner(state._replace(shared=agreed), inner)
 
         earlier_terms = worker.vary(agreed.statistics)
-        average, gap = optax.tree.add_scale(earlier_terms, 1 - ema.decay, ema.compute_terms(inner))
+        rate = 1 - read_last_decay(ema.decay, state.step)
+        average, gap = optax.tree.add_scale(earlier_terms, rate, ema.compute_terms(inner))
         return _wrap(inner, local=average, gap=gap)
 
     def with_schedules(numbers: list[jax.Array], state: State) -> State:
@@ -322,8 +336,10 @@ def _check(algorithm: Any, decay: Any) -> None:
     example = "jd.averaged(jd.all_reduce(optimizer), decay=0.999)"
     if not isinstance(algorithm, Algorithm):
         raise Refused(f"the EMA was given {algorithm!r}: expected an algorithm; write {example}")
-    if not is_part(decay):
-        raise Refused(f"decay={decay!r}: the EMA needs a number from 0 up to 1; write {example}")
+    if not (is_part(decay) or callable(decay)):
+        raise Refused(
+            f"decay={decay!r}: the EMA needs a number from 0 up to 1, or a schedule; write {example}"
+        )
 
 
 def _warn_of_accumulation(algorithm: Algorithm, params: Params) -> None:

@@ -8,6 +8,7 @@ A lag of zero is a valid start at any time, so a checkpoint without lags can be 
 import jax
 import jax.numpy as jnp
 
+from jaxdist.algorithms.features.decays import scale
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import upcast
 
@@ -17,12 +18,12 @@ def init(tree: PyTree) -> PyTree:
     return jax.tree.map(jnp.zeros_like, upcast(tree))
 
 
-def advance(lags: PyTree, old: PyTree, new: PyTree, decay: float) -> PyTree:
+def advance(lags: PyTree, old: PyTree, new: PyTree, decay: float | jax.Array) -> PyTree:
     """The lags after a step from `old` to `new`."""
 
     def advance_leaf(lag: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
         # The difference of an infinite constant, such as an attention mask, would be NaN.
-        return decay * (lag + jnp.where(old == new, 0, old - new))
+        return scale(decay, lag + jnp.where(old == new, 0, old - new))
 
     return jax.tree.map(advance_leaf, lags, upcast(old), upcast(new))
 

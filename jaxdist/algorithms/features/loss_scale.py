@@ -16,7 +16,8 @@ class LossScale(NamedTuple):
 
     Attributes:
       exponent: the scale is its initial value times 2 to this power.
-      finite_steps: the steps since the last skipped one, or since the scale has grown.
+      finite_steps: the good steps since the scale has changed, which are fewer than `GROWTH_STEPS`. So that
+        stored runs keep their fields, each bad batch since the last good one adds `GROWTH_STEPS`.
       overflows: the steps that were skipped so far.
     """
 

@@ -33,6 +33,7 @@ from jaxdist.algorithms.features.partition import (
     with_inner_state,
 )
 from jaxdist.algorithms.features.wrapping import lift_algorithm
+from jaxdist.algorithms.optax_tools.mask_views import choose_view
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
@@ -127,7 +128,7 @@ def _init_with_fitting_view(
 ) -> State:
     """The initial state, with the trained arrays in a pytree that the masks of the optimizer fit."""
     try:
-        return start(model)
+        return start(choose_view(algorithm.inner, model))
     except Refused:
         raise
     except (ValueError, TypeError, AttributeError, LookupError) as error:

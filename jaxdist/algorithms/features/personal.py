@@ -19,6 +19,7 @@ from jaxdist.adapter.split_model import Layout, SplitModel, get_trained_part
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, State, apply, local_init
 from jaxdist.algorithms.features import aggregates, lags, skips, sparsity
+from jaxdist.algorithms.features.decays import multiply_decays, read_decay
 from jaxdist.algorithms.features.loss_scale import with_loss_scale
 from jaxdist.algorithms.features.wrapping import lift_algorithm
 from jaxdist.algorithms.local_updates.schedule_state import copy_schedules
@@ -247,10 +248,15 @@ def _read_eval_params(algorithm: Algorithm, client: Client) -> Params:
 
 def _decay_lags(algorithm: Algorithm, stored_lags: Lags, step: jax.Array) -> Params:
     decay = algorithm.features.decay
-    if stored_lags.step is None or decay is None:
+    last_step = stored_lags.step
+    if last_step is None or decay is None:
         return stored_lags.values
-    idle_steps = step - stored_lags.step
-    return jax.tree.map(lambda x: x * decay ** idle_steps.astype(x.dtype), stored_lags.values)
+    idle_steps = step - last_step
+
+    def shrink(x: jax.Array) -> jax.Array:
+        return x * multiply_decays(decay, last_step, idle_steps, x.dtype)
+
+    return jax.tree.map(shrink, stored_lags.values)
 
 
 def _read_average(algorithm: Algorithm, client: Client, step: jax.Array) -> Params:
@@ -320,7 +326,7 @@ def _advance_ema(
     old_params = _read_eval_params(algorithm, old)
     new_params = _read_eval_params(algorithm, new)
     values = _decay_lags(algorithm, old.personal_lags, step)
-    values = lags.advance(values, old_params, new_params, decay)
+    values = lags.advance(values, old_params, new_params, read_decay(decay, step))
     new_lags = Lags(values, step=None if algorithm.bank is None else next_step)
     return new._replace(personal_lags=worker.vary(new_lags))
 

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, Features, State
 from jaxdist.algorithms.features import aggregates, lags, skips
+from jaxdist.algorithms.features.decays import read_last_decay
 from jaxdist.algorithms.features.partition import (
     SharedEntries,
     derive_current_keys,
@@ -91,7 +92,8 @@ def with_updated(
             return new
         before = named_floats(layout, part.mutable)
         after = named_floats(layout, new.mutable)
-        return new._replace(lags=lags.advance(part.lags, before, after, features.decay))
+        decay = read_last_decay(features.decay, state.step)
+        return new._replace(lags=lags.advance(part.lags, before, after, decay))
 
     shared = store(state.shared, shared_arrays | shared_updates)
     local = store(state.local, local_arrays | local_updates)

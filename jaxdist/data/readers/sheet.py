@@ -135,23 +135,50 @@ def finder(names: Iterable[str]) -> Callable[[str], str | None]:
 def header_row(rows: Iterable[Sequence[str]], wanted: Collection[str]) -> int | None:
     """The index of the row that names all wanted columns; None if there is none.
 
-    A title may contain their names too, so the header must have more cells than all rows above it.
+    A title may contain their names too, so the header must have more cells than all rows above it. A row
+    of data is no header, although one of its numbers may be a wanted name.
 
     >>> header_row([["Rating"], [], ["shop", "rating"], ["rating", "5"]], ["rating"])
     2
+    >>> header_row([["6", "148", "1"], ["2", "85", "9"]], ["9"]), header_row([["0", "1", "2"]], ["2"])
+    (None, 0)
     """
-    names, header, widest = {same_name(name) for name in wanted}, None, 0
+    names = {same_name(name) for name in wanted}
+    are_numbers = bool(names) and all(map(_is_number, names))
+    header = None
+    widest = 0
+    widest_numbers = 0
     for number, row in enumerate(rows):
         width = sum(map(bool, row)) + (row[:1] == [""])  # pandas gives its index column no name.
         wider = width > widest if names else width > 2 * widest
         if (
             any(row)
+            and not (are_numbers and (width <= widest_numbers or not _may_be_names(row, names)))
             and names <= {*map(same_name, titles(row))}
             and (header is None or (wider and numeral(row[0]) is None))
         ):
             header = number
         widest = max(widest, width)
+        if are_numbers and any(map(_is_number, row)):
+            widest_numbers = max(widest_numbers, width)
     return header
+
+
+def _is_number(text: str) -> bool:
+    return re.fullmatch(r"[+-]?\d+(\.\d+)?", text) is not None
+
+
+def _may_be_names(row: Sequence[str], wanted: Collection[str]) -> bool:
+    """Whether the numbers of a row count its columns, or are spaced like years and wavelengths."""
+    numbers = [float(cell) for cell in row if _is_number(cell)]
+    others = [float(cell) for cell in row if _is_number(cell) and cell not in wanted]
+    return any(_has_even_steps(x) for x in (numbers, others)) or {*np.diff(sorted(numbers))} == {1}
+
+
+def _has_even_steps(numbers: Sequence[float]) -> bool:
+    """Whether numbers rise or fall, by steps of which none is twice as large as another."""
+    steps = np.diff(numbers)
+    return not len(steps) or any(2 * x.min() > x.max() for x in (steps, -steps))
 
 
 def column_names(
@@ -195,11 +222,12 @@ def titles(names: Iterable[str]) -> list[str]:
     ['column 1', 'age', 'age 2']
     """
     made: dict[str, None] = {}
+    last_numbers: dict[str, int] = {}
     for position, name in enumerate(names, 1):
         title = first = f"column {position}" if UNNAMED.fullmatch(name) else name
-        number = 2
         while title in made:
-            title, number = f"{first} {number}", number + 1
+            last_numbers[first] = last_numbers.get(first, 1) + 1
+            title = f"{first} {last_numbers[first]}"
         made[title] = None
     return [*made]
 
@@ -248,6 +276,11 @@ def _number_rows(cells: Cells) -> bool:
 
 def no_column(file: str, wanted: Collection[str], names: Sequence[str]) -> str:
     """The message that names a missing column, and lists those that the file has."""
+    if wanted and all(map(_is_number, wanted)) and sum(map(_is_number, names)) > len(names) / 2:
+        return (
+            f"{file} has no header that names a column {next(iter(wanted))!r}, and columns are not chosen by "
+            "their position: write a line with the names of all columns above the rows, and give one of these"
+        )
     known = {same_name(name): name for name in titles(names)}
     missing = next((name for name in wanted if same_name(name) not in known), "")
     unclaimed = known.keys() - {same_name(name) for name in wanted}

@@ -23,10 +23,10 @@ from jaxdist.data.readers.sheet import (
     Rows,
     Sheet,
     finder,
-    header_row,
     made_of,
     no_column,
     same_name,
+    titles,
     without_empty_rows,
 )
 from jaxdist.errors import Refused
@@ -387,5 +387,5 @@ def _values(columns: Mapping[str, Any], wanted: Collection[str]) -> Sheet:
 
 
 def _check_names(file: str, wanted: Collection[str], names: Sequence[str]) -> None:
-    if header_row([names], wanted) is None:
+    if not {*map(same_name, wanted)} <= {*map(same_name, titles(names))}:
         raise Refused(no_column(file, wanted, names))

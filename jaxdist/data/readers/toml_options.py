@@ -13,16 +13,31 @@ from jaxdist.storage import home
 ESCAPE_ERRORS = "Invalid hex value", "Unescaped", "Escaped character"
 
 
+def read_text(file: str | os.PathLike[str]) -> str:
+    """The text of a small local file, with plain line ends."""
+    content = limits.file_bytes(home.expand_home(os.fspath(file)), limits.SMALL_FILE_BYTES)
+    return as_text(content, str(file)).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def parse_toml(text: str, name: object) -> dict[str, Any]:
+    """`tomllib.loads`, which rejects values that are nested too deeply."""
+    try:
+        entries = tomllib.loads(text)
+    except RecursionError:
+        raise limits.too_deep(name) from None
+    limits.check_nesting(entries, name)
+    return entries
+
+
 def read_options(file: str | os.PathLike[str]) -> dict[str, Any]:
     """The entries of a local file. As in a flag, `-` and `_` in the name of an option are the same."""
     if "://" in str(file):
         raise Refused(f"{file}: expected a local file of options; download it, and read it first")
     try:
-        text = as_text(limits.file_bytes(home.expand_home(os.fspath(file))), str(file))
-        entries = tomllib.loads(text.replace("\r\n", "\n").replace("\r", "\n"))
+        entries = parse_toml(read_text(file), file)
     except OSError as error:
         raise Refused(f"the options in {file} cannot be read: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
+    except tomllib.TOMLDecodeError as error:
         fix = 'write lines such as steps = 400 or label = "ill"'
         if any(words in str(error) for words in ESCAPE_ERRORS):
             fix = r"write a path in single quotes, as in 'C:\Users\me', or with forward slashes"

@@ -1,7 +1,7 @@
 """The checks of a trainer's arguments, most of which trace a function and therefore run only once."""
 
 import warnings
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import jax
@@ -11,19 +11,21 @@ from jax.sharding import Mesh
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.shared_model import shares_model
 from jaxdist.algorithms.local_updates import privacy
-from jaxdist.execution import program
+from jaxdist.execution import detectors, program
 from jaxdist.execution.checks import arguments as checks
-from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.loss.model_calls import loss_arguments
+from jaxdist.execution.loss_probe import Sample, probe_workers
 from jaxdist.execution.sharding.placement import (
     local_workers,
     spans_all_processes,
     tree_signature,
 )
-from jaxdist.execution.step_spec import StepSpec
+from jaxdist.execution.step_spec import StepSpec, microbatch_shapes
 from jaxdist.processes import equal_values
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.result_warnings import warn
 
 # The result of `tree_signature`: the number of leading axes, the structure, and each leaf's shape and dtype.
 Signature = tuple[Any, ...]
@@ -43,6 +45,8 @@ class TrainerChecks:
         self._checked_batches: set[Signature] = set()
         self._checked_evaluation_batches: set[Signature] = set()
         self._shown_warnings: set[str] = set()
+        # The findings of the one measurement that a trainer makes.
+        self._measured: list[detectors.Finding] | None = None
 
     def check_step_once(self, state: State, batch: PyTree, *, leading: int) -> None:
         """Checks once per structure, shapes and dtypes, because the check traces the loss."""
@@ -91,7 +95,6 @@ class TrainerChecks:
         signature = tree_signature(params)
         if signature not in self._checked_params:
             program.check_algorithm_state(self._spec, self._mesh, params)
-            warn_of_missed_names(self._spec.algorithm.inner, params)
             self._checked_params.add(signature)
 
     def check_batch(self, batch: PyTree, *, leading: int) -> None:
@@ -117,19 +120,55 @@ class TrainerChecks:
         return {*flags, *jax.eval_shape(report, state)}
 
     def check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:
-        """Traces the loss of one worker, and checks what it computes and returns."""
-        params = worker_traces.without_axes(jax.eval_shape(self._programs.evaluated_at, state), 1)
+        """Traces the loss of one worker, rejects an invalid one, and warns of likely mistakes in it."""
+        params = self._find_param_shapes(state)
         rows = worker_traces.without_axes(batch, leading + 1)
         reserved = self._reserved_metric_names(state)
-        is_private = bool(privacy.bounds(state.shared, state.local))
         worker_traces.check(
-            self._spec,
-            self._mesh,
-            params,
-            rows,
-            taken=reserved,
-            is_private=is_private,
-            shares_model=partial(self._shares_model, state),
+            self._spec, self._mesh, params, rows, taken=reserved, is_private=_is_private(state)
+        )
+        self.show(detectors.find_mistakes(self._trace_step(state, rows)))
+
+    @property
+    def has_measured(self) -> bool:
+        """Whether `measure` has run."""
+        return self._measured is not None
+
+    def measure(
+        self, sample: Sample, shapes: PyTree, *, is_compared: bool
+    ) -> list[detectors.Finding]:
+        """The findings for the first sample that it gets; `shapes` are those of the workers' batches."""
+        if self._measured is None:
+            rows = worker_traces.without_axes(shapes, sample.leading + 1)
+            step = self._trace_step(sample.state, rows)._replace(is_compared=is_compared)
+            if not _is_private(sample.state):
+                step = step._replace(probe=partial(probe_workers, self._spec, self._mesh, sample))
+            self._measured = detectors.find_mistakes(step)
+        return self._measured
+
+    def show(self, findings: list[detectors.Finding]) -> None:
+        """Warns of the findings that were not shown before."""
+        for finding in findings:
+            if not finding.affects_result:
+                self.warn_once(finding.warning)
+            elif finding.warning and finding.warning not in self._shown_warnings:
+                warn(finding.warning)
+                self._shown_warnings.add(finding.warning)
+
+    def _find_param_shapes(self, state: State) -> Params:
+        return worker_traces.without_axes(jax.eval_shape(self._programs.evaluated_at, state), 1)
+
+    def _trace_step(self, state: State, rows: PyTree) -> detectors.TracedStep:
+        params = self._find_param_shapes(state)
+        weights, inputs = loss_arguments(params, microbatch_shapes(self._spec, rows))
+        return detectors.TracedStep(
+            spec=self._spec,
+            trace=worker_traces.loss_trace(self._spec, self._mesh, params, rows),
+            weights=weights,
+            inputs=inputs,
+            rows=rows,
+            try_trace=lambda spec, batch: worker_traces.try_trace(spec, self._mesh, params, batch),
+            shares_model=cache(lambda: self._shares_model(state)),
         )
 
     def _shares_model(self, state: State) -> bool:
@@ -143,6 +182,10 @@ class TrainerChecks:
         over_workers = program.make_worker_map(self._spec, self._mesh)
         jax.eval_shape(over_workers(ask, (program.STATE_AXES,), None), state)
         return answers[0]
+
+
+def _is_private(state: State) -> bool:
+    return bool(privacy.bounds(state.shared, state.local))
 
 
 def _example_signature(signature: Signature) -> tuple[Any, ...]:

@@ -12,6 +12,7 @@ import optax
 from jaxdist import worker
 from jaxdist.adapter import manual_axes
 from jaxdist.adapter.leaves import format_path
+from jaxdist.adapter.module_attributes import find_modules, list_attributes
 from jaxdist.adapter.split_model import Layout, SplitModel, merge
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
@@ -19,7 +20,6 @@ from jaxdist.algorithms.features import partition
 from jaxdist.algorithms.features.statistics import cast_like
 from jaxdist.errors import Refused
 from jaxdist.execution.loss import state_updates
-from jaxdist.execution.loss.lost_updates import find_modules, list_attributes
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.execution.loss.signatures import bind_step
 from jaxdist.jaxprs.traversal import propagate
@@ -168,8 +168,9 @@ def _collect_changes(
         if entry.role != Role.MUTABLE:
             raise Refused(
                 f"after_update changes {path!r}, which is {entry.role.value}: expected only mutable arrays "
-                f"to change; return the others as they are, or write mutable={path!r}. To clip or project "
-                "weights, chain a transformation to the optimizer"
+                "to change. To clip or project a weight, chain that to the optimizer, as "
+                "docs/training/several_networks.md shows. Only if no gradient is to train it, as in a target "
+                f"network, write mutable={path!r}"
             )
         changed[i] = state_updates.check_updated_array("after_update", path, old, arrays[path])
     return changed

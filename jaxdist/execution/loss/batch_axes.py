@@ -24,6 +24,22 @@ def find_axes(axes: PyTree, batch: PyTree, *, leading: int = 0) -> LeafAxes:
     return resolve_axes(axes, batch, leading=leading)
 
 
+def select_examples(axes: PyTree, batch: PyTree) -> tuple[LeafAxes, int]:
+    """The axes and the number of a worker's examples, without arrays of other lengths, such as class weights.
+
+    The number is 0 if such an array has integers. They may be indices, as in a batch of graphs, whose rows
+    are no examples.
+    """
+    leaf_axes = find_axes(axes, batch)
+    leaves = jax.tree.leaves(batch)
+    lengths = [0 if i is None else x.shape[i] for x, i in zip(leaves, leaf_axes, strict=True)]
+    counted = [(x, length) for x, length in zip(leaves, lengths, strict=True) if length]
+    _, rows = max(((x.size, length) for x, length in counted), default=(0, 0))
+    if any(length != rows and jnp.issubdtype(x.dtype, jnp.integer) for x, length in counted):
+        return leaf_axes, 0
+    return [i if n == rows else None for i, n in zip(leaf_axes, lengths, strict=True)], rows
+
+
 def resize_shapes(batch: PyTree, axes: LeafAxes, *, times: int = 1, parts: int = 1) -> PyTree:
     """The shapes of a worker's batch with `times / parts` as many examples."""
 

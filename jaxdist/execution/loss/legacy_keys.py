@@ -12,16 +12,12 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
-from jaxdist.adapter.leaves import format_path
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.table import DRAWS, name_of
 from jaxdist.jaxprs.traversal import Sources, equations, nested, uses_of
 from jaxdist.utils import keys
 from jaxdist.utils.keys import is_key, may_be_raw_key
-from jaxdist.utils.result_warnings import warn
-
-FIXED = "for fixed numbers, such as random features, write frozen={!r}"
 
 
 def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[int, jax.Array]:
@@ -73,52 +69,16 @@ def legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> dict[int, boo
         return {}
 
     differing = [frozenset([0]) if sources is None else frozenset() for sources in arguments]
-    has_others = bool(_find_drawn_sources(program, differing))
+    has_others = bool(find_drawn_sources(program, differing))
     returned = _find_returned_sources(program, arguments)
     return {
         i: not has_others and i in returned and _is_only_wrapped(program, positions[i])
-        for i in sorted(_find_drawn_sources(program, arguments))
+        for i in sorted(find_drawn_sources(program, arguments))
     }
 
 
-def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
-    """Warns of the `legacy_keys` that the step leaves the same for all workers."""
-    left = [i for i, is_certain in legacy_keys(program, weights, inputs).items() if not is_certain]
-    if left and inputs.layout:
-        path = format_path(inputs.layout.entries[left[0]].path)
-        warn(
-            f"the loss draws from {path!r}, a key of uint32 as from jax.random.PRNGKey, so all workers "
-            "draw the same numbers; begin with jax.random.key(seed), which each worker folds with its "
-            f"index, or draw from the key that the loss is given; {FIXED.format(path)}",
-            stacklevel=2,
-        )
-
-
-def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -> None:
-    """Warns if the loss draws from a carried key alone, with which every microbatch begins."""
-    layout = inputs.layout
-    if layout is None:
-        return
-
-    arguments: list[Sources] = [None] * len(jax.tree.leaves((weights, inputs.batch)))
-    for i, x in layout.mutable.arrays(inputs.mutable).items():
-        may_be_key = is_key(x) or may_be_raw_key(x)
-        arguments.append(frozenset([i]) if may_be_key else frozenset())
-    arguments += [None] * (len(program.in_avals) - len(arguments))
-    if not any(arguments):
-        return
-
-    drawn = _find_drawn_sources(program, arguments)
-    if drawn:
-        path = format_path(layout.entries[min(drawn)].path)
-        warn(
-            f"the loss draws from {path!r}, so with accumulate all microbatches of a step draw the same "
-            f"numbers; draw from the key that the loss is given; {FIXED.format(path)}",
-            stacklevel=2,
-        )
-
-
-def _find_drawn_sources(program: Any, arguments: Sequence[Sources]) -> set[int]:
+def find_drawn_sources(program: Any, arguments: Sequence[Sources]) -> set[int]:
+    """The sources of the keys from which a jaxpr draws random numbers."""
     uses = uses_of(program, arguments)
     return {i for x, sources in uses if name_of(x) in DRAWS for i in sources}
 

@@ -3,6 +3,7 @@
 import contextlib
 import sys
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import jax
@@ -10,19 +11,27 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import worker
-from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.errors import Refused
-from jaxdist.execution.loss.batch_stats import check_returned, written_statistics
 from jaxdist.execution.loss.declared_metrics import is_declared
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
-from jaxdist.jaxprs.table import DRAWS, name_of
-from jaxdist.jaxprs.traversal import equations, uses_of, variables_read
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import error_texts, keys
-from jaxdist.utils.result_warnings import warn
+
+
+@dataclass
+class Notes:
+    """What the detectors have seen while the loss was traced, and its jaxpr does not show.
+
+    Attributes:
+      statistics: the shapes of the running statistics that it has written.
+      lost_updates: describes its changes that the next step does not see.
+    """
+
+    statistics: list[tuple[int, ...]] = field(default_factory=list)
+    lost_updates: list[str] = field(default_factory=list)
 
 
 class LossTrace(NamedTuple):
@@ -32,13 +41,13 @@ class LossTrace(NamedTuple):
       name: the name of the user's function, for messages.
       program: its jaxpr, which takes the leaves of weights, inputs and key.
       result: the shapes of what it returns.
-      statistics: the shapes of the running statistics that it has written.
+      notes: those of the detectors.
     """
 
     name: str
     program: ClosedJaxpr
     result: Any
-    statistics: list[Any]
+    notes: Notes = Notes()
 
 
 def trace_loss(
@@ -53,10 +62,9 @@ def trace_loss(
             _check_aux(name, {k: x for k, x in result[1].items() if k != UPDATED})
         return result
 
-    with _without_communication(name), written_statistics() as written:
+    with _without_communication(name):
         program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
-    shapes = [jax.ShapeDtypeStruct(jnp.shape(x), "float32") for x in jax.tree.leaves(written)]
-    return LossTrace(name, program, result, shapes)
+    return LossTrace(name, program, result)
 
 
 def check_loss(
@@ -79,7 +87,7 @@ def check_loss(
     Returns:
       The shapes of the undeclared metrics in aux.
     """
-    name, program, result, written = trace
+    name, program, result, _ = trace
     is_pair = isinstance(result, tuple) and len(result) == 2
     if not is_pair or not isinstance(result[1], dict):
         raise Refused(
@@ -93,17 +101,8 @@ def check_loss(
             "expected one number; for an exact masked mean, take weights from jd.data.mask_weights"
         )
 
-    # Keras and JAX's legacy keys store the state of a random generator as uint32.
-    if not any(x.dtype == jnp.uint32 for x in jax.tree.leaves(inputs.mutable)):
-        _warn_of_constant_randomness(name, program, weights, inputs)
     loss, aux = result
     _check_names(name, aux, taken)
-
-    # If the model has statistics, those among the metrics were returned under a wrong path.
-    entries = inputs.layout.entries if inputs.layout else ()
-    has_statistics = any(entry.is_optional and entry.is_state for entry in entries)
-    preserved = aux.get(UPDATED) if has_statistics else aux
-    check_returned(name, written, (preserved, _frozen_state(weights, inputs)), weights.trained)
 
     if getattr(loss, "shape", None) != () or not jnp.issubdtype(loss.dtype, jnp.floating):
         raise Refused(
@@ -171,36 +170,6 @@ def _without_communication(name: str) -> Iterator[None]:
             f"jd.as_optax(algorithm, axis_name={unbound[1]!r}), or leave out the collectives and let the "
             "loss see the global batch: jd.execute(jd.all_reduce(optimizer), loss_fn), without workers="
         ) from error
-
-
-def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
-    """The frozen arrays that are statistics or other variables, whose updates are dropped on purpose."""
-    layout = inputs.layout
-    if layout is None:
-        return []
-    arrays = layout.frozen.arrays(weights.frozen).items()
-    entries = [(layout.entries[i], x) for i, x in arrays]
-    return [x for entry, x in entries if STATISTICS in entry.path or entry.is_state]
-
-
-def _warn_of_constant_randomness(name: str, program: Any, weights: Weights, inputs: Inputs) -> None:
-    """Warns of a loss that draws the same random numbers at each step."""
-    *others, key = program.jaxpr.invars
-    has_key = key in variables_read(program) or any(keys.is_key(x.aval) for x in others)
-    if has_key or DRAWS.isdisjoint(map(name_of, equations(program))):
-        return
-
-    # The loss may make its own keys from the step, or from seeds in the batch or in its state.
-    # A frozen seed gives the same numbers on purpose, as for random features.
-    sources = [frozenset[int]() for _ in jax.tree.leaves(weights.trained)]
-    sources += [frozenset([0]) for _ in (*jax.tree.leaves((weights.frozen, inputs)), key)]
-    if not any(name_of(equation) in DRAWS for equation, _ in uses_of(program, sources)):
-        warn(
-            f"{name} draws random numbers without its key: every worker draws the same at every step, and "
-            'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
-            "the module of Flax NNX itself to trainer.init",
-            stacklevel=10,
-        )
 
 
 def _check_names(name: str, aux: dict[str, Any], taken: Collection[str]) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 
 import jax
 
-from jaxdist.execution.loss.loss_trace import LossTrace, fails_under_mesh, trace_loss
-from jaxdist.execution.loss.lost_updates import with_warnings
+from jaxdist.adapter.split_model import Layout
+from jaxdist.execution.loss.loss_trace import LossTrace, Notes, fails_under_mesh, trace_loss
 from jaxdist.execution.loss.model_calls import Inputs, Weights, wrap_loss
 from jaxdist.execution.loss.signatures import takes_step
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
@@ -29,15 +29,20 @@ OPTIONS = (
 )
 
 
+# Wraps a loss for one trace, and fills the notes.
+Watch = Callable[[Callable[..., Any], Layout | None, Notes], Callable[..., Any]]
+
+
 class TracedLoss:
     """The loss of one worker as a function of `Weights`, `Inputs` and a key."""
 
     def __init__(
-        self, loss_fn: Callable[..., Any], axes: WorkerAxes, *, reseeds: bool = True
+        self, loss_fn: Callable[..., Any], axes: WorkerAxes, *, watch: Watch, reseeds: bool = True
     ) -> None:
         self._wrap = partial(wrap_loss, axes=axes, reseeds=reseeds)
         self._function = self._wrap(loss_fn)
         self._loss_fn = loss_fn
+        self._watch = watch
         self.takes_step = takes_step(loss_fn)
         self._traces: dict[Any, LossTrace] = {}
 
@@ -46,12 +51,13 @@ class TracedLoss:
         key = jax.eval_shape(lambda: new_key(0))
         signature = _signature(weights, inputs, key)
         if signature not in self._traces:
-            loss = self._wrap(with_warnings(self._loss_fn, inputs.layout))
+            notes = Notes()
+            loss = self._wrap(self._watch(self._loss_fn, inputs.layout, notes))
             trace = trace_loss(loss, weights, inputs, key)
             if fails_under_mesh(trace, weights, inputs):
                 self._function = self._wrap(self._loss_fn, sees_mesh=False)
                 trace = trace_loss(self._function, weights, inputs, key)
-            self._traces[signature] = trace
+            self._traces[signature] = trace._replace(notes=notes)
         return self._traces[signature]
 
     def __call__(self, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:

@@ -1,24 +1,15 @@
 """Traces the loss and the gradient of one worker from shapes, as the step will call them."""
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import partial
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.data.example_axes import (
-    list_lengths,
-)
-from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
+from jaxdist.execution.loss import after_update, batch_axes
 from jaxdist.execution.loss.loss_trace import LossTrace, check_loss
-from jaxdist.execution.loss.mesh_use import warn_of_idle_axes, warn_of_sum_within_worker
-from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
-from jaxdist.execution.loss.overflowing_sums import warn_of_overflowing_sum
-from jaxdist.execution.loss.rounded_decay import warn_of_rounded_decay
-from jaxdist.execution.loss.split_batches import warn_of_split_batch
 from jaxdist.execution.step_spec import StepSpec, microbatch_shapes
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.type_aliases import Params, PyTree
@@ -70,9 +61,8 @@ def check(
     *,
     taken: Collection[str],
     is_private: bool,
-    shares_model: Callable[[], bool],
 ) -> None:
-    """Rejects an invalid loss; see `loss_trace`, `check_loss` and `warn_of_split_batch` for the arguments."""
+    """Rejects an invalid loss; see `loss_trace` and `check_loss` for the arguments."""
     execution = spec.execution
     is_private = is_private or spec.loss.is_private
     if spec.loss.is_private:
@@ -84,10 +74,6 @@ def check(
             arguments = _cast_arguments(spec, params, batch)
             with _explain_mixed_dtypes(spec):
                 trace = spec.traced.trace(*arguments)
-            if spec.workers > 1 or spec.first:
-                legacy_keys.warn_of_legacy_keys(trace.program, *arguments)
-            if execution.accumulate > 1:
-                legacy_keys.warn_of_equal_microbatches(trace.program, *arguments)
             return check_loss(trace, *arguments, taken=taken, is_private=is_private)
 
     try:
@@ -97,35 +83,7 @@ def check(
             batch_axes.check_returned(execution.batch_axes, rows, check_with_batch(rows))
         raise
 
-    trace = loss_trace(spec, mesh, params, rows)
-    warn_of_sum_within_worker(trace, spec.axes)
-    warn_of_idle_axes(trace, spec.axes)
-    updated = trace.result[1].get(UPDATED, {})
-    weights, inputs = loss_arguments(params, microbatch_shapes(spec, rows))
-    try_trace = partial(_try_trace, spec, mesh, params)
-    if execution.compute_dtype is not None:
-        uncast = spec._replace(execution=execution._replace(compute_dtype=None))
-        warn_of_rounded_decay(
-            trace, inputs.layout, partial(_try_trace, uncast, mesh, params, inputs.batch)
-        )
-        warn_of_overflowing_sum(trace, weights)
-    if execution.accumulate > 1:
-        length = max(
-            list_lengths(inputs.batch, batch_axes.find_axes(execution.batch_axes, rows)), default=0
-        )
-        warn_of_averaged_state(
-            trace,
-            weights,
-            inputs,
-            rows=length,
-            microbatches=execution.accumulate,
-            trace_whole_batch=partial(try_trace, rows),
-        )
-    if not spec.loss.is_private:  # Its loss gets one example at a time.
-        warn_of_split_batch(
-            spec, trace, weights, rows, try_trace=try_trace, shares_model=shares_model
-        )
-
+    updated = loss_trace(spec, mesh, params, rows).result[1].get(UPDATED, {})
     with spec.axes.enter_mesh(mesh):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
 
@@ -148,7 +106,7 @@ def _explain_mixed_dtypes(spec: StepSpec) -> Iterator[None]:
         raise
 
 
-def _try_trace(spec: StepSpec, mesh: Mesh, params: Params, batch: PyTree) -> LossTrace | None:
+def try_trace(spec: StepSpec, mesh: Mesh, params: Params, batch: PyTree) -> LossTrace | None:
     """A trace that the step does not need, with which a check confirms a suspicion; None if it fails."""
     try:
         with ignore_warnings(), spec.axes.enter_mesh(mesh):

@@ -58,6 +58,16 @@ def make_shardings(spec: StepSpec, batch: PyTree, *, leading: int) -> PyTree:
     return jax.tree.structure(batch).unflatten(shardings)
 
 
+def give_to_workers(
+    spec: StepSpec, batch: PyTree, shardings: Sequence[Any] = (), *, leading: int = 0
+) -> PyTree:
+    """A traced batch as the map over workers takes it; see `move_to_inner_mesh` for the arguments."""
+    if not spec.axes.has_global_batches:
+        return batch
+    batch = move_to_inner_mesh(spec, batch, shardings, leading=leading)
+    return split_among_workers(spec, batch, leading=leading) if spec.axes.is_mapped else batch
+
+
 def move_to_inner_mesh(
     spec: StepSpec, batch: PyTree, shardings: Sequence[Any] = (), *, leading: int = 0
 ) -> PyTree:

@@ -16,7 +16,7 @@ from tyro.constructors import ConstructorRegistry, PrimitiveConstructorSpec, Pri
 
 from jaxdist.errors import Refused
 from jaxdist.run.config import grouped_help
-from jaxdist.run.config.repeated_flags import merge_flags, split_flags
+from jaxdist.run.config.repeated_flags import ESCAPE, merge_flags, split_flags
 
 HELP = {"-h", "--help"}
 SHOWN = (tyro.conf.PositionalMetavarFromFieldName,)
@@ -59,6 +59,20 @@ def integer_rule(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[int] | Non
         instance_from_str=lambda words: _parse_integer(words[0]),
         is_instance=lambda value: isinstance(value, int),
         str_from_instance=lambda value: [str(value)],
+    )
+
+
+@TYPES.primitive_rule
+def text_rule(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[str] | None:
+    """Parses texts, including an item of a list that looks like a flag, as in `--missing=--`."""
+    if info.type is not str:
+        return None
+    return PrimitiveConstructorSpec(
+        nargs=1,
+        metavar="STR",
+        instance_from_str=lambda words: words[0].removeprefix(ESCAPE),
+        is_instance=lambda value: isinstance(value, str),
+        str_from_instance=lambda value: [value],
     )
 
 

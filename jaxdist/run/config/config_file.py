@@ -2,9 +2,9 @@
 
 import contextlib
 import inspect
-import math
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -151,12 +151,11 @@ def read(
             expansion = options_file.expand(build, arguments)
             del opened[opened_before:]  # The record gets these options, and no checksum of a key.
         arguments = expansion.words
-        with options_file.naming_file(expansion):
+        with options_file.naming_entry(expansion, partial(check_options, build, path)):
             called = _parse_options(build, path, arguments, keywords)
         own, options = operational.split_keywords(called, parameters)
         # A user who did not write this command line has no flags to change.
         with flag_names.of(build, options) if keywords is None else contextlib.nullcontext():
-            _check_values(path, called)
             experiment = build(**recipes.omit_defaults(build, own, arguments))
             if not isinstance(experiment, Experiment):
                 raise Refused(
@@ -183,7 +182,7 @@ def read(
 
 def check_options(build: Callable[..., Any], path: str, arguments: Sequence[str]) -> None:
     """Rejects unknown options and invalid values as `read` does, but does not call the config's function."""
-    _check_values(path, _parse_options(build, path, arguments, None))
+    _parse_options(build, path, arguments, None)
 
 
 def _parse_options(
@@ -214,28 +213,6 @@ def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict
         name: called[name] if name in called and as_json(called[name]) == value else value
         for name, value in keywords.items()
     }
-
-
-def _check_values(path: str, called: Mapping[str, Any]) -> None:
-    """Rejects NaN, and values that are out of range or past the limit for an option of that name."""
-    for name, value in called.items():
-        if isinstance(value, float) and value != value:
-            raise Refused(f"{path}: {name}={value} is not a number; --help shows all options")
-        _check_range(path, name, value)
-        for size in value if isinstance(value, tuple | list) else [value]:
-            if name in limits.OPTIONS and type(size) is int:
-                limits.check(limits.OPTIONS[name], size, f"--{name.replace('_', '-')}")
-
-
-def _check_range(path: str, name: str, value: Any) -> None:
-    """Rejects learning rates and momenta out of range, which optax accepts."""
-    number = isinstance(value, int | float) and not isinstance(value, bool)
-    if number and name.endswith("learning_rate") and not 0 < value < math.inf:
-        raise Refused(f"{path}: {name}={value}: expected more than 0 and finite; write {name}=0.1")
-    if number and name.endswith("momentum") and not 0 <= value < 1:
-        raise Refused(
-            f"{path}: {name}={value}: expected at least 0 and less than 1; write {name}=0.9"
-        )
 
 
 def read_recorded(

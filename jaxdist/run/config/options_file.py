@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, get_args, get_type_hints
 from jaxdist.data.readers.toml_options import read_options
 from jaxdist.errors import Refused
 from jaxdist.run.config import command_line, operational
-from jaxdist.run.config.repeated_flags import Flag, split_flags
+from jaxdist.run.config.repeated_flags import Flag, looks_like_flag, split_flags
 from jaxdist.run.experiment import Experiment
 from jaxdist.sites import key_files
 
@@ -26,12 +26,14 @@ class Expansion(NamedTuple):
       file: the path of the file; empty if there is none.
       has_members: whether it is a consortium file.
       names: the options whose values come from the file.
+      entries: the flags of these options, with which `words` ends.
     """
 
     words: Sequence[str]
     file: str = ""
     has_members: bool = False
     names: tuple[str, ...] = ()
+    entries: tuple[Flag, ...] = ()
 
 
 def expand(function: Callable[..., Any], words: Sequence[str]) -> Expansion:
@@ -61,17 +63,19 @@ def expand(function: Callable[..., Any], words: Sequence[str]) -> Expansion:
     typed = {_identify_option(flag, parameters): flag for flag in flags if flag.name}
     expanded = [word for flag in flags for word in flag.words]
     names = []
+    added = []
     for entry in _make_flags(file, entries, function):
         name = _identify_option(entry, parameters)
         if name not in typed:
             expanded += entry.words
             names.append(name)
+            added.append(entry)
         elif has_members and not _is_chosen_by_site(name) and not _agree(typed[name], entry):
             raise Refused(
                 f"{' '.join(typed[name].words)} contradicts {file}, which gives {' '.join(entry.words)}: "
                 "leave out the flag, or change the file at all sites"
             )
-    return Expansion(expanded, file, has_members, tuple(names))
+    return Expansion(expanded, file, has_members, tuple(names), tuple(added))
 
 
 def _is_chosen_by_site(name: str) -> bool:
@@ -83,13 +87,29 @@ def _is_chosen_by_site(name: str) -> bool:
 
 
 @contextlib.contextmanager
-def naming_file(expansion: Expansion) -> Iterator[None]:
-    """A context in which a `Refused` says where the flags come from that the user has not typed."""
+def naming_entry(expansion: Expansion, parse: Callable[[Sequence[str]], None]) -> Iterator[None]:
+    """A context in which a `Refused` names the file of options, and the entry that `parse` rejects."""
+
+    def find_error(words: Sequence[str]) -> str:
+        try:
+            parse(words)
+        except Refused as error:
+            return "" if str(error).startswith("Required") else str(error)
+        return ""
+
     try:
         yield
     except Refused as error:
-        if expansion.file:
-            error.args = (f"with the options in {expansion.file}: {error}",)
+        if not expansion.file:
+            raise
+        added = sum(len(entry.words) for entry in expansion.entries)
+        typed = expansion.words[: len(expansion.words) - added]
+        error.args = (f"with the options in {expansion.file}: {error}",)
+        for entry in () if find_error(typed) else expansion.entries:
+            reason = find_error([*typed, *entry.words])
+            if reason:
+                error.args = (f"with the entry {entry.name} of {expansion.file}: {reason}",)
+                break
         raise
 
 
@@ -155,22 +175,25 @@ def _make_flags(
 
         flag = f"--{prefix}{name}".replace("_", "-")
         if isinstance(value, list):
-            words = [flag, *_format_values(file, name, value, hint)]
-        elif hint is bool and isinstance(default, bool) and isinstance(value, bool):
+            values = list(_format_values(file, prefix + key, value, hint))
+            # After an equals sign, a value that looks like a flag is none.
+            is_plain = not any(map(looks_like_flag, values))
+            words = [flag, *values] if is_plain else [f"{flag}={x}" for x in values]
+        elif hint is bool and isinstance(default, bool):
+            if not isinstance(value, bool):
+                raise Refused(f"{file} has {prefix + key} = {value!r}: expected true or false")
             words = [flag if value else f"--{prefix}no-{name}".replace("_", "-")]
         else:
             words = [f"{flag}={_format_value(value, hint)}"]
-        yield split_flags(words)[1]
+        yield Flag(split_flags(words)[1].name, words)
 
 
-def _format_values(file: str, name: str, values: Sequence[Any], hint: Any) -> Iterator[str]:
+def _format_values(file: str, key: str, values: Sequence[Any], hint: Any) -> Iterator[str]:
     for value in values:
         if isinstance(value, list):
-            yield from _format_values(file, name, value, hint)
-        elif isinstance(value, Mapping) or re.match(r"--|-h$", str(value)):
-            raise Refused(
-                f"{file} has {value!r} in {name}: expected a number, or a text that is no flag"
-            )
+            yield from _format_values(file, key, value, hint)
+        elif isinstance(value, Mapping):
+            raise Refused(f"{file} has the table {value!r} in {key}: expected numbers or texts")
         else:
             yield _format_value(value, hint)
 

@@ -10,6 +10,9 @@ import tyro
 
 from jaxdist.errors import Refused
 
+# The parser gets this before an item of a list that it would take for a flag. No command line can hold it.
+ESCAPE = "\0"
+
 
 class Flag(NamedTuple):
     """A flag with the words up to the next one. `name` is empty for the words before the first flag."""
@@ -41,6 +44,15 @@ def split_flags(words: Sequence[str]) -> list[Flag]:
     return flags
 
 
+def looks_like_flag(word: str) -> bool:
+    """Whether a word begins with a dash, and is no negative number.
+
+    >>> [looks_like_flag(word) for word in ("--", "-h", "-1e-3", "-", "a")]
+    [True, True, False, False, False]
+    """
+    return re.match(r"-[^\d.]", word) is not None and word != "-inf"
+
+
 def merge_flags(
     function: Callable[..., Any], words: Sequence[str], aliases: Mapping[str, str]
 ) -> list[str]:
@@ -57,7 +69,7 @@ def merge_flags(
                 f"{' '.join(last[old].words)} and {' '.join(last[new].words)}: these are two names of one "
                 f"option; write only --{new}"
             )
-    if len(last) == len(flags):
+    if len(last) == len(flags) and not any("=-" in flag.words[0] for flag in flags[1:]):
         return list(words)
 
     lists = set(_find_lists(function))
@@ -65,12 +77,19 @@ def merge_flags(
     merged = []
     for flag in flags:
         repeats = [other for other in flags if other.name == flag.name]
-        if flag.name not in lists or len(repeats) == 1:
+        if flag.name not in lists:
             merged += flag.words
         elif flag is repeats[-1]:
             merged.append(f"--{flag.name}")
-            merged += [value for repeat in repeats for value in repeat.values]
+            merged += [value for repeat in repeats for value in _escape_values(repeat)]
     return merged
+
+
+def _escape_values(flag: Flag) -> list[str]:
+    values = flag.values
+    if "=" in flag.words[0] and looks_like_flag(values[0]):
+        return [ESCAPE + values[0], *values[1:]]
+    return values
 
 
 def _find_lists(owner: Any, prefix: str = "") -> Iterator[str]:

@@ -4,6 +4,8 @@ import dataclasses
 import math
 from collections.abc import Collection, Sequence
 
+from jaxdist.execution.detectors import Finding
+from jaxdist.execution.trainer import measure_split
 from jaxdist.jaxprs import digests
 from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle.stored_run import StoredRun
@@ -27,6 +29,7 @@ from jaxdist.storage.metric_records import stream_metrics
 from jaxdist.utils.policies import UNFINISHED, UPGRADED, allows, differences
 from jaxdist.utils.result_warnings import ignore_warnings
 
+ACCUMULATE = "execution.accumulate"
 # These fields of `Execution` are not part of the digest of a step.
 UNTRACED_FIELDS = "fsdp", "sharding", "spread_examples", "compiler_options"
 # The versions on which the bits of data that were computed may depend.
@@ -218,14 +221,29 @@ def trace_as_recorded(
         return fingerprint.trace_step(experiment, checked._replace(trainer=trainer))
 
 
-def classify_accumulation(fields: Sequence[Difference], checked: Checked) -> list[Difference]:
+def measure_accumulation(fields: Sequence[Difference], checked: Checked) -> Finding | None:
+    """Finds out why a changed `accumulate` affects the result; None if it does not, or has not changed.
+
+    All processes call this, and only the first has the fields.
+    """
+    trainer = checked.trainer
+    has_changed = any(field.name == ACCUMULATE for field in fields)
+    # A private loss sees one example at a time.
+    if not coordinator.broadcast_json("accumulate", has_changed) or trainer.spec.loss.is_private:
+        return None
+
+    state = trainer.init(checked.initial, share_frozen=True)
+    trainer.check(state, checked.batch)
+    findings = measure_split(trainer, state, trainer.put_batch(checked.batch), is_compared=True)
+    effects = [finding for finding in findings if finding.microbatch_effect]
+    return max(effects, key=lambda finding: finding.is_certain, default=None)
+
+
+def classify_accumulation(field: Difference, finding: Finding | None) -> Difference:
     """Makes another number of microbatches adjustable if it affects the result of this loss."""
-    classified = []
-    for field in fields:
-        if field.name == "execution.accumulate":
-            reason = fingerprint.explain_microbatch_effect(checked)
-            if reason:
-                description = f"{field.description}, and {reason}"
-                field = field._replace(kind=Kind.ADJUSTABLE, description=description)
-        classified.append(field)
-    return classified
+    if field.name != ACCUMULATE or finding is None:
+        return field
+    description = f"{field.description}, and {finding.microbatch_effect}"
+    return field._replace(
+        kind=Kind.ADJUSTABLE, description=description, is_certain=finding.is_certain
+    )

@@ -134,13 +134,16 @@ def compare_with_run(
             )
     parts = changed_computation.compare_fingerprints(old, as_recorded, config) if old else []
     variants = read_variants(config, start.stored, settings, parts)
+    finding = changed_computation.measure_accumulation(settings.differences, checked)
 
     with barriers.share_refusal("decision"):
         if not is_compared:
             return Comparison(settings.differences, situation, new, {})
 
         causes = Causes(config, settings, variants, old=old, new=as_recorded)
-        fields = changed_computation.classify_accumulation(settings.differences, checked)
+        fields = [
+            changed_computation.classify_accumulation(x, finding) for x in settings.differences
+        ]
         differences = [causes.attribute_field(field) for field in fields]
         differences += _explain_parts(start, parts, causes, old=old, new=as_recorded)
         differences = [*causes.classify_options(differences), *differences]

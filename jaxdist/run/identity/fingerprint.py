@@ -18,8 +18,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh
 
-from jaxdist.adapter.split_model import list_entries, split
-from jaxdist.adapter.structure import Role
+from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.optax_tools.hyperparameters import compute_initial_values
 from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program
@@ -32,9 +31,9 @@ from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import ClosedJaxpr, digests
 from jaxdist.jaxprs.digests import versions
-from jaxdist.jaxprs.questions import Answer, has_custom_derivative
-from jaxdist.jaxprs.table import DRAWS, name_of
-from jaxdist.jaxprs.traversal import equations, propagate
+from jaxdist.jaxprs.questions import Answer, draws_numbers, has_custom_derivative
+from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.traversal import equations
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.early_stopping import get_settings
@@ -216,43 +215,6 @@ def find_new_hyperparameters(old: Mapping[str, Any], new: Mapping[str, Any]) -> 
     return {path: value for path, value in new_values.items() if old_values.get(path) != value}
 
 
-def explain_microbatch_effect(checked: Checked) -> str:
-    """Why the number of microbatches affects the result of a task; empty if no reason shows in its loss."""
-    trainer = checked.trainer
-    if trainer.spec.loss.is_private:  # Its loss sees one example at a time.
-        return ""
-    rows = worker_traces.without_axes(checked.batch, 1)
-    loss = worker_traces.loss_trace(trainer.spec, trainer.mesh, checked.params, rows)
-    if _draws_numbers(loss.program):
-        return "the loss draws other random numbers in each microbatch"
-    if any(entry.role is Role.MUTABLE for entry, _ in list_entries(checked.params)):
-        return "the statistics of the model are computed for each microbatch"
-    if _divides_by_total(loss.program):
-        return "the loss divides by a total of each microbatch, such as the sum of its weights"
-    return ""
-
-
-def _draws_numbers(loss: ClosedJaxpr) -> bool:
-    return any(name_of(equation) in DRAWS for equation in equations(loss))
-
-
-def _divides_by_total(loss: ClosedJaxpr) -> bool:
-    """Whether a loss comes from a division by a scalar that is not a constant."""
-    constant, variable, ratio = range(3)
-
-    def transfer(equation: Any, operands: list[int]) -> int:
-        if (
-            name_of(equation) == "div"
-            and operands[1] != constant
-            and not equation.invars[1].aval.shape
-        ):
-            return ratio
-        return max(operands, default=constant)
-
-    inputs = [variable] * len(loss.in_avals)
-    return propagate(loss, inputs, transfer, empty=constant, join=max)[0] == ratio
-
-
 def _of_step(
     checked: Checked, constants: Counter[float | str], *, compares_keys: bool
 ) -> Fingerprint:
@@ -291,7 +253,7 @@ def _of_step(
         # Activation checkpointing changes the jaxpr of a gradient, but not the digest of the loss.
         "forward": digests.of_texts([parts[0], parts[-1]]),
         "operations": sorted(operations),
-        "is_random": _draws_numbers(loss.program),
+        "is_random": draws_numbers(loss.program),
         "remat": _describe_remat(loss.program),
         DEFAULT_REMAT: any(map(_is_default_policy, _list_policies(loss.program))),
         NAMED_ARRAYS: "name" in map(name_of, equations(loss.program)),

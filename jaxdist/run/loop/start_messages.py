@@ -115,7 +115,7 @@ def _describe_slow_average(run: PreparedRun) -> str:
     """A warning if the initial weights are still a large part of an EMA when the run ends."""
     decay = run.experiment.algorithm.features.decay
     steps = run.experiment.steps
-    if decay is None or decay**steps <= LARGEST_INITIAL_SHARE:
+    if decay is None or callable(decay) or decay**steps <= LARGEST_INITIAL_SHARE:
         return ""
     return (
         f"after {steps:,} steps, the initial weights are still {decay**steps:.0%} of the EMA with "

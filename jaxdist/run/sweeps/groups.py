@@ -193,7 +193,8 @@ def _compiled(members: Sequence[Member]) -> tuple[Compiled, ...]:
             measures=measures[place],
             evaluate_workers=experiment.evaluate_workers,
         )
-        compiled.append(Compiled(trainer, evaluations, partial(_started, starts[place])))
+        init = partial(_started, starts[place])
+        compiled.append(Compiled(trainer, evaluations, init, is_first=place == 0))
     return tuple(compiled)
 
 

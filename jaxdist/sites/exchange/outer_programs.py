@@ -207,7 +207,7 @@ class OuterPrograms:
         self, state: State, agreed: PyTree, schedules: list[jax.Array], step: jax.Array
     ) -> State:
         state = self._outer.with_schedules(schedules, state)
-        return self._outer.restart(agreed, state)._replace(step=step)
+        return self._outer.restart(agreed, state._replace(step=step))
 
     # The following methods are traced for the whole site.
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.algorithms.base import Algorithm
+from jaxdist.algorithms.features.decays import describe_decay
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.jaxprs import digests
 from jaxdist.jaxprs.digests import shapes_text
@@ -62,7 +63,7 @@ def collect_common_facts(
         "jobs": joint.sites,
         "algorithm": algorithm.name,
         "period": outer.period,
-        "decay of the EMA": algorithm.features.decay,
+        "decay of the EMA": describe_decay(algorithm.features.decay),
         "steps": config.steps,
         # The meaning is compared before the parameters, because their shapes follow from it.
         **{f"{MEANING}{name}": x for name, x in meaning.items()},

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist.adapter.networks import describe_floats, get_weight_dtype, make_network
+from jaxdist.adapter.networks import add_penalty, describe_floats, get_weight_dtype, make_network
 from jaxdist.tasks.image_classification.augment import Augmentation
 from jaxdist.tasks.image_classification.decoding_jobs import IS_DECODED
 from jaxdist.type_aliases import Params
@@ -97,7 +97,7 @@ def classifier(
         losses = optax.softmax_cross_entropy_with_integer_labels(scores, batch["label"])
         if IS_DECODED in batch:
             losses = jnp.where(batch[IS_DECODED], losses, 0)
-        return losses.mean(), updates
+        return add_penalty(losses.mean(), updates)
 
     init = (network.compiled_init or network.init) if params is None else lambda key: params
     return Classifier(init, predict, logits, train, loss_fn, network.mutable)

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.data import split, tfds
 from jaxdist.data.parallel.batch_pool import Plan
 from jaxdist.data.parallel.layouts import Arrays, concatenate
@@ -354,4 +355,5 @@ def check_side(side: int) -> int:
     """Checks that a side length is a positive number of pixels, and returns it as an int."""
     if not is_count(side):
         raise Refused(f"side={side!r}: expected one or more pixels; write side=224")
+    limits.check(limits.SIDE, side, "the side of the images")
     return int(side)

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.networks import Updates, describe_floats, make_network
+from jaxdist.adapter.networks import Updates, add_penalty, describe_floats, make_network
 from jaxdist.adapter.split_model import merge, split
 from jaxdist.type_aliases import Params
 
@@ -48,7 +48,7 @@ def diffusion(model: Any, shape: tuple[int, ...]) -> Generator:
         part = time[:, None, None, None]
         mixture = (1 - part) * noise + part * images
         direction, updates = network.call_in_loss(params, key, mixture, time)
-        return jnp.mean((direction - (images - noise)) ** 2), updates
+        return add_penalty(jnp.mean((direction - (images - noise)) ** 2), updates)
 
     def generate(params: Params, noise: jax.Array) -> jax.Array:
         def direction(x: jax.Array, time: jax.Array) -> jax.Array:
@@ -95,7 +95,10 @@ def gan(generator_model: Any, critic_model: Any, shape: tuple[int, ...]) -> Gene
         of_critic = jnp.mean(jax.nn.softplus(drawn - real))
         of_critic += PENALTY / 2 * (steepness(images) + steepness(fixed))
         of_generator = jnp.mean(jax.nn.softplus(value(unchanged, images) - value(unchanged, made)))
-        return of_critic + of_generator, nest_updates("generator", updates)
+        of_generator, updates = add_penalty(of_generator, updates)
+        if critic.penalize is not None:
+            of_critic += critic.penalize(params["critic"], images).astype(of_critic.dtype)
+        return of_critic + of_generator.astype(of_critic.dtype), nest_updates("generator", updates)
 
     def generate(params: Params, noise: jax.Array) -> jax.Array:
         # The noise of a small image has fewer values than the latent dimension.

@@ -89,6 +89,7 @@ def translation(
       Refused: the texts cannot be read, or are too few.
     """
     limits.check(limits.TEXT_LENGTH, length, "length")
+    limits.check(limits.LAYERS, layers, "the encoder")
     if unknown := [name for name in only if name not in languages]:
         raise Refused(f"only={unknown[0]!r}: expected some of {', '.join(languages)}")
     texts = parallel_texts.load(

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import data, models
-from jaxdist.adapter.networks import call_compiled, takes_train
+from jaxdist.adapter.networks import add_penalty, call_compiled, takes_train
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.mixed_precision import keep_targets
 from jaxdist.tasks.base import Evaluation, Stream, Task
@@ -285,7 +285,8 @@ def _task(
         else:
             maps, updates = functions.train(params, batch["image"], key)
         centers, sides = detection_loss(maps, batch, pictures.boxes)
-        return centers + sides, {"center_loss": centers, "side_loss": sides, **updates}
+        loss, updates = add_penalty(centers + sides, updates)
+        return loss, {"center_loss": centers, "side_loss": sides, **updates}
 
     def predict(params: Params, inputs: jax.Array) -> dict[str, jax.Array]:
         maps: Any = functions.predict(params, inputs)

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 
 from jaxdist import data, limits, models
-from jaxdist.adapter.networks import call_compiled, describe_floats, make_network
+from jaxdist.adapter.networks import add_penalty, call_compiled, describe_floats, make_network
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Evaluation, Task
 from jaxdist.tasks.speech_recognition.log_mel import BANDS, log_mel, spec_augment
@@ -95,7 +95,7 @@ def speech(
         scores = with_ends(scores, segment)
         none = jnp.zeros(scores.shape[:2], scores.dtype)
         losses = optax.ctc_loss(scores, none, text, (text == BLANK).astype(scores.dtype))
-        return losses.mean() / seconds, updates
+        return add_penalty(losses.mean() / seconds, updates)
 
     batches = data.sounds.held_out_windows(test, letters, window, batch_size=test_batch_size)
 

@@ -14,9 +14,8 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.data.readers.cells import MISSING, spelling
 from jaxdist.data.readers.numerals import PERCENT
-from jaxdist.data.readers.text_files import as_text
+from jaxdist.data.readers.toml_options import parse_toml, read_text
 from jaxdist.errors import Refused
-from jaxdist.storage import home
 from jaxdist.tasks.tables.columns import Feature
 from jaxdist.utils.arguments import is_count
 
@@ -93,12 +92,12 @@ def _as_json_value(value: Any, text: str) -> Any:
 
 def _read(name: str | os.PathLike[str]) -> Any:
     try:
-        text = as_text(limits.file_bytes(home.expand_home(os.fspath(name))), str(name))
-        text = text.replace("\r\n", "\n").replace("\r", "\n")
-        entries = json.loads(text) if text.lstrip().startswith("{") else tomllib.loads(text)
+        text = read_text(name)
+        parse = limits.parsed_json if text.lstrip().startswith("{") else parse_toml
+        entries = parse(text, name)
     except OSError as error:
         raise Refused(f"the schema {name} cannot be read: {error.strerror}") from None
-    except (json.JSONDecodeError, tomllib.TOMLDecodeError, RecursionError) as error:
+    except (json.JSONDecodeError, tomllib.TOMLDecodeError) as error:
         raise Refused(
             f"the schema {name} is neither TOML nor JSON ({error}); write lines such as {EXAMPLE}, and put "
             "quotes around a name with spaces"

@@ -13,6 +13,7 @@ from support.second_runs import X, killed_at_first_save, make_experiment, make_t
 
 import jaxdist as jd
 from jaxdist.cli import main
+from jaxdist.execution.checks import trainer_checks
 from jaxdist.jaxprs import digests
 from jaxdist.run.record import run_folder
 from jaxdist.storage import run_files
@@ -292,12 +293,47 @@ def test_a_failed_last_evaluation_is_made_up_for_and_its_settings_are_compared()
         jd.train(experiment, "run")
 
 
-@pytest.mark.filterwarnings("ignore:.* divides by a sum over its examples.* workers=2")
-def test_accumulation_is_a_change_for_a_weighted_mean():
-    task = make_task(loss_fn=lambda w, x, key: (jnp.average(x @ w, weights=abs(x[:, 0])), {}))
-    jd.train(make_experiment(task=task), "run")
-    with pytest.raises(jd.Refused, match="the sum of its weights"):
-        jd.train(make_experiment(task=task, execution=jd.Execution(accumulate=2)), "run")
+def with_parts(loss_fn, accumulate, **fields):
+    execution = jd.Execution(accumulate=accumulate)
+    return make_experiment(task=make_task(loss_fn=loss_fn), execution=execution, **fields)
+
+
+@pytest.mark.filterwarnings("ignore:.* the batch has . parts")
+@pytest.mark.parametrize(
+    ("loss_fn", "old", "new", "reason"),
+    [
+        (lambda w, x: jnp.average(x @ w + 1, weights=abs(x[:, 0])), 1, 2, "no mean over separate"),
+        (
+            lambda w, x: jax.nn.logsumexp((x + w[None]) @ x.T, 1).mean(),
+            2,
+            1,
+            "no mean over separate",
+        ),
+        (lambda w, x: jnp.square(x @ w - 1).sum() / 64, 1, 2, "a sum over the examples"),
+        (lambda w, x: jnp.square((x - x.mean(0)[None]) + w[None]).mean(), 1, 2, "the statistics"),
+    ],
+    ids=["weighted", "contrastive", "sum", "centered"],
+)
+def test_accumulation_is_a_change_if_it_changes_the_loss(loss_fn, old, new, reason):
+    jd.train(with_parts(loss_fn, old), "run")
+    with pytest.raises(jd.Refused, match=reason):
+        jd.train(with_parts(loss_fn, new), "run")
+
+
+def test_a_run_measures_its_split_only_with_new_code(monkeypatch):
+    calls = []
+    probe = trainer_checks.probe_workers
+    monkeypatch.setattr(trainer_checks, "probe_workers", lambda *x: calls.append(1) or probe(*x))
+    jd.train(with_parts(squared_error, 2, steps=2), "run")
+    jd.train(with_parts(squared_error, 2, steps=4), "run")
+    assert len(calls) == 1
+
+    jd.train(with_parts(squared_error, 1, steps=6), "run")
+    assert len(calls) == 2
+
+    with pytest.warns(jd.ResultWarning) as caught:
+        jd.train(with_parts(lambda w, x: jnp.square(x @ w - 1).max(), 1, steps=8), "run")
+    assert any("write workers=1, spread_examples=True" in str(x.message) for x in caught)
 
 
 def with_stream(examples=X, **options):

@@ -324,27 +324,6 @@ def test_out_of_memory_gives_a_one_line_error_with_three_fixes(tmp_path, shell):
         assert words in line
 
 
-@pytest.mark.parametrize(
-    ("change", "message"),
-    [
-        (
-            ["--learning-rate", "-0.1"],
-            "--learning-rate -0.1: expected more than 0 and finite; write --learning-rate 0.1",
-        ),
-        (["--learning-rate", "0"], "--learning-rate 0.0: expected more than 0"),
-        (["--learning-rate", "inf"], "--learning-rate inf: expected more than 0"),
-        (
-            ["--momentum", "1.5"],
-            "--momentum 1.5: expected at least 0 and less than 1",
-        ),
-    ],
-)
-def test_rates_that_cannot_work_are_rejected_by_their_name(shell, change, message):
-    code, _, (line,) = shell("check", runs.CONFIGS / "digits_quasi_global.py", *change)
-    assert code == 2
-    assert message in line
-
-
 def test_the_versions_that_are_asked_for_are_those_of_the_package():
     project = tomllib.loads((runs.ROOT / "pyproject.toml").read_text())["project"]
     lower_bounds = [line.split(",")[0] for line in project["dependencies"]]

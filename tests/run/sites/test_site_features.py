@@ -94,9 +94,10 @@ def test_a_site_that_has_waited_writes_its_damaged_message_again(tmp_path, monke
 
 
 @pytest.mark.slow
-def test_an_extended_training_has_one_ema_though_a_site_has_missed_rounds(tmp_path):
+@pytest.mark.parametrize("decay", [0.8, lambda step: step / 16], ids=["number", "schedule"])
+def test_an_extended_training_has_one_ema_though_a_site_has_missed_rounds(tmp_path, decay):
     root = tmp_path / "joint"
-    given = {"algorithm": jd.averaged(ALGORITHM, decay=0.8)}
+    given = {"algorithm": jd.averaged(ALGORITHM, decay=decay)}
     joint_jobs.together(*(site(tmp_path, number, 1, **given) for number in (0, 1)))
     assert site(tmp_path, 0, 4, {3 * PERIOD: stops}, deadline_seconds=0, **given)() is None
     with pytest.raises(jd.Refused, match="has 12 steps now, and this site 6: write steps=12"):
@@ -108,7 +109,8 @@ def test_an_extended_training_has_one_ema_though_a_site_has_missed_rounds(tmp_pa
     outer = [np.zeros(2), *expected([(x, x) for x in (BOTH, FIRST, FIRST, BOTH)])]
     average = 0.0
     for step in range(1, 4 * PERIOD + 1):
-        average = 0.8 * average + 0.2 * outer[step // PERIOD]
+        factor = decay(step - 1) if callable(decay) else decay
+        average = factor * average + (1 - factor) * outer[step // PERIOD]
     np.testing.assert_allclose(left, average, rtol=1e-12)
     np.testing.assert_array_equal(left, right)
 
@@ -194,8 +196,10 @@ def stepped(algorithm, task, workers):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("decay", [0.5, None])
-def test_sites_share_averaged_statistics_and_keep_infinite_masks(decay):
+@pytest.mark.parametrize(
+    ("decay", "share"), [(0.5, 0.75), (None, 1), (lambda step: 0.5 + step / 4, 0.625)]
+)
+def test_sites_share_averaged_statistics_and_keep_infinite_masks(decay, share):
     """Worker w sees only the number w, and the mean of the four is 1.5."""
 
     def loss(model, batch, key):
@@ -206,7 +210,7 @@ def test_sites_share_averaged_statistics_and_keep_infinite_masks(decay):
     task = jd.tasks.Task(lambda key: Masked(), loss, stream, average_mutable=True)
     algorithm = jd.local_sgd(optax.sgd(0.5), period=2)
     for model in stepped(jd.averaged(algorithm, decay=decay) if decay else algorithm, task, 4):
-        assert model.mean[...] == model.w[...] == 1.5 * (0.75 if decay else 1)
+        assert model.mean[...] == model.w[...] == 1.5 * share
         np.testing.assert_array_equal(model.mask[...], Masked().mask[...])
 
 

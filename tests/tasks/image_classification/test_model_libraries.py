@@ -110,6 +110,25 @@ def make_task(model):
     )
 
 
+@pytest.mark.interop
+def test_the_regularizers_of_keras_are_part_of_the_loss(standard_promotion):
+    os.environ.setdefault("KERAS_BACKEND", "jax")
+    keras = pytest.importorskip("keras")
+
+    def compute_loss(regularizer):
+        start = keras.initializers.Constant(2)
+        dense = keras.layers.Dense(2, kernel_initializer=start, kernel_regularizer=regularizer)
+        task = make_task(keras.Sequential([keras.layers.GlobalAveragePooling2D(), dense]))
+        batch = jax.tree.map(lambda x: x[0], task.stream.batch(0))
+        loss, aux = task.loss_fn(task.init(jax.random.key(0)), batch, jax.random.key(0))
+        assert aux == {}
+        return loss, np.prod(dense.kernel.shape)
+
+    plain, _ = compute_loss(None)
+    regularized, weights = compute_loss(keras.regularizers.L2(0.5))
+    assert regularized - plain == pytest.approx(0.5 * 2**2 * weights)
+
+
 @pytest.mark.parametrize("library", CASES)
 def test_a_model_with_state_learns_resumes_and_predicts_files(library, tmp_path):
     def train(folder, steps):

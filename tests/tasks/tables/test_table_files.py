@@ -14,6 +14,7 @@ import pandas as pd
 import pytest
 
 import jaxdist as jd
+from jaxdist.data.readers import sheet
 from jaxdist.tasks.tables import dataset
 from jaxdist.tasks.tables.dataset import Options
 
@@ -403,3 +404,27 @@ def test_files_with_other_kinds_of_cells_are_rejected():
         load([north, south], label="bad", by=None)
     with pytest.raises(jd.Refused, match="has no column 'income', which"):
         load([north, {"bad": [0, 1]}], label="bad", by=None)
+
+
+@pytest.mark.parametrize("label", ["9", "6"], ids=["in a later row", "in the first row"])
+@pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
+def test_a_row_of_numbers_is_not_taken_for_the_header(tmp_path, label, suffix):
+    rows = [[6, 148, 72, 35, 1], [1, 85, 66, 29, 0], [9, 10, 64, 99, 100]] * 20
+    file = tmp_path / f"rows{suffix}"
+    write = pd.DataFrame(rows).to_csv if suffix == ".csv" else pd.DataFrame(rows).to_excel
+    write(file, header=False, index=False)
+    with pytest.raises(jd.Refused, match=f"no header that names a column '{label}'"):
+        jd.tasks.table(file, label=label)
+
+
+@pytest.mark.parametrize(
+    "names", [[0, 1, 2, 3], [3, 0, 1, 2], [2, 3, 1, 0], ["shop", 2001, 2002, 3]], ids=str
+)
+def test_columns_may_have_numbers_as_their_names(tmp_path, names):
+    frame = pd.DataFrame(np.random.default_rng(0).normal(size=(ROWS, 4)), columns=names)
+    frame.to_csv(tmp_path / "rows.csv", index=False)
+    assert jd.tasks.table(tmp_path / "rows.csv", label="3").read[0].startswith(f"{ROWS} rows")
+
+
+def test_many_equal_names_are_numbered_in_linear_time():
+    assert sheet.titles(["0", "1"] * 50_000)[-2:] == ["0 50000", "1 50000"]

@@ -1,25 +1,25 @@
-"""Warns of a loss that uses the user's mesh in a way that is probably not meant."""
+"""Finds a loss that uses the user's mesh in a way that is probably not meant."""
 
 import math
-import warnings
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 
 from jaxdist.adapter.annotations import collect_axes
-from jaxdist.execution.loss.loss_trace import LossTrace
-from jaxdist.execution.sharding.worker_axes import WorkerAxes
+from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.jaxprs.table import name_of
 from jaxdist.jaxprs.traversal import equations, is_literal
-from jaxdist.utils.result_warnings import warn
 
 SUMS = {"psum", "psum_invariant"}
 # With these a model may give work to an axis by itself.
 PLACEMENTS = {"shard_map", "sharding_constraint", "reshard"}
 
 
-def warn_of_sum_within_worker(trace: LossTrace, axes: WorkerAxes) -> None:
-    """Warns of a sum along the axis of the workers, which a model may divide by its size in the mesh."""
+def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:
+    """Finds a sum along the axis of the workers, which a model may divide by its size in the mesh."""
+    trace = step.trace
+    axes = step.spec.axes
     if axes.user is None or axes.user.worker_axis is None:
         return
     axis = axes.user.worker_axis
@@ -37,24 +37,25 @@ def warn_of_sum_within_worker(trace: LossTrace, axes: WorkerAxes) -> None:
 
     sums = [x for x in equations(trace.program) if name_of(x) in SUMS and axis in x.params["axes"]]
     if workers > 1 and not all(map(is_mean, sums)):
-        warn(
+        yield Finding(
             f"{trace.name} sums along {axis!r}, which has the size 1 within each of the {workers} workers, "
             f"so the sum covers only one worker's slice; for a mean write jax.lax.pmean, or divide by "
             f"jax.lax.axis_size({axis!r}) and not by mesh.shape[{axis!r}]"
         )
 
 
-def warn_of_idle_axes(trace: LossTrace, axes: WorkerAxes) -> None:
-    """Warns of mesh axes that a batch placed by the user leaves without any work."""
+def find_idle_axes(step: TracedStep) -> Iterator[Finding]:
+    """Finds mesh axes that a batch placed by the user leaves without any work."""
+    axes = step.spec.axes
     if axes.user is None or not axes.placed_axes:
         return
     used = {name for spec in axes.batch_specs for name in collect_axes(spec)}
     sizes = axes.user.inner.shape
     idle = [name for name in axes.example_axes.free if sizes.get(name, 1) > 1 and name not in used]
-    if idle and not any(name_of(x) in PLACEMENTS for x in equations(trace.program)):
-        warnings.warn(
+    if idle and not any(name_of(x) in PLACEMENTS for x in equations(step.trace.program)):
+        yield Finding(
             f"neither the parameters nor the batch are split along the mesh axes {idle}, whose devices all "
             f"compute the same; place the examples with P({(*axes.placed_axes, *idle)}), or pass the batch "
             "from the host",
-            stacklevel=2,
+            affects_result=False,
         )

@@ -1,4 +1,4 @@
-"""Warns if a loss changes something that the next step does not see, or has state among its weights."""
+"""Finds a loss that changes something which the next step does not see, or has state among its weights."""
 
 import contextlib
 import functools
@@ -11,22 +11,31 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.leaves import format_path, is_instance, is_module, list_leaves, to_name
+from jaxdist.adapter.leaves import format_path, is_instance, list_leaves, to_name
 from jaxdist.adapter.linen_collections import STATISTICS, WEIGHTS
+from jaxdist.adapter.module_attributes import find_modules, list_attributes
 from jaxdist.adapter.split_model import Layout
 from jaxdist.adapter.structure import Flat, Role, flatten
+from jaxdist.execution.detectors.findings import Finding, TracedStep
+from jaxdist.execution.loss.loss_trace import Notes
 from jaxdist.execution.loss.state_updates import by_path, is_update
 from jaxdist.jaxprs.editing import pruned
 from jaxdist.utils.patches import spy_on
-from jaxdist.utils.result_warnings import warn
 
 UNSEEN = "so the next step does not see it"
 # Linen collections with these names hold weights.
 ADAPTERS = re.compile("lora|adapter")
 
 
-def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callable[..., Any]:
-    """Wraps a loss for one trace, to warn of the first such array or attribute."""
+def find_lost_updates(step: TracedStep) -> list[Finding]:
+    """The first such array or attribute."""
+    return [Finding(message) for message in step.trace.notes.lost_updates[:1]]
+
+
+def watch_loss(
+    loss_fn: Callable[..., Any], layout: Layout | None, notes: Notes
+) -> Callable[..., Any]:
+    """Wraps a loss for one trace, and notes what it writes outside of its results."""
 
     @functools.wraps(loss_fn)
     def loss(model: Any, *args: Any, **options: Any) -> Any:
@@ -35,20 +44,16 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
             flat = flat._replace(entries=layout.entries)
         modules = find_modules(model)  # Equinox forbids reading a state once the loss has used it.
         before = list_attributes(modules)
-        with _watch_nnx_writes() as written, _watch_linen_collections() as collections:
+        with _watch_flax(notes) as (written, collections):
             result = loss_fn(model, *args, **options)
 
         call = functools.partial(loss_fn, **options)
         aux = _get_aux(result)
         after = list_attributes(modules)
-        messages = [
-            *_describe_arrays(flat, written, collections),
-            *_describe_returned_weights(flat, aux, call, args),
-            *_describe_returned_module_state(flat, model, layout, aux),
-            *_describe_attributes(before, after, model, call, args),
-        ]
-        if messages:
-            warn(messages[0], stacklevel=2)
+        notes.lost_updates += _describe_arrays(flat, written, collections)
+        notes.lost_updates += _describe_returned_weights(flat, aux, call, args)
+        notes.lost_updates += _describe_returned_module_state(flat, model, layout, aux)
+        notes.lost_updates += _describe_attributes(before, after, model, call, args)
         return result
 
     return loss
@@ -78,9 +83,13 @@ def _find_sources(function: Callable[..., Any], flat: Flat, args: Any) -> set[st
 
 
 @contextlib.contextmanager
-def _watch_nnx_writes() -> Iterator[set[int]]:
-    """Collects the ids of the NNX weights that are assigned. Transforms of NNX replace all their arrays."""
+def _watch_flax(notes: Notes) -> Iterator[tuple[set[int], list[tuple[str, Any]]]]:
+    """Collects the ids of assigned NNX weights, and the arrays that Linen models get, with their collections.
+
+    The shapes of the running statistics that either library writes go into the notes.
+    """
     written: set[int] = set()
+    collections: list[tuple[str, Any]] = []
 
     def record_write(variable: Any, *_: Any, **__: Any) -> None:
         written.add(id(variable))
@@ -93,28 +102,29 @@ def _watch_nnx_writes() -> Iterator[set[int]]:
             if x.box is not None and to_name(x.path) in names
         )
 
+    def record_scope(scope: Any, variables: Any = None, *_: Any, **__: Any) -> None:
+        for name in variables or ():
+            collections.extend((name, x) for x in jax.tree.leaves(variables[name]))
+
+    def record_statistic(variable: Any, value: Any, **_: Any) -> None:
+        notes.statistics.extend(map(jnp.shape, jax.tree.leaves(value)))
+
+    def record_variable(scope: Any, collection: str, name: str, value: Any) -> None:
+        if collection == STATISTICS:
+            record_statistic(None, value)
+
     with contextlib.ExitStack() as stack:
+        # A library that is not imported cannot be in use. Flax's own hooks for this are deprecated.
         nnx = sys.modules.get("flax.nnx")
         if nnx:
             stack.enter_context(spy_on(nnx.Param, "set_value", record_write))
             stack.enter_context(spy_on(nnx, "update", record_update))
-        yield written
-
-
-@contextlib.contextmanager
-def _watch_linen_collections() -> Iterator[list[tuple[str, Any]]]:
-    """Collects the arrays that Linen models get, each with the name of its collection."""
-    arrays: list[tuple[str, Any]] = []
-
-    def record_scope(scope: Any, variables: Any = None, *_: Any, **__: Any) -> None:
-        for name in variables or ():
-            arrays.extend((name, x) for x in jax.tree.leaves(variables[name]))
-
-    with contextlib.ExitStack() as stack:
+            stack.enter_context(spy_on(nnx.BatchStat, "set_value", record_statistic))
         scope = sys.modules.get("flax.core.scope")
         if scope:
             stack.enter_context(spy_on(scope.Scope, "__init__", record_scope))
-        yield arrays
+            stack.enter_context(spy_on(scope.Scope, "put_variable", record_variable))
+        yield written, collections
 
 
 def _describe_arrays(
@@ -215,34 +225,6 @@ def _describe_returned_module_state(
                 f"becomes a metric, {UNSEEN}; update the module in place, as in "
                 "nnx.update(model.target, nnx.state(source)) or model.count[...] = value"
             )
-
-
-def find_modules(model: Any) -> dict[str, Any]:
-    """The NNX modules of a model by path."""
-    return {
-        format_path(x.path): x.value for x in list_leaves(model, is_module) if is_module(x.value)
-    }
-
-
-def list_attributes(modules: dict[str, Any]) -> dict[str, Any]:
-    """The Python numbers of NNX modules by path, and None for each array that should outlast a step."""
-    if not modules:
-        return {}
-    from flax import nnx
-
-    attributes: dict[str, Any] = {}
-    for path, x in nnx.iter_graph(modules):
-        is_record = isinstance(x, nnx.Intermediate | nnx.Perturbation | nnx.RngState)
-        if isinstance(x, nnx.Variable | jax.Array) and not is_record:
-            attributes[format_path(path)] = None
-        if not is_module(x):
-            continue
-        for name, value in vars(x).items():
-            if type(value) in (int, float):
-                attributes[format_path((*path, name))] = repr(value)
-            elif isinstance(value, jax.Array):
-                attributes[format_path((*path, name))] = None
-    return {path.lstrip("/"): x for path, x in attributes.items()}
 
 
 def _describe_attributes(

@@ -1,11 +1,11 @@
-"""Warns if an optax mask matches nothing in an NNX module because it expects another spelling of paths.
+"""Chooses the spelling of an NNX module's paths in which the mask of an optimizer finds its arrays.
 
 The pytree that an optimizer gets depends on what else the module contains: a path may end in `.kernel.value`
 or in `['kernel']`, and may begin with `['params']`.
 """
 
 import contextlib
-from collections.abc import Iterator
+import functools
 from typing import Any
 
 import jax
@@ -15,7 +15,6 @@ import optax
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel, get_trained_part, make_other_views
 from jaxdist.type_aliases import PyTree
-from jaxdist.utils.result_warnings import warn
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -38,22 +37,24 @@ class _Probe:
         return cls(children[0], asked)
 
 
-def warn_of_missed_names(optimizer: optax.GradientTransformation | None, shapes: Any) -> None:
-    """Warns if an optimizer ignores the paths of a split module, but would use them in another spelling."""
-    # Most optimizers read no paths. For the others, this check traces the update several times.
-    if optimizer is None or not _is_nnx_module(shapes) or not _reads_paths(optimizer):
-        return
+def choose_view(optimizer: optax.GradientTransformation | None, model: Any) -> Any:
+    """A split module in another spelling if the optimizer uses its paths only there; else the model."""
+    # Most optimizers read no paths. For the others, the update is traced several times.
+    if optimizer is None or not _is_nnx_module(model):
+        return model
+    leaves, structure = jax.tree.flatten(model)
+    shapes = tuple(jax.ShapeDtypeStruct(jnp.shape(x), x.dtype) for x in leaves)
+    position = _find_view(optimizer, structure, shapes)
+    return model if position == 0 else [model, *make_other_views(model)][position]
 
-    views = _list_accepted_views(optimizer, shapes)
-    used_view, finds_paths = next(views, ({}, True))  # The optimizer gets the first one.
-    if not finds_paths and any(would_find for _, would_find in views):
-        last_path, _ = jax.tree.leaves_with_path(used_view)[-1]
-        path = jax.tree_util.keystr(last_path)
-        warn(
-            f"the optimizer picks arrays by their paths, but finds none in this module, where a path reads "
-            f"{path}; write its mask or labels with jd.select, as in mask=jd.select(model, '**/kernel')",
-            stacklevel=5,
-        )
+
+@functools.lru_cache(maxsize=8)  # A trainer traces its initial state several times.
+def _find_view(optimizer: optax.GradientTransformation, structure: Any, shapes: Any) -> int:
+    if not _reads_paths(optimizer):
+        return 0
+    model = structure.unflatten(shapes)
+    views = enumerate([model, *make_other_views(model)])
+    return next((i for i, view in views if _depends_on_paths(optimizer, get_trained_part(view))), 0)
 
 
 def _is_nnx_module(shapes: PyTree) -> bool:
@@ -74,24 +75,11 @@ def _reads_paths(optimizer: optax.GradientTransformation) -> bool:
     return bool(asked)
 
 
-def _list_accepted_views(
-    optimizer: optax.GradientTransformation, shapes: PyTree
-) -> Iterator[tuple[PyTree, bool]]:
-    """Each spelling of the trained arrays that the optimizer accepts, and whether its paths matter there."""
-    for view in (shapes, *make_other_views(shapes)):
-        tree = get_trained_part(view)
-        depends_on_paths = _depends_on_paths(optimizer, tree)
-        if depends_on_paths is not None:
-            yield tree, depends_on_paths
-
-
-def _depends_on_paths(optimizer: optax.GradientTransformation, tree: PyTree) -> bool | None:
-    """Whether an update differs from that of the same arrays without names; None if it fails for the tree."""
+def _depends_on_paths(optimizer: optax.GradientTransformation, tree: PyTree) -> bool:
+    """Whether the optimizer accepts a tree, and updates it unlike the same arrays without names."""
     nameless = {"_": {f"_{i:09}": x for i, x in enumerate(jax.tree.leaves(tree))}}
     program = _update_jaxpr(optimizer, tree)
-    if program is None:
-        return None
-    return program != _update_jaxpr(optimizer, nameless)
+    return program is not None and program != _update_jaxpr(optimizer, nameless)
 
 
 def _update_jaxpr(optimizer: optax.GradientTransformation, tree: PyTree) -> str | None:

@@ -1,0 +1,44 @@
+"""What a detector gets, and what it returns."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from jaxdist.execution.loss.loss_trace import LossTrace
+from jaxdist.execution.loss.model_calls import Inputs, Weights
+from jaxdist.execution.step_spec import StepSpec
+from jaxdist.type_aliases import PyTree
+
+# Runs a test on every worker; see `probe_workers`.
+Probe = Callable[[Callable[..., Any]], Any]
+
+
+class Finding(NamedTuple):
+    """Something that a user should know about a loss."""
+
+    warning: str = ""  # It is empty if there is nothing to fix.
+    microbatch_effect: str = ""  # Why another `accumulate` would give another model.
+    is_certain: bool = True
+    affects_result: bool = True
+
+
+class TracedStep(NamedTuple):
+    """A step whose loss has been traced.
+
+    Attributes:
+      trace: that of the loss, for `weights` and `inputs`, which are the shapes of one microbatch.
+      rows: the shapes of one worker's batch.
+      try_trace: `try_trace(spec, batch)` traces the loss for other options or shapes; None if that fails.
+      shares_model: returns whether the workers stand for one device with the whole batch.
+      probe: measures on the first batch; None if there is none yet, or if it is private.
+      is_compared: whether a run asks what another `accumulate` would change.
+    """
+
+    spec: StepSpec
+    trace: LossTrace
+    weights: Weights
+    inputs: Inputs
+    rows: PyTree
+    try_trace: Callable[[StepSpec, PyTree], LossTrace | None]
+    shares_model: Callable[[], bool]
+    probe: Probe | None = None
+    is_compared: bool = False
