@@ -25,6 +25,7 @@ OBSTACLES = {
     "tpu_dtype": "the Splash kernel needs bfloat16 or float32",
     "not_16_bits": "cuDNN needs 16-bit numbers; compute in bfloat16",
     "no_cudnn": "JAX finds no cuDNN",
+    "no_device": "XLA compiles cuDNN's kernel only on a real GPU, where the step may need less memory",
     "old_gpu": "cuDNN needs an NVIDIA GPU of compute capability 8.0 (A100) or higher",
     "shape": "cuDNN rejects these sizes; it needs an even length, and a head size that is a multiple of 8 "
     "and at most 128 (256 from H100 on)",

@@ -111,11 +111,17 @@ def _is_for_cpu(compiled: Any) -> bool:
 
 
 def compile_program(lowered: Any) -> Any:
-    """Compiles a lowered program, and explains a lack of memory."""
+    """Compiles a lowered program, and explains a lack of memory, or of a GPU for cuDNN."""
     try:
         return lowered.compile()
     except Exception as error:  # the class of this error is private to jaxlib
         message = " ".join(str(error).split())
+        if error_texts.search(error_texts.CUDNN_WITHOUT_DEVICE, error):
+            raise Refused(
+                "XLA compiles cuDNN's attention only on a real GPU from the A100 on, and not on a T4; to "
+                'inspect this step without one, write implementation="xla", or attention="xla" in a built-in '
+                "model"
+            ) from error
         if not error_texts.search(error_texts.OUT_OF_MEMORY, error):
             raise
         raise Refused(

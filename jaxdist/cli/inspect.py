@@ -31,7 +31,7 @@ def run(
     """
     from jaxdist import audit
     from jaxdist.execution import compiler_options
-    from jaxdist.models import planning
+    from jaxdist.models import cudnn_attention, planning
     from jaxdist.plan import targets
     from jaxdist.run import experiment
     from jaxdist.run.config import config_file
@@ -42,7 +42,7 @@ def run(
     with planning.shapes_only():
         loaded = config_file.read(config, arguments)
     made = loaded.experiment
-    with config_file.naming_flags(loaded):
+    with config_file.naming_flags(loaded), cudnn_attention.without_device():
         mesh = experiment.make_experiment_mesh(made, devices)
         trainer = experiment.trainer_of(made, mesh=mesh)
         params = experiment.model_shapes(made)

@@ -118,6 +118,7 @@ def run(
         draw_plan(scaling.rows, picture, title=f"{config} on {target}")
         printing.row("drawn", picture)
     _warn_of_memory(jobs, target, chips)
+    _warn_of_bfloat16(experiment(), target)
     return 0
 
 
@@ -134,6 +135,20 @@ def _warn_of_omissions(experiment: "Experiment") -> None:
             "time and communication, and rejects some algorithms; jaxdist inspect compiles the private step",
             file=sys.stderr,
         )
+
+
+def _warn_of_bfloat16(experiment: "Experiment", target: str) -> None:
+    from jaxdist.execution.loss.mixed_precision import resolve_precision
+    from jaxdist.execution.rewrites.product_algorithms import NO_BFLOAT16
+    from jaxdist.plan.chips import GPUS
+    from jaxdist.plan.costs import planned_target
+    from jaxdist.utils.gpu_generations import AMPERE
+
+    gpu = GPUS.get(planned_target(target).kind)
+    dtype = resolve_precision(experiment.execution.compute_dtype).dtype
+    if gpu and gpu.capability[0] < AMPERE and dtype == "bfloat16":
+        reason = NO_BFLOAT16.format(gpu.kind)
+        print(f"jaxdist: warning: this plan is too fast, because {reason}", file=sys.stderr)
 
 
 def _warn_of_memory(jobs: "Sequence[Job]", target: str, chips: int) -> None:

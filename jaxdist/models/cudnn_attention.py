@@ -3,8 +3,10 @@
 All arrays are [batch, length, heads, size], and segments are [batch, length].
 """
 
+import contextlib
+import contextvars
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Literal
 
@@ -15,11 +17,23 @@ from jax import lax
 from jaxdist.models.fold_vmap import fold_vmap
 from jaxdist.models.xla_attention import attend_by_xla
 from jaxdist.utils import compat
-from jaxdist.utils.gpu_generations import AMPERE, read_generation
+from jaxdist.utils.gpu_generations import AMPERE, mesh_lacks_bfloat16, read_generation
 
 # XLA declares each document slot of the packed layout as a whole row, and for each row cuDNN's gradient has a
 # float32 buffer like the queries. So the slots of a row are limited, and so are the buffers of one call.
 MOST_DOCUMENTS, WORKSPACE_BYTES = 16, 1 << 30
+
+_is_without_device = contextvars.ContextVar("is_without_device", default=False)
+
+
+@contextlib.contextmanager
+def without_device() -> Iterator[None]:
+    """Traces for a GPU that is only described. After JAX 0.10, XLA needs a real one for the kernel."""
+    token = _is_without_device.set(jax.__version_info__ >= (0, 11))
+    try:
+        yield
+    finally:
+        _is_without_device.reset(token)
 
 
 def kernel(*, causal: bool, packed: bool) -> Callable[..., jax.Array]:
@@ -39,15 +53,19 @@ def kernel(*, causal: bool, packed: bool) -> Callable[..., jax.Array]:
 def obstacle(*given: jax.Array) -> str:
     """Why cuDNN cannot compute this attention and its gradient, as a key of `audit.attention`; else empty."""
     # cuDNN needs Ampere, but tracing does not check that.
-    if jax.default_backend() == "gpu" and read_generation(jax.local_devices()[0]) < AMPERE:
+    is_old = jax.default_backend() == "gpu" and read_generation(jax.local_devices()[0]) < AMPERE
+    if is_old or mesh_lacks_bfloat16():
         return "old_gpu"
     if {x.dtype.name for x in given[:3]} not in ({"bfloat16"}, {"float16"}):
         return "not_16_bits"
+    if _is_without_device.get():
+        return "no_device"
     try:
         _trace(_masked, *given)
     except (NotImplementedError, ValueError):
         return "shape"
-    except RuntimeError:
+    # The second error comes from a CUDA plugin that is installed without cuDNN.
+    except (RuntimeError, SystemError):
         return "no_cudnn"
     return ""
 

@@ -81,7 +81,7 @@ def parse_url(url: str) -> Path:
         elif retries.is_denied(error) or error_texts.search(error_texts.CREDENTIALS, repr(error)):
             hint = (
                 "the object storage does not accept your credentials: check the key, its secret and its "
-                "permissions"
+                "permissions, and whether the bucket has requester pays"
             )
         else:
             hint = "check that the object storage responds, and that the bucket exists"

@@ -26,3 +26,9 @@ def lacks_bfloat16(device: Any) -> bool:
 def default_device_lacks_bfloat16() -> bool:
     """Whether the programs of this process run on such a GPU."""
     return jax.default_backend() == "gpu" and lacks_bfloat16(jax.local_devices()[0])
+
+
+def mesh_lacks_bfloat16() -> bool:
+    """Whether a program is being traced for such GPUs, which may be only described. They are named Tesla."""
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    return device is not None and device.device_kind.startswith("Tesla")

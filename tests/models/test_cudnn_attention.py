@@ -197,6 +197,14 @@ def test_a_trace_tells_its_kernel_or_why_it_has_none(platform, capability, optio
         assert re.search(expected, described(platform, **options))
 
 
+def test_a_cuda_plugin_without_cudnn_is_no_error(monkeypatch):
+    def fail():
+        raise SystemError("exception could not be translated!")
+
+    monkeypatch.setattr(emulated_cudnn.cudnn, "check_cudnn_version", fail)
+    assert described("gpu") == "no fused kernel, because JAX finds no cuDNN"
+
+
 def test_a_trace_tells_that_cudnn_is_missing_or_that_the_gpu_is_not_one_for_it(monkeypatch):
     assert described("gpu") == "no fused kernel, because JAX finds no cuDNN"
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")

@@ -11,6 +11,7 @@ from PIL import Image
 from stand_ins import emulated_cudnn
 
 import jaxdist as jd
+from jaxdist.cli.main import main
 
 pytestmark = [pytest.mark.slow, pytest.mark.tpu, pytest.mark.optimized, pytest.mark.timeout(1800)]
 LLAMA = "language_model.py --layers 1 --width 64 --period 1 --test-windows 2 --steps 2"
@@ -86,3 +87,25 @@ def test_every_program_of_a_command_compiles(name, target, tmp_path):
     assert programs
     assert [x for x in programs if "error" in x] == []
     assert any(x["has_cudnn"] for x in programs) == has_kernel
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("inspect --target t4:1 --float16", "compute capability 8.0"),
+        ("inspect --target a100:1 --bfloat16", "attention"),
+        ("plan --target a100:1 --bfloat16 --check", "fits a100:1"),
+        ("plan --target t4:1 --bfloat16", "this plan is too fast"),
+    ],
+)
+def test_a_host_with_cudnn_and_without_a_gpu_compiles_a_llama(
+    command, expected, capsys, standard_promotion
+):
+    try:
+        jd.targets.devices("t4:1")
+    except jd.Refused as error:  # without the extra aot
+        pytest.skip(str(error))
+    name, *options = f"{command} --layers 1 --width 64 --workers 1".split()
+    with emulated_cudnn.installed(8.0):
+        assert main([name, str(runs.CONFIGS / "language_model.py"), *options]) == 0
+    assert expected in "".join(capsys.readouterr())

@@ -153,6 +153,12 @@ def weigh_evidence(
     if distance is not None:
         return of_machine if distance <= sketches.ROUNDING_OF_CHIPS else part
 
+    old_jax = old.get("versions", {}).get("jax")
+    new_jax = new["versions"].get("jax")
+    if part.name == "step" and old_jax and old_jax != new_jax:
+        description = f"the training step, as JAX {new_jax} traces it and JAX {old_jax} did"
+        of_machine = of_machine._replace(description=description)
+
     is_of_code = allows("fingerprint", part.name, UPGRADED)
     if part.origin is not Origin.DECLARED:
         return of_machine if is_of_code else part._replace(is_certain=False)
