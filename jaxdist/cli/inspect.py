@@ -35,6 +35,7 @@ def run(
     from jaxdist.plan import targets
     from jaxdist.run import experiment
     from jaxdist.run.config import config_file
+    from jaxdist.run.metrics.throughput import attention_of
     from jaxdist.run.privacy.step_costs import inspect_private_step
 
     # Simulated devices must be configured before JAX creates its first array.
@@ -46,14 +47,18 @@ def run(
         mesh = experiment.make_experiment_mesh(made, devices)
         trainer = experiment.trainer_of(made, mesh=mesh)
         params = experiment.model_shapes(made)
+        batch = made.task.stream.batch(0)
         mean_step = None
         if made.privacy is None:
-            inspection = audit.inspect(trainer.lower(params, made.task.stream.batch(0)))
+            inspection = audit.inspect(trainer.lower(params, batch))
         else:
             inspection, mean_step = inspect_private_step(made, trainer, params)
+        attention = attention_of(trainer, params, batch)
     kind = mesh.devices.flat[0].device_kind
     print(f"{config}: {made.workers} workers on {mesh.size} x {kind}, one step\n")
     print(audit.table(inspection))
+    if attention and mesh.devices.flat[0].platform != "cpu":
+        printing.row("attention", attention)
     fields = inspection.as_json()
     if options := compiler_options.choose_options(made.execution, mesh, trainer.spec.axes):
         print("\ncompiler options:")

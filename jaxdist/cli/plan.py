@@ -138,15 +138,22 @@ def _warn_of_omissions(experiment: "Experiment") -> None:
 
 
 def _warn_of_bfloat16(experiment: "Experiment", target: str) -> None:
-    from jaxdist.execution.loss.mixed_precision import resolve_precision
-    from jaxdist.execution.rewrites.product_algorithms import NO_BFLOAT16
+    from jaxdist.cli.plan_job import run_shapes
+    from jaxdist.execution.loss import worker_traces
+    from jaxdist.execution.rewrites.product_algorithms import NO_BFLOAT16, multiplies_bfloat16
+    from jaxdist.jaxprs.traversal import equations
     from jaxdist.plan.chips import GPUS
     from jaxdist.plan.costs import planned_target
     from jaxdist.utils.gpu_generations import AMPERE
 
     gpu = GPUS.get(planned_target(target).kind)
-    dtype = resolve_precision(experiment.execution.compute_dtype).dtype
-    if gpu and gpu.capability[0] < AMPERE and dtype == "bfloat16":
+    if gpu is None or gpu.capability[0] >= AMPERE:
+        return
+    shapes = run_shapes(experiment)
+    params = worker_traces.without_axes(shapes.params, 0)
+    rows = worker_traces.without_axes(shapes.batch, 1)
+    loss = worker_traces.loss_trace(shapes.trainer.spec, shapes.trainer.mesh, params, rows)
+    if multiplies_bfloat16(equations(loss.program)):
         reason = NO_BFLOAT16.format(gpu.kind)
         print(f"jaxdist: warning: this plan is too fast, because {reason}", file=sys.stderr)
 

@@ -4,7 +4,7 @@ JAX's attention asks for `F16_F16_F32` or `BF16_BF16_F32`. XLA rejects the forme
 latter on GPUs without bfloat16. The default algorithm computes such products in float32 there.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -35,10 +35,15 @@ def replace_float16(options: dict[str, Any], *_: Any) -> Any:
     return _replace(lax.DotAlgorithmPreset.F16_F16_F32, options)
 
 
+def multiplies_bfloat16(equations: Iterable[Any]) -> bool:
+    """Whether one of some equations is a matrix product in bfloat16."""
+    products = (x for x in equations if x.primitive is primitives.dot_general_p)
+    return any(x.invars[0].aval.dtype == jnp.bfloat16 for x in products)
+
+
 def warn_of_bfloat16(device: Any, equations: Sequence[Any]) -> list[Any]:
     """A pass for a GPU without bfloat16, which changes nothing."""
-    products = [x for x in equations if x.primitive is primitives.dot_general_p]
-    if any(x.invars[0].aval.dtype == jnp.bfloat16 for x in products):
+    if multiplies_bfloat16(equations):
         result_warnings.warn(NO_BFLOAT16.format(device.device_kind))
     return list(equations)
 
