@@ -201,6 +201,30 @@ def find_added_origin(name: str, stored: Collection[str]) -> Origin | None:
     return None
 
 
+def respell_sources(origins: Sequence[Origin], stored: Collection[str]) -> list[Origin]:
+    """Finds the leaves of an NNX module that were stored in another spelling of their paths.
+
+    The mask of the optimizer decides the spelling, and release 0.6.0 chose another one for some masks.
+
+    >>> stored = ["shared.params.out[0].value"]
+    >>> respell_sources([Origin(("shared.algorithm.params['params']['out']['0']",))], stored)[0].sources
+    ('shared.params.out[0].value',)
+    """
+
+    def list_keys(name: str) -> tuple[str, ...]:
+        keys = re.findall(r"[^.\[\]']+", _strip_wrappers(name).removesuffix(".value"))
+        return *keys[:2], *(key for key in keys[2:] if key != "params")
+
+    missing = collect_sources(origins).difference(stored)
+    if not missing:
+        return list(origins)
+    spellings = {list_keys(name): name for name in stored}
+    if len(spellings) < len(stored):
+        return list(origins)
+    renamed = {name: spellings.get(list_keys(name), name) for name in missing}
+    return [x._replace(sources=tuple(renamed.get(y, y) for y in x.sources)) for x in origins]
+
+
 def _apply_migrations(name: str, names: Collection[str], migrations: Sequence[Migration]) -> Origin:
     """How a leaf is made from those of the format before; `names` are all leaves of its state."""
     wrapper_match = WRAPPED.match(name)

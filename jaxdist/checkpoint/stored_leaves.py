@@ -57,10 +57,11 @@ def plan_restore(
 
     stored = {name: [shape, dtype] for name, shape, dtype in saved}
     shapes = {name: shape for name, shape, _ in expected}
+    origins = migrations.respell_sources(origins, stored)
     for i, leaf in enumerate(expected):
         name = leaf[0]
         origin = origins[i]
-        if name not in stored:
+        if name not in stored and not (origin.sources and stored.keys() >= {*origin.sources}):
             origin = migrations.find_added_origin(name, stored) or origin
         origin = _upcast_lora(origin, stored, leaf)
         origins[i] = _reshard_flat_state(origin, stored, leaf, shapes)

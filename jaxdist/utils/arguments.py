@@ -121,7 +121,7 @@ def check_period(name: str, value: Any, *, least: int = 1) -> int:
             f"{name}={value!r} is not a number of steps; write an integer of at least {least}, "
             f"for example {name}={max(least, 8)}"
         )
-    if name in ("period", "local_steps") and value >= 2**31:
+    if name in ("period", "local_steps") and int(value) >= 2**31:
         raise Refused(f"{name}={value}: a step counts in int32, and the limit is {2**31 - 1:,}")
     return int(value)
 

@@ -189,6 +189,30 @@ def test_a_mask_finds_its_paths_whether_or_not_the_module_has_state(name, statef
     assert decayed(decay(mask), Net(stateful=stateful)) == expected
 
 
+def by_path(is_decayed):
+    return decay(lambda params: jax.tree.map_with_path(lambda path, _: is_decayed(path), params))
+
+
+def test_a_mask_that_picks_other_arrays_than_under_nnx_gets_a_warning():
+    optimizer = by_path(lambda path: "bias" not in str(path) and "out" not in list_keys(path))
+    with pytest.warns(jd.ResultWarning, match="other arrays .* than under nnx.Optimizer"):
+        jd.execute(jd.all_reduce(optimizer), lambda *_: None, workers=2).abstract_state(Net())
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("stateful", [False, True])
+def test_a_checkpoint_opens_after_a_mask_has_changed_the_spelling_of_its_paths(stateful, tmp_path):
+    def make_trainer(optimizer):
+        return jd.execute(jd.all_reduce(optimizer), lambda *_: None, workers=2)
+
+    model = Net(stateful=stateful)
+    model.out.kernel[...] *= 3
+    jd.checkpoint.save(tmp_path, 0, make_trainer(by_path(lambda path: False)).init(model))
+    trainer = make_trainer(by_path(lambda path: list_keys(path)[0] == "out"))
+    state = jd.checkpoint.restore(tmp_path, trainer.abstract_state(model)).state
+    assert (trainer.readout(state).out.kernel[...] == 3).all()
+
+
 def test_an_optimizer_that_reads_no_paths_is_not_traced_to_choose_their_spelling():
     adamw, updates = optax.adamw(0.1), []
     counted = adamw._replace(update=lambda *given: updates.append(given) or adamw.update(*given))

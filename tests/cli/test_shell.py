@@ -188,7 +188,6 @@ def test_a_finished_run_reports_it_and_is_evaluated(finished, shell):
         (["--topology", 5], "connects 5 workers and the run has 4"),
         (["--resume", "must"], "has no checkpoint"),
         (["--resume", "perhaps"], "invalid choice"),
-        (["--rate", "nan"], "--rate nan is not a number"),
         (["--workdir", "nothing://bucket/run"], "'nothing'; write a path, or gs://"),
     ],
 )

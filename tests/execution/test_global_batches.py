@@ -291,7 +291,7 @@ def test_microbatches_are_slices_of_the_global_batch(worker_axis):
 def test_a_warning_of_a_split_loss_names_the_call_that_keeps_it_whole():
     trainer = jd.execute(DATA_PARALLEL, loss_fn, worker_axis="data")
     with pytest.warns(jd.ResultWarning, match="without worker_axis='data', on global batches"):
-        trainer.check(trainer.abstract_state(PARAMS), BATCH)
+        trainer.step(trainer.init(PARAMS), BATCH)
 
 
 def test_another_trainer_continues_a_state_in_its_layout():

@@ -30,7 +30,7 @@ def test_a_loss_is_traced_once_for_the_checks_and_its_gradient(devices):
 
     def probe(params, batch, key):
         traced.append(params)
-        return total(params, batch), {}
+        return jnp.mean(params * batch), {}
 
     mesh = jax.make_mesh((devices,), ("worker",), devices=jax.devices()[:devices])
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), probe, workers=4, mesh=mesh)

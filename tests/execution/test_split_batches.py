@@ -76,7 +76,7 @@ def errors(w, batch):
 
 
 def masked(w, batch):
-    return (errors(w, batch) * batch["mask"]).sum() / batch["mask"].astype(jnp.float32).sum()
+    return (errors(w, batch) * batch["mask"]).sum() / batch["mask"].sum()
 
 
 def embed_images(w, batch):
@@ -150,8 +150,8 @@ def elbo(w, batch, key):
     return errors(w, batch | {"x": sample}) + 0.5 * jnp.square(mean).sum(-1)
 
 
-def normalize(x, axis=0):
-    return (x - x.mean(axis, keepdims=True)) / (x.std(axis, keepdims=True) + 0.1)
+def normalize(x):
+    return (x - x.mean(0, keepdims=True)) / (x.std(0, keepdims=True) + 0.1)
 
 
 INTERACTING = {
@@ -163,6 +163,9 @@ INTERACTING = {
     "balance of experts": balance,
     "covariance": covariance,
     "cut along time": along_time,
+    "normalized advantages": lambda w, batch: (
+        errors(w, batch) * (batch["mask"] - batch["mask"].mean())
+    ),
     "root of a mean": lambda w, batch: jnp.sqrt(errors(w, batch).mean()),
     "maximum": lambda w, batch: errors(w, batch).max(),
     "hardest quarter": lambda w, batch: jax.lax.top_k(errors(w, batch).ravel(), N)[0],
@@ -181,9 +184,9 @@ SEPARATE = {
     "squared norm": lambda w, batch: jnp.linalg.norm(batch["x"] @ w) ** 2 / len(batch["x"]),
     "adjacent pairs": lambda w, batch: jnp.tanh(errors(w, batch)[::2] - errors(w, batch)[1::2]),
     "batch statistics": lambda w, batch: jnp.tanh(normalize(batch["x"] @ w)) * batch["x"],
-    "normalized advantages": lambda w, batch: (
-        errors(w, batch) * normalize(batch["x"][..., 0], None)
-    ),
+    "statistics under vmap": lambda w, batch: jax.vmap(
+        lambda x: jnp.tanh(x - jax.lax.pmean(x.mean(0, keepdims=True), "batch")), axis_name="batch"
+    )(batch["x"] @ w),
     "attention": embed_tokens,
     "time-major attention": time_major_attention,
     "recurrent": recurrent,

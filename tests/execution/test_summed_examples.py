@@ -40,6 +40,8 @@ SUMS = {
     "doubled": lambda errors, mask: 2 * errors.sum(),
     "squared norm": lambda errors, mask: jnp.linalg.norm(errors) ** 2,
     "halved": lambda errors, mask: 0.5 * errors.mean(1).sum() + 1,
+    "by a constant": lambda errors, mask: errors.sum() / 60,
+    "a mean times the length": lambda errors, mask: errors.mean() * len(errors),
     "beside a mean": lambda errors, mask: errors.mean() + 1e-3 * jnp.abs(errors).sum(),
     "masked": lambda errors, mask: (errors.sum(1) * mask).sum(),
 }

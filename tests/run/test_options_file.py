@@ -106,10 +106,10 @@ def test_a_text_that_looks_like_a_flag_is_a_value(files):
 
 def test_an_option_is_not_judged_by_its_name():
     options = "*, min_learning_rate: float = 0.0, final_momentum: float = 0.9, "
-    options += "context: int = 1, fill: float = 0.0, "
+    options += "context: int = 1, lambda_: float = 0.0, "
     Path("mine.py").write_text(runs.SMALL.replace("*, ", options))
-    keywords = read("final_momentum = 1\ncontext = 1e9\nfill = nan").keywords
-    assert [keywords[x] for x in ("final_momentum", "context", "fill")] == [1, 10**9, "nan"]
+    keywords = read("final_momentum = 1\ncontext = 1e9\nlambda_ = nan").keywords
+    assert [keywords[x] for x in ("final_momentum", "context", "lambda_")] == [1, 10**9, "nan"]
 
 
 def test_a_file_of_options_and_a_schema_have_a_limited_size(monkeypatch):

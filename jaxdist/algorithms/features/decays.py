@@ -23,7 +23,7 @@ def spread_decay(decay: Decay, steps: int) -> Decay:
 
 def read_decay(decay: Decay, step: Any) -> Any:
     """The decay of the step that begins at `step`."""
-    return jnp.asarray(decay(step), jnp.float32) if callable(decay) else decay
+    return jnp.clip(jnp.asarray(decay(step), jnp.float32), 0, 1) if callable(decay) else decay
 
 
 def read_last_decay(decay: Decay, step: jax.Array) -> Any:

@@ -81,7 +81,7 @@ def averaged(algorithm: Algorithm, *, decay: Decay, decay_steps: int | None = No
       algorithm: any algorithm.
       decay: at least 0 and below 1, for example 0.999. It may also be a schedule, as diffusion models use to
         warm up their EMA: `lambda step: jnp.minimum(0.9999, (1 + step) / (10 + step))` gets 0 in the first
-        step.
+        step. Its values are clipped to the range from 0 to 1.
       decay_steps: the number of steps over which `decay` applies once; each of them uses
         `decay ** (1 / decay_steps)`. With `optax.MultiSteps(optimizer, k)`, write k for one decay an update.
         A schedule then gets the number of updates. None means 1, and warns of such an optimizer.

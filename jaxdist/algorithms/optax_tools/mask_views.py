@@ -6,6 +6,7 @@ or in `['kernel']`, and may begin with `['params']`.
 
 import contextlib
 import functools
+import operator
 from typing import Any
 
 import jax
@@ -15,6 +16,7 @@ import optax
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel, get_trained_part, make_other_views
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.result_warnings import warn
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -44,17 +46,39 @@ def choose_view(optimizer: optax.GradientTransformation | None, model: Any) -> A
         return model
     leaves, structure = jax.tree.flatten(model)
     shapes = tuple(jax.ShapeDtypeStruct(jnp.shape(x), x.dtype) for x in leaves)
-    position = _find_view(optimizer, structure, shapes)
-    return model if position == 0 else [model, *make_other_views(model)][position]
+    position, is_ambiguous = _find_view(optimizer, structure, shapes)
+    chosen = model if position == 0 else [model, *make_other_views(model)][position]
+    if is_ambiguous:
+        last_path, _ = jax.tree.leaves_with_path(get_trained_part(chosen))[-1]
+        warn(
+            "the optimizer picks other arrays by their paths than under nnx.Optimizer, because a path reads "
+            f"{jax.tree_util.keystr(last_path)} here; write its mask or labels with jd.select, as in "
+            "mask=jd.select(model, '**/kernel')"
+        )
+    return chosen
 
 
 @functools.lru_cache(maxsize=8)  # A trainer traces its initial state several times.
-def _find_view(optimizer: optax.GradientTransformation, structure: Any, shapes: Any) -> int:
+def _find_view(
+    optimizer: optax.GradientTransformation, structure: Any, shapes: Any
+) -> tuple[int, bool]:
+    """The first view whose paths matter, and whether those of `nnx.Optimizer` matter in another way."""
     if not _reads_paths(optimizer):
-        return 0
+        return 0, False
     model = structure.unflatten(shapes)
-    views = enumerate([model, *make_other_views(model)])
-    return next((i for i, view in views if _depends_on_paths(optimizer, get_trained_part(view))), 0)
+    trees = [get_trained_part(view) for view in (model, *make_other_views(model))]
+    for position, tree in enumerate(trees):
+        program = _trace_with_paths(optimizer, tree)
+        if program is None:
+            continue
+        of_state = trees[-1]  # This view has the paths that `nnx.Optimizer` gives a mask.
+        has_same_order = all(map(operator.is_, jax.tree.leaves(tree), jax.tree.leaves(of_state)))
+        is_ambiguous = has_same_order and _trace_with_paths(optimizer, of_state) not in (
+            None,
+            program,
+        )
+        return position, is_ambiguous
+    return 0, False
 
 
 def _is_nnx_module(shapes: PyTree) -> bool:
@@ -75,11 +99,11 @@ def _reads_paths(optimizer: optax.GradientTransformation) -> bool:
     return bool(asked)
 
 
-def _depends_on_paths(optimizer: optax.GradientTransformation, tree: PyTree) -> bool:
-    """Whether the optimizer accepts a tree, and updates it unlike the same arrays without names."""
+def _trace_with_paths(optimizer: optax.GradientTransformation, tree: PyTree) -> str | None:
+    """The update of a tree; None if it fails, or equals that of the same arrays without names."""
     nameless = {"_": {f"_{i:09}": x for i, x in enumerate(jax.tree.leaves(tree))}}
     program = _update_jaxpr(optimizer, tree)
-    return program is not None and program != _update_jaxpr(optimizer, nameless)
+    return None if program is None or program == _update_jaxpr(optimizer, nameless) else program
 
 
 def _update_jaxpr(optimizer: optax.GradientTransformation, tree: PyTree) -> str | None:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.data.readers.cells import Cells, plain
+from jaxdist.data.readers.headless import is_number, is_row_of_data
 from jaxdist.data.readers.numerals import numeral
 from jaxdist.data.readers.type_inference import Place
 from jaxdist.errors import Refused
@@ -132,11 +133,11 @@ def finder(names: Iterable[str]) -> Callable[[str], str | None]:
     return find
 
 
-def header_row(rows: Iterable[Sequence[str]], wanted: Collection[str]) -> int | None:
+def header_row(rows: Sequence[Sequence[str]], wanted: Collection[str]) -> int | None:
     """The index of the row that names all wanted columns; None if there is none.
 
     A title may contain their names too, so the header must have more cells than all rows above it. A row
-    of data is no header, although one of its numbers may be a wanted name.
+    of data is no header, although one of its values may be a wanted name.
 
     >>> header_row([["Rating"], [], ["shop", "rating"], ["rating", "5"]], ["rating"])
     2
@@ -144,41 +145,20 @@ def header_row(rows: Iterable[Sequence[str]], wanted: Collection[str]) -> int | 
     (None, 0)
     """
     names = {same_name(name) for name in wanted}
-    are_numbers = bool(names) and all(map(_is_number, names))
     header = None
     widest = 0
-    widest_numbers = 0
     for number, row in enumerate(rows):
         width = sum(map(bool, row)) + (row[:1] == [""])  # pandas gives its index column no name.
         wider = width > widest if names else width > 2 * widest
         if (
             any(row)
-            and not (are_numbers and (width <= widest_numbers or not _may_be_names(row, names)))
-            and names <= {*map(same_name, titles(row))}
             and (header is None or (wider and numeral(row[0]) is None))
+            and names <= {*map(same_name, titles(row))}
+            and not (names and is_row_of_data(rows, number, names))
         ):
             header = number
         widest = max(widest, width)
-        if are_numbers and any(map(_is_number, row)):
-            widest_numbers = max(widest_numbers, width)
     return header
-
-
-def _is_number(text: str) -> bool:
-    return re.fullmatch(r"[+-]?\d+(\.\d+)?", text) is not None
-
-
-def _may_be_names(row: Sequence[str], wanted: Collection[str]) -> bool:
-    """Whether the numbers of a row count its columns, or are spaced like years and wavelengths."""
-    numbers = [float(cell) for cell in row if _is_number(cell)]
-    others = [float(cell) for cell in row if _is_number(cell) and cell not in wanted]
-    return any(_has_even_steps(x) for x in (numbers, others)) or {*np.diff(sorted(numbers))} == {1}
-
-
-def _has_even_steps(numbers: Sequence[float]) -> bool:
-    """Whether numbers rise or fall, by steps of which none is twice as large as another."""
-    steps = np.diff(numbers)
-    return not len(steps) or any(2 * x.min() > x.max() for x in (steps, -steps))
 
 
 def column_names(
@@ -276,13 +256,14 @@ def _number_rows(cells: Cells) -> bool:
 
 def no_column(file: str, wanted: Collection[str], names: Sequence[str]) -> str:
     """The message that names a missing column, and lists those that the file has."""
-    if wanted and all(map(_is_number, wanted)) and sum(map(_is_number, names)) > len(names) / 2:
-        return (
-            f"{file} has no header that names a column {next(iter(wanted))!r}, and columns are not chosen by "
-            "their position: write a line with the names of all columns above the rows, and give one of these"
-        )
     known = {same_name(name): name for name in titles(names)}
     missing = next((name for name in wanted if same_name(name) not in known), "")
+    has_numbers = sum(map(is_number, names)) > len(names) / 2
+    if wanted and (not missing or (is_number(missing) and has_numbers)):
+        return (
+            f"{file} has no header that names a column {missing or next(iter(wanted))!r}, and its first row "
+            "looks like data: write a line with a word for each column above the rows, and give one of these"
+        )
     unclaimed = known.keys() - {same_name(name) for name in wanted}
     near = difflib.get_close_matches(same_name(missing), sorted(unclaimed), n=1)
     shown = ", ".join(x[:60] + "..." * (len(x) > 60) for x in [*known.values()][:20]) or "none"

@@ -24,7 +24,7 @@ from jaxdist.utils.result_warnings import ignore_warnings
 LOSS = "the loss"
 MOST_NAMED = 5
 LARGEST_METRIC = 1024  # Larger arrays, such as images, are not measured.
-STATISTICS = "the statistics of the model are computed for each microbatch"
+STATISTICS = "the batch statistics are computed for each microbatch"
 UNKNOWN = Finding(microbatch_effect="its effect on this loss cannot be measured", is_certain=False)
 
 
@@ -44,7 +44,8 @@ def find_split_effects(step: TracedStep) -> Iterator[Finding]:
     if not rows:
         yield UNKNOWN
         return
-    yield from _find_sums(step, axes, rows)
+    if step.is_compared or not step.probe:  # The checks of the trace come before a measurement.
+        yield from _find_sums(step, axes, rows)
     if step.probe and (step.is_compared or _describe_split(spec, step.shares_model())):
         yield from _find_interactions(step, step.probe, axes, rows)
 
@@ -80,10 +81,9 @@ def _find_sums(step: TracedStep, axes: LeafAxes, rows: int) -> Iterator[Finding]
 
     doubled = _name_results(step, follow_sums(larger, places, 2 * rows))
     larger_shapes = _name_results(step, larger.result)
-    growing = [
-        x for x in values if math.isclose(doubled[x].factor, 2 * values[x].factor, rel_tol=0.05)
-    ]
-    sums = [x for x in growing if values[x].is_sum and 0 < values[x].factor < math.inf]
+    factors = {x: value.factor for x, value in values.items() if 0 < value.factor < math.inf}
+    growing = [x for x in factors if math.isclose(doubled[x].factor, 2 * factors[x], rel_tol=0.05)]
+    sums = [x for x in growing if values[x].is_sum]
     with_rows = [x for x in shapes if jnp.shape(shapes[x]) != jnp.shape(larger_shapes[x])]
 
     if LOSS in growing:

@@ -25,6 +25,7 @@ class Value(NamedTuple):
     is_sum: bool = False  # It may add up examples, and has not been divided by their number.
     is_of_examples: bool = False
     factor: float = 1.0  # NaN if it is unknown.
+    terms: int = 1
 
 
 def follow_sums(trace: LossTrace, batch_places: Sequence[int], rows: int) -> Any:
@@ -44,7 +45,7 @@ def follow_sums(trace: LossTrace, batch_places: Sequence[int], rows: int) -> Any
 
 def _read_constant(value: Any, aval: Any) -> Value:
     is_number = aval.shape == () and isinstance(value, int | float | np.generic | np.ndarray)
-    return Value(factor=np.float64(abs(value))) if is_number else Value()
+    return Value(factor=float(np.abs(value))) if is_number else Value()
 
 
 def _follow(equation: Any, operands: Sequence[Value], result: Any, rows: int) -> Value:
@@ -60,12 +61,20 @@ def _follow(equation: Any, operands: Sequence[Value], result: Any, rows: int) ->
     if name == "reduce_sum":
         terms = equation.invars[0].aval.size // max(size, 1)
         is_sum = main.is_sum or (main.is_of_examples and terms % rows == 0)
-        return Value(is_sum, main.is_of_examples, main.factor * terms)
+        return Value(is_sum, main.is_of_examples, main.factor * terms, main.terms * terms)
     if name == "mul":
-        return main._replace(factor=operands[0].factor * operands[1].factor)
+        undoes_mean = (
+            size == 1
+            and main.is_of_examples
+            and any(x.factor % rows == 0 for x in operands if x is not main)
+        )
+        return main._replace(
+            is_sum=main.is_sum or undoes_mean, factor=operands[0].factor * operands[1].factor
+        )
     if name == "div":
         divisor = operands[1].factor
-        is_sum = operands[0].is_sum and is_literal(equation.invars[1]) and divisor % rows != 0
+        makes_mean = divisor > 0 and divisor % rows == operands[0].terms % divisor == 0
+        is_sum = operands[0].is_sum and is_literal(equation.invars[1]) and not makes_mean
         return Value(is_sum, main.is_of_examples, np.divide(operands[0].factor, divisor))
 
     exponent = POWERS.get(name, equation.params.get("y"))

@@ -35,10 +35,7 @@ class Value(NamedTuple):
 
     array: Any
     magnitude: Callable[[], Any]  # Adds up its terms without their signs, to bound its rounding.
-    summed_size: int = (
-        0  # If it comes from a sum along the first axis, the size of what was summed.
-    )
-    is_centered: bool = False
+    summed_size: int = 0  # The size of the array whose sum along the first axis it comes from.
 
 
 def measure_interactions(
@@ -77,9 +74,9 @@ def measure_interactions(
         modes = [0, 1] if statistics else [0]
         swaps = [(0, 0), (1, 1), (0, 1), (1, 0)]
         choices = [(2 * k + a, 2 * k + b, x) for x in modes for k in range(pairs) for a, b in swaps]
-        # The first call is repeated, which shows the noise of kernels that are not deterministic.
         zeros = jax.tree.map(jnp.zeros_like, statistics)
-        _, results = lax.scan(call, zeros, np.array([choices[0], *choices], np.int32))
+        # The first call is repeated, which shows the noise of kernels that are not deterministic.
+        _, results = lax.scan(call, zeros, jnp.array([choices[0], *choices], jnp.int32))
 
         has_failed = []
         for (values, magnitudes), i in zip(results, places, strict=True):
@@ -87,7 +84,9 @@ def measure_interactions(
             aa, bb, ab, ba = jnp.unstack(values[1:].reshape(shape), axis=2)
             tolerance = (LEAST_TOLERANCE + 2 * roundings[i]) * magnitudes[1:].reshape(shape).sum(2)
             tolerance += 4 * jnp.abs(values[0] - values[1]).max()
-            has_failed.append((jnp.abs((aa - ab) + (bb - ba)) > tolerance).any((1, 2)))
+            may_be_statistic = bool(statistics) and values.ndim > 1
+            defects = jnp.abs((aa - ab) + (bb - ba))
+            has_failed.append((defects > tolerance).any((1, 2)) & (not may_be_statistic))
         return jnp.stack(has_failed, 1)
 
     return probe(run_calls)[[0, -1]]
@@ -103,8 +102,7 @@ def _evaluate(
 ) -> tuple[list[Any], list[Any]]:
     """The batch statistics that a call has used, and the results at `places` with their magnitudes.
 
-    A statistic is a sum along the first axis that goes back into what was summed: an array of them for
-    several features, or one number that centers the examples or scales centered ones.
+    A statistic is an array of sums along the first axis that goes back into what was summed.
     """
     statistics = []
 
@@ -116,20 +114,17 @@ def _evaluate(
         if name in CALLS:
             return interpret(*bodies(equation, operands)[0], apply, wrap)
         size = max((getattr(x.aval, "size", 0) for x in equation.outvars), default=0)
-        is_centered = any(x.is_centered for x in operands)
         for i, x in enumerate(operands):
-            is_statistic = name == "sub" or is_centered or np.size(x.array) > 1
-            if is_statistic and np.size(x.array) < size == x.summed_size:
+            if x.summed_size and np.ndim(x.array) and size and size % x.summed_size == 0:
                 used = lax.select(is_fixed, fixed[len(statistics)], x.array) if fixed else x.array
                 statistics.append(used)
-                operands[i] = wrap(used)._replace(is_centered=name == "sub")
+                operands[i] = wrap(used)
 
         arrays = run_equation(trace.program, equation, [x.array for x in operands])
         summed_size = max((x.summed_size for x in operands), default=0)
-        if name == "reduce_sum" and 0 in equation.params["axes"]:
+        if name in ("reduce_sum", "psum") and 0 in equation.params["axes"]:
             summed_size = max(summed_size, equation.invars[0].aval.size)
-        is_centered = name == "sub" and any(x.is_centered for x in operands)
-        fields = {"summed_size": summed_size * (size < summed_size), "is_centered": is_centered}
+        fields: dict[str, Any] = {"summed_size": summed_size if size < summed_size else 0}
         if name in LINEAR:
             fields["magnitude"] = cache(partial(_add_magnitudes, trace, equation, operands))
         return [wrap(x)._replace(**fields) for x in arrays]
@@ -158,7 +153,8 @@ def _find_roundings(trace: LossTrace, rows: int) -> list[float]:
         name = name_of(equation)
         avals = [x.aval for x in equation.outvars if hasattr(x.aval, "dtype")]
         floats = [x.dtype for x in avals if jnp.issubdtype(x.dtype, jnp.floating)]
-        rounding = max(operands, default=0.0)
+        # A divisor that differs between the calls is an interaction, however it is rounded.
+        rounding = max(operands[:1] if name == "div" else operands, default=0.0)
         if name in SUMS or name == "cumsum":
             if name == "dot_general" and rounding:  # A TPU rounds the factors of a product.
                 floats.append(jnp.bfloat16)

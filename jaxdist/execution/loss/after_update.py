@@ -106,7 +106,8 @@ def check(
     if not changed:
         raise Refused(
             "after_update changes no mutable array: expected it to return the model with new values for "
-            "some; name them, as in mutable='target'"
+            "some; name them, as in mutable='target'. A mutable array gets no gradient, so to clip or "
+            "project a trained weight, chain that to the optimizer; see docs/training/several_networks.md"
         )
 
     # A target network has constants too, so it is enough that something in the same subtree changes.

@@ -173,7 +173,7 @@ def _make_flags(
             yield from _make_flags(file, value, inner, f"{prefix}{name}.")
             continue
 
-        flag = f"--{prefix}{name}".replace("_", "-")
+        flag = _spell_flag(prefix + name)
         if isinstance(value, list):
             values = list(_format_values(file, prefix + key, value, hint))
             # After an equals sign, a value that looks like a flag is none.
@@ -182,10 +182,15 @@ def _make_flags(
         elif hint is bool and isinstance(default, bool):
             if not isinstance(value, bool):
                 raise Refused(f"{file} has {prefix + key} = {value!r}: expected true or false")
-            words = [flag if value else f"--{prefix}no-{name}".replace("_", "-")]
+            words = [flag if value else _spell_flag(f"{prefix}no-{name}")]
         else:
             words = [f"{flag}={_format_value(value, hint)}"]
         yield Flag(split_flags(words)[1].name, words)
+
+
+def _spell_flag(name: str) -> str:
+    """The parser keeps an underscore at either end of a name, as in `lambda_`."""
+    return "--" + re.sub(r"(?<=[^\W_])_(?=[^\W_])", "-", name)
 
 
 def _format_values(file: str, key: str, values: Sequence[Any], hint: Any) -> Iterator[str]:

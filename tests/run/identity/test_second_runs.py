@@ -310,7 +310,12 @@ def with_parts(loss_fn, accumulate, **fields):
             "no mean over separate",
         ),
         (lambda w, x: jnp.square(x @ w - 1).sum() / 64, 1, 2, "a sum over the examples"),
-        (lambda w, x: jnp.square((x - x.mean(0)[None]) + w[None]).mean(), 1, 2, "the statistics"),
+        (
+            lambda w, x: jnp.square((x - x.mean(0)[None]) + w[None]).mean(),
+            1,
+            2,
+            "the batch statistics",
+        ),
     ],
     ids=["weighted", "contrastive", "sum", "centered"],
 )

@@ -418,7 +418,9 @@ def test_a_row_of_numbers_is_not_taken_for_the_header(tmp_path, label, suffix):
 
 
 @pytest.mark.parametrize(
-    "names", [[0, 1, 2, 3], [3, 0, 1, 2], [2, 3, 1, 0], ["shop", 2001, 2002, 3]], ids=str
+    "names",
+    [[0, 1, 2, 3], [3, 0, 1, 2], [2, 3, 1, 0], ["shop", 2001, 2002, 3], [-9, 1, 3, 100]],
+    ids=str,
 )
 def test_columns_may_have_numbers_as_their_names(tmp_path, names):
     frame = pd.DataFrame(np.random.default_rng(0).normal(size=(ROWS, 4)), columns=names)
@@ -428,3 +430,14 @@ def test_columns_may_have_numbers_as_their_names(tmp_path, names):
 
 def test_many_equal_names_are_numbered_in_linear_time():
     assert sheet.titles(["0", "1"] * 50_000)[-2:] == ["0 50000", "1 50000"]
+
+
+@pytest.mark.parametrize("label", ["good", "bad"], ids=["in the first row", "in a later row"])
+def test_a_row_of_words_is_not_taken_for_the_header(tmp_path, label):
+    rows = "low,small,good\nhigh,small,bad\nlow,big,bad\nhigh,big,good\n" * 20
+    (tmp_path / "cars.csv").write_text(rows)
+    with pytest.raises(jd.Refused, match="write a line with"):
+        jd.tasks.table(tmp_path / "cars.csv", label=label)
+
+    (tmp_path / "cars.csv").write_text(f"price,size,{label}\n{rows}")
+    assert jd.tasks.table(tmp_path / "cars.csv", label=label).read[0].startswith("80 rows")
