@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec as P
 import jaxdist as jd
 from jaxdist.execution.detectors import split_batches
 
-pytestmark = pytest.mark.usefixtures("standard_promotion")
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 ALL_REDUCE = jd.all_reduce(optax.sgd(0.1))
 LOCAL_SGD = jd.local_sgd(optax.sgd(0.1), period=4)
 CHANGED = "is no mean over separate examples"
@@ -209,7 +209,9 @@ def test_half_precision_does_not_hide_an_interaction_from_a_mean_in_float32(loss
     assert CHANGED in message
 
 
-@pytest.mark.parametrize("dtype", [None, jnp.bfloat16, jnp.float16])
+@pytest.mark.parametrize(
+    "dtype", [None, jnp.bfloat16, pytest.param(jnp.float16, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("name", SEPARATE)
 def test_a_mean_over_separate_examples_gets_no_warning(name, dtype, measurements):
     assert train_mean(SEPARATE[name], compute_dtype=dtype) == []

@@ -49,7 +49,7 @@ def test_a_run_that_is_stopped_stops_the_sweep(tmp_path, trained):
 
 def test_a_bad_value_is_rejected_before_the_first_run(tmp_path, trained):
     chosen = sweep.members(["workers=2,-1"], seeds=0)
-    with pytest.raises(Refused, match="--workers -1"):
+    with pytest.raises(Refused, match="was given -1"):
         sweep.run_all(DIGITS, [], tmp_path, chosen)
     assert not trained
 
