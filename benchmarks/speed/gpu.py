@@ -13,9 +13,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from benchmarks.speed import hand_written
-from jaxdist.audit import jaxpr_flops
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.state_sharding import default_mesh
+from jaxdist.jaxprs import jaxpr_flops
 from jaxdist.models import GPT
 from jaxdist.plan.chips import peak_of
 from jaxdist.testing.speed import workloads

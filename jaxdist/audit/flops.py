@@ -2,12 +2,9 @@
 
 import math
 import re
-from collections.abc import Mapping
-from typing import Any
-
-import numpy as np
 
 from jaxdist.audit import hlo
+from jaxdist.jaxprs.jaxpr_flops import count_products
 
 
 def flops(program: hlo.Program) -> int:
@@ -51,28 +48,13 @@ def _convolution(instruction: hlo.Instruction, program: hlo.Program) -> int:
     for number in range(len(output) - 2):
         place = str(number)
         numbers = {name: value.split("x")[number] for name, value in window.items()}
-        count *= products(
+        count *= count_products(
             inputs[labels[1].index(place)],
             kernel[labels[2].index(place)],
             output[labels[3].index(place)],
             numbers,
         )
     return count
-
-
-def products(length: int, taps: int, outputs: int, window: Mapping[str, Any]) -> int:
-    """The number of multiplications of an input by a weight along one spatial dimension.
-
-    Padding and the gaps of dilation do not count. This matters on TPUs, where XLA writes a batched matrix
-    product as a convolution in which most products are with padding.
-
-    >>> products(4, 3, 4, {"pad": "1_1"})  # twelve, minus one at each end
-    10
-    """
-    stride, gap, apart = (int(window.get(x, 1)) for x in ("stride", "lhs_dilate", "rhs_dilate"))
-    before = int(window.get("pad", "0_0").split("_")[0])
-    reached = stride * np.arange(outputs)[:, None] + apart * np.arange(taps) - before
-    return int(np.sum((reached >= 0) & (reached <= gap * (length - 1)) & (reached % gap == 0)))
 
 
 def _library_call(instruction: hlo.Instruction, program: hlo.Program) -> int:

@@ -15,11 +15,11 @@ from jax.typing import ArrayLike
 
 from jaxdist import models, tasks, worker
 from jaxdist.algorithms.synchronous.all_reduce import all_reduce
-from jaxdist.audit.attention import kernels
 from jaxdist.execution.execute import execute
 from jaxdist.execution.loss.mixed_precision import MixedPrecision
 from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
+from jaxdist.jaxprs.attention_kernels import kernels
 from jaxdist.models.attention import BLOCK, attend
 from jaxdist.models.cudnn_attention import MOST_DOCUMENTS
 from jaxdist.run.evaluation.eval_step import Measure

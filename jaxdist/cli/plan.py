@@ -12,6 +12,7 @@ from tyro.conf import Suppress
 from jaxdist.cli import printing
 from jaxdist.cli.types import COUNTS, FAILURES, FILE, FRACTION, RATE, SECONDS
 from jaxdist.storage import paths
+from jaxdist.utils.text_tables import format_bytes
 
 if TYPE_CHECKING:
     from jaxdist.plan.goodput import Failures, Goodput
@@ -213,12 +214,12 @@ def _show(config: str, scaling: "Scaling", jobs: "Sequence[Job]", store_bandwidt
     unit = "slice" if chip.links else "host"
     printing.row(f"inside a {unit}", f"{max(1, chip.links)} x {_speed(chip.inside)}")
     printing.row(f"between {unit}s", _speed(chip.across))
-    printing.row("memory of a device", job.size(chip.memory_bytes))
+    printing.row("memory of a device", format_bytes(chip.memory_bytes))
     host = chip.host
     printing.row(
-        "memory of a host", f"{job.size(host.memory_bytes)}, {host.chips} chips ({host.source})"
+        "memory of a host", f"{format_bytes(host.memory_bytes)}, {host.chips} chips ({host.source})"
     )
-    printing.row("storage", f"{job.size(store_bandwidth)}/s for all hosts (--store-bandwidth)")
+    printing.row("storage", f"{format_bytes(store_bandwidth)}/s for all hosts (--store-bandwidth)")
     printing.row("cost model", "see docs/scale/plan.md for its assumptions and errors")
 
 

@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from jaxdist import audit
-from jaxdist.audit import jaxpr_flops
 from jaxdist.cli.plan_job import RunShapes, contents_of, devices_per_worker, run_shapes
 from jaxdist.data import ProcessLocal, Stream
 from jaxdist.errors import Refused
 from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.sharding.spreading import Grid, rank_grids
+from jaxdist.jaxprs import jaxpr_flops
 from jaxdist.models import cudnn_attention
 from jaxdist.plan import fit, targets
 from jaxdist.plan.costs import Layout, lay_out, planned_target

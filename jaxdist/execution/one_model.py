@@ -8,10 +8,10 @@ import jax
 from jax.sharding import Mesh
 
 from jaxdist import worker
-from jaxdist.audit.attention import kernels
 from jaxdist.execution import worker_map
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.jaxprs.attention_kernels import kernels
 from jaxdist.jaxprs.questions import Answer, calls_host
 from jaxdist.type_aliases import Params
 from jaxdist.worker.layout import count_example_devices

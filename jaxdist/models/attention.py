@@ -66,7 +66,7 @@ def attend(
 
 
 def _choices(given: tuple[jax.Array, ...], implementation: Attention | None) -> tuple[str, str]:
-    """For GPUs and for TPUs, the kernel or the obstacle to one; `audit/attention.py` explains the names."""
+    """For GPUs and for TPUs, the kernel or the obstacle to one, as `jaxprs.attention_kernels` names it."""
     query, mesh = given[0], jax.sharding.get_abstract_mesh()
     if implementation == "xla":
         return "requested", "requested"

@@ -51,7 +51,7 @@ def kernel(*, causal: bool, packed: bool) -> Callable[..., jax.Array]:
 
 
 def obstacle(*given: jax.Array) -> str:
-    """Why cuDNN cannot compute this attention and its gradient, as a key of `audit.attention`; else empty."""
+    """Why cuDNN cannot compute this attention and its gradient, as a key of `OBSTACLES`; else empty."""
     # cuDNN needs Ampere, but tracing does not check that.
     is_old = jax.default_backend() == "gpu" and read_generation(jax.local_devices()[0]) < AMPERE
     if is_old or mesh_lacks_bfloat16():

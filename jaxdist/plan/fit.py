@@ -4,7 +4,8 @@ import math
 from collections.abc import Iterator
 
 from jaxdist.plan.costs import Layout, planned_target
-from jaxdist.plan.job import Job, size
+from jaxdist.plan.job import Job
+from jaxdist.utils.text_tables import format_bytes
 
 SHORT_SAVE_SECONDS = 1.0  # a shorter save delays a run little, however often it saves
 
@@ -52,14 +53,14 @@ def misfits(
     yield from _host_memory(job, layout)
     if reads_store and (all_hosts := job.read_bytes * job.hosts) > store_bandwidth:
         yield (
-            f"reading: {job.hosts} hosts read {size(all_hosts)}/s, and the storage delivers "
-            f"{size(store_bandwidth)}/s; keep the examples in memory with jd.data.Stream, or write "
+            f"reading: {job.hosts} hosts read {format_bytes(all_hosts)}/s, and the storage delivers "
+            f"{format_bytes(store_bandwidth)}/s; keep the examples in memory with jd.data.Stream, or write "
             "--store-bandwidth if yours is faster"
         )
     if job.save_seconds > max(save_every_seconds, SHORT_SAVE_SECONDS):
         yield (
-            f"saving: a checkpoint of {size(job.checkpoint_bytes)} takes {job.save_seconds:.1f} s, and "
-            f"steps wait, because the next one is due after {save_every_seconds:.1f} s; write a larger "
+            f"saving: a checkpoint of {format_bytes(job.checkpoint_bytes)} takes {job.save_seconds:.1f} s, "
+            f"and steps wait, because the next one is due after {save_every_seconds:.1f} s; write a larger "
             "save_every, or --store-bandwidth if yours is faster"
         )
 
@@ -81,8 +82,8 @@ def device_memory(job: Job, layout: Layout) -> Iterator[str]:
             )
             smaller = "" if moment == "at the start" else fix
             yield (
-                f"device memory: {moment} each needs {size(needed)}, and has {size(available)}; "
-                f"{_fsdp_fix(layout, needed / available)}{smaller}"
+                f"device memory: {moment} each needs {format_bytes(needed)}, and has "
+                f"{format_bytes(available)}; {_fsdp_fix(layout, needed / available)}{smaller}"
             )
             return
 
@@ -97,8 +98,9 @@ def _host_memory(job: Job, layout: Layout) -> Iterator[str]:
     for moment, needed in moments.items():
         if needed > available:
             yield (
-                f"host memory: {moment} each needs {size(needed)}, and has {size(available)}; read the "
-                f"examples from files with a stream of your own, or {_fsdp_fix(layout, needed / available)}"
+                f"host memory: {moment} each needs {format_bytes(needed)}, and has "
+                f"{format_bytes(available)}; read the examples from files with a stream of your own, or "
+                f"{_fsdp_fix(layout, needed / available)}"
             )
             return
 

@@ -16,7 +16,7 @@ import jax
 from jaxdist.algorithms.base import State, size_bytes
 from jaxdist.plan.costs import Layout
 from jaxdist.type_aliases import Params
-from jaxdist.utils.text_tables import aligned
+from jaxdist.utils.text_tables import aligned, format_bytes
 
 # The host memory of JAX, its compiler and the programs, as measured in tests/processes/test_large_models.py.
 PROCESS_BYTES = 0.5e9
@@ -227,21 +227,10 @@ def table(jobs: Sequence[Job]) -> str:
 def _cells(needed: Job) -> Iterable[str]:
     yield str(needed.workers)
     yield str(needed.hosts)
-    yield f"{size(needed.read_bytes)}/s"
-    yield from map(size, (needed.start_bytes, needed.step_bytes, needed.evaluation_bytes))
-    yield from map(size, (needed.host_start_bytes, needed.host_save_bytes, needed.export_bytes))
-    yield size(needed.checkpoint_bytes)
+    yield f"{format_bytes(needed.read_bytes)}/s"
+    yield from map(format_bytes, (needed.start_bytes, needed.step_bytes, needed.evaluation_bytes))
+    yield from map(
+        format_bytes, (needed.host_start_bytes, needed.host_save_bytes, needed.export_bytes)
+    )
+    yield format_bytes(needed.checkpoint_bytes)
     yield f"{needed.save_seconds:.1f} s"
-
-
-def size(count: float) -> str:
-    """A number of bytes with three digits.
-
-    >>> size(19240), size(1.5e13), size(7)
-    ('19.2 kB', '15.0 TB', '7 B')
-    """
-    for unit, name in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
-        if count >= unit:
-            digits = 2 - min(2, int(math.log10(count / unit)))
-            return f"{count / unit:.{digits}f} {name}"
-    return f"{count:.0f} B"

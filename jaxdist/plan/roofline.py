@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import AbstractMesh, AxisType
 
-from jaxdist.audit.jaxpr_flops import of_product
+from jaxdist.jaxprs.jaxpr_flops import count_product_flops
 from jaxdist.jaxprs.traversal import equations, nested
 from jaxdist.plan.chips import Chip
 
@@ -58,7 +58,7 @@ def _operations(jaxpr: Any, times: int) -> Iterator[Operation]:
         read, written = equation.invars, equation.outvars
         inside = nested(equation)
         if name in ("dot_general", "conv_general_dilated"):
-            yield Operation(times * of_product(equation), times * _bytes(read + written))
+            yield Operation(times * count_product_flops(equation), times * _bytes(read + written))
         elif name == "pallas_call":
             yield Operation(0, times * _bytes(read + written))
         elif name.startswith("reduce_"):

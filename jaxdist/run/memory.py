@@ -13,9 +13,9 @@ from jaxdist.execution.program import param_shardings, with_shardings
 from jaxdist.execution.sharding.sharded_init import TracedParams, existing_arrays
 from jaxdist.execution.sharding.state_sharding import parameter_axes
 from jaxdist.execution.trainer import Trainer
-from jaxdist.plan.job import size
 from jaxdist.run.export.export_memory import export_bytes
 from jaxdist.utils import error_texts
+from jaxdist.utils.text_tables import format_bytes
 from jaxdist.worker.shapes import size_bytes
 
 
@@ -85,8 +85,9 @@ def announcement(
     export = export_bytes(trainer, state, metadata)
     largest_save = max(saved, total - saved) / jax.process_count()
     return (
-        f"memory besides gradients and activations: {size(held)} on each device, and {size(held + readout)} "
-        f"in an evaluation; up to {size(on_host + largest_save)} on the host for each process in a save; up "
-        f"to {size(export)} on one host to export the model. On disk the run "
-        f"takes up to {size(total - saved + kept * saved)}"
+        f"memory besides gradients and activations: {format_bytes(held)} on each device, and "
+        f"{format_bytes(held + readout)} in an evaluation; up to {format_bytes(on_host + largest_save)} on "
+        "the host for each process in a save; "
+        f"up to {format_bytes(export)} on one host to export the model. On disk the run "
+        f"takes up to {format_bytes(total - saved + kept * saved)}"
     )

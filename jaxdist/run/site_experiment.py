@@ -13,9 +13,10 @@ from jaxdist import data, limits
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.errors import Refused
 from jaxdist.run.experiment import Experiment
-from jaxdist.sites.settings import SUMMARIES, Agreed
+from jaxdist.sites.settings import Agreed
 from jaxdist.storage import paths
 from jaxdist.storage.file_versions import FileVersion
+from jaxdist.storage.run_files import SUMMARIES
 from jaxdist.tasks.base import Evaluation, Site
 from jaxdist.type_aliases import PyTree
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from jaxdist.data.readers.toml_options import read_options
 from jaxdist.errors import Refused
 from jaxdist.sites import sealing
 from jaxdist.sites.signing import Signer, SiteIdentity
 from jaxdist.storage import home, paths
+from jaxdist.storage.toml_options import read_options
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import (

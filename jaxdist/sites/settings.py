@@ -14,17 +14,8 @@ from jaxdist.storage import paths
 from jaxdist.topology import Topology
 from jaxdist.utils.arguments import check_count, check_number, check_period, is_whole
 
-# The files that a site adds to its run folder.
-RECORD = "joint.json"  # The record of the training.
-PLACE = "joint_folder.txt"  # The path or URL of the shared folder.
-KEY_PLACE = "joint_key_file.txt"  # The path of the key.
-SUMMARIES = "joint_inputs.json"  # The summaries of the inputs of all sites.
-FACTS = "joint_facts.json"  # The facts of a sealed record.
-RUN_FILES = (RECORD, PLACE, KEY_PLACE, SUMMARIES, FACTS)
 # The agreed summaries of the inputs, by the name of the stage, and then by the number of the site.
 Agreed = dict[str, dict[str, Any]]
-RESIDUALS = "joint_residuals"  # The folder in a run with the residuals of error feedback.
-SIGNED_ROUNDS = "joint_rounds"  # The folder in a run with the signed records of all rounds.
 
 
 @dataclass(frozen=True, init=False)

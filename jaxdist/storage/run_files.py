@@ -2,6 +2,17 @@
 
 RECORD = "experiment.json"
 CHECKPOINTS = "checkpoints"
+QUALITY = "quality"  # The folder with the task's report on the final model.
+
+# The files that a site adds to its run folder.
+JOINT_RECORD = "joint.json"  # The record of the training.
+JOINT_PLACE = "joint_folder.txt"  # The path or URL of the shared folder.
+KEY_PLACE = "joint_key_file.txt"  # The path of the key.
+SUMMARIES = "joint_inputs.json"  # The summaries of the inputs of all sites.
+FACTS = "joint_facts.json"  # The facts of a sealed record.
+SITE_FILES = (JOINT_RECORD, JOINT_PLACE, KEY_PLACE, SUMMARIES, FACTS)
+RESIDUALS = "joint_residuals"  # The folder with the residuals of error feedback.
+SIGNED_ROUNDS = "joint_rounds"  # The folder with the signed records of all rounds.
 
 # Fields of the record.
 FINGERPRINT = "fingerprint"  # It describes what the run computes.

@@ -1,6 +1,7 @@
 """A task: the parts of an experiment that do not depend on the distributed algorithm."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Generic, Literal, NamedTuple, Protocol
 
@@ -268,3 +269,23 @@ class Task(NamedTuple, Generic[ModelT]):
             personal=self.personal,
             after_update=self.after_update,
         )
+
+
+@dataclass(frozen=True)
+class WithBaseline:
+    """An `Evaluation.compute` that adds `METRIC_before`, each metric of the model before training.
+
+    Attributes:
+      compute: computes the metrics of one model.
+      params: returns the model before training. A run evaluates it like the readout, on the step's mesh.
+      without_run: returns the metrics of that model to a caller that has no mesh.
+    """
+
+    compute: Callable[[Any], Mapping[str, float]]
+    params: Callable[[], Any]
+    without_run: Callable[[], Mapping[str, float]]
+
+    def __call__(self, merged: Any) -> dict[str, float]:
+        """The metrics of both models."""
+        before = {f"{name}_before": x for name, x in self.without_run().items()}
+        return {**self.compute(merged), **before}

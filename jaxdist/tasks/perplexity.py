@@ -1,7 +1,6 @@
 """The perplexity of a language model on held-out windows, during training and before it."""
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
@@ -14,28 +13,8 @@ from jaxdist.adapter.split_model import split
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.one_model import find_trainer_mesh, wrap_in_mesh
 from jaxdist.tasks import evaluation
-from jaxdist.tasks.base import Evaluation
+from jaxdist.tasks.base import Evaluation, WithBaseline
 from jaxdist.worker.layout import count_example_devices
-
-
-@dataclass(frozen=True)
-class WithBaseline:
-    """An `Evaluation.compute` that adds `METRIC_before`, each metric of the model before training.
-
-    Attributes:
-      compute: computes the metrics of one model.
-      params: returns the model before training. A run evaluates it like the readout, on the step's mesh.
-      without_run: returns the metrics of that model to a caller that has no mesh.
-    """
-
-    compute: Callable[[Any], Mapping[str, float]]
-    params: Callable[[], Any]
-    without_run: Callable[[], Mapping[str, float]]
-
-    def __call__(self, merged: Any) -> dict[str, float]:
-        """The metrics of both models."""
-        before = {f"{name}_before": x for name, x in self.without_run().items()}
-        return {**self.compute(merged), **before}
 
 
 def perplexity(

@@ -1,6 +1,7 @@
 """Plain-text tables: text is aligned left, numbers right."""
 
 import io
+import math
 from collections.abc import Sequence
 
 from rich.console import Console
@@ -36,3 +37,16 @@ def aligned(rows: Sequence[Sequence[str]], *, numbers: Sequence[int] = ()) -> st
     )
     console.print(table)
     return Preformatted("\n".join(line.rstrip() for line in file.getvalue().splitlines()))
+
+
+def format_bytes(count: float) -> str:
+    """A number of bytes with three digits.
+
+    >>> format_bytes(19240), format_bytes(1.5e13), format_bytes(7)
+    ('19.2 kB', '15.0 TB', '7 B')
+    """
+    for unit, name in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
+        if count >= unit:
+            digits = 2 - min(2, int(math.log10(count / unit)))
+            return f"{count / unit:.{digits}f} {name}"
+    return f"{count:.0f} B"

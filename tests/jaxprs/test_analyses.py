@@ -16,11 +16,11 @@ from jax.interpreters import ad, batching, mlir
 from support.source_tree import python_files
 
 import jaxdist as jd
-from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.execution.jit_cache_key import as_static_function
 from jaxdist.execution.rewrites.xla_rewrites import rewritten, rules
 from jaxdist.jaxprs import questions
 from jaxdist.jaxprs.digests import of_program
+from jaxdist.jaxprs.jaxpr_flops import flops
 from jaxdist.jaxprs.questions import Answer
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.run.sweeps.hoisted_constants import merge_traced, trace

@@ -13,8 +13,8 @@ from jax.sharding import AbstractMesh, Mesh
 from stand_ins import emulated_cudnn
 
 import jaxdist as jd
-from jaxdist.audit.attention import kernels
 from jaxdist.execution.worker_map import over_workers
+from jaxdist.jaxprs.attention_kernels import kernels
 from jaxdist.models import cudnn_attention
 from jaxdist.models.attention import attend
 

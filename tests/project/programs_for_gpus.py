@@ -17,11 +17,11 @@ from jax._src.lax.lax import _dot_general_lower
 from jax._src.lib import xla_client
 from stand_ins import emulated_cudnn
 
-from jaxdist.audit import attention
 from jaxdist.cli import doctor_input, doctor_speed, doctor_train
 from jaxdist.cli.main import main
 from jaxdist.execution import compiler_options
 from jaxdist.execution.rewrites import xla_rewrites
+from jaxdist.jaxprs import attention_kernels
 from jaxdist.models import cpu_attention
 from jaxdist.plan import targets
 
@@ -32,7 +32,7 @@ DEPENDS_ON_GPU = re.compile(r"dot_general|convolution|custom_call|scatter|bf16|x
 def pose_as(gpu, patch):
     backend = jax.default_backend
     rules = xla_rewrites.rules
-    list_kernels = attention._choices
+    list_kernels = attention_kernels._choices
 
     def name_backend():
         caller = sys._getframe(1).f_globals["__name__"]
@@ -48,7 +48,7 @@ def pose_as(gpu, patch):
     patch.setattr(jax.Device, "compute_capability", gpu.compute_capability, raising=False)
     patch.setattr(xla_rewrites, "rules", lambda **x: rules(**x | {"on_cpu": False, "device": gpu}))
     patch.setattr(compiler_options, "get_platform", lambda mesh: "gpu")
-    patch.setattr(attention, "_choices", lambda jaxpr, platform: list_kernels(jaxpr, "gpu"))
+    patch.setattr(attention_kernels, "_choices", lambda jaxpr, platform: list_kernels(jaxpr, "gpu"))
     patch.setattr(cpu_attention, "is_on_one_cpu", lambda: False)
     mlir.register_lowering(lax.dot_general_p, lower_product_on_cpu, platform="cpu")
 

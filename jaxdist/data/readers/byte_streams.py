@@ -13,8 +13,8 @@ from typing import Any
 
 from jaxdist import limits
 from jaxdist.data.readers.encodings import readings
-from jaxdist.data.readers.text_files import marked_encoding
 from jaxdist.errors import Refused
+from jaxdist.storage.text_files import marked_encoding
 
 CHUNK_BYTES = 1 << 16
 MARK = "\ufeff"  # the byte-order mark; it also occurs where files were concatenated

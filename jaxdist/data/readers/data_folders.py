@@ -4,10 +4,10 @@ import json
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal
 from urllib.parse import unquote
 
 from jaxdist.data.readers.file_search import list_names
+from jaxdist.data.split_names import name_folder_split
 from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
 
@@ -17,48 +17,9 @@ NOT_DATA = re.compile(
     r"|.*\.(py|ya?ml|lock|bak|orig|tmp)|.*~|thumbs\.db|desktop\.ini",
     re.IGNORECASE,
 )
-VALIDATION = {"validation", "valid", "val", "dev", "eval", "evaluation", "heldout", "holdout"}
-TEST = {"test", "testset", "testing"}
-# A title such as the_girl_on_the_train.txt, or a place such as Val-de-Marne or Val d'Oise. This is narrow,
-# because dev-clean and val-de-en are splits, and training on one does more harm than leaving out a file.
-ORDINARY_NAME = re.compile(
-    r"(?i:[ _-]the[ _-](train|test)(?=\.(txt|md)$))|\bVal[ _-](d[eiu][ _-]|d['’_-])[A-Z][^\W\d_]{3}"
-)
-Split = Literal["train", "validation", "test", "other"]
-# A folder with one of these words holds training data. In the name of a file they are often a topic.
-TRAINING_FOLDER = re.compile(r"(?<![A-Za-z])(?i:training|train(ing)?set)(?![a-z])")
 # Of several folders of one split, the first of these is taken. Data version 2 knew no other names.
 PLAIN_FOLDERS = ("train", "training", "test", "testing", "validation", "valid", "val", "dev")
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
-
-
-def name_split(name: str) -> Split:
-    """The split that the words in a path name.
-
-    >>> name_split("data/dev-00001.parquet"), name_split("The Night Train to Oslo.txt")
-    ('validation', 'other')
-    """
-    return name_split_by_words(ORDINARY_NAME.sub(" ", name))
-
-
-def name_split_by_words(name: str) -> Split:
-    """Like `name_split`, but an `ORDINARY_NAME` counts too, as in the first data version."""
-    words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)}
-    is_title = name.endswith(".txt") and not re.search(r"(?i)(^|/)train|train[\W\d_]*txt$", name)
-    if "train" in words and not is_title:
-        return "train"
-    if words & VALIDATION:
-        return "validation"
-    return "test" if words & TEST else "other"
-
-
-def name_folder_split(name: str) -> Split:
-    """The split that the name of a folder names.
-
-    >>> name_folder_split("TrainingSet"), name_folder_split("seg_test"), name_folder_split("trains")
-    ('train', 'test', 'other')
-    """
-    return "train" if TRAINING_FOLDER.search(name) else name_split(name)
 
 
 def find_split_folders(names: Sequence[str]) -> dict[str, str]:

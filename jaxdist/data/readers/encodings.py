@@ -4,8 +4,8 @@ import re
 import unicodedata
 from itertools import pairwise
 
-from jaxdist.data.readers import text_files
 from jaxdist.errors import Refused
+from jaxdist.storage import text_files
 
 # The code pages in which spreadsheets save, most common first.
 CODE_PAGES = (

@@ -5,6 +5,7 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
+from jaxdist.data import split_names
 from jaxdist.data.readers import data_folders
 from jaxdist.data.readers.file_search import SIDE_FILE, list_names
 from jaxdist.errors import Refused
@@ -99,4 +100,4 @@ def _is_wanted(name: str, *, is_test: bool) -> bool:
 
 
 def _name_split(name: str) -> str:
-    return data_folders.name_split(OTHER_PARTITION.sub("", name))
+    return split_names.name_split(OTHER_PARTITION.sub("", name))

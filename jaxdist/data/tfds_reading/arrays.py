@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import numpy as np
 
-from jaxdist.data.tfds_reading.folder import Folder, make_key
+from jaxdist.data.tfds_reading.folder import PIXEL_FAULT, Folder, make_key
 from jaxdist.storage import array_cache, paths
 from jaxdist.storage.array_cache import Arrays
 from jaxdist.utils import data_versions
@@ -19,9 +19,6 @@ from jaxdist.utils.result_warnings import ignore_warnings
 RELEASED_CACHE = "jaxdist_arrays"  # where releases up to 0.4 wrote, in the folder of the data set
 SUMMARY = "/summary"  # no feature has this name
 HIDDEN_LABEL = -1
-PIXEL_FAULT = (
-    "one-bit and palette images have indices in place of colors, and those of 16 bits overflow"
-)
 
 
 class DenseFeatures(NamedTuple):

@@ -15,7 +15,7 @@ import tensorflow_datasets as tfds
 from PIL import Image
 from tensorflow_datasets.proto import tf_example_pb2
 
-from jaxdist.data.tfds_reading.arrays import PIXEL_FAULT
+from jaxdist.data.tfds_reading.folder import PIXEL_FAULT
 from jaxdist.utils import data_versions
 from jaxdist.utils.data_versions import keeps_fault
 

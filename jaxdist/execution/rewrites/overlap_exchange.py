@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.core import ShapedArray
 
-from jaxdist.audit import jaxpr_flops
+from jaxdist.jaxprs import jaxpr_flops
 from jaxdist.jaxprs.editing import equation_of
 from jaxdist.jaxprs.traversal import equations, is_literal, nested
 
@@ -34,7 +34,7 @@ def pair_with_loops(block: Sequence[Any]) -> list[Any]:
         return [*block]
 
     # If there are fewer loops than phases, XLA places the last phases.
-    loops.sort(key=lambda index: jaxpr_flops.of_equation(block[index]), reverse=True)
+    loops.sort(key=lambda index: jaxpr_flops.count_equation_flops(block[index]), reverse=True)
     longest_loops = sorted(loops[: len(phases)])
     used = {x for equation in block for x in _get_operands(equation)}
 
@@ -105,7 +105,7 @@ def _is_collective(equation: Any) -> bool:
 
 def _is_loop_of_products(equation: Any) -> bool:
     """Whether an equation is or calls a scan, and has matrix products or convolutions."""
-    return "scan" in _list_primitives(equation) and jaxpr_flops.of_equation(equation) > 0
+    return "scan" in _list_primitives(equation) and jaxpr_flops.count_equation_flops(equation) > 0
 
 
 def _list_primitives(equation: Any) -> set[str]:

@@ -13,7 +13,7 @@ from jaxdist.data import Stream, check_batch
 from jaxdist.data.adapters import loader_overlap
 from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.data.checks import LABELS, describe_non_finite
-from jaxdist.data.readers.data_folders import name_folder_split
+from jaxdist.data.split_names import name_folder_split
 from jaxdist.errors import Refused
 from jaxdist.run.checks.task import Checked
 from jaxdist.tasks import overlap

@@ -19,7 +19,7 @@ from types import ModuleType
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
-from jaxdist.data.readers import text_files
+from jaxdist.storage import text_files
 
 PREFIX, SUFFIX = "config:", ".py"
 _loads = itertools.count(1)

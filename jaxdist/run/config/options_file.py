@@ -7,12 +7,12 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, get_args, get_type_hints
 
-from jaxdist.data.readers.toml_options import read_options
 from jaxdist.errors import Refused
 from jaxdist.run.config import command_line, operational
 from jaxdist.run.config.repeated_flags import Flag, looks_like_flag, split_flags
 from jaxdist.run.experiment import Experiment
 from jaxdist.sites import key_files
+from jaxdist.storage.toml_options import read_options
 
 OPTION = "options"
 SCHEMA = "schema"

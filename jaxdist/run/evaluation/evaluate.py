@@ -23,8 +23,7 @@ from jaxdist.run.evaluation.process_shares import check_same_data
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.memory import is_large
 from jaxdist.storage.metric_records import DISTANCE
-from jaxdist.tasks.base import Evaluation
-from jaxdist.tasks.perplexity import WithBaseline
+from jaxdist.tasks.base import Evaluation, WithBaseline
 from jaxdist.type_aliases import Log, Params, PyTree
 
 

@@ -13,8 +13,8 @@ import jax
 
 from jaxdist import data
 from jaxdist.adapter.split_model import get_trained_part
-from jaxdist.audit import jaxpr_flops
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs import jaxpr_flops
 from jaxdist.jaxprs.questions import Answer, has_unbounded_time
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, intervals

@@ -29,12 +29,12 @@ from jaxdist.run.loop.late_evaluations import evaluate_best_step, record_late_ev
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.unused_steps import describe_pending_gradients
 from jaxdist.run.loop.watched_metric import LOWERED_AT, PLATEAU
-from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import apply_late_evaluation, best_step, read_best
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
+from jaxdist.storage.run_files import QUALITY
 from jaxdist.type_aliases import ModelT
 from jaxdist.utils.result_warnings import warn
 from jaxdist.utils.terminal import printable

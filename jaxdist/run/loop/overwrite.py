@@ -18,11 +18,10 @@ from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.outcome import PLOT
 from jaxdist.run.record import run_folder
-from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN, MODEL
 from jaxdist.run.writers.base import MEMORY
-from jaxdist.sites.settings import RESIDUALS, RUN_FILES, SIGNED_ROUNDS
 from jaxdist.storage import manifest, paths, privacy_status, retries, run_files
+from jaxdist.storage.run_files import QUALITY, RESIDUALS, SIGNED_ROUNDS, SITE_FILES
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils.result_warnings import warn
 
@@ -33,7 +32,7 @@ _FILES = (
     privacy_status.STATUS_FILE,
     RESIDUALS,
     SIGNED_ROUNDS,
-    *RUN_FILES,
+    *SITE_FILES,
 )
 # The names that a run writes, by subfolder. Anything else stays, and so do the files that belong to no
 # particular run: the lock, the status of the launcher, and compiled programs.

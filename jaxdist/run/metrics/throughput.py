@@ -6,13 +6,13 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from jaxdist.audit import attention
-from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.data.example_axes import (
     list_lengths,
 )
 from jaxdist.execution.loss import batch_axes, worker_traces
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs import attention_kernels
+from jaxdist.jaxprs.jaxpr_flops import flops
 from jaxdist.plan.chips import peak_of
 from jaxdist.processes.lifecycle.rates import MEAN_SECONDS
 from jaxdist.processes.lifecycle.watchdog import Watch
@@ -139,10 +139,10 @@ def traced_gradient(trainer: Trainer, params: PyTree, batch: PyTree) -> Any:
 
 
 def attention_of(trainer: Trainer, params: PyTree, batch: PyTree) -> str:
-    """The attention kernel of a step, or why it has none; see `audit.attention.kernels`."""
+    """The attention kernel of a step, or why it has none; see `jaxprs.attention_kernels.kernels`."""
     shapes = worker_traces.without_axes(params, 0), worker_traces.without_axes(batch, 1)
     traced = worker_traces.loss_trace(trainer.spec, trainer.mesh, *shapes)
-    return attention.kernels(traced.program, trainer.mesh.devices.flat[0].platform)
+    return attention_kernels.kernels(traced.program, trainer.mesh.devices.flat[0].platform)
 
 
 def _rounded(value: float) -> float:

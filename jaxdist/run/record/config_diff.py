@@ -4,7 +4,7 @@ import ast
 import hashlib
 import itertools
 
-from jaxdist.data.readers import text_files
+from jaxdist.storage import text_files
 
 
 def same_source(then: str, now: str) -> bool:

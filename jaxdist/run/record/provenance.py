@@ -32,9 +32,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from jaxdist.data.readers import text_files
 from jaxdist.run.record import config_diff
-from jaxdist.storage import home
+from jaxdist.storage import home, text_files
 
 KEY_BYTES = 32
 SIGNED = ("config", "keywords", "source", "modules")

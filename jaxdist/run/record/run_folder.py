@@ -40,9 +40,8 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.lifecycle import exits, goodput, protocol, tracebacks
 from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.record import config_diff, provenance
-from jaxdist.sites.settings import RUN_FILES
 from jaxdist.storage import atomic, lease, manifest, paths, redact_paths
-from jaxdist.storage.run_files import CHANGES, DIVERGED, FAILED, FINGERPRINT
+from jaxdist.storage.run_files import CHANGES, DIVERGED, FAILED, FINGERPRINT, SITE_FILES
 from jaxdist.storage.run_files import CHECKPOINTS as CHECKPOINTS
 from jaxdist.storage.run_files import RECORD as RECORD
 from jaxdist.utils.package_versions import environment_versions
@@ -63,7 +62,7 @@ def existing_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
     """The record in a folder; empty if the folder is new. A folder with unrelated files is rejected."""
     if paths.exists(folder / RECORD):
         return read_record(folder, near=near)
-    known = (lease.LOCK, SOURCE, *RUN_FILES, protocol.STATUS, protocol.ERROR, tracebacks.ERRORS)
+    known = (lease.LOCK, SOURCE, *SITE_FILES, protocol.STATUS, protocol.ERROR, tracebacks.ERRORS)
     # Temporary files of `replace`, in use or left by a killed process of this or an earlier release.
     unfinished = [name + end for name in (*known, RECORD) for end in (atomic.UNFINISHED, ".tmp")]
     if others := {x.name for x in paths.children(folder)} - {*known, *unfinished}:

@@ -5,8 +5,8 @@ import html
 from collections.abc import Mapping
 
 from jaxdist.storage import paths
+from jaxdist.storage.run_files import QUALITY
 
-QUALITY = "quality"  # A subfolder of the run folder.
 MOST = 8  # The most images in a page.
 
 

@@ -30,8 +30,9 @@ from jaxdist.sites.folder import agreement, fact_checks
 from jaxdist.sites.identity import site_facts
 from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.member import Outcome
-from jaxdist.sites.settings import RUN_FILES, Agreed, Joint, find_earlier_folder, read_keys
+from jaxdist.sites.settings import Agreed, Joint, find_earlier_folder, read_keys
 from jaxdist.storage import manifest, paths, scratch
+from jaxdist.storage.run_files import SITE_FILES
 from jaxdist.type_aliases import PyTree, StopRequested
 
 
@@ -193,7 +194,7 @@ class SiteHook:
 
     def move_into_run_folder(self) -> None:
         """Moves what `register` has written for this site to a run folder whose old run is removed."""
-        for name in RUN_FILES:
+        for name in SITE_FILES:
             if paths.exists(self._folder / name):
                 paths.replace(self._context.folder / name, paths.read(self._folder / name))
 

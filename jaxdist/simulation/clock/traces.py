@@ -168,7 +168,7 @@ def with_messages(clock: Clock, seconds: float) -> Clock:
 
 
 def _json(path: Path) -> np.ndarray:
-    from jaxdist.data.readers.text_files import as_text
+    from jaxdist.storage.text_files import as_text
 
     return np.asarray(json.loads(as_text(path.read_bytes(), str(path))))
 

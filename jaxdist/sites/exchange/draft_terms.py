@@ -17,8 +17,9 @@ from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.folder.summaries import INPUTS
 from jaxdist.sites.protocol import requests
 from jaxdist.sites.protocol.config import ProtocolConfig
-from jaxdist.sites.settings import RECORD, SIGNED_ROUNDS, Joint, read_keys
+from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.storage import lease, paths
+from jaxdist.storage.run_files import JOINT_RECORD, SIGNED_ROUNDS
 from jaxdist.type_aliases import Log
 from jaxdist.utils.policies import TERMS
 
@@ -183,5 +184,5 @@ def _discard_training(
     shared = Shared(joint.root)
     for folder in filter(paths.exists, map(shared.path, folders)):
         paths.remove(folder)
-    for name in (LATE_RECORD, EARLY_RECORD, RECORD):
+    for name in (LATE_RECORD, EARLY_RECORD, JOINT_RECORD):
         paths.unlink(joint.root / name, missing_ok=True)

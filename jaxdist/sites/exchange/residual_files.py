@@ -14,7 +14,7 @@ from jaxdist.sites.folder.message_headers import message_folder, read_header, sn
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.records import Header
-from jaxdist.sites.settings import RESIDUALS
+from jaxdist.storage.run_files import RESIDUALS
 from jaxdist.type_aliases import PyTree
 
 FOLDER = snapshot_folder(0)  # Folder 1 + p has the residual of this site's slices of fragment p.

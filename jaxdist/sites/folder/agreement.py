@@ -20,9 +20,9 @@ from jaxdist.sites.folder import message_headers, rounds
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import KEY_VARIABLE, MEMBERS_VARIABLE, NO_KEYS, Keys
 from jaxdist.sites.protocol.round_logger import format_sites
-from jaxdist.sites.settings import FACTS, KEY_PLACE, PLACE, RECORD
 from jaxdist.sites.signing import Signer
 from jaxdist.storage import paths
+from jaxdist.storage.run_files import FACTS, JOINT_PLACE, JOINT_RECORD, KEY_PLACE
 
 # This file names a training whose sites exchange summaries before they know their model, and so have no facts
 # to record yet but the terms of their consortium file.
@@ -42,7 +42,7 @@ MEMBERS = "members"
 SIGNED = "signed"
 
 
-def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
+def read(folder: Path, name: str = JOINT_RECORD) -> dict[str, Any]:
     """Reads the stored record of a training from the shared folder or a run's folder; empty if none."""
     try:
         text = paths.read(folder / name)
@@ -68,7 +68,7 @@ def load_training(root: Path, keys: Keys) -> tuple[Shared, dict[str, Any]]:
     Raises:
       Refused: the key or the members are wrong, or only one of this site and the training has them.
     """
-    name = RECORD
+    name = JOINT_RECORD
     stored = read(root, name)
     if not stored:
         name = EARLY_RECORD
@@ -112,15 +112,15 @@ def _extract_facts(shared: Shared, name: str, stored: dict[str, Any]) -> dict[st
         facts = _unseal_facts(shared, name, stored.get(field, ""))
 
     # A record without facts would turn off the comparison of sites.
-    if facts is None or (name == RECORD and facts.keys() <= {TRAINING, FORMAT}):
+    if facts is None or (name == JOINT_RECORD and facts.keys() <= {TRAINING, FORMAT}):
         problem = f"{shared.root / name} was altered"
         if shared.key:
             problem = (
                 f"this key is not that of the training in {shared.root}, or its {name} was altered"
             )
         raise Refused(
-            f"{problem}: use the key of the other sites, copy {RECORD} back from the run of one, or choose "
-            "another folder"
+            f"{problem}: use the key of the other sites, copy {JOINT_RECORD} back from the run of one, or "
+            "choose another folder"
         )
 
     if is_from_site_api(facts):
@@ -165,10 +165,10 @@ def is_from_site_api(facts: Mapping[str, Any]) -> bool:
 
 def _unseal_facts(shared: Shared, name: str, text: Any) -> dict[str, Any] | None:
     """The facts of a sealed record; None if they are not authentic."""
-    for context in (name, RECORD):
+    for context in (name, JOINT_RECORD):
         with contextlib.suppress(ValueError):
             facts = json.loads(shared.unseal(context, base64.b64decode(str(text))))
-            # Release 0.3.0 sealed EARLY_RECORD under the name RECORD. That is accepted only without facts.
+            # Release 0.3.0 sealed EARLY_RECORD as JOINT_RECORD. That is accepted only without facts.
             return facts if context == name or not facts else None
     return None
 
@@ -196,7 +196,7 @@ def begin(root: Path, keys: Keys, early_facts: Mapping[str, Any] | None = None) 
     return open_folder(root, keys)  # Another site may have named it first.
 
 
-def _serialize_record(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
+def _serialize_record(shared: Shared, facts: Mapping[str, Any], name: str = JOINT_RECORD) -> str:
     """Serializes a record for storage, and signs and encrypts its facts if there are keys."""
     plain: dict[str, Any] = {}
     if shared.training:
@@ -216,16 +216,18 @@ def _serialize_record(shared: Shared, facts: Mapping[str, Any], name: str = RECO
 def create(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
     """Writes the record, unless another site has done so."""
     if not read(root):
-        paths.create(root / RECORD, _serialize_record(begin(root, keys), facts))
+        paths.create(root / JOINT_RECORD, _serialize_record(begin(root, keys), facts))
 
 
 def replace(root: Path, keys: Keys, facts: Mapping[str, Any]) -> None:
     """Replaces the facts of the record."""
     # On a disk, sites that write at the same time must not share a temporary file.
-    draft = root / (RECORD if paths.is_remote(root) else f"{RECORD}.{secrets.token_hex(8)}")
+    draft = root / (
+        JOINT_RECORD if paths.is_remote(root) else f"{JOINT_RECORD}.{secrets.token_hex(8)}"
+    )
     paths.write(draft, _serialize_record(open_folder(root, keys), facts))
-    if draft.name != RECORD:
-        draft.replace(root / RECORD)
+    if draft.name != JOINT_RECORD:
+        draft.replace(root / JOINT_RECORD)
 
 
 def has_joined(root: Path, run: Path) -> bool:
@@ -255,13 +257,13 @@ def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys
         raise Refused(
             f"{root} does not hold the training of {run}: mount its disk, or bring it back; for a new "
             "training, choose a new workdir too; only to resume the old one in an empty folder, copy "
-            f"{run / RECORD} to it"
+            f"{run / JOINT_RECORD} to it"
         )
     # The record is read again, because another site may have begun the training meanwhile.
     if not record and rounds.list_decided(Shared(root)) and not read(root):
         raise Refused(
-            f"{root} has the rounds of a training, but no {RECORD} to compare this site with: copy it back "
-            "from the run of another site, or choose another folder"
+            f"{root} has the rounds of a training, but no {JOINT_RECORD} to compare this site with: copy it "
+            "back from the run of another site, or choose another folder"
         )
 
     protections = own_record.keys() & {SEALED, MEMBERS}
@@ -276,7 +278,7 @@ def check_training(root: Path, run: Path, site: int, *, is_new: bool, keys: Keys
     if record and is_other_run and has_sent(open_folder(root, keys), site):
         raise Refused(
             f"site {site} of the training in {root} was another run than {run}: resume that one, or choose "
-            f"another folder for a new training; if that run is lost, copy {root / RECORD} to {run}"
+            f"another folder for a new training; if that run is lost, copy {root / JOINT_RECORD} to {run}"
         )
 
 
@@ -311,12 +313,13 @@ def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | No
             raise Refused(
                 f"{run} has taken {taken} outer steps in another training than that in {root}, which has "
                 f"{newest}: to take over the model there, start this site with a new --workdir; to keep this "
-                f"one, empty {root}, copy {run / RECORD} to it, and start the others with a new --workdir"
+                f"one, empty {root}, copy {run / JOINT_RECORD} to it, and start the others with a new "
+                "--workdir"
             )
 
     if own_record != record:
-        paths.write(run / RECORD, json.dumps(record))
-    paths.write(run / PLACE, str(root if paths.is_remote(root) else root.absolute()))
+        paths.write(run / JOINT_RECORD, json.dumps(record))
+    paths.write(run / JOINT_PLACE, str(root if paths.is_remote(root) else root.absolute()))
     if key_file is None:
         paths.unlink(run / KEY_PLACE, missing_ok=True)
     else:

@@ -10,9 +10,9 @@ from jaxdist.sites.folder import agreement, attestations, message_headers, round
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.sites.protocol.records import MessageId, Round
 from jaxdist.sites.protocol.requests import ROUNDS
-from jaxdist.sites.settings import SIGNED_ROUNDS
 from jaxdist.sites.signing import Signer
 from jaxdist.storage import paths
+from jaxdist.storage.run_files import SIGNED_ROUNDS
 from jaxdist.utils.result_warnings import warn
 
 # Old records move to this folder, which no site lists, for sites that have missed them.

@@ -19,8 +19,9 @@ from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.identity.hyperparameter_fingerprint import OUTER
 from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.config import Position, ProtocolConfig
-from jaxdist.sites.settings import FACTS, Joint, read_keys
+from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.storage import home, paths
+from jaxdist.storage.run_files import FACTS
 from jaxdist.type_aliases import Params
 from jaxdist.utils.policies import FORMULA, MEANING
 from jaxdist.utils.result_warnings import warn

@@ -50,8 +50,9 @@ from jaxdist.sites.loop.schedules import shift_schedules
 from jaxdist.sites.protocol import restart
 from jaxdist.sites.protocol.config import Position
 from jaxdist.sites.protocol.member import Outcome
-from jaxdist.sites.settings import RUN_FILES, Joint, read_keys
+from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.storage import paths
+from jaxdist.storage.run_files import SITE_FILES
 from jaxdist.type_aliases import Log, Params
 from jaxdist.utils import terminal
 from jaxdist.utils.arguments import check_count, check_period, log_nothing, log_of
@@ -634,5 +635,5 @@ class Site:
 
 
 def _leave_training(workdir: Path) -> None:
-    for name in (*RUN_FILES, input_checks.OWNER_FILE):
+    for name in (*SITE_FILES, input_checks.OWNER_FILE):
         paths.unlink(workdir / name, missing_ok=True)

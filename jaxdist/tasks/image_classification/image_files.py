@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.data import split
+from jaxdist.data import split, split_names
 from jaxdist.data.readers import data_folders
 from jaxdist.data.readers.file_search import find_files, list_folder, list_names
 from jaxdist.errors import Refused
@@ -242,7 +242,7 @@ def _warn_of_unused(root: Path, splits: Mapping[str, Path], classes: Sequence[st
 def _warn_of_splits_as_classes(root: Path) -> None:
     """Warns of classes that are named like splits, and have subfolders or are a pair like train and test."""
     names = [path.name for path in _subfolders(root)]
-    suspects = [name for name in names if data_folders.name_folder_split(name) != "other"]
+    suspects = [name for name in names if split_names.name_folder_split(name) != "other"]
     if len(data_folders.find_split_folders(names)) < 2:
         suspects = [name for name in suspects if _subfolders(root / name)]
     if suspects and len(names) > 1:

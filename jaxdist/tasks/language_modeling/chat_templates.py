@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from jaxdist import limits
-from jaxdist.data.readers.text_files import as_text
 from jaxdist.errors import Refused
 from jaxdist.models.pretrained import tokenizer_settings
 from jaxdist.storage import home
+from jaxdist.storage.text_files import as_text
 from jaxdist.tasks.language_modeling.chat_rendering import ChatTemplate
 from jaxdist.tasks.language_modeling.special_tokens import Special
 from jaxdist.type_aliases import StrPath

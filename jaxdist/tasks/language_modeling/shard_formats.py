@@ -9,8 +9,8 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 
 from jaxdist.data.readers.byte_streams import format_of
-from jaxdist.data.readers.text_files import MARKS
 from jaxdist.errors import Refused
+from jaxdist.storage.text_files import MARKS
 
 # llm.c writes 256 int32 first: a magic number, a version and the number of tokens.
 LLMC_BYTES, LLMC = 1024, {20240520: (1, "<u2"), 20240801: (7, "<u4")}

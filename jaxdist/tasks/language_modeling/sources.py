@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist.data import split_names
 from jaxdist.data.readers import data_folders, records
 from jaxdist.data.readers.byte_streams import CHUNK_BYTES, open_file
 from jaxdist.data.readers.file_search import SIDE_FILE, find_files, list_names
@@ -24,7 +25,7 @@ Files = StrPath | Sequence[StrPath]
 Given = Files | Sequence[Mapping[str, Any]]
 PROGRESS_SECONDS = 10
 # val/a.txt and test-00000-of-00002.parquet name a split and nothing else, unlike dev-setup.md.
-SPLIT_WORDS = "|".join(sorted(data_folders.VALIDATION | data_folders.TEST))
+SPLIT_WORDS = "|".join(sorted(split_names.VALIDATION | split_names.TEST))
 PLAIN_SPLIT = re.compile(rf"(^|[/.=])({SPLIT_WORDS})([-_\d]|of)*([./]|$)", re.IGNORECASE)
 
 
@@ -95,7 +96,7 @@ def warn_of_test_files(paths: list[str]) -> None:
         return
     root = os.path.commonpath(paths)
     names = [os.path.relpath(path, root) for path in paths]
-    has_training_split = any(data_folders.name_split(name) == "train" for name in names)
+    has_training_split = any(split_names.name_split(name) == "train" for name in names)
     held_out = [
         x for x in names if is_held_out(x) and (has_training_split or PLAIN_SPLIT.search(x))
     ]
@@ -108,7 +109,7 @@ def warn_of_test_files(paths: list[str]) -> None:
 
 def _warn_of_left_out(folder: Path, selected: list[str], others: list[str]) -> None:
     """Warns of files that may be documents, in a folder that has no training split."""
-    if any(data_folders.name_split(name) == "train" for name in selected):
+    if any(split_names.name_split(name) == "train" for name in selected):
         return
     documents = [
         name
@@ -137,10 +138,10 @@ def _select_split(folder: Path, names: list[str], option: str) -> list[str]:
         raise Refused(f"{option}={str(folder)!r} is a folder without data: {records.EXPECTED}")
 
     splits: dict[str, list[str]] = {"train": [], "other": [], "validation": [], "test": []}
-    name_split = data_folders.name_split
-    mistaken = [x for x in names if name_split(x) != data_folders.name_split_by_words(x)]
+    name_split = split_names.name_split
+    mistaken = [x for x in names if name_split(x) != split_names.name_split_by_words(x)]
     if mistaken and data_versions.keeps_fault(f"it takes {list_names(mistaken, 3)} for a split"):
-        name_split = data_folders.name_split_by_words
+        name_split = split_names.name_split_by_words
     for name in names:
         splits[name_split(name)].append(name)
     if option == "held_out":

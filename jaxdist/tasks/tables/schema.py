@@ -14,8 +14,8 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.data.readers.cells import MISSING, spelling
 from jaxdist.data.readers.numerals import PERCENT
-from jaxdist.data.readers.toml_options import parse_toml, read_text
 from jaxdist.errors import Refused
+from jaxdist.storage.toml_options import parse_toml, read_text
 from jaxdist.tasks.tables.columns import Feature
 from jaxdist.utils.arguments import is_count
 

@@ -9,10 +9,11 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.data import split
 from jaxdist.data.readers.cells import Cells, from_texts
-from jaxdist.data.readers.data_folders import PLAIN_FOLDERS, TEST, VALIDATION
+from jaxdist.data.readers.data_folders import PLAIN_FOLDERS
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder, no_column
 from jaxdist.data.readers.type_inference import MANY, as_names
+from jaxdist.data.split_names import TEST, VALIDATION
 from jaxdist.errors import Refused
 from jaxdist.utils import data_versions
 from jaxdist.utils.result_warnings import warn

@@ -12,7 +12,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist import audit
-from jaxdist.audit.jaxpr_flops import flops
+from jaxdist.jaxprs.jaxpr_flops import flops
 from jaxdist.models import MLP, ConvNet
 from jaxdist.run.config.config_file import read
 from jaxdist.run.experiment import trainer_of

@@ -5,9 +5,9 @@ import tomllib
 from typing import Any
 
 from jaxdist import limits
-from jaxdist.data.readers.text_files import as_text
 from jaxdist.errors import Refused
 from jaxdist.storage import home
+from jaxdist.storage.text_files import as_text
 
 # What tomllib says about a backslash between double quotes.
 ESCAPE_ERRORS = "Invalid hex value", "Unescaped", "Escaped character"

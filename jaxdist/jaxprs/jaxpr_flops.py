@@ -1,9 +1,11 @@
 """Counts the floating-point operations of a traced function, without compiling it."""
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
-from jaxdist.audit.flops import products
+import numpy as np
+
 from jaxdist.jaxprs.traversal import equations, nested
 
 # JAX's name scope for what `jax.checkpoint` recomputes.
@@ -27,23 +29,23 @@ def flops(traced: Any) -> int:
       >>> flops(jax.make_jaxpr(function)(jnp.ones((4, 8)), jnp.ones((3, 8, 8)))) == 3 * 2 * 4 * 8 * 8
       True
     """
-    return sum(map(of_equation, equations(traced, None)))
+    return sum(map(count_equation_flops, equations(traced, None)))
 
 
-def of_equation(equation: Any) -> int:
+def count_equation_flops(equation: Any) -> int:
     """The `flops` of one equation, with all that it calls."""
     name, params = equation.primitive.name, equation.params
     if REPEATED in str(equation.source_info.name_stack):
         return 0
     if name in ("dot_general", "conv_general_dilated"):
-        return of_product(equation)
+        return count_product_flops(equation)
     if name == "cond":
         return max(map(flops, params["branches"]))
     times = params["length"] if name == "scan" else 1
     return times * sum(map(flops, nested(equation)))
 
 
-def of_product(equation: Any) -> int:
+def count_product_flops(equation: Any) -> int:
     """The FLOPs of a matrix product or a convolution. Products with padding do not count."""
     name, params = equation.primitive.name, equation.params
     if name == "dot_general":
@@ -60,5 +62,22 @@ def of_product(equation: Any) -> int:
             "rhs_dilate": params["rhs_dilation"][i],
             "pad": f"{before}_{after}",
         }
-        count *= products(inputs[left[2 + i]], kernel[right[2 + i]], output[result[2 + i]], window)
+        count *= count_products(
+            inputs[left[2 + i]], kernel[right[2 + i]], output[result[2 + i]], window
+        )
     return count
+
+
+def count_products(length: int, taps: int, outputs: int, window: Mapping[str, Any]) -> int:
+    """The number of multiplications of an input by a weight along one spatial dimension.
+
+    Padding and the gaps of dilation do not count. This matters on TPUs, where XLA writes a batched matrix
+    product as a convolution in which most products are with padding.
+
+    >>> count_products(4, 3, 4, {"pad": "1_1"})  # twelve, minus one at each end
+    10
+    """
+    stride, gap, apart = (int(window.get(x, 1)) for x in ("stride", "lhs_dilate", "rhs_dilate"))
+    before = int(window.get("pad", "0_0").split("_")[0])
+    reached = stride * np.arange(outputs)[:, None] + apart * np.arange(taps) - before
+    return int(np.sum((reached >= 0) & (reached <= gap * (length - 1)) & (reached % gap == 0)))
