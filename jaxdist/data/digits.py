@@ -13,6 +13,8 @@ import numpy as np
 
 from jaxdist.data import split
 
+__all__ = ["Digits", "load"]
+
 
 class Digits(NamedTuple):
     """Handwritten digits, split into training and test set; the arrays are read-only."""

@@ -13,6 +13,8 @@ from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 from jaxdist.utils.arguments import is_count
 
+__all__ = ["by_label", "dirichlet", "held_out", "iid"]
+
 
 def iid(labels_or_n: ArrayLike, workers: int, *, seed: int) -> list[np.ndarray]:
     """Splits examples evenly at random, so that all workers have the same distribution.

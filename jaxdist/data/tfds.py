@@ -22,6 +22,17 @@ from jaxdist.storage import paths
 from jaxdist.utils import result_warnings
 from jaxdist.utils.data_versions import keeps_fault
 
+__all__ = [
+    "data_source",
+    "directory",
+    "find",
+    "load",
+    "open_split",
+    "prepared",
+    "stream",
+    "warn_of_overlap",
+]
+
 PREFIX = "tfds:"
 ARRAYS = arrays.RELEASED_CACHE
 INFO = "dataset_info.json"

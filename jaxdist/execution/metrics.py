@@ -17,6 +17,8 @@ from typing import Any
 
 import jax
 
+__all__ = ["Max", "Mean", "Rows", "Sum"]
+
 
 @jax.tree_util.register_dataclass
 @dataclass(frozen=True)

@@ -18,6 +18,8 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
 
+__all__ = ["apply", "init", "merge", "with_tokens"]
+
 # The default of α / r. Adam takes steps of the same size for any gradient, so it acts like a learning rate.
 SCALE = 2.0
 # Any other α is a part of the name of b, where no optimizer can change it and no file can lose it.

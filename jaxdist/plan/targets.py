@@ -17,6 +17,8 @@ from jaxdist.plan.chips import CHIPS, GPUS, Gpu
 from jaxdist.plan.target_names import Target
 from jaxdist.utils.gpu_generations import AMPERE
 
+__all__ = ["CHIPS", "GPUS", "devices"]
+
 EXAMPLES = "cpu, cpu:8, v4:2x2x1, v5e:4x4, v5p:2x2x4, v6e:4x4, tpu7x:2x2x1, v5litepod-8, h100:8"
 # Set before libtpu is loaded, so that it does not look for a real TPU and several processes can compile.
 ENVIRONMENT = {

@@ -7,6 +7,8 @@ import jax
 
 from jaxdist.utils.arguments import check_number
 
+__all__ = ["Attack", "Known", "a_little_is_enough", "gaussian", "inner_product", "sign_flip"]
+
 
 class Known(NamedTuple):
     """What a Byzantine worker knows about one leaf.

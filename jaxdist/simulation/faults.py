@@ -15,6 +15,8 @@ from jaxdist.utils import keys
 from jaxdist.worker import scope
 from jaxdist.worker.scope import Masks
 
+__all__ = ["Faults", "link_loss", "worker_loss", "workers_lost"]
+
 
 class Faults(NamedTuple):
     """A schedule of faults, as functions of the shared step, so that all workers agree on them.

@@ -10,6 +10,18 @@ from dataclasses import dataclass
 
 from jaxdist.errors import Refused
 
+__all__ = [
+    "Network",
+    "PRESETS",
+    "all_reduce",
+    "message",
+    "neighbor_exchange",
+    "ring_all_gather",
+    "ring_all_reduce",
+    "server_fan_in",
+    "tree_all_reduce",
+]
+
 
 @dataclass(frozen=True)
 class Network:

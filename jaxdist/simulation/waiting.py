@@ -9,6 +9,8 @@ from jaxdist.simulation import network
 from jaxdist.simulation.network import Network
 from jaxdist.topology import Topology
 
+__all__ = ["Exchange", "Synchronization", "either", "everyone", "groups", "neighbors", "server"]
+
 Neighbors = tuple[tuple[int, ...], ...]
 
 

@@ -18,6 +18,8 @@ from jaxdist.tasks.evaluation_labels import check_keys
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import is_count
 
+__all__ = ["accuracy", "batched", "binary", "mean"]
+
 
 def mean(
     function: Callable[[Params, PyTree], Mapping[str, jax.Array]],

@@ -26,6 +26,33 @@ from jaxdist.topology.schedules import one_peer_exponential as one_peer_exponent
 from jaxdist.topology.schedules import one_peer_hypercube as one_peer_hypercube
 from jaxdist.topology.schedules import random_matching as random_matching
 
+__all__ = [
+    "Permutations",
+    "Round",
+    "Topology",
+    "base_k",
+    "chain",
+    "complete",
+    "erdos_renyi",
+    "exponential",
+    "from_matrix",
+    "from_networkx",
+    "grid",
+    "hierarchical",
+    "hypercube",
+    "matcha",
+    "one_peer_exponential",
+    "one_peer_hypercube",
+    "path",
+    "random_matching",
+    "random_regular",
+    "ring",
+    "sides",
+    "star",
+    "torus",
+    "tree",
+]
+
 
 def sides(n: int) -> tuple[int, int]:
     """The rows and columns of the rectangle of n workers that is closest to a square.

@@ -39,4 +39,32 @@ from jaxdist.worker.sums import ordered_sum as ordered_sum
 from jaxdist.worker.sums import reduce_scatter as reduce_scatter
 from jaxdist.worker.sums import sum as sum
 
+__all__ = [
+    "AXIS",
+    "accumulation_dtype",
+    "alive",
+    "all_gather",
+    "all_to_all",
+    "count",
+    "flatten",
+    "global_index",
+    "group_mean",
+    "index",
+    "integer_mean",
+    "is_per_worker",
+    "is_reproducible",
+    "mean",
+    "ordered_sum",
+    "permute",
+    "present",
+    "present_count",
+    "reduce_scatter",
+    "shift",
+    "sum",
+    "together",
+    "unflatten",
+    "vary",
+    "with_worker_count",
+]
+
 keep_names(__name__)

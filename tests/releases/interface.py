@@ -25,15 +25,11 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def public(module: types.ModuleType) -> list[str]:
-    """The names that a module imports for its users, as `from x import NAME as NAME`, or defines itself."""
-    path = Path(str(module.__file__))
-    stub = path.with_suffix(".pyi")
-    text = (stub if stub.exists() else path).read_text("utf-8")
-    names = {*re.findall(r"\b(\w+) as \1\b", text)}
-    defined = {
-        n for n, x in vars(module).items() if getattr(x, "__module__", "") == module.__name__
-    }
-    return sorted(n for n in names | defined if not n.startswith("_") and hasattr(module, n))
+    """The names that a module lists: its `__all__`, or else what a package imports as `NAME as NAME`."""
+    if hasattr(module, "__all__"):
+        return sorted(module.__all__)
+    text = Path(str(module.__file__)).read_text("utf-8")
+    return sorted({*re.findall(r"\b(\w+) as \1\b", text)})
 
 
 def arguments(value: Any) -> list[Any]:

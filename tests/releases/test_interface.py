@@ -3,10 +3,12 @@
 import functools
 import inspect
 import json
+import types
 from typing import Any, NamedTuple
 
 import pytest
-from interface import STORED, interface, walk
+from interface import STORED, interface, public, walk
+from reference import api
 
 import jaxdist as jd
 from jaxdist import deprecated
@@ -140,3 +142,27 @@ def test_the_arguments_of_a_classmethod_are_recorded():
 def test_a_lost_name_is_noticed():
     assert missing("jd.no_such_name", []) == ["jd.no_such_name is gone"]
     assert missing("jd.worker.no_such_name", []) == ["jd.worker.no_such_name is gone"]
+
+
+def test_every_module_that_users_reach_lists_its_public_names():
+    modules = dict(api.public_modules("jd", jd))
+    assert len(modules) > 40
+    for path, module in modules.items():
+        assert hasattr(module, "__all__") or hasattr(module, "__path__"), f"{path} needs __all__"
+        assert public(module) == api.exported(module) != []
+        assert all(hasattr(module, name) for name in public(module))
+
+
+def test_a_helper_is_not_recorded():
+    module = types.ModuleType("jaxdist.example")
+    module.listed = module.helper = lambda: None
+    module.listed.__module__ = module.__name__
+    module.__all__ = ["listed"]
+    assert walk("jd.example", module, {}) == {"jd.example.listed": []}
+
+
+def test_a_helper_that_a_release_has_recorded_is_still_checked():
+    then = RELEASES["ad8c5b3"]["names"]["jd.privacy.shortened"]
+    assert "jd.privacy.shortened" not in walk("jd.privacy", jd.privacy, {})
+    assert missing("jd.privacy.shortened", then) == []
+    assert missing("jd.privacy.shortened", [*then, A]) != []

@@ -28,15 +28,6 @@ ESSENTIALS = {
     "Results": "sweep compare load_history",
     "Sites and privacy": "Joint Site DPSGD",
 }
-# Names that only jaxdist itself calls, by module. Releases have offered them, so they keep working.
-INTERNAL = {
-    "faults": "current happening masks refuse_any refuse_away",
-    "image_files": "files_below",
-    "photographs": "central_batches check_side decoded",
-    "privacy": "bounds refuse_private shortened Bound",
-    "scenes": "composed free_place stacked trimmed",
-    "worker": "bucket_bytes forbid_communication in_scope is_unbound with_faults Masks Scope",
-}
 
 
 def pages() -> dict[str, str]:
@@ -58,23 +49,18 @@ def public_modules(path: str, module: ModuleType) -> Iterator[tuple[str, ModuleT
 
 
 def exported(module: ModuleType) -> list[str]:
-    """The names that a module imports for its users, as `from x import NAME as NAME`."""
-    path = Path(inspect.getfile(module))
-    stub = path.with_suffix(".pyi")
-    text = (stub if stub.exists() else path).read_text("utf-8")
+    """The public names of a module: its `__all__`, or else what a package imports as `NAME as NAME`."""
+    if hasattr(module, "__all__"):
+        return sorted(module.__all__)
+    text = Path(inspect.getfile(module)).read_text("utf-8")
     return sorted({*re.findall(r"\b(\w+) as \1\b", text)})
 
 
 def members(module: ModuleType) -> dict[str, Any]:
     """The public functions of a module, followed by its public classes."""
-    defined = [x for x, value in vars(module).items() if _module_of(value) == module.__name__]
-    internal = INTERNAL.get(module.__name__.rpartition(".")[2], "").split()
-    names = sorted({*exported(module), *defined} - {*internal})
-    values = {name: getattr(module, name) for name in names}
+    values = {name: getattr(module, name) for name in exported(module)}
     public = [
-        (name, value)
-        for name, value in values.items()
-        if not name.startswith("_") and _module_of(value).startswith("jaxdist")
+        (name, value) for name, value in values.items() if _module_of(value).startswith("jaxdist")
     ]
     return dict(sorted(public, key=lambda x: inspect.isclass(x[1])))
 
@@ -175,10 +161,8 @@ def module_page(path: str, module: ModuleType) -> str:
     public = _on_jd() if module is jd else members(module)
     constants = [
         f"`{path}.{name}` has the keys {', '.join(f'`{key}`' for key in value)}."
-        for name in sorted({*vars(module), *exported(module)})
-        if name.isupper()
-        and name != "CATALOGUE"
-        and isinstance(value := getattr(module, name), dict)
+        for name in exported(module)
+        if name.isupper() and isinstance(value := getattr(module, name), dict)
     ]
     described = {f"{path}.{name}": entry(f"{path}.{name}", x) for name, x in public.items()}
     return _page(path, [markdown(module.__doc__), *constants], described)
@@ -203,8 +187,11 @@ def family_page(family: Family) -> str:
         foreign -= {*re.findall(r"\w+", inspect.getsource(row.make))}
         states = [
             f"**State class `{label}`**\n\n{markdown(value.__doc__)}"
-            for label, value in members(source).items()
-            if hasattr(value, "_fields") and label not in foreign
+            for label, value in sorted(vars(source).items())
+            if hasattr(value, "_fields")
+            and value.__module__ == source.__name__
+            and not label.startswith("_")
+            and label not in foreign
         ]
         text = entry(f"jd.{name}", row.make, overview=bullets(overview))
         described[f"jd.{name}"] = "\n\n".join([text, *states])

@@ -24,6 +24,8 @@ from jaxdist.utils import keys
 from jaxdist.utils.arguments import check_period
 from jaxdist.worker.precision import upcast
 
+__all__ = ["ClippedState", "NoiseState", "clipped", "gaussian_noise"]
+
 # Folded into the key of the noise, which then differs from all keys of a run with the same seed.
 NOISE = 1710
 # The fractions of a clipped model delta that are tried in half precision, in ascending order.

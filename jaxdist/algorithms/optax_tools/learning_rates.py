@@ -10,6 +10,8 @@ from jaxdist.errors import Refused
 from jaxdist.type_aliases import Schedule
 from jaxdist.utils.arguments import check_learning_rate, is_count
 
+__all__ = ["linear", "square_root"]
+
 
 def linear(learning_rate: float | Schedule, workers: int, *, warmup_steps: int) -> Schedule:
     """The linear scaling rule: W times the learning rate of one worker, after a linear warm-up.

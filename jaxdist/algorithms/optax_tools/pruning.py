@@ -18,6 +18,8 @@ from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_period, is_count
 from jaxdist.worker.layout import MAX_LENGTH
 
+__all__ = ["PrunedState", "magnitude", "structured"]
+
 
 class PrunedState(NamedTuple):
     """The state of an optimizer that prunes.

@@ -23,6 +23,16 @@ from jaxdist.communication.reduction.robust_sharded import Messages, Robust
 from jaxdist.utils.arguments import check_integer, check_number
 from jaxdist.worker.sequential_vmap import isolate
 
+__all__ = [
+    "centered_clipping",
+    "clipped",
+    "geometric_median",
+    "krum",
+    "median",
+    "median_norm",
+    "trimmed_mean",
+]
+
 FEW = 32  # up to this many messages are sorted by a sorting network
 
 

@@ -12,6 +12,8 @@ import jax.numpy as jnp
 from jaxdist.errors import Refused
 from jaxdist.utils.arguments import is_count
 
+__all__ = ["flip", "shift"]
+
 Augmentation = Callable[[jax.Array, jax.Array], jax.Array]
 
 

@@ -18,6 +18,8 @@ from jaxdist.storage import home
 from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
+__all__ = ["ImageFiles", "load", "load_unlabelled"]
+
 
 @dataclass(frozen=True, eq=False)
 class ImageFiles:

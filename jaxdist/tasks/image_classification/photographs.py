@@ -31,6 +31,8 @@ from jaxdist.tasks.image_classification.decoding_jobs import IS_DECODED, Decoder
 from jaxdist.utils.arguments import is_count, is_share
 from jaxdist.utils.host_cores import count_cores
 
+__all__ = ["PhotographStream", "central_box", "load", "random_box", "read", "whole_box"]
+
 # How many photographs are tried in place of one that cannot be decoded.
 TRIES = 50
 # An evaluation of streamed data fetches the shards of so many further batches.

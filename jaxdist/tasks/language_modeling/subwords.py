@@ -14,6 +14,8 @@ from jaxdist.errors import Refused
 from jaxdist.models.pretrained.hub import INSTALL, tokenizer_of
 from jaxdist.tasks.language_modeling.placeholders import MARKS, hide, hide_same, show
 
+__all__ = ["Subwords", "from_json", "learn", "packed", "padded"]
+
 # The tokens of a text and of its translation.
 Pair = tuple[list[int], list[int]]
 NOTHING, END = 0, 1  # the first tokens; then come those of the placeholders and of the languages

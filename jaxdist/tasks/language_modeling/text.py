@@ -12,6 +12,8 @@ from jaxdist.type_aliases import StrPath
 from jaxdist.utils.arguments import is_count
 from jaxdist.utils.result_warnings import warn
 
+__all__ = ["Text", "joined", "load"]
+
 
 class Text(NamedTuple):
     """Windows of a text, split into training and test set; the arrays are read-only."""

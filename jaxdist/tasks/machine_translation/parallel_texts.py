@@ -24,6 +24,8 @@ from jaxdist.type_aliases import StrPath
 from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
+__all__ = ["ParallelTexts", "held_out", "load", "words"]
+
 PACKAGES = "django django-oscar wagtail indico"
 FOLDER = "catalogues"
 DOWNLOAD = f"pip download --no-deps -d {FOLDER} {PACKAGES}"

@@ -20,6 +20,8 @@ from jaxdist.tasks.image_classification.photograph_sources import LoadedExamples
 from jaxdist.tasks.object_detection import boxes
 from jaxdist.utils.result_warnings import warn
 
+__all__ = ["BoxedFiles", "load"]
+
 # The lists of a file, and what each entry needs.
 NEEDED = {
     "images": ("id", "file_name", "width", "height"),

@@ -16,6 +16,8 @@ from jaxdist.tasks.image_classification import photographs
 from jaxdist.tasks.image_classification.photograph_sources import RecordExamples
 from jaxdist.tasks.object_detection import boxes
 
+__all__ = ["PreparedBoxes", "load"]
+
 # COCO has at most 93 boxes in an image, and VOC 42.
 MOST = 100
 

@@ -12,6 +12,8 @@ import numpy as np
 from jaxdist.data.randomness import generator
 from jaxdist.utils.arguments import check_count
 
+__all__ = ["SceneStream", "held_out_pages"]
+
 Boxes = list[tuple[int, int, int, int]]
 # The ranges of the number of digits on a page, and of their height as a fraction of the page.
 DIGITS, HEIGHT = (2, 6), (0.14, 0.36)

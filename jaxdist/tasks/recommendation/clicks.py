@@ -12,6 +12,8 @@ from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 from jaxdist.utils.arguments import is_count
 
+__all__ = ["ROWS", "Clicks", "synthetic"]
+
 NUMBERS, FACTORS = 13, 4
 # As in real click logs, a few features have thousands of categories and many have few: 36,081 in all.
 ROWS = tuple(int(count) for count in np.geomspace(3, 10_000, 26).round())

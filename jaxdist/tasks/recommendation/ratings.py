@@ -12,6 +12,8 @@ from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 from jaxdist.utils.arguments import is_count
 
+__all__ = ["Ratings", "synthetic"]
+
 FACTORS = 4
 NOISE = 0.4  # the standard deviation of a rating that no model can predict, before it is rounded
 

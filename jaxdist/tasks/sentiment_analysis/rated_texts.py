@@ -32,6 +32,8 @@ from jaxdist.tasks.tables.workers import without_branches
 from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
+__all__ = ["RatedTexts", "SOURCES", "held_out", "prepared", "table", "vader"]
+
 DOWNLOAD = "pip download --no-deps --no-binary :all: vaderSentiment"
 # The paper's file for each source, in an archive inside the package's archive.
 INNER = "additional_resources/hutto_ICWSM_2014.tar.gz"

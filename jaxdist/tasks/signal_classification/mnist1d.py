@@ -11,6 +11,8 @@ import numpy as np
 
 from jaxdist.errors import Refused
 
+__all__ = ["Signals", "load"]
+
 
 class Signals(NamedTuple):
     """Signals, split into training and test set; the arrays are read-only."""

@@ -10,6 +10,8 @@ import numpy as np
 
 from jaxdist.tasks.tables.tabular import Table, table
 
+__all__ = ["load"]
+
 
 def load(*, seed: int = 0) -> Table:
     """Loads the data: 379 patients for training and 190 for testing, stratified by diagnosis.

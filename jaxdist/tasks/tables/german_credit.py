@@ -13,6 +13,8 @@ from jaxdist.data.readers.texts import texts_of
 from jaxdist.errors import Refused
 from jaxdist.tasks.tables.tabular import Table, table
 
+__all__ = ["load"]
+
 LABEL = "creditability"
 # Lenders may not use these columns in many countries. In this copy of the data the first column also differs
 # from the UCI original.
