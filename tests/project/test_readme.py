@@ -34,6 +34,7 @@ def test_the_first_screen_has_the_status_and_both_commands():
     assert "never run" in screen
     assert "jaxdist train" in screen
     assert "<!-- end of test command -->" in screen
+    assert TEXT.index(EXAMPLE) < TEXT.index("![")
 
 
 def test_the_index_links_to_every_page():
