@@ -4,14 +4,18 @@ python -m benchmarks                                  # all but those by request
 python -m benchmarks hand_written                     # one, printed
 python -m benchmarks hand_written --write             # and written into docs/evidence/benchmarks.md
 python -m benchmarks hand_written --batches 32        # one row
+python -m benchmarks hand_written --help              # its options
 """
 
+import ast
 import importlib
 import inspect
+import runpy
 import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from jaxdist import errors
 from jaxdist.run.config import command_line
@@ -31,6 +35,41 @@ BY_REQUEST = (
     *("private_sites", "private_step", "torch_loader", "busy_devices", "input_pipeline"),
 )
 BENCHMARKS = (*SELF_CONTAINED, *BY_REQUEST)
+# These read their own options and print their own results, and have no table that `--write` could renew.
+SCRIPTS = (
+    *("overlap", "plan_against_published", "sharded_muon"),
+    *("faulty_links", "relaysgd_quadratics", "results"),
+    *("site_recipes", "unequal_jobs", "elastic", "soak", "soak_sites"),
+    *("private_chats", "private_risks", "private_traffic"),
+    *("flamby", "nanogpt", "niid_bench", "relaysgd", "spectral_gap"),
+    *("sharding", "bucketing", "serial_tokenizing", "slow_process", "text_reading"),
+)
+
+
+def find_file(name: str) -> Path:
+    """The file of a benchmark, in the folder of its topic."""
+    (file,) = Path(__file__).parent.glob(f"*/{name}.py")
+    return file
+
+
+def list_benchmarks() -> str:
+    """The names of all benchmarks by topic, each with the first sentence of its file."""
+    files = sorted(map(find_file, (*BENCHMARKS, *SCRIPTS)))
+    lines = []
+    for topic in sorted({file.parent for file in files}):
+        lines += ["", f"{topic.name.replace('_', ' ')}:"]
+        for file in files:
+            if file.parent == topic:
+                docstring = ast.get_docstring(ast.parse(file.read_text("utf-8"))) or ""
+                lines.append(f"  {file.stem:<24}{docstring.splitlines()[0]}")
+    return "\n".join(lines)
+
+
+def run_script(name: str, words: Sequence[str]) -> None:
+    """Runs a script as the main module, with these options."""
+    sys.argv[1:] = words
+    module = f"benchmarks.{find_file(name).parent.name}.{name}"
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
 def run(name: str, words: Sequence[str]) -> None:
@@ -54,6 +93,9 @@ def run(name: str, words: Sequence[str]) -> None:
 def main() -> int:
     """Runs the benchmark that the command line names, or all."""
     name, *words = sys.argv[1:] or [""]
+    if name in SCRIPTS:
+        run_script(name, words)
+        return 0
     if name in BENCHMARKS:
         try:
             run(name, words)
@@ -63,7 +105,7 @@ def main() -> int:
         return 0
     if name:
         print(inspect.getdoc(sys.modules[__name__]))
-        print("\nbenchmarks:", ", ".join(BENCHMARKS))
+        print(list_benchmarks())
         return 0 if name in command_line.HELP else 2
     from benchmarks.harness import page
 

@@ -1,6 +1,6 @@
 """The share of a step's bytes that travel while no matrix product runs; compiled for GPUs, and not run.
 
-    python -m benchmarks.overlap        # needs pip install '.[aot]'
+    python -m benchmarks overlap        # needs pip install '.[aot]'
 
 The model is a Llama in bfloat16 with activation checkpointing, and each chip takes 8 rows of 1,024 tokens.
 A collective counts as overlapped if XLA schedules a matrix product between its start and its end. Whether

@@ -1,6 +1,6 @@
 """What a chip sends, holds and computes in a step of Muon, for four ways to spread it; compiled, not run.
 
-    python -m benchmarks.sharded_muon        # needs pip install '.[aot]'
+    python -m benchmarks sharded_muon        # needs pip install '.[aot]'
 
 The model is the GPT of 1B parameters in bfloat16, with 4 texts of 1,024 tokens a chip, and the optimizer that
 of configs/gpt_muloco.py. FLOPs are those of matrix products, on the chip that has the most.

@@ -4,7 +4,7 @@ Eight workers with quadratics of different curvature and different minimizers, S
 method and each probability of losing a link: by how much the mean of what the method conserves left
 its path (0: preserved), and how far the readout ends from the minimizer of the mean.
 
-    python -m benchmarks.faulty_links
+    python -m benchmarks faulty_links
 """
 
 import argparse

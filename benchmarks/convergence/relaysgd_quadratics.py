@@ -11,7 +11,7 @@ The instances are our own draws: the authors' came out of another generator, so 
 to be expected, only alike ones; several seeds show how far draws differ. Ring weights are 1/3, for D2 a
 little less. Step sizes are a grid of factors 2^(1/2), refined around the best; theirs a bisection.
 
-    python -m benchmarks.relaysgd_quadratics
+    python -m benchmarks relaysgd_quadratics
 
 docs/evidence/published.md has the results, and those on the authors' own draw.
 

@@ -1,8 +1,8 @@
 """Trains the configs of a field with several seeds, and writes the results into configs/README.md.
 
-python -m benchmarks.results --fields digits signals recommend credit medicine
-python -m benchmarks.results --fields vision gpt --one-by-one    # 40 minutes on 2 CPU cores
-python -m benchmarks.results --fields sentiment --tune    # first choose its options again, see tuning.py
+python -m benchmarks results --fields digits signals recommend credit medicine
+python -m benchmarks results --fields vision gpt --one-by-one    # 40 minutes on 2 CPU cores
+python -m benchmarks results --fields sentiment --tune    # first choose its options again, see tuning.py
 
 Runs are kept in `runs/results`: a stopped command resumes where it was, and a finished run is not repeated.
 After a change of the code or of a library, all runs start from scratch in another subfolder.
@@ -68,42 +68,7 @@ TEXTS = {"gpt": "gpt_finetune"}
 SHOWN = 2  # metrics in a table
 EVALUATIONS = 5  # of a run, at least: the points of its curve
 SAMPLE_LINES = 6  # of a generated text
-NETWORK, COMPUTE_SECONDS = "ethernet_1g", 0.01
-
-INTRODUCTION = f"""# Results of the configs
-
-Start from one of these five configs. `jaxdist train CONFIG --help` describes its options.
-
-| to | start from |
-|---|---|
-| see a first run, or write a config of your own | [digits_all_reduce.py](digits_all_reduce.py) |
-| try two sites on one machine | [digits_joint.py](digits_joint.py) |
-| predict a column of your table | [table.py](table.py) |
-| classify your images | [image_folder.py](image_folder.py) |
-| pre-train or fine-tune a language model | [language_model.py](language_model.py) |
-
-Each section compares algorithms on one task, and begins with its conclusion. Metrics are means over the
-seeds, with the standard deviation. In the plots, the bands reach from the lowest to the highest seed.
-The simulated time is that of a cluster where each step computes for {1000 * COMPUTE_SECONDS:.0f} ms and the
-network is `{NETWORK}` of `jd.network.PRESETS`.
-
-Among the digits, FedAvg, FedProx, SCAFFOLD and the cross-device config have a Dirichlet split, and exact
-diffusion and quasi-global momentum are split by label. Compare only rows with the same split.
-
-Each comparison is marked as tuned or untuned. An untuned one shows the defaults of the configs, so a gap may
-come from a setting and not from the algorithm. In a tuned one, every algorithm had equally many settings in a
-sweep with successive halving (`jaxdist sweep --halving`), and its row has the options of the winner:
-add them to `jaxdist train`. The grids in `benchmarks/convergence/tuning.py` are small.
-The tuning used the test metric
-and the reported seeds, so the tuned figures are slightly optimistic.
-
-`all_reduce` is equivalent to training on the pooled data, so it is the baseline. Processors round
-differently, so a single run can end a point of accuracy higher or lower on another machine.
-
-[The reference](../docs/reference/configs.md) lists all configs, and the docstring of each says what it does.
-`python -m benchmarks.results` writes this page, and `--fields NAME` writes one section. `--tune` repeats the
-sweeps first.
-"""
+NETWORK, COMPUTE_SECONDS = "ethernet_1g", 0.01  # The introduction of the page names both.
 
 
 class Result(NamedTuple):
@@ -206,8 +171,9 @@ def section(title: str, results: Sequence[Result]) -> str:
     >>> def made(name, auc, size):
     ...     runs = [[{"test/auc": auc + x, "bytes_sent": size}] for x in (-0.0234, 0.0456)]
     ...     return Result(name, runs, {"test/auc": "higher"})
-    >>> print(section("Loans", [made("a", 0.75, 8e6), made("b", 0.5, 2e6)]).splitlines()[2])
-    `a` has the best test/auc, 0.76. `b` sends the least, 2 MB instead of 8 MB, and reaches 0.51.
+    >>> print(section("Loans", [made("a", 0.75, 8e6), made("b", 0.5, 2e6)]).split("\\n\\n")[1])
+    `a` has the best test/auc, 0.76.
+    `b` sends the least, 2 MB instead of 8 MB, and reaches 0.51.
     """
     metrics = [*results[0].better][:SHOWN]
     costs = {
@@ -234,7 +200,8 @@ def section(title: str, results: Sequence[Result]) -> str:
         rows.append([f"[{made.name}]({made.name.split()[0]}.py)", *cells])
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     note = tuning.note([made.name for made in results])
-    return f"## {title}\n\n{verdict(results)}\n\n{note}\n\n{table}\n"
+    prose = re.sub(r"(?<=\.) ", "\n", f"{verdict(results)}\n\n{note}")  # one sentence a line
+    return f"## {title}\n\n{prose}\n\n{table}\n"
 
 
 def verdict(results: Sequence[Result]) -> str:
@@ -335,7 +302,8 @@ def replaced(page: str, title: str, text: str) -> str:
     parts = (
         f"## {name}\n\n{old.get(name, 'Not measured yet.').strip()}\n" for name in FIELDS.values()
     )
-    return "\n".join([INTRODUCTION, *parts])
+    introduction = page.partition("\n## ")[0]
+    return "\n".join([introduction, *parts])
 
 
 def write(field: str, results: Sequence[Result], folder: Path, commit: str) -> str:
@@ -388,7 +356,7 @@ def measure(
 
 if __name__ == "__main__":
     try:
-        bound = command_line.read(measure, sys.argv[1:], program="python -m benchmarks.results")
+        bound = command_line.read(measure, sys.argv[1:], program="python -m benchmarks results")
         measure(*bound.args, **bound.kwargs)
     except Refused as error:
         sys.exit(f"benchmarks: {error}")

@@ -1,6 +1,6 @@
 """The grids from which the options in configs/README.md are chosen, and the sweep that chooses them.
 
-    python -m benchmarks.results --fields sentiment --tune
+    python -m benchmarks results --fields sentiment --tune
 
 For each algorithm this is `jaxdist sweep CONFIG --halving --seeds 1`, with a `--set` for each word of its
 grid, and with the evaluations and the simulated cluster of results.py. Halving favors settings that start

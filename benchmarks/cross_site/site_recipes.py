@@ -1,6 +1,6 @@
 """Trains with each recipe of the guides on sites, and prints the accuracy on the pooled test examples.
 
-    python -m benchmarks.site_recipes    # about 15 minutes of one core
+    python -m benchmarks site_recipes    # about 15 minutes of one core
 
 Four sites, which are threads, have 10, 20, 30 and 40 % of the handwritten digits of scikit-learn.
 """

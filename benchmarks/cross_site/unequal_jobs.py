@@ -1,10 +1,10 @@
 """What two sites of unequal speed, or on a slow link, lose by training one model.
 
-    python -m benchmarks.unequal_jobs speeds              # 7 minutes
-    python -m benchmarks.unequal_jobs faults              # 7 minutes
-    python -m benchmarks.unequal_jobs link                # 8 minutes
-    python -m benchmarks.unequal_jobs folder              # 3 minutes
-    python -m benchmarks.unequal_jobs speeds --namespaces --round-seconds 20   # 13 minutes
+    python -m benchmarks unequal_jobs speeds              # 7 minutes
+    python -m benchmarks unequal_jobs faults              # 7 minutes
+    python -m benchmarks unequal_jobs link                # 8 minutes
+    python -m benchmarks unequal_jobs folder              # 3 minutes
+    python -m benchmarks unequal_jobs speeds --namespaces --round-seconds 20   # 13 minutes
 
 Each site is a process of `jaxdist train`, for which this file is the config. A step computes next to nothing,
 and takes a batch that is there after 30 ms, in the slow job after 90, as if accelerators were at work. With

@@ -1,7 +1,7 @@
 """Kills launchers of an elastic job at random, and starts them again: the seconds until the next step.
 
-    python -m benchmarks.elastic                      # 20 kills and returns on four processes
-    python -m benchmarks.elastic --kills 2 --processes 3
+    python -m benchmarks elastic                      # 20 kills and returns on four processes
+    python -m benchmarks elastic --kills 2 --processes 3
 
 Each launcher offers one process, as one host would. Afterwards every step must have been recorded once. The
 config is `soak.py`; `tests/processes/supervise/test_elastic_launch.py` compares the losses.

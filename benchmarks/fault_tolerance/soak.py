@@ -1,8 +1,8 @@
 """Kills processes of supervised runs at random and reports where the time went: goodput by cause.
 
-    python -m benchmarks.soak --kills 8                         # 8 kills for each of four methods
-    python -m benchmarks.soak --minutes 10 --every 30 --steps 9000     # four methods, 2.5 minutes each
-    python -m benchmarks.soak --kills 2 --methods gossip --steps 150 --processes 2
+    python -m benchmarks soak --kills 8                         # 8 kills for each of four methods
+    python -m benchmarks soak --minutes 10 --every 30 --steps 9000     # four methods, 2.5 minutes each
+    python -m benchmarks soak --kills 2 --methods gossip --steps 150 --processes 2
 
 Each method trains once undisturbed and once with SIGKILL sent to any process, process 0 included. With
 `--every` that is so many seconds after the first step of each life, else at any time, start-up included. Then

@@ -1,6 +1,6 @@
 """Three sites train one model in a sealed bucket while faults strike at random, and the result is audited.
 
-    python -m benchmarks.soak_sites --seed 0    # 10 to 20 minutes
+    python -m benchmarks soak_sites --seed 0    # 10 to 20 minutes
 
 The sites are processes of `jaxdist train`, for which this file is the config. They start one after the other,
 their steps take 20, 50 and 250 ms, and their clocks are hours apart and jump at every start. A fault kills a

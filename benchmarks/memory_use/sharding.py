@@ -8,7 +8,7 @@ arguments and temporaries together, a bound from above that has the batch, gradi
 (what XLA itself calls the peak leaves temporaries out on CPU). With a mesh axis "fsdp" the worker's
 parameters, its state and its examples are spread over that many devices.
 
-    python -m benchmarks.sharding
+    python -m benchmarks sharding
 """
 
 import os

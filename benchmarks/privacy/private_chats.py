@@ -1,6 +1,6 @@
 """The perplexity of a chat model after LoRA with and without DP-SGD.
 
-    python -m benchmarks.private_chats
+    python -m benchmarks private_chats
 
 The chats are made up from a few patterns, so they show what privacy costs on an easy task. It needs the
 extras `pretrained` and `privacy`.

@@ -1,6 +1,6 @@
 """The log loss and the mean predicted risk of configs/table.py with DP-SGD, on imbalanced data.
 
-    python -m benchmarks.private_risks
+    python -m benchmarks private_risks
 
 The patients are made up: a tenth of them are ill, by a logistic model of four of their twelve values.
 """

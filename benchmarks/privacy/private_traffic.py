@@ -1,6 +1,6 @@
 """The bytes that a device sends in a step of LoRA under FSDP for Llama 3 8B, with and without DP-SGD.
 
-    python -m benchmarks.private_traffic    # needs the extras `aot` and `privacy`
+    python -m benchmarks private_traffic    # needs the extras `aot` and `privacy`
 
 The steps are compiled from shapes, and never run.
 """

@@ -1,7 +1,7 @@
 """Repeats FLamby's benchmarks of federated algorithms on Fed-Heart-Disease and Fed-TCGA-BRCA.
 
-    python -m benchmarks.published.flamby heart FOLDER
-    python -m benchmarks.published.flamby tcga FOLDER
+    python -m benchmarks flamby heart FOLDER
+    python -m benchmarks flamby tcga FOLDER
 
 Ogier du Terrail et al., FLamby: Datasets and Benchmarks for Cross-Silo Federated Learning in Realistic
 Healthcare Settings, NeurIPS 2022. The settings and the published scores are those of `flamby/config_*.json`

@@ -1,6 +1,6 @@
 """Repeats nanoGPT's recipe for a CPU on Tiny Shakespeare, with its batch of 12 split over four workers.
 
-    python -m benchmarks.published.nanogpt FOLDER
+    python -m benchmarks nanogpt FOLDER
 
 The settings are those of the command with `--device=cpu` in the README of github.com/karpathy/nanoGPT, which
 reports a loss of 1.88. FOLDER has `input.txt`, Andrej Karpathy's excerpt of Shakespeare: it is

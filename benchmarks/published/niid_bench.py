@@ -1,7 +1,7 @@
 """Repeats FedAvg on Fashion-MNIST from Flower's baseline `niid_bench`, with IID data or two labels a client.
 
-    python -m benchmarks.published.niid_bench iid FOLDER
-    python -m benchmarks.published.niid_bench two_labels FOLDER
+    python -m benchmarks niid_bench iid FOLDER
+    python -m benchmarks niid_bench two_labels FOLDER
 
 The settings and the published accuracies are those of `baselines/niid_bench` in github.com/adap/flower, by
 Aashish Kolluri, which follows Li et al., Federated Learning on Non-IID Data Silos, arXiv:2102.02079.

@@ -1,6 +1,6 @@
 """Repeats figures 7 and 8 of the RelaySGD paper on the authors' own quadratics, at their learning rates.
 
-    python -m benchmarks.published.relaysgd
+    python -m benchmarks relaysgd
 
 Vogels et al., RelaySum for Decentralized Deep Learning on Heterogeneous Data, NeurIPS 2021. The published
 numbers are the outputs of two notebooks in `paper-figures/` of github.com/epfml/relaysgd.

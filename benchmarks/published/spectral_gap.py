@@ -1,6 +1,6 @@
 """Compares the convergence rate of `jd.gossip` with the formula of "Beyond spectral gap".
 
-    python -m benchmarks.published.spectral_gap
+    python -m benchmarks spectral_gap
 
 Vogels, Hendrikx and Jaggi, Beyond spectral gap: The role of the topology in decentralized learning, 2022.
 The formula is from `random_isotropic_quadratics.py` in github.com/epfml/topology-in-decentralized-learning.

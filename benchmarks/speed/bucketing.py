@@ -5,8 +5,8 @@ each in every round, and each is compared with the step without buckets of the s
 the machine does then falls on all of them alike. `again` is a second step without buckets; how far
 its ratio is from one is what the measurement can not resolve.
 
-    python -m benchmarks.bucketing --quick
-    python -m benchmarks.bucketing --backends gloo --output bucketing.json
+    python -m benchmarks bucketing --quick
+    python -m benchmarks bucketing --backends gloo --output bucketing.json
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """The steps per second of each algorithm, with and without a straggler that pauses now and then.
 
-    python -m benchmarks.slow_process                     # five methods, four processes, about 8 minutes
-    python -m benchmarks.slow_process --methods gossip_ring --rounds 1 --seconds 5
+    python -m benchmarks slow_process                     # five methods, four processes, about 8 minutes
+    python -m benchmarks slow_process --methods gossip_ring --rounds 1 --seconds 5
 
 One job of each method runs under `jaxdist launch`, and in turn, for some seconds each: nobody is
 disturbed (calm); process 1 is stopped (SIGSTOP) for 100 of every 200 milliseconds (half); every process is

@@ -1,6 +1,6 @@
 """The invariant of lost links: what every method that talks to neighbors keeps at 1 % and at 10 % loss.
 
-`INVARIANT` is the table; `python -m benchmarks.faulty_links` takes more steps. Two things are kept
+`INVARIANT` is the table; `python -m benchmarks faulty_links` takes more steps. Two things are kept
 or not. The *mean*: under gradients that do not depend on where a worker stands, the mean of the workers goes
 the way of one worker alone with the mean gradient, to 1e-10, whatever is lost. The *minimizer*: on data that
 differ, the readout ends in the minimizer of the mean, to 1e-10, or as far off as said.

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.__main__ import BENCHMARKS, run
+from benchmarks.__main__ import BENCHMARKS, main, run
 from benchmarks.harness import alternating, page
 from jaxdist.errors import Refused
 
@@ -42,6 +42,27 @@ def test_a_benchmark_without_a_table_prints_and_rejects_write_at_once(monkeypatc
         run("memory", ["--write"])
     run("memory", [])
     assert "the only result" in capsys.readouterr().out
+
+
+def test_the_help_lists_every_file_that_can_be_run(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--help"])
+    assert main() == 0
+    listed = re.findall(r"(?m)^  (\w+) +\S", capsys.readouterr().out)
+    runnable = [
+        file.stem
+        for file in (page.PAGE.parents[2] / "benchmarks").glob("*/*.py")
+        if file.parent.name not in ("harness", "programs")
+        and re.search(r"(?m)^(def measure\(|if __name__)", file.read_text("utf-8"))
+    ]
+    assert sorted(listed) == sorted(runnable)
+
+
+def test_a_script_gets_its_options(monkeypatch, capsys):
+    monkeypatch.delitem(sys.modules, "benchmarks.fault_tolerance.soak_sites", raising=False)
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "soak_sites", "--help"])
+    with pytest.raises(SystemExit, match="0"):
+        main()
+    assert "--bursts" in capsys.readouterr().out
 
 
 def test_the_doctests_pass():

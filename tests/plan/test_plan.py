@@ -203,11 +203,12 @@ def test_the_command_says_that_it_predicts(tmp_path, capsys):
     assert main.main(["plan", config, "--utilisation", "2"]) == 2
 
 
-def test_the_page_of_errors_is_what_the_benchmark_prints(capsys):
+def test_the_page_ends_with_what_the_benchmark_prints(capsys):
     runpy.run_path(
         str(ROOT / "benchmarks/accelerators/plan_against_published.py"), run_name="__main__"
     )
-    assert capsys.readouterr().out == (ROOT / "docs/scale/plan.md").read_text()
+    _, header, rest = (ROOT / "docs/scale/plan.md").read_text().partition("| published run |")
+    assert capsys.readouterr().out == header + rest != ""
 
 
 @pytest.mark.parametrize(

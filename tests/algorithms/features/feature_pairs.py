@@ -152,12 +152,12 @@ def tables():
     names = [*FEATURES]
     return "\n".join(
         [
-            '**Algorithms.** "No" is an error, and an empty cell means that there is no such argument.\n',
+            '**Algorithms.**\n"No" is an error, and an empty cell means that there is no such argument.\n',
             *table(
                 ["feature", *(f"`{family}`" for family in NOT_OFFERED)],
                 [[FEATURES[x], *(takes(family, x) for family in NOT_OFFERED)] for x in names],
             ),
-            "**Rejected pairs.** All other pairs work with each algorithm that takes both features.\n",
+            "**Rejected pairs.**\nAll other pairs work with each algorithm that takes both features.\n",
             *table(
                 ["pair", "reason"],
                 [[f"{FEATURES[a]}, {FEATURES[b]}", why] for (a, b), (_, why) in REJECTED.items()]
